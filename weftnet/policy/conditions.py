@@ -1,7 +1,7 @@
-"""The status of ClusterNetworkPolicies: whether nodes understand and enforce them.
+"""Writes a condition into each ClusterNetworkPolicy's status, which says if it is fully enforced.
 
-The condition depends on the policy alone, so all nodes compute the same one. The first node writes
-it, and the others then have nothing to do. Other programs' conditions are left untouched.
+The condition depends only on the policy, so all nodes compute the same one. The first node writes
+it, and the other nodes then have nothing to do. Conditions of other programs are left untouched.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from weftnet.policy.rules.model import Policy
 
 log = logging.getLogger(__name__)
 
-#: Longest random delay before a node writes, so that usually only one does.
+#: Maximum random delay before a node writes a condition, so that usually only one node writes it.
 _DELAY_S: Final = 3.0
 _MESSAGE_LEN_MAX: Final = 1000
 
@@ -57,7 +57,7 @@ class Conditions:
         for policy in self._outdated():
             try:
                 await self._write(policy)
-            except ApiError as err:  # the next change of any policy tries again
+            except ApiError as err:  # the write is retried when any policy changes
                 log.warning(
                     "cannot set the policy's condition", extra=kv(policy=policy, reason=err)
                 )

@@ -1,12 +1,15 @@
-"""The connections that this node has denied recently, with their reasons.
+"""The list of connections that this node has recently denied, each with the deciding rule.
 
-The kernel logs a sample of the packets that it drops, or would drop but for audit mode. Clients
-retransmit, so a connection is reported at most once a minute. Each tenant has a rate of its own, so
-that its flood takes neither the processor nor the others' place in the log.
+Through NFLOG, the kernel logs a sample of the packets that it drops, or would drop without audit
+mode. Clients retransmit, so each connection is reported at most once a minute. Reports are also
+rate-limited for each *tenant*, which is usually the sender's namespace. A flood from one tenant
+can therefore neither use up the CPU nor push the denials of other tenants out of the list.
 
-A denied peer is often a pod that the node does not watch. Its denials wait while the API server is
-asked for its name. That server scans all pods for an address, so requests pause for a multiple of
-their duration. The multiple grows with the cluster, since one pod can cause denials on all nodes.
+One end of a denied connection is often a pod that this node does not watch. The denial is then
+held back while the node asks the API server which pod has that address. Such a request is
+expensive, because the server scans all pods. After each request, the node therefore pauses for a
+multiple of the request's duration. The multiple grows with the cluster, because a single pod can
+cause denials on all nodes at once.
 """
 
 from __future__ import annotations
@@ -39,24 +42,27 @@ from weftnet.policy.watch.records import Denial, tenant_of
 
 log = logging.getLogger(__name__)
 
+#: Number of denials that are kept.
 KEPT: Final = 1000
-#: Denials that one tenant may cause at once, and the interval for each further one.
+#: The rate limit of one tenant: a burst of BURST denials, then one every _INTERVAL_S.
 BURST: Final = 200
 _INTERVAL_S: Final = 0.05
 _TENANTS_MAX: Final = 4096
-#: Processor time that counts as one denial: finding the rule in a huge policy takes long.
+#: Finding the deciding rule in a huge policy is slow. Each _COST_S of CPU time that it takes counts
+#: as one more denial against the tenant's rate limit.
 _COST_S: Final = 0.001
 _REPEAT_S: Final = 60.0
 _SEEN_MAX: Final = 10_000
-#: A rule may name thousands of addresses.
+#: Maximum length of a reason. The description of a rule may list thousands of addresses.
 _REASON_LEN_MAX: Final = 500
-#: How long the pod at an address is remembered: less than a freed address rests.
+#: How long the pod at an address is cached. IPAM waits longer before it reuses a freed address.
 _NAME_S: Final = 20.0
-#: The pause after a request for a pod: at least this multiple of its duration, at most so long.
+#: The pause after a request for a pod: its minimum as a multiple of the request's duration, and
+#: its maximum in seconds.
 _PAUSE_FACTOR, _PAUSE_MAX_S = 20, 600.0
-#: Pauses begin once they add up to this, which allows a burst of requests.
+#: Pauses are skipped until they add up to this time, which allows a short burst of requests.
 _WAIVED_S: Final = 30.0
-#: The requests of all nodes together that the API server has to serve at a time.
+#: Target for the number of such requests that run at the same time in the whole cluster.
 _CONCURRENT_MAX: Final = 4
 _WAITING_MAX: Final = 100
 
@@ -79,14 +85,14 @@ class Enforced(Protocol):
 
 
 class Denials:
-    """The last denied connections, in ``recent``."""
+    """Reads denied packets from the kernel's log, and keeps the latest denials in ``recent``."""
 
     def __init__(self, enforced: Enforced, lookup: PodLookup | None = None) -> None:
         self.enforced = enforced
         self._lookup = lookup
-        #: Address → the pod that was requested for it, with the time; the oldest first.
+        #: Address → the pod that the API server has returned for it, and when. The oldest is first.
         self._named: dict[str, tuple[Pod | None, float]] = {}
-        #: Address → the packets that wait for its pod.
+        #: Address → the packets that wait until the API server has named the pod at that address.
         self._waiting: dict[str, list[LoggedPacket]] = {}
         self._wanted = Trigger()
         self.recent = FairLog(KEPT)
@@ -96,7 +102,7 @@ class Denials:
         self._added = Notification()
 
     async def run(self) -> None:
-        """Read the kernel's log until cancelled; retry if another program is bound to it."""
+        """Read the kernel's log until cancelled. Retry if another program has the NFLOG group."""
         async with anyio.create_task_group() as tasks:
             if self._lookup is not None:
                 request = partial(self._request_pods, self._lookup)
@@ -138,7 +144,7 @@ class Denials:
         self._added.notify_all()
 
     def _defer(self, packet: LoggedPacket) -> bool:
-        """Let a packet wait for the name of one of its ends; return False if it does not."""
+        """Hold a packet back if the pod at one of its ends must be requested. Return True if so."""
         for address in (packet.source, packet.destination):
             if self._lookup is None or address in self._named or self.enforced.pod_at(address):
                 continue
@@ -156,10 +162,10 @@ class Denials:
         return False
 
     async def after(self, number: int, wait_s: float) -> list[Denial]:
-        """Return the denials after a number; wait for one if there are none yet.
+        """Return the denials whose sequence number is above ``number``; wait up to ``wait_s``.
 
-        A number that this process has not reached yet comes from an earlier process, so all are
-        returned.
+        If this process has not reached ``number`` yet, the caller got that number from an earlier
+        process. All denials are then returned.
         """
         number = number if number <= self.recent.number else 0
         with anyio.move_on_after(wait_s):
@@ -202,9 +208,10 @@ class Denials:
             self._seen = dict(list(self._seen.items())[_SEEN_MAX // 2 :])
 
     def _pods(self, packet: LoggedPacket, direction: str) -> tuple[Pod | None, Pod | None]:
-        """Return both ends; the one whose policy decided may be known only by its port.
+        """Return the source and destination pods of a packet.
 
-        So it is with the receiver of multicast and broadcast, and a sender without an address.
+        If the local pod cannot be found by its address, it is found by its bridge port. This is
+        needed for the receiver of a multicast or broadcast, and for a sender without an address.
         """
         source, destination = map(self._pod_at, (packet.source, packet.destination))
         if direction == Direction.EGRESS:
@@ -217,11 +224,11 @@ class Denials:
     def _pod_behind(self, index: int) -> Pod | None:
         try:
             return self.enforced.pod_on(socket.if_indextoname(index))
-        except OSError:  # the packet had no port, or that is gone
+        except OSError:  # the packet had no bridge port, or the port has been deleted
             return None
 
     def _reason(self, connection: Connection, direction: str) -> str:
-        """Return the deciding rule; "" if the policies have changed and now allow it."""
+        """Describe the rule that denies a connection. Return "" if the policies now allow it."""
         decision = decide(self.enforced.rules, connection)
         verdict = decision.egress if direction == Direction.EGRESS else decision.ingress
         text = "" if verdict.allowed else describe_verdict(verdict)

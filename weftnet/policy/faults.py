@@ -1,4 +1,4 @@
-"""What keeps a node from enforcing policies as they were written, as warnings."""
+"""The warnings in ``weft status`` that say why a node does not enforce policies as written."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _REDUCED: Final = {
 
 
 def of_cache(cache: ApiCache) -> Iterator[NodeWarning]:
-    """Yield the warnings about what the node knows of the API."""
+    """Yield warnings if the node's copy of the policies is missing or stale."""
     if not cache.is_known:
         text = f"network policy is not known yet, so no pod starts: {cache.problem()}"
         yield NodeWarning(WarningCode.POLICY_UNKNOWN, text)
@@ -55,7 +55,11 @@ def of_unknown_pods(keys: Sequence[str]) -> Iterator[NodeWarning]:
 def of_kernel(
     problem: str, closed: Mapping[str, Policy], bypassing: Sequence[Family]
 ) -> Iterator[NodeWarning]:
-    """Yield the warnings about the rules; ``bypassing`` are the families without br_netfilter."""
+    """Yield warnings about rules that are not in the kernel, or that packets bypass.
+
+    ``closed`` are the policies that could not be installed, by name. ``bypassing`` are the address
+    families whose bridged packets do not traverse the packet filter (br_netfilter).
+    """
     if problem:
         text = f"network policy is not enforced: {problem}"
         yield NodeWarning(WarningCode.POLICY_NOT_ENFORCED, text)
@@ -76,7 +80,7 @@ def of_kernel(
 
 
 def of_missing(missing: Set[Part]) -> Iterator[NodeWarning]:
-    """Yield the warnings for pods under a policy, whose rules lack these parts of nftables."""
+    """Yield warnings about the nftables features that policies need and this kernel lacks."""
     if essential := missing & ESSENTIAL:
         effects = (text for part, text in _REDUCED.items() if part in essential)
         text = f"{describe(essential)}, so no pod starts under a network policy, and running ones "

@@ -1,4 +1,11 @@
-"""What only this node knows about its pods, and announces to the others."""
+"""Publishes the addresses of this node's pods where the API server is late or wrong about them.
+
+A pod's node knows first when the pod gets or loses an address. It announces such a fact by gossip,
+as a *claim* (:mod:`weftnet.policy.knowledge.claims`), and repeats the claim for as long as the API
+server shows something else. This module also collects the addresses for this Node's *record*,
+from which other nodes learn which addresses are not pods' addresses
+(:mod:`weftnet.policy.knowledge.node_records`).
+"""
 
 from __future__ import annotations
 
@@ -19,17 +26,19 @@ from weftnet.policy.knowledge.scopes import has_range_rule, unbound_ports
 from weftnet.policy.rounds import Rounds
 
 _CORRECT_PAUSE_S: Final = 0.2
-#: The interval at which persistent claims are repeated.
+#: The interval at which claims are repeated while the API server contradicts them.
 _REPEAT_S: Final = 60.0
-#: After a change of the mesh they are repeated sooner: once routes exist, later in a large one.
+#: After a change of the mesh, claims are repeated after this delay instead. It leaves time for the
+#: routes to be computed, and grows with the number of peers.
 _JOINED_S: Final = 2.0
 _JOINED_S_PER_PEER: Final = 0.01
-#: The API shows a new pod within this time, and a kubelet detaches a deleted one.
+#: How long the API server may lack a local pod before the node warns. Within this time the server
+#: normally shows a new pod, and the kubelet detaches a deleted pod.
 _UNKNOWN_S: Final = scaled(60.0)
 
 
 class OwnPods:
-    """The source of this node's claims that correct the API, and of its record."""
+    """Announces this node's pods, corrects the API's view of them, and lists their addresses."""
 
     def __init__(
         self,
@@ -43,8 +52,9 @@ class OwnPods:
         self._channel = channel
         self._is_in_range = is_in_range
         self._attached: tuple[Attached, ...] = ()
-        #: The policies that let all pods pass, and for each policy the ports that it needs of all.
+        #: The policies that have a rule which lets all pods pass.
         self._with_range_rule: set[str] = set()
+        #: Policy → the named ports to which it allows egress, whichever pod has such a port.
         self._unbound_ports: dict[str, set[str]] = {}
         #: Emitted when :meth:`addresses` may have changed.
         self.changed = Signal[[]]()
@@ -54,7 +64,7 @@ class OwnPods:
         self.changed.connect(self._corrections.request)
         self._mesh_changed = Trigger()
         self._peers = 0
-        #: Since when each pod that the API does not show has been isolated.
+        #: Key of a local pod that the API does not show → the time since which it is isolated.
         self._unknown_since: dict[str, float] = {}
 
     def set_attached(self, attached: tuple[Attached, ...]) -> None:
@@ -64,12 +74,12 @@ class OwnPods:
         self.changed.emit()
 
     def mesh_changed(self, peers: int) -> None:
-        """Handle changed connections, which may lead to nodes that have missed claims."""
+        """Schedule a repetition of the claims, because a newly reachable node may lack them."""
         self._peers = peers
         self._mesh_changed.set()
 
     def after_round(self, api: ApiChanges, claims: Mapping[str, Claims]) -> None:
-        """Process the changes that a round has taken."""
+        """Update this object from the changes that a round of the policy service has applied."""
         for key, policy in api.policies.items():
             self._with_range_rule.discard(key)
             self._unbound_ports.pop(key, None)
@@ -88,24 +98,27 @@ class OwnPods:
             api.has_own
             or changed is None
             or any(pod.pod in own for each in claims.values() for pod in each)
-            # another pod has got or left an address that the API shows for an own pod
+            # another pod has got or released an address that the API shows for a local pod
             or any(not changed.isdisjoint(each.pod.addresses) for each in own.values())
         ):
             self.changed.emit()
 
     def long_unknown(self) -> list[str]:
-        """List the isolated pods that the API server has long lacked, although it responds."""
+        """List the local pods that have been isolated for _UNKNOWN_S since the API lacks them.
+
+        The list is empty while the watches of the API server have a problem.
+        """
         now, since = anyio.current_time(), self._unknown_since.items()
         keys = {key.partition("@")[0] for key, at in since if now - at >= _UNKNOWN_S}
         return sorted(keys) if keys and not self._cache.problem() else []
 
     @property
     def is_range_used(self) -> bool:
-        """True if a policy of the cluster lets all pods pass by their addresses."""
+        """True if any policy has a rule for all pods, which matches them by address range."""
         return bool(self._with_range_rule)
 
     def addresses(self) -> OwnAddresses | None:
-        """Return what this Node's record has to say; None before the first round."""
+        """Return the addresses and ports for this Node's record; None before the first round."""
         if not self._rounds.has_run:
             return None
         own = self._cache.own
@@ -124,7 +137,7 @@ class OwnPods:
         return OwnAddresses(pods, others, ports)
 
     async def run(self) -> None:
-        """Correct what the API shows of this Node's pods, until cancelled."""
+        """Announce corrections of what the API shows for this Node's pods, until cancelled."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(keep_running, "repeat the addresses of its pods", self._repeat)
             await self._corrections.run()

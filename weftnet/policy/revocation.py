@@ -1,14 +1,16 @@
-"""The end of established connections that policies no longer allow.
+"""Ends established connections that the policies no longer allow (``POLICY_END_CONNECTIONS``).
 
-The rules in the kernel judge only a connection's first packet. After each change, a sweep in a
-worker thread therefore judges the host's conntrack entries by the evaluator, and marks those that
-are denied (:mod:`weftnet.linux.packet_filter.revoked_flows`). Nothing is kept between sweeps, so
-the first one after a start also finds what changed while control was down.
+The nftables rules check only the first packet of a connection. After each change, a worker thread
+therefore runs a *sweep*: it checks the host's conntrack entries with the policy evaluator, and
+marks the entries that are now denied (:mod:`weftnet.linux.packet_filter.revoked_flows`). No state
+is kept between sweeps, so the first sweep after a start also covers the changes that were made
+while this process was down.
 
-Like the rules, a sweep judges only the ends that are pods of this host: another node may see other
-addresses. Where something is not known, the connection stays.
+Like the nftables rules, a sweep checks only those ends of a connection that are pods of this host,
+because another node may see the connection with different addresses. If the information for a
+decision is missing, the connection stays open.
 
-Source of truth: docs/reference/policy.md#ending-connections.
+Ref: docs/reference/policy.md#ending-connections.
 """
 
 from __future__ import annotations
@@ -44,8 +46,8 @@ from weftnet.policy.rules.model import SCTP, TCP, UDP, Direction, Domains, Pod
 log = logging.getLogger(__name__)
 
 _WITH_PORTS: Final = {socket.IPPROTO_TCP: TCP, socket.IPPROTO_UDP: UDP, socket.IPPROTO_SCTP: SCTP}
-#: The pause after a sweep: at least this long, and this many times the sweep's CPU time. So a storm
-#: of changes takes at most a fifth of a core.
+#: The pause after a sweep is at least _PAUSE_S, and at least _PAUSE_FACTOR times the sweep's CPU
+#: time. A storm of changes therefore takes at most a fifth of a core.
 _PAUSE_S: Final = 0.25
 _PAUSE_FACTOR: Final = 4
 _CACHED_MAX: Final = 1 << 15
@@ -55,11 +57,11 @@ _Selection = tuple[Rules, tuple[str, ...]]
 
 
 class Enforced(Protocol):
-    """What the rules in the kernel were made of. It is read from a worker thread, too."""
+    """The inputs from which the kernel's rules were compiled. A worker thread reads them too."""
 
     @property
     def written(self) -> Rules:
-        """The policies as they were written, also those that could not be installed."""
+        """The policies as the user wrote them, including those that could not be installed."""
 
     @property
     def local(self) -> Collection[LocalPod]:
@@ -71,11 +73,15 @@ class Enforced(Protocol):
 
     @property
     def is_partial(self) -> bool:
-        """True while pods may be missing that the policies select."""
+        """True while some of the pods that the policies select may not be known yet."""
 
     @property
     def lock(self) -> AbstractContextManager[object]:
-        """Held while these change: old policies with new labels may deny what is allowed."""
+        """The lock that is held while the inputs change.
+
+        A reader must hold it too. Old policies combined with new labels could deny a connection
+        that is in fact allowed.
+        """
 
     def pod_at(self, address: str, /) -> Pod | None:
         """Return the pod that has an address, if it is known."""
@@ -85,11 +91,11 @@ class Enforced(Protocol):
 
 
 class FlowJudge:
-    """The verdicts of one sweep. Without I/O.
+    """Decides, during one sweep, which flows the policies deny. Sans-IO.
 
-    Only flows from or to ``changed`` are judged, all if that is None. ``host`` are this host's own
-    addresses. With ``awaits_addresses``, an address without a pod may yet prove to be a known
-    pod's.
+    Only flows from or to the addresses in ``changed`` are checked; None means all addresses.
+    ``host`` are this host's own addresses. ``awaits_addresses`` means that the addresses of some
+    known pods have not arrived yet, so an address without a pod may belong to one of them.
     """
 
     def __init__(
@@ -104,15 +110,16 @@ class FlowJudge:
         self._awaits_addresses = awaits_addresses
         #: The packed addresses of this host's pods.
         self.local = frozenset(pack(address) for pod in enforced.local for address in pod.addresses)
-        #: The packed addresses whose flows are judged.
+        #: The packed addresses whose flows are checked.
         self.changed = self.local if changed is None else set(map(pack, changed))
         self._host = host
-        #: Denials are not cached: a connection that a later round allows may appear in this sweep.
+        #: The flows that were found to be allowed. Denials are not cached, because the policies may
+        #: change during the sweep, and a newly allowed connection must not be ended.
         self._passing: set[tuple[bytes, bytes, int, int]] = set()
         self._selected: dict[tuple[str, Direction], tuple[Rules, Pod, _Selection]] = {}
 
     def is_revoked(self, client: bytes, server: bytes, protocol: int, port: int) -> bool | None:
-        """Return whether policies deny a flow; None if this sweep does not judge it."""
+        """Return whether the policies deny a flow, or None if this sweep leaves it undecided."""
         if client not in self.changed and server not in self.changed:
             return None
         if client not in self.local and server not in self.local:
@@ -167,10 +174,10 @@ class FlowJudge:
 
 
 def _select(rules: Rules, pod: Pod, direction: Direction) -> _Selection:
-    """Return the policies of a pod, and a name for each of their domain patterns.
+    """Return the policies that select a pod, and one matching name for each domain pattern in them.
 
-    The DNS response that allowed a connection may have expired long ago. So any destination counts
-    as having these names.
+    The DNS record that allowed a connection may have expired long ago. The caller therefore treats
+    every destination as if it had all these names.
     """
     policies = rules.selecting(pod, direction)
     names = (
@@ -185,10 +192,10 @@ def _select(rules: Rules, pod: Pod, direction: Direction) -> _Selection:
 
 
 class Revoker:
-    """The sweeps of one node.
+    """Runs a sweep of the conntrack table after each change of policies or pods.
 
-    ``open_netns`` opens the network namespace of the local pod with an address, or returns None.
-    It is called in a worker thread.
+    ``open_netns`` takes the address of a local pod, and returns the pod's network namespace or
+    None. It is called in a worker thread.
     """
 
     def __init__(self, enforced: Enforced, open_netns: Callable[[str], Netns | None]) -> None:
@@ -213,8 +220,9 @@ class Revoker:
     async def run(self, catch_up_s: float = BRIEF_S) -> None:
         """Sweep at once, and after each change, until cancelled.
 
-        A crash loses the addresses that peers announced last. Peers and API get ``catch_up_s`` to
-        report them again, and no longer, since a pod that cannot start never gets an address.
+        After a crash, this node lacks the pod addresses that were announced last. For the first
+        ``catch_up_s``, while any known pod has no address, sweeps therefore leave the flows of
+        unknown addresses alone. The time is limited because a pod that cannot start never gets one.
         """
         self._catches_up_until = anyio.current_time() + catch_up_s
         self.notify(None)
@@ -247,7 +255,7 @@ class Revoker:
     ) -> Changes:
         """End the denied connections of these addresses, or of all. Blocks.
 
-        ``checkpoint`` is called now and then, and may end the sweep by an exception.
+        ``checkpoint`` is called periodically, and can abort the sweep by raising an exception.
 
         Raises:
             NetlinkError: the kernel refused.
@@ -259,7 +267,7 @@ class Revoker:
             diag_socket = cache(partial(self._open_diag_socket, held))
 
             def abort(ends: Endpoints) -> None:
-                # if this fails, each end gets a reset when it sends next
+                # if the abort fails, each end gets a reset when it sends its next packet
                 if ends[0] in judge.local and (kernel := diag_socket(ends[0])) is not None:
                     with suppress(OSError):
                         tcp_abort.abort(kernel, *ends)

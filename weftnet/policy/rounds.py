@@ -1,12 +1,13 @@
-"""A round of enforcement: from what has changed to the tables for the kernel. Without I/O.
+"""Computes the nftables tables from the changes in the cluster, one *round* at a time. Sans-IO.
 
     changes ─▶ pod addresses ─▶ pod index ─▶ compiler ─▶ tables
 
-A pod that changes on another node changes only elements of live sets. The compiler runs when
-policies, namespaces, hosts or this host's pods have changed.
+The policy service runs a round after each batch of changes, and then installs the tables. If only
+pods on other nodes have changed, the round merely adds and deletes elements of address sets. The
+compiler runs only if policies, namespaces, hosts or this host's pods have changed.
 
-A round that raises may have applied only a part of its changes. So the next one computes everything
-anew, since a lost change could let a denied packet pass.
+A round that raises an exception may have applied only some of its changes. The next round then
+recomputes everything, because a lost change could let a denied packet pass.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ _T = TypeVar("_T")
 
 
 class HostState(msgspec.Struct, frozen=True):
-    """The inputs that do not come from the API; each round gets them whole.
+    """The inputs of a round that do not come from the API. They are complete, not just changes.
 
-    ``aliases`` has the Node's address for each address of a host in the pod network. ``filtered``
-    are the families whose bridged packets traverse the packet filter. ``refused`` has the policies
-    that the kernel does not take, with its reasons. The ranges are as in :class:`Rules`.
+    ``aliases`` maps each host's address in the pod network to the address of its Node. ``filtered``
+    are the address families whose bridged packets traverse the packet filter. ``refused`` has the
+    kernel's error for each policy that it has refused. For the ranges, see :class:`Rules`.
     """
 
     attached: tuple[Attached, ...] = ()
@@ -53,10 +54,10 @@ class HostState(msgspec.Struct, frozen=True):
 
 
 class Rounds:
-    """The state that the last round has computed.
+    """Runs the rounds, and holds the state that the last round has computed.
 
-    One thread at a time runs a round. Others may read meanwhile, and then see a state between two,
-    unless they hold ``lock``.
+    Only one thread at a time runs a round. Other threads may read meanwhile, but they can see a
+    half-updated state unless they hold ``lock``.
     """
 
     def __init__(self, modes: Modes, domains: DomainSets | None = None) -> None:
@@ -67,7 +68,7 @@ class Rounds:
         self._policies: dict[str, Policy] = {}
         self._nodes: dict[str, Node] = {}
         self._host = HostState()
-        #: The aliases of ``_host`` that no container has.
+        #: The aliases in ``_host``, without those whose address now belongs to a container.
         self._aliases: Mapping[str, str] = {}
         #: The policies as they were written.
         self.written = Rules((), {}, modes=modes)
@@ -75,15 +76,19 @@ class Rounds:
         self.rules = self.written
         self.tables = Tables()
         self.has_run = False
-        #: True while pods may be missing that the policies select.
+        #: True while some of the pods that the policies select may not be known yet.
         self.is_partial = False
-        #: The addresses whose pods the last round has changed; None if any verdict may differ.
+        #: The addresses whose pods have changed in the last round. None means that the decision
+        #: about any connection may have changed.
         self.changed: frozenset[str] | None = None
-        #: The inputs of a round that has not ended.
+        #: The inputs of the round that is running, or of the last round if that has raised.
         self._unfinished: tuple[ApiChanges, Mapping[str, Claims]] | None = None
 
     def run(self, api: ApiChanges, announced: Mapping[str, Claims], host: HostState) -> Tables:
-        """Apply what has changed; return the same tables if only elements differ."""
+        """Apply the changes, and return the tables.
+
+        If only the elements of live sets have changed, the result is the same object as before.
+        """
         with self.lock:
             if (failed := self._unfinished) is not None:
                 api, announced = self._start_over(failed, api, announced)
@@ -113,7 +118,7 @@ class Rounds:
         api: ApiChanges,
         announced: Mapping[str, Claims],
     ) -> tuple[ApiChanges, Mapping[str, Claims]]:
-        """Drop all that was computed; return all inputs so far as changes."""
+        """Discard the computed state. Return all inputs so far in the form of changes."""
         addresses, index, (lost, lost_claims) = self._addresses, self._index, failed
         self._addresses, self._index = PodAddresses(), PodIndex()
         self._addresses.moves = addresses.moves
@@ -128,7 +133,7 @@ class Rounds:
         return whole, {**addresses.announced, **lost_claims, **announced}
 
     def _update_aliases(self, host: HostState) -> None:
-        """Leave out the aliases that a Node still shows, although containers have them by now."""
+        """Update ``_aliases``, leaving out addresses that a Node shows but containers now have."""
         here = {address for each in host.attached for address in each.addresses}
         aliases = {
             at: node
@@ -178,7 +183,7 @@ class Rounds:
 
     @property
     def node_addresses(self) -> tuple[str, ...]:
-        """The address of this host's Node in each family; none while they are not known."""
+        """The address of this host's Node in each family; empty until they are known."""
         return self._host.node_addresses
 
     def pods(self) -> dict[str, Pod]:
@@ -198,7 +203,7 @@ class Rounds:
         return self._addresses.known.copy()
 
     def nodes(self) -> dict[str, Node]:
-        """Return the Nodes by name; none unless a policy selects some."""
+        """Return the Nodes by name. The result is empty unless a policy selects Nodes."""
         return self._nodes.copy()
 
     def pod(self, key: str) -> Pod | None:
@@ -214,7 +219,7 @@ class Rounds:
         return self._addresses.holder(address)
 
     def take_moves(self) -> list[Move]:
-        """Return the addresses that have got or lost a pod since the last call."""
+        """Return the addresses whose pod has changed since the last call."""
         moves, self._addresses.moves = self._addresses.moves, []
         return moves
 

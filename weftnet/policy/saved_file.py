@@ -1,7 +1,9 @@
-"""A file that the next process of this boot has to find up to date, even on a full disk.
+"""A state file that stays up to date across a restart of the process, even if the disk is full.
 
-The rules in the kernel outlast a process. If the next one cannot reach the API server, it replaces
-them by what was saved. An outdated file would then take a denial back.
+The policy rules stay in the kernel when the process ends. If the next process cannot reach the API
+server, it replaces them with rules computed from the saved file. An outdated file could then allow
+connections that were already denied. So if the disk refuses a write, the content goes to a
+*substitute* file in the directory of the control socket, which is normally in memory (``/run``).
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from weftnet.base.files import replace_file
 
 
 class SavedFile:
-    """The file at ``path``. Its substitute in memory is named after ``socket``, next to it."""
+    """The file at ``path``, with a substitute at ``<socket>.<name of the file>``."""
 
     def __init__(self, path: Path, socket: Path | None = None) -> None:
         self._path = path
@@ -26,10 +28,12 @@ class SavedFile:
         return self._substitute if os.path.lexists(self._substitute) else self._path
 
     def replace(self, content: bytes) -> OSError | None:
-        """Write the file, or else its substitute; return the disk's error in that case. Blocks.
+        """Write the file, and return None. Blocks.
+
+        If that fails, write the substitute instead, and return the error of the first attempt.
 
         Raises:
-            OSError: neither can be written. Both are removed then, if that is possible.
+            OSError: neither file can be written. Both outdated files are then removed, if possible.
         """
         try:
             replace_file(self._path, content)

@@ -1,14 +1,18 @@
-"""The enforcement of network policy on one node: from the API to the rules in the kernel.
+"""The service that enforces network policy on one node, from the Kubernetes API to nftables.
 
-    API ─ cache ──┐
-    peers ────────┼─▶ round ─▶ enforcer ─▶ kernel
-    attachments ──┘
+    API server ─▶ cache ──────┐
+    gossip of other nodes ────┼─▶ round ─▶ enforcer ─▶ kernel
+    this host's containers ───┘
 
-Every change requests a round. A round takes what has changed since the last one, and the
-transaction changes only what differs. A change during a round begins another.
+A *round* is one pass of the service's main loop. It takes all changes since the previous round,
+computes the nftables tables, and writes the differences to the kernel in one transaction. Every
+change requests a round. If a change arrives during a round, another round follows.
 
-Until the policies are known, from the API or from the last run, the rules in the kernel are left
-untouched. :meth:`PolicyService.wait_enforced` lets a pod start only once its policies are verified.
+The service saves a snapshot of the cluster on disk. After a start, it leaves the rules in the
+kernel untouched until it knows the policies, either from the API server or from that snapshot.
+
+A new pod may start only when :meth:`PolicyService.wait_enforced` has returned. The kernel then
+enforces all policies that existed when the pod was created.
 """
 
 from __future__ import annotations
@@ -69,16 +73,19 @@ from weftnet.policy.status import PolicyCount, PolicyView
 
 log = logging.getLogger(__name__)
 
-#: How long a pod's start waits for its rules, and for its labels as a part of that.
+#: How long a pod's start waits for its rules.
 ENFORCE_TIMEOUT_S: Final = 10.0
+#: How much of that time may be spent waiting for the labels of the pod and of its peers.
 LABELS_TIMEOUT_S: Final = 7.0
-#: How long the first round waits for all lists, since earlier rules may be newer than the file.
+#: How long the first round waits for the API server's lists. It waits because the rules that an
+#: earlier process has left in the kernel may be newer than the saved snapshot.
 SYNC_TIMEOUT_S: Final = 5.0
 #: Minimum time between two rounds, so that a storm of changes does not starve other tasks.
 _PAUSE_S: Final = 0.02
 _RETRY_S: Final = 2.0
-#: Polling intervals for the state of the host: usually, and while a change is awaited.
+#: The usual interval at which the state of the host is polled.
 _POLL_S: Final = 5.0
+#: The polling interval while the service waits for that state to change.
 _QUICK_POLL_S: Final = 0.5
 #: Minimum time between two readings of the counters.
 _COUNT_S: Final = 5.0
@@ -95,7 +102,7 @@ _MARKS: Final = {
 
 
 async def find_other_controllers() -> list[str]:
-    """Return the names of other controllers whose rules are installed on this host.
+    """Return the names of other network policy controllers that have rules on this host.
 
     Raises:
         NftError: the rules cannot be listed.
@@ -107,10 +114,10 @@ async def find_other_controllers() -> list[str]:
 
 
 class OtherControllers:
-    """The ``names`` of the other controllers, as of the last check.
+    """A periodic check for other network policy controllers; ``names`` has the latest result.
 
-    With two controllers both must allow a connection, so policies seem to deny what they allow.
-    Rules in legacy iptables are not checked.
+    If two controllers run, both must allow a connection. A connection that the policies allow may
+    then still be denied. The check does not see rules in legacy iptables.
     """
 
     def __init__(self) -> None:
@@ -122,7 +129,7 @@ class OtherControllers:
             "check for other policy controllers",
             self._check,
             interval_s=_CONTROLLERS_POLL_S,
-            expected=(NftError,),  # a round reports that nft does not work
+            expected=(NftError,),  # if nft does not work, the policy service reports that
         ).run(at_once=True)
 
     async def _check(self) -> None:
@@ -139,11 +146,12 @@ class NotEnforcedError(WeftError):
 class PolicySettings(msgspec.Struct, frozen=True):
     """The settings of policy enforcement.
 
-    ``node`` is the name of this host's Node. ``bridge`` is the bridge of the pods, ``state`` the
-    directory of the saved snapshot. ``socket`` is the control socket, next to which the files go
-    that the disk refuses.
-    ``resolvers`` are DNS servers besides the cluster's, for rules with domain names. These allow
-    an address for ``domain_minimum_s`` after its last use.
+    ``node`` is the name of this host's Node, and ``bridge`` that of the pods' bridge. ``state`` is
+    the directory for saved files. If a file cannot be written there, it is written next to
+    ``socket``, the path of the control socket.
+
+    Two settings are for rules with domain names. ``resolvers`` are DNS servers to trust in addition
+    to the cluster's. A resolved address stays allowed for ``domain_minimum_s`` after its last use.
     """
 
     api: Api
@@ -158,7 +166,7 @@ class PolicySettings(msgspec.Struct, frozen=True):
 
 
 class PolicyService:
-    """The enforcement of network policy on this node. The construction blocks for a moment.
+    """Enforces network policy on this node. The constructor blocks while it reads saved files.
 
     ``channel`` creates the gossip channel, and ``own_host`` returns this host's addresses.
     """
@@ -209,12 +217,12 @@ class PolicyService:
         self.stale_events = StaleEvents(self._cache)
         self._other_controllers = OtherControllers()
         self.denials = Denials(self.rounds, settings.lookup)
-        #: The interfaces of this host's containers, None until the node knows them.
+        #: The interfaces of this host's containers; None until ``set_attached`` is first called.
         self._attached: tuple[Attached, ...] | None = None
         self._here: dict[str, PodRef] = {}
-        #: The families whose bridged packets traverse the packet filter.
+        #: The address families whose bridged packets traverse the packet filter (br_netfilter).
         self._filtered = tuple(Family)
-        #: Numbers of the last round that was requested, and of the last that was applied.
+        #: Sequence numbers of the last round that was requested, and of the last that was applied.
         self._requested = 0
         self._done = 0
         self._finished = Notification()
@@ -226,7 +234,7 @@ class PolicyService:
         self._counters: dict[str, int] = {}
         self._counted_at = -math.inf
 
-    # --- for the node ----------------------------------------------------------------------------
+    # --- called by the rest of the node ----------------------------------------------------------
 
     def set_attached(self, attached: Iterable[Attached]) -> None:
         """Set the interfaces of this host's containers, and announce new pods to other nodes."""
@@ -242,12 +250,15 @@ class PolicyService:
         self._reconciler.request()
 
     def change_nodes(self, nodes: Mapping[str, Host | None]) -> None:
-        """Apply the addresses of changed Nodes by name, None for a deleted one; at first of all."""
+        """Update the addresses of the Nodes that have changed.
+
+        ``nodes`` is keyed by name, and has None for a deleted Node. The first call has all Nodes.
+        """
         self._channel.aliases.change_nodes(nodes)
         self._update_own_host()
 
     def set_ranges(self, ranges: PodRanges) -> None:
-        """Set what ring and peers say about the pods that are not watched."""
+        """Set the address ranges of pods, as derived from the IPAM ring and the Nodes' records."""
         has_all = ranges.coverage.unrecorded is not None and not ranges.outside_peers
         self._cache.set_coverage(ranges.coverage, denies_unwatched=has_all)
         self._channel.aliases.set_removed(ranges.coverage.removed)
@@ -258,10 +269,10 @@ class PolicyService:
     async def wait_verified(self, pod: PodRef) -> PodRef:
         """Wait until the node has the policies that existed when a pod was created.
 
-        Return the pod with its UID, unless neither the runtime nor the API has one.
+        Return the pod with its UID filled in, if either the runtime or the API server knows it.
 
         Raises:
-            NotEnforcedError: this takes too long.
+            NotEnforcedError: this takes longer than ENFORCE_TIMEOUT_S.
         """
         cache = self._cache
         with anyio.move_on_after(ENFORCE_TIMEOUT_S):
@@ -280,11 +291,16 @@ class PolicyService:
         return NotEnforcedError(f"network policy is not enforced: {reason}")
 
     async def wait_enforced(self, new: Collection[Attached] = ()) -> None:
-        """Wait until the rules for all attached pods are enforced, and those of ``new`` verified.
+        """Wait until the kernel has the rules for all attached pods, including the ``new`` ones.
 
-        The API may report new pods later than the kubelet starts them. One whose labels do not
-        arrive in time is isolated until they do. One whose peers are not listed in time denies
-        these until they are; while the peers of the last run stand in, it does not start.
+        Each new pod is first verified (:meth:`wait_verified`). The call then waits for two more
+        inputs, each with a timeout:
+
+        - The pod's labels, since the API server may report a pod after the kubelet has started it.
+          If they are late, the pod starts, but is isolated until they arrive.
+        - The lists of the peer pods that its policies select. If these are late, the pod starts,
+          but connections with those peers are denied until then. However, the pod must not start
+          while its rules would use pods from the saved snapshot, whose addresses may be reused.
 
         Raises:
             NotEnforcedError: this takes too long, or the kernel refuses the rules.
@@ -304,7 +320,7 @@ class PolicyService:
         raise self._not_enforced(self._problem or "the kernel has not taken the rules yet")
 
     async def _require_parts(self, new: Iterable[Attached]) -> None:
-        """Raise NotEnforcedError for pods under a policy that this kernel cannot fully enforce."""
+        """Raise NotEnforcedError if a new pod's policies need a missing nftables feature."""
         enforcer, tables = self._enforcer, self.rounds.tables
         if enforcer.missing & ESSENTIAL and any(tables.enforces(each.port) for each in new):
             await enforcer.probe_missing(at_once=True)
@@ -316,7 +332,7 @@ class PolicyService:
     async def _wait_while(
         self, condition: Callable[[PodRef], bool], pods: list[PodRef], timeout_s: float
     ) -> bool:
-        """Wait until a condition on the API's objects holds for no pod; return False if it does."""
+        """Wait until ``condition`` is false for all ``pods``. Return False on a timeout."""
         with anyio.move_on_after(timeout_s):
             while any(map(condition, pods)):
                 await self._api_changed.wait()
@@ -324,18 +340,18 @@ class PolicyService:
         return False
 
     async def wait_confirmed(self, pods: Iterable[Attached]) -> None:
-        """Wait, with a timeout, until old nodes have confirmed these new pods."""
+        """Wait, with a timeout, until nodes of earlier releases have confirmed these new pods."""
         if self._cache.has_policies:
             await self._channel.old_nodes.until_confirmed(each for each in pods if each.pod)
 
     async def delete_stale_flows(self, addresses: Iterable[str]) -> None:
-        """Delete the connections of new pods' addresses, unless these are known to have none."""
+        """Delete the conntrack entries of new pods' addresses, unless none can exist."""
         is_pending = self._stale_flows.is_pending
         if used := [each for each in addresses if each not in self.clean or is_pending(each)]:
             await self._stale_flows.delete(used)
 
     async def next_round(self, *, urgent: bool = False) -> None:
-        """Wait until the kernel has all that is known now; an ``urgent`` round begins at once."""
+        """Wait until all changes so far are applied. ``urgent`` skips the pause between rounds."""
         self._requested += 1
         wanted = self._requested
         self._reconciler.request()
@@ -370,7 +386,7 @@ class PolicyService:
                 tasks.start_soon(task)
             task_status.started()
 
-    # --- for operators ---------------------------------------------------------------------------
+    # --- status and queries ----------------------------------------------------------------------
 
     def known(self) -> Knowledge | None:
         """Return the state of the cluster for policy queries; None before the first round."""
@@ -420,15 +436,15 @@ class PolicyService:
         """Return the families of selected pods whose bridged packets bypass the packet filter."""
         return [each for each in self.rounds.tables.families if each not in self._filtered]
 
-    # --- for the channel -------------------------------------------------------------------------
+    # --- callbacks of the gossip channel ---------------------------------------------------------
 
     def on_knowledge(self) -> None:
-        """Request a round, and a new snapshot."""
+        """Request a round and a new snapshot, because the view of the cluster has changed."""
         self._reconciler.request()
         self._saver.request()
 
     def on_claim(self, address: str, pod: PodRef, *, has: bool) -> None:
-        """Handle that any pod has just got an address, or has left it."""
+        """Handle the announcement that a pod has just been given an address, or has released it."""
         if address in self._here:
             return
         if has:
@@ -451,7 +467,11 @@ class PolicyService:
         self._api_changed.notify_all()
 
     async def _enforce(self) -> None:
-        """Run the rounds. Earlier rules may be newer than the file, so first wait for the API."""
+        """Run rounds until cancelled.
+
+        If an earlier process has left rules in the kernel, they may be newer than the saved
+        snapshot. In that case, wait for the API server before the first round.
+        """
         cache = self._cache
         if not cache.is_known or await self._enforcer.has_tables():
             while not cache.is_known:
@@ -477,7 +497,7 @@ class PolicyService:
             self._reconciler.request()
 
     async def _round(self, attached: tuple[Attached, ...]) -> bool:
-        """Apply what has changed; return whether the kernel has taken it."""
+        """Run one round. Return whether the kernel has accepted the new rules."""
         api = self._cache.take_changes()
         claims, aliases = self._channel.claims.take_changes(api.pods), self._channel.aliases
         if api.policies or api.namespaces:
@@ -512,11 +532,14 @@ class PolicyService:
 
     @property
     def _may_filter(self) -> bool:
-        """False if no policy selects a pod of this host, so that a connection bypasses nothing."""
+        """False if no policy selects a local pod. Stale conntrack entries are harmless then."""
         return self.rounds.tables.pods > 0 or not self.rounds.has_run
 
     def _follow_moves(self) -> None:
-        """Find the reused addresses of other hosts' pods, also if their gossip was lost."""
+        """Report the addresses of other hosts that have changed their pod to ``_stale_flows``.
+
+        This detects the reuse of an address even if the gossip about it was lost.
+        """
         for address, old, new in self.rounds.take_moves():
             if address in self._here:
                 continue
@@ -547,13 +570,17 @@ class PolicyService:
     # --- other tasks -----------------------------------------------------------------------------
 
     async def _apply_request(self, addresses: list[str]) -> None:
-        """Apply what a node has announced. An old one withdraws no address, and lets none rest."""
+        """Apply a node's announcement of new pods, before this node confirms the announcement.
+
+        Only nodes of earlier releases ask for this. They neither withdraw a freed address nor delay
+        its reuse, so the address's conntrack entries must be deleted now.
+        """
         if self._may_filter:
             await self.next_round()
             await self._stale_flows.delete(addresses)
 
     async def _poll_bridge(self) -> None:
-        """Poll whether bridged packets traverse the packet filter, and what the kernel lacks."""
+        """Check whether bridged packets traverse the packet filter, and what nftables lacks."""
         await self._enforcer.probe_missing()
         found = await run_in_thread(bridges.read, self._settings.bridge)
         calls = (True, True) if found is None else (found.nf_call, found.nf_call6)
@@ -565,9 +592,12 @@ class PolicyService:
         return _POLL_S if Family.IPV4 in self._filtered and not self._bypassing() else _QUICK_POLL_S
 
     async def _refresh(self) -> None:
-        """Expire claims, and follow this host's addresses even while its Node cannot be written."""
+        """Expire old gossip about addresses, and poll this host's own addresses.
+
+        The poll keeps these addresses current even while they cannot be written to the Node.
+        """
         self._update_own_host()
-        if self.rounds.has_run:  # or the restored claims would lack their pods
+        if self.rounds.has_run:  # before the first round, restored claims are not tied to pods
             self._channel.expire()
 
     def _update_own_host(self) -> None:

@@ -1,4 +1,4 @@
-"""The Event by which a node reports that its view of network policy is, or was, stale."""
+"""Records a Kubernetes Event on this Node when updates of network policy fail to reach it."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from weftnet.kube_api.events import NodeEvents, timestamp
 from weftnet.kube_api.node_cache import NodeCache
 from weftnet.policy.knowledge.api_cache import ApiCache
 
-#: A view that is stale for so long gets an Event.
+#: How long updates must have failed to arrive before an Event is recorded.
 STALE_S: Final = 10.0
 _POLL_S: Final = 2.0
-#: The rate at which all nodes together send theirs.
+#: Target rate of these Events in the whole cluster. Each node waits a random time to keep to it.
 _EVENTS_PER_S: Final = 50
 
 
 class StaleEvents:
-    """One Event for each stale period: while it lasts, or else once the API server is back."""
+    """Records one Event for each outage: during it if possible, and otherwise after its end."""
 
     def __init__(self, cache: ApiCache) -> None:
         self._cache = cache
@@ -36,7 +36,7 @@ class StaleEvents:
 
         cache = self._cache
         while True:
-            is_sent = None  # until the one attempt that is made while the view is stale
+            is_sent = None  # only one attempt is made during an outage; None means not yet
             while problem := cache.problem():
                 if is_sent is None and (stale_s := cache.stale_s()) >= STALE_S:
                     is_sent = await send(timestamp(stale_s), f"do not arrive: {problem}")

@@ -1,10 +1,14 @@
-"""The deletion of the conntrack entries that an address's next pod must not inherit.
+"""Deletes the conntrack entries of a pod's address, so that the next pod does not inherit them.
 
-Established connections bypass the rules. To find those of one address, the kernel walks its whole
-table, so that is done in batches while freed addresses rest, and not when a pod starts. The flow
-cache follows conntrack by itself.
+Established connections bypass the policy rules. A new pod with a reused address could therefore
+continue the connections of the former pod.
 
-Source of truth: docs/reference/policy.md#reused-addresses.
+To find the entries of one address, the kernel must walk its whole conntrack table. That is too slow
+to do whenever a pod starts. IPAM waits for a while before it reuses a freed address, and the
+entries are deleted in batches during that time. The BPF flow cache needs no separate cleanup,
+because it follows conntrack.
+
+Ref: docs/reference/policy.md#reused-addresses.
 """
 
 from __future__ import annotations
@@ -32,18 +36,19 @@ log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 
-#: The longest delay of a deletion; a freed address rests longer.
+#: Maximum delay of a deletion. IPAM waits longer than this before it reuses a freed address.
 BATCH_S: Final = 20.0
-#: The pause after a walk, in multiples of its CPU time: usually, and if an address is in use again.
+#: The pause after a walk of the conntrack table, as a multiple of the walk's CPU time. The urgent
+#: factor applies if an address already belongs to a new pod.
 _PAUSE_FACTOR, _URGENT_PAUSE_FACTOR = 200, 4
 _KEPT_MAX: Final = 1 << 14
 
 
 class StaleFlows:
-    """The addresses whose pods have ended, until their connections are deleted."""
+    """Schedules the deletion of conntrack entries for the addresses of pods that have ended."""
 
     def __init__(self) -> None:
-        #: The last pod of each address that may still have connections of it.
+        #: Address → its former pod, whose conntrack entries may still exist.
         self._former = OrderedDict[str, PodRef]()
         self._pending: set[str] = set()
         self._due_at = math.inf
@@ -52,20 +57,26 @@ class StaleFlows:
         self._walking = anyio.Lock()
 
     def lost(self, address: str, pod: PodRef) -> None:
-        """Note that a pod is no longer known at an address; it may still run, and be unwatched."""
+        """Remember the pod that was last known at an address, but do not delete its entries yet.
+
+        The pod may still be running: this node may merely have stopped watching it.
+        """
         self._former[address] = pod
         if len(self._former) > _KEPT_MAX:
             self._former.popitem(last=False)
 
     def ended(self, address: str, pod: PodRef, *, soon: bool) -> None:
-        """Delete the connections of a pod that has left an address, within BATCH_S or ``soon``."""
+        """Schedule the deletion of the entries of a pod that has released an address.
+
+        They are deleted within BATCH_S, or with ``soon`` after the usual pause between two walks.
+        """
         self.lost(address, pod)
         self._schedule(address, anyio.current_time() + BATCH_S)
         if soon or len(self._pending) > _KEPT_MAX:
             self._schedule(address, self._walked_at + self._cost_s * _PAUSE_FACTOR)
 
     def taken(self, address: str, pod: PodRef) -> None:
-        """Note that a pod has an address; delete at once what is left of another pod."""
+        """Note that a pod has got an address. If another pod had it, delete its entries soon."""
         if (former := self._former.pop(address, None)) is None:
             return
         if former.is_same(pod):
@@ -74,7 +85,10 @@ class StaleFlows:
             self._schedule(address, self._walked_at + self._cost_s * _URGENT_PAUSE_FACTOR)
 
     def found(self, address: str, pod: PodRef) -> None:
-        """Note that a pod is known at an address, unless it has just left: the API may be late."""
+        """Call :meth:`taken` for a pod that is shown at an address, unless it has just released it.
+
+        The API server may still show an address after the pod's node has withdrawn it.
+        """
         if not (address in self._pending and pod.is_same(self._former.get(address, pod))):
             self.taken(address, pod)
 
@@ -88,7 +102,10 @@ class StaleFlows:
             await self._walk(addresses)
 
     async def run(self, wait_applied: Callable[[], Awaitable[None]]) -> None:
-        """Delete in batches until cancelled, each once the rules no longer allow the old pods."""
+        """Delete the scheduled entries in batches, until cancelled.
+
+        Before each batch, ``wait_applied`` waits until the rules no longer allow the former pods.
+        """
         try:
             while True:
                 while (wait_s := self._due_at - anyio.current_time()) > 0:
@@ -98,7 +115,7 @@ class StaleFlows:
                 async with self._walking:
                     await self._walk(batch & self._pending)
         finally:
-            if self._pending:  # the next process does not know of them
+            if self._pending:  # the next process would not know about these addresses
                 delete_address_flows(self._pending)
 
     async def _walk(self, addresses: Collection[str]) -> None:
@@ -122,13 +139,17 @@ class StaleFlows:
 
 
 class CleanAddresses:
-    """This node's addresses that had no connections at the last scan, and no container since."""
+    """The set of this node's addresses that are known to have no conntrack entries.
+
+    An address is in the set if it had no entries at the last scan of the conntrack table, and no
+    container has used it since. A pod that gets such an address can start without a deletion.
+    """
 
     def __init__(self) -> None:
         self._owned: tuple[Range, ...] = ()
         self._scanned: tuple[Range, ...] = ()
         self._seen: set[str] = set()
-        #: Address → when a container has left it.
+        #: Address → the time at which a container released it; infinity while a remote pod has it.
         self._left: dict[str, float] = {}
         self._changed = Trigger()
 
@@ -144,22 +165,22 @@ class CleanAddresses:
             self._changed.set()
 
     def lent(self, address: str) -> None:
-        """Note that a pod of another host has an address, as by an annotation."""
+        """Note that a pod of another host has an address, for example a fixed one by annotation."""
         if is_within(number_of(address), self._owned):
             self._left[address] = math.inf
 
     def left(self, address: str) -> None:
-        """Note that a container of any host has left an address."""
+        """Note that a container of any host has released an address."""
         if is_within(number_of(address), self._owned):
             self._left[address] = anyio.current_time()
             self._changed.set()
 
     async def run(self) -> None:
-        """Scan the table after changes, until cancelled."""
+        """Scan the conntrack table after each change, until cancelled."""
         while True:
             await self._changed.wait()
             if self._scanned == self._owned:
-                # the entries of freed addresses are deleted by then, unless peers keep sending
+                # wait until the entries of freed addresses are deleted; peers may still add more
                 await anyio.sleep(BATCH_S + 1)
             self._changed.clear()
             owned, settled = self._owned, anyio.current_time() - BATCH_S

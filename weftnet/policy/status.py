@@ -1,4 +1,4 @@
-"""The state of the enforcement as status, metrics and commands show it."""
+"""The records that describe policy enforcement for ``weft status``, metrics and other commands."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ _NAMED_MAX: Final = 10
 
 
 class PolicyCount(msgspec.Struct, frozen=True):
-    """A policy with the new connections that its rules have accepted and denied on this node.
+    """A policy, and the numbers of new connections that it has accepted and denied on this node.
 
-    ``audited`` are those that it would have denied, but for audit mode.
+    ``audited`` counts the connections that it would have denied without audit mode.
     """
 
     policy: Policy
@@ -28,11 +28,12 @@ class PolicyCount(msgspec.Struct, frozen=True):
 
 
 class DomainCounts(msgspec.Struct, frozen=True):
-    """The numbers of egress by domain name.
+    """The counters for rules that allow egress by domain name.
 
-    ``entries`` are pairs of name and address, of which pods' limits have pushed out ``evicted``.
-    The others count packets of DNS responses: those that were ``read``, those that were dropped
-    because their pod was ``over_limit``, and those dropped because the node was ``late``.
+    ``entries`` counts the learned pairs of name and address. ``evicted`` counts the pairs that were
+    removed because their pod had too many. The other fields count packets of DNS responses.
+    ``read`` were parsed, ``over_limit`` were dropped because their pod had exceeded a limit, and
+    ``late`` were dropped because the node did not handle them in time.
     """
 
     entries: int = 0
@@ -45,8 +46,9 @@ class DomainCounts(msgspec.Struct, frozen=True):
 class PolicyView(msgspec.Struct, frozen=True):
     """The state of the enforcement at one moment.
 
-    ``pods`` is the number of this host's pods that policies select. ``repairs`` counts how often
-    another program had changed the rules. ``stale_s`` is the age of a stale view, else 0.
+    ``pods`` counts this host's pods that policies select. ``repairs`` counts how often the
+    rules were restored after another program had changed them. ``stale_s`` is the time for which
+    no updates have arrived from the API server because of a problem, or 0 if there is no problem.
     """
 
     policies: tuple[PolicyCount, ...]
@@ -58,7 +60,7 @@ class PolicyView(msgspec.Struct, frozen=True):
 
 
 def audit_warnings(modes: Modes, namespaces: Namespaces) -> Iterator[NodeWarning]:
-    """Yield a warning if audit mode is on, which says for which namespaces."""
+    """Yield a warning that names the namespaces in audit mode, if there are any."""
     exceptions = sorted(
         name
         for name, labels in namespaces.items()

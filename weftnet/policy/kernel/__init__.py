@@ -1,1 +1,1 @@
-"""Policies as nftables rules: compiled, installed and repaired."""
+"""Compiles network policies to nftables rules, installs the rules, and repairs them."""

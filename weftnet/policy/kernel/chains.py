@@ -1,16 +1,24 @@
-"""Policies as nftables chains: one for each policy, and one that leads a pod to them. Sans-IO.
+"""Translates network policies to nftables chains. Sans-IO.
 
-    i-…, e-…  a pod's entry   jump a-…; then jump to each NetworkPolicy, accept the pod itself and
-                              goto x-…; without a NetworkPolicy, jump to each of the Baseline tier
-    a-…       the Admin tier  jump to each policy; a Pass rule returns
-    c-…       one policy      accept, or goto x-…; no match: return
-    x-…       a denial        log a sample of the packets, count, drop; in audit mode accept
+Each policy becomes a chain, and each pod has an *entry chain* that jumps to the policies that
+select the pod. A chain's name is a letter for its kind, followed by a hash of its content:
 
-A chain that is jumped to cannot end its caller, so the Pass rules of a policy are in the tier's
-chain, between the jumps to its other rules. Pods with the same policies share their entry. Each
-family has chains of its own, unless their rules are the same.
+    i-…, e-…  entry chain for ingress or egress. It jumps to a-…. If NetworkPolicies select the pod,
+              it then jumps to each of them, accepts packets from the pod to itself, and goes to
+              x-…. Otherwise it jumps to each policy of the Baseline tier.
+    a-…       the Admin tier. It jumps to each policy of that tier. A Pass rule returns.
+    c-…       one policy. A matching rule accepts or goes to x-…. If no rule matches, it returns.
+    x-…       a denial. It logs a sample of the packets, counts them, and drops them. In audit mode
+              it accepts them instead.
 
-Source of truth: :mod:`weftnet.policy.rules.evaluator`, which must give the same results.
+A Pass rule must skip the rest of its tier, but in nftables a chain cannot make its caller return.
+A policy's Pass rules are therefore placed in the tier's chain, between the jumps to the policy's
+other rules.
+
+Pods with the same policies share an entry chain. IPv4 and IPv6 have separate chains, unless the
+rules are identical.
+
+Ref: :mod:`weftnet.policy.rules.evaluator`, which must give the same results.
 """
 
 from __future__ import annotations
@@ -33,7 +41,7 @@ from weftnet.policy.rules.model import Action, Direction, Policy, Port, Rule, Ti
 
 #: The NFLOG group that receives a sample of the denied packets.
 LOG_GROUP: Final = 6783
-#: The set with each local pod's addresses as pairs of the same address.
+#: The set that has the pair (address, address) for each address of a selected local pod.
 SELF_SET: Final = "self"
 #: The set with the senders of recently denied packets.
 LOGGED_SET: Final = "logged"
@@ -44,12 +52,13 @@ AUDITED: Final = "audited"
 _NAME_LEN_MAX: Final = 200
 _COMMENT_LEN_MAX: Final = 120
 _PREFIX_LEN_MAX: Final = 120
-#: Most policies that count a denial; the kernel accepts 128 expressions in a rule.
+#: Maximum number of policies whose counters count one denial. The kernel accepts at most 128
+#: expressions in a rule.
 _COUNTED_MAX: Final = 100
 _ACCEPT: Final[Command] = {"accept": None}
 _DROP: Final[Command] = {"drop": None}
 _RETURN: Final[Command] = {"return": None}
-#: The log has a limit for each sender, so that one does not hide the others, and for each reason.
+#: Rate limits of the log: for each sender, so that one cannot hide the others, and for each reason.
 _SENDER_LIMIT: Final[Command] = {"limit": {"rate": 10, "burst": 50, "per": "second"}}
 _REASON_LIMIT: Final[Command] = {"limit": {"rate": 100, "burst": 200, "per": "second"}}
 _IS_FRAGMENT: Final[Command] = {
@@ -65,10 +74,11 @@ def counter_name(policy: Policy, what: str) -> str:
 
 
 class Translation(msgspec.Struct, frozen=True):
-    """A policy's rules for some traffic.
+    """The nftables rules of one policy for one kind of traffic.
 
-    ``steps`` are the rules that apply it, in the chain of its tier. ``rules`` counts these and all
-    others. ``uses_hosts`` says that it has to be made again when the hosts' addresses change.
+    ``steps`` are the rules that go into the chain of the policy's tier: jumps, and Pass rules.
+    ``parts`` has the chains and sets that they refer to. ``rules`` is the total number of rules in
+    both. If ``uses_hosts`` is true, the translation is outdated when the hosts' addresses change.
     """
 
     steps: tuple[Command, ...]
@@ -114,9 +124,9 @@ def translate(
 
 
 def _numbered(policy: Policy, path: Path) -> list[Rule]:
-    """Return a policy's rules, each with its number as its name.
+    """Return a policy's rules for a path, each named after its number for use in comments.
 
-    The rules of a NetworkPolicy have no order, so those with the same ports become one.
+    The rules of a NetworkPolicy have no order, so rules with the same ports are merged into one.
     """
     rules = policy.rules[path.direction]
     if policy.tier is not Tier.NETWORK:
@@ -139,7 +149,7 @@ def _verdict(
     policy: Policy, rule: Rule, traffic: Traffic, parts: Parts, *, audited: bool
 ) -> list[Command]:
     match rule.action:
-        case Action.ACCEPT if traffic.path is Path.GROUPS:  # these are packets, not connections
+        case Action.ACCEPT if traffic.path is Path.GROUPS:  # the counter is for connections only
             return [_ACCEPT]
         case Action.ACCEPT:
             parts.counters.add(name := counter_name(policy, ACCEPTED))
@@ -153,7 +163,7 @@ def _verdict(
 def _deny(
     policies: Sequence[Policy], reason: str, traffic: Traffic, parts: Parts, *, audited: bool
 ) -> Command:
-    """Return the verdict that leads to a chain which denies packets for this reason."""
+    """Add a chain that denies packets for this reason, and return the ``goto`` to that chain."""
     names = [counter_name(each, AUDITED if audited else DENIED) for each in policies]
     parts.counters.update(names)
     path, family = traffic.path, traffic.family
@@ -164,7 +174,7 @@ def _deny(
     counters: list[Command] = [{"counter": name} for name in names] or [{"counter": None}]
     log: Command = {"log": {"group": LOG_GROUP, "prefix": prefix}}
     rules = [[{"set": update}, _REASON_LIMIT, log], [*counters, verdict]]
-    if path is Path.GROUPS:  # the bridge floods unicast for other pods, too
+    if path is Path.GROUPS:  # the bridge also floods unicast for other pods; do not log or count it
         rules.insert(0, [_IS_UNICAST, verdict])
     return {"goto": {"target": parts.add_chain("x", ({"expr": each} for each in rules))}}
 
@@ -172,7 +182,7 @@ def _deny(
 def entry(
     policies: Sequence[tuple[Policy, Translation]], traffic: Traffic, audited: frozenset[Tier]
 ) -> tuple[str, Parts]:
-    """Return the first chain for pods that exactly these policies select, and the parts it adds."""
+    """Build the entry chain for pods that exactly these policies select; return name and parts."""
     parts, path, family = Parts(), traffic.path, traffic.family
     steps = {
         tier: [step for each, found in policies if each.tier is tier for step in found.steps]
@@ -180,7 +190,8 @@ def entry(
     }
     rules: list[Command] = []
     if family is Family.IPV6 and any(each.tier not in audited for each, _ in policies):
-        # conntrack has reassembled all others; these could hide their ports from a Deny rule
+        # Conntrack has reassembled all regular fragments. Any that remain could hide their ports
+        # from a Deny rule.
         denial = _deny((), "nested or truncated fragment", traffic, parts, audited=False)
         rules.append({"expr": [_IS_FRAGMENT, denial]})
     if steps[Tier.ADMIN]:
@@ -201,7 +212,7 @@ def entry(
 
 
 def entry_of_unknown(traffic: Traffic, *, audited: bool) -> tuple[str, Parts]:
-    """Return a first chain that denies everything, for pods whose labels are not known yet."""
+    """Build an entry chain that denies everything, for pods whose labels are not known yet."""
     parts = Parts()
     denial = _deny((), "pod not known yet", traffic, parts, audited=audited)
     return parts.add_chain(_kind(traffic.path), [{"expr": [denial]}]), parts

@@ -1,10 +1,12 @@
-"""All policies for the pods of this host, as two nftables tables. Without I/O.
+"""Compiles the policies that select this host's pods into two nftables tables. Sans-IO.
 
-    selection ─▶ translation of each policy ─▶ limits ─▶ entry chains ─▶ layout
+The steps are in these modules of the package:
 
-A policy is translated once for each path and family, however many pods it selects, and its
-translations are kept as long as it is in use. Pods with the same policies share a profile, so that
-the work for each pod is only to list its addresses and ports.
+    selection ─▶ chains (each policy) ─▶ limits ─▶ chains (each pod's entry chain) ─▶ layout
+
+A policy is translated once for each kind of traffic (such as IPv4 ingress), however many pods it
+selects. Its translations are cached for as long as it selects a local pod. Pods with the same
+policies share a :class:`Profile`, so the only work for each pod is to list its addresses and ports.
 """
 
 from __future__ import annotations
@@ -39,17 +41,18 @@ from weftnet.policy.rules.nodes import denying_only_nodes
 
 #: Name of the tables of :meth:`Compiler.trial`.
 _TRIAL: Final = f"{NAME}_trial"
-#: Some traffic, and whether denials are only reported.
+#: The key of a policy's translation: the kind of traffic, and whether audit mode applies.
 _Use = tuple[Traffic, bool]
-#: What decides about an entry chain: traffic, audited tiers, and the policies by ``id()``.
+#: The key of an entry chain: kind of traffic, tiers in audit mode, and the ``id()`` of each policy.
 _EntryKey = tuple[Traffic, frozenset[Tier], tuple[int, ...]]
 
 
 @dataclass(slots=True)
 class _Known:
-    """A policy in use; holding it keeps its ``id()`` from being reused.
+    """The cached translations of one policy.
 
-    ``costs`` has the number of pods and namespaces that were examined for each of its sets.
+    The cache is keyed by ``id(policy)``. Holding ``policy`` here keeps that ID from being reused.
+    ``costs`` maps each of the policy's sets to the number of pods and namespaces examined for it.
     """
 
     policy: Policy
@@ -67,10 +70,10 @@ class Compiler:
         self._hosts = Hosts({}, ())
         self._rules = Rules((), {})
         self._known: dict[int, _Known] = {}
-        #: The first chains, each with the translations that it was made of.
+        #: The cached entry chains: the translations that each was built from, its name and parts.
         self._entries: dict[_EntryKey, tuple[list[tuple[Policy, Translation]], str, Parts]] = {}
         self._local_pods: list[Pod] = []
-        #: What the last tables enforce in place of the policies that do not fit, by their names.
+        #: Name of a policy that could not be installed → the fail-closed policy that replaces it.
         self.closed: dict[str, Policy] = {}
 
     def compile(
@@ -84,9 +87,9 @@ class Compiler:
     ) -> Tables:
         """Return the tables for the pods of this host.
 
-        ``filtered`` are the families whose bridged packets traverse the inet table. ``refused`` has
-        the policies that the kernel does not take, with its reasons. A pod that is not in the index
-        is isolated if any policy may select it.
+        ``filtered`` are the families whose bridged packets traverse the inet table. ``refused``
+        has the kernel's error for each policy that it has refused. A pod that is not in the pod
+        index has unknown labels, and is isolated if any policy could select it.
         """
         self._begin(rules, node_addresses)
         index = self._pod_index.pods
@@ -121,7 +124,7 @@ class Compiler:
         return [each.policy for each in ordered]
 
     def trial(self, policies: Iterable[Policy]) -> list[Table]:
-        """Return tables without hooks, with only the chains of some installed policies."""
+        """Return unhooked tables with only these policies, to test if the kernel accepts them."""
         parts = {ROUTED: Parts(), BRIDGED: Parts()}
         for policy in policies:
             for (traffic, _), each in self._known[id(policy)].translations.items():
@@ -129,7 +132,7 @@ class Compiler:
         return [self._table(table, _TRIAL, each) for table, each in parts.items()]
 
     def _begin(self, rules: Rules, node_addresses: tuple[str, ...]) -> None:
-        """Drop the translations that new settings or addresses of hosts have outdated."""
+        """Drop the cached translations that a change of settings or host addresses has outdated."""
         if rules.modes != self._rules.modes:
             self._known = {}
         self._rules = rules
@@ -142,9 +145,9 @@ class Compiler:
             known.translations = {use: each for use, each in kept if not each.uses_hosts}
 
     def _admit(self, selections: Iterable[Selection], refused: Mapping[str, str]) -> None:
-        """Translate the policies in use, and close those that cannot be installed."""
+        """Translate the policies in use, and put those that cannot be installed into ``closed``."""
         before, self._known = self._known, {}
-        #: Family → policy → the number of entry chains that need it, by use.
+        #: Family → ``id()`` of a policy → how many entry chains need each of its translations.
         uses: dict[Family, dict[int, Counter[_Use]]] = {}
         for each in selections:
             of_policies = uses.setdefault(each.traffic.family, {})
@@ -194,7 +197,7 @@ class Compiler:
         return chains.translate(policy, traffic, self._hosts, audited=audited, rules_max=rules_max)
 
     def _entry(self, key: _EntryKey, selection: Selection, parts: Mapping[str, Parts]) -> str:
-        """Add all that a selection needs to its table's parts; return its first chain."""
+        """Add a selection's chains and sets to ``parts``; return the name of its entry chain."""
         traffic, into = selection.traffic, parts[_table_of(selection.traffic)]
         translated: list[tuple[Policy, Translation]] = []
         for policy in selection.policies:
@@ -216,12 +219,12 @@ class Compiler:
     def _subjects(
         self, pods: Iterable[LocalPod], selected: Mapping[LocalPod, Profile], parts: Parts
     ) -> dict[str, Subject]:
-        """Return the pods by their addresses, with the domain names that their chains look up."""
+        """Map each local pod's addresses to the pod and the ``domainNames`` peers of its rules."""
         profiles = set(selected.values()) if parts.domains else ()
         peers: dict[Profile | None, frozenset[Domains]]
         peers = {each: frozenset(self._domains_of(each)) for each in profiles}
         none = frozenset[Domains]()
-        # the names of the ports differ for each sandbox
+        # each sandbox has its own interface names, so key and names together identify it
         return {
             address: Subject(
                 " ".join((pod.key, *pod.ports)), peers.get(selected.get(pod), none), pod.addresses
@@ -253,11 +256,14 @@ class Compiler:
 def _entries(
     selected: Mapping[LocalPod, Profile], names: Mapping[_EntryKey, str], parts: Mapping[str, Parts]
 ) -> Entries:
-    """Return the first chain for each address or port; add those of unknown pods to ``parts``."""
+    """Map each pod's addresses or bridge ports to its entry chains, for each kind of traffic.
+
+    The entry chains of pods with unknown labels are built here, and added to ``parts``.
+    """
     entries: dict[Traffic, dict[str, str]] = {}
 
     def targets_of(profile: Profile) -> Iterator[tuple[dict[str, str], Family | None, str]]:
-        """Yield a map, the family of its keys unless these are ports, and the chain."""
+        """Yield each verdict map, the family of its keys (None for ports), and the entry chain."""
         for each in profile.selections:
             traffic = each.traffic
             if each.is_known:

@@ -1,11 +1,12 @@
-"""Installation of the compiled tables, and their repair when another program changes them.
+"""Installs the compiled policy tables in nftables, and restores them if another program edits them.
 
-The kernel gives each nftables transaction a generation number and reports it with each change. So
-the enforcer recognises its own changes without listing its tables, which may be large. After a
-change that may be another program's, it replaces both tables.
+The kernel gives each nftables transaction a generation number, and includes it in each change
+notification. The enforcer uses these numbers to recognise its own changes, so it never has to list
+its tables, which may be large. If a change may have come from another program, the enforcer
+replaces both tables.
 
-The rules stay in the kernel when this process ends. The next one replaces them in a single
-transaction.
+The rules stay in the kernel when this process ends. The next process replaces them atomically, in
+a single transaction.
 """
 
 from __future__ import annotations
@@ -47,16 +48,17 @@ from weftnet.policy.kernel.tables import Table
 log = logging.getLogger(__name__)
 
 _RETRY_S: Final = 2.0
-#: So many repairs within a minute mean that another program reverts each of them.
+#: _REPAIRS_MAX repairs within _REPAIRS_WITHIN_S mean that another program keeps reverting them.
 _REPAIRS_MAX: Final = 20
 _REPAIRS_WITHIN_S: Final = 60.0
 _CONFLICT_PAUSE_S: Final = 5.0
 
 
 class Enforcer:
-    """The owner of the two tables; they are not touched before the first :meth:`apply`.
+    """The owner of the two policy tables. It does not touch them before the first :meth:`apply`.
 
-    ``prepare`` is awaited before each transaction, with True if that replaces the tables.
+    ``prepare`` is awaited before each transaction. Its argument is True if the tables in the kernel
+    are unknown and will be replaced entirely.
     """
 
     def __init__(self, prepare: Callable[[bool], Awaitable[None]] | None = None) -> None:
@@ -65,7 +67,7 @@ class Enforcer:
         self._wanted: Tables | None = None
         #: The tables in the kernel, None if these are not known.
         self._present: Tables | None = None
-        #: True if the last computation has raised, and if a watch has begun before.
+        #: Whether the last ``compute`` has raised, and whether ``_watch`` has run before.
         self._has_failed = self._has_watched = False
         self._own = OwnChanges()
         self._missing = nft.MissingParts()
@@ -79,11 +81,14 @@ class Enforcer:
 
     @property
     def missing(self) -> frozenset[Part]:
-        """The parts of nftables that the tables do without."""
+        """The nftables features that the kernel lacks. Rules that need them are left out."""
         return self._missing.parts
 
     async def probe_missing(self, *, at_once: bool = False) -> None:
-        """Add the rules of parts that the kernel has got meanwhile; by default once a minute."""
+        """Check whether missing nftables features have appeared, and if so install their rules.
+
+        Without ``at_once``, the check runs at most once a minute.
+        """
         if not self.missing:
             return
         async with self._lock:
@@ -93,8 +98,8 @@ class Enforcer:
     async def apply(self, compute: Callable[[], Tables]) -> None:
         """Compute tables in a worker thread, and apply them in place of the current ones.
 
-        Live sets may be changed only by ``compute``, during which no repair reads them. If it
-        raises, the current rules stay, and the next tables replace them whole.
+        Only ``compute`` may change live sets, because no repair reads them while it runs. If
+        ``compute`` raises, the current rules stay, and the next call replaces the tables entirely.
 
         Raises:
             NftError: the kernel refused; the current rules stay, and :meth:`watch` tries again.
@@ -108,7 +113,7 @@ class Enforcer:
             await self._install()
 
     async def refusal(self, compute: Callable[[], Iterable[Table]]) -> str:
-        """Return why the kernel would refuse some tables; "" if it would take them.
+        """Check tables in a dry run. Return the kernel's error, or "" if it would accept them.
 
         Raises:
             NftError: nft cannot be started.
@@ -130,7 +135,7 @@ class Enforcer:
         """Return whether the kernel may have the tables, perhaps of an earlier process."""
         try:
             return any(each["chain"]["table"] == NAME for each in await nft.list_chains())
-        except NftError:  # the first transaction reports it
+        except NftError:  # the first transaction will report the error
             return True
 
     async def counters(self) -> dict[str, int]:
@@ -158,7 +163,7 @@ class Enforcer:
             events = sockets.enter_context(NftEvents())
             self._writer = sockets.enter_context(ElementWriter())
             sockets.callback(setattr, self, "_writer", None)
-            if is_repeated and self._wanted is not None:  # nobody has watched in between
+            if is_repeated and self._wanted is not None:  # changes since the last watch were missed
                 async with self._lock:
                     await self._replace()
             while True:
@@ -171,9 +176,9 @@ class Enforcer:
     async def _repair(self, changes: list[TableChange], *, lost: bool) -> None:
         if not (lost or self.problem or any(map(_is_ours, changes))):
             return
-        # later changes are queued, and are examined in their turn
+        # notifications were lost at most up to the current generation; later ones will be queued
         lost_until = read_generation() if lost else None
-        async with self._lock:  # one of our transactions may be in flight, still unrecorded
+        async with self._lock:  # wait for a running transaction of ours to record its generation
             external = self._is_external(changes, lost_until)
             if self._wanted is None or not (external or self.problem):
                 return
@@ -205,11 +210,11 @@ class Enforcer:
             await anyio.sleep(_CONFLICT_PAUSE_S)
         recent.append(now)
 
-    # --- under the lock --------------------------------------------------------------------------
+    # --- called with the lock held ---------------------------------------------------------------
 
     async def _replace(self) -> None:
         self._present = None
-        with suppress(NftError):  # logged, and watch tries again
+        with suppress(NftError):  # the error is logged, and watch() tries again
             await self._install()
 
     async def _install(self) -> None:
@@ -242,7 +247,7 @@ class Enforcer:
         await self._own.transact(await run_in_thread(lambda: reduced(commands(), missing)))
 
     async def _change(self, present: Tables, wanted: Tables, changed: list[ChangedSet]) -> bool:
-        """Change only what differs; return False if the kernel's tables are not ``present``."""
+        """Write the differences from ``present`` to ``wanted``. Return False if that fails."""
         try:
             elements = _element_changes(changed) if wanted is present else None
             if elements is None or self._writer is None:
@@ -263,7 +268,7 @@ class Enforcer:
 
 
 def _element_changes(changed: list[ChangedSet]) -> list[ElementChange] | None:
-    """Return the changes of live sets; None if they are too many for one datagram."""
+    """Return the changes of live sets, or None if they do not fit into one netlink datagram."""
     if sum(len(live.deleted) + len(live.added) for *_, live in changed) > ELEMENTS_MAX:
         return None
     return [

@@ -1,4 +1,9 @@
-"""The hosts' addresses in the pod network, which blocks treat as their Nodes. Without I/O."""
+"""Computes the address ranges of policy rules, taking the hosts' own addresses into account.
+
+A host reaches pods from its address in the pod network, its *alias*. Policies, however, name a host
+by the address of its Node. So a block of addresses (``ipBlock``, ``networks`` or ``nodes``) that
+contains a Node's address must match the Node's aliases too. Sans-IO.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +19,15 @@ from weftnet.policy.rules.addresses import Range, address_of, number_of, ranges_
 from weftnet.policy.rules.fields import merged, subtract
 from weftnet.policy.rules.model import Block
 
-#: A gap of up to so many addresses between two ranges counts as single holes.
+#: Two ranges with a gap of at most this many addresses are merged, and the gap is listed as holes.
 _HOLES_MAX: Final = 16
 
 
 class RangeSet(NamedTuple):
-    """Addresses as few ranges with many holes, each kind with the name of its set.
+    """A set of addresses, stored as two nftables sets: a few ranges, and the holes in those ranges.
 
-    Each run of ``nft`` reads all sets of ranges from the kernel, but no set of single addresses.
+    The number of ranges is kept small because each run of ``nft`` reads all sets of ranges from the
+    kernel. It does not read sets of single addresses, such as the holes.
     """
 
     ranges_name: str
@@ -32,10 +38,11 @@ class RangeSet(NamedTuple):
 
 @dataclass(frozen=True)
 class Hosts:
-    """The Node's address for each address of a host in the pod network, and those of our own Node.
+    """The addresses of the cluster's hosts, and the ranges that are left for pods.
 
-    ``own`` is empty while they are not known. ``pod_ranges`` are the addresses that pods may have,
-    and ``only_pods`` those that nothing else has.
+    ``aliases`` maps each alias to the address of its Node. ``own`` are the addresses of this host's
+    Node, and is empty until they are known. ``pod_ranges`` are the addresses that pods may have.
+    ``only_pods`` are the addresses that nothing but a pod can have.
     """
 
     aliases: Mapping[str, str]
@@ -64,7 +71,7 @@ class Hosts:
         for block in set(blocks):
             ranges, without = (ranges_in(each, family) for each in (block.ranges, block.without))
             found += subtract(ranges, merged(self._aliases(without)))
-            # a selected Node may have no address of this family, though its host has
+            # a selected Node may have an alias in this family, but no address of its own in it
             whole += ranges if block.nodes is None else block.ranges
         return ranges_in(merged([*found, *self._aliases(merged(whole))]), family)
 
@@ -76,7 +83,7 @@ class Hosts:
 
 
 def _sets(ranges: Iterable[Range]) -> dict[Family, RangeSet]:
-    """Return the sets for each family that has ranges."""
+    """Return a :class:`RangeSet` for each family that occurs in the ranges."""
     found, ordered = {}, list(ranges)
     for family in Family:
         spans: list[Range] = []

@@ -1,23 +1,27 @@
-"""The two nftables tables around the policies' chains: hooks, maps and fixed rules. Without I/O.
+"""The fixed structure of the two nftables tables for network policy: hooks, maps, rules. Sans-IO.
 
-The inet table filters connections after a Service's DNAT and before SNAT. Verdict maps lead from a
-local pod's address to its chains. Egress and ingress have base chains of their own, so that
-"accept" for one end still leads to the other. A pod that no policy selects is not in the maps.
-Bridged packets reach this table through br_netfilter. A third map is for connections to the host
-itself.
+The policies' own chains come from :mod:`weftnet.policy.kernel.chains`. This module adds the rules
+that lead packets to them. A *selected* pod is a pod of this host that some policy selects.
 
-The bridge table closes the other paths on one Ethernet segment. Pods under a policy exchange only
-ARP and the families of their addresses with other pods and with their host. Multicast and broadcast
-frames, except IGMP, reach a pod only if its policies allow their sender. While a family's bridged
-packets bypass the inet table, they are dropped between these pods and others.
+The inet table filters new connections, after a Service's DNAT and before SNAT. Bridged packets
+reach it through br_netfilter. Verdict maps lead from a selected pod's address to its chains: one
+map for ingress, one for egress, and one for connections to the host itself. Egress and ingress have
+separate base chains, so that a packet accepted for one end is still checked for the other end.
 
-In IPv6 every interface also has a link-local address, which no map and no selector knows. So these
-pods send and receive only with their own addresses, and with no link-local peer. Neighbour
-discovery and MLD are exempt. Unlike ARP they traverse the inet table, where they are untracked.
+The bridge table blocks the traffic on the Ethernet segment that the inet table does not see:
 
-Rules, sets and maps of a family exist only while a selected pod has an address of it.
+- A selected pod can exchange only ARP, and IP of the families in which it has an address, with
+  other pods and with its host.
+- Multicast and broadcast, except IGMP, reach a selected pod only if its policies allow the sender.
+- If bridged packets of a family bypass the inet table, all packets of that family between a
+  selected pod and other pods are dropped.
+- Every IPv6 interface also has a link-local address, which is in no map and no selector's set. So a
+  selected pod may send and receive only with its assigned addresses, and never with a link-local
+  peer. Neighbour discovery and MLD are exempt. Unlike ARP, these two also traverse the inet table,
+  where they need an accept rule because conntrack does not track them.
 
-The rules of both tables work without a running Weftnet process.
+The rules, sets and maps of a family exist only while a selected pod has an address in that family.
+Both tables keep working when no Weftnet process runs.
 """
 
 from __future__ import annotations
@@ -53,10 +57,10 @@ from weftnet.policy.kernel.tables import (
 
 NAME: Final = POLICY_TABLE
 ROUTED, BRIDGED = POLICY_FAMILIES
-#: Without one of these parts of nftables, running pods get :func:`reduced` rules, and no other
-#: starts under a policy.
+#: The nftables features that full enforcement needs. If the kernel lacks one, running pods get
+#: :func:`reduced` rules, and no new pod that a policy selects may start.
 ESSENTIAL: Final = frozenset({Part.BRIDGE, Part.FIB_INET})
-#: The others are only for the log of denials.
+#: All features without which the tables can be installed. LOG and LIMIT serve only to log denials.
 OPTIONAL: Final = ESSENTIAL | {Part.LOG, Part.LIMIT}
 _MAPS: Final = {
     Path.INGRESS: "ingress",
@@ -67,9 +71,9 @@ _MAPS: Final = {
 _PORTS_SET: Final = "ports"
 _OWN_SET: Final = "own"
 _FILTER: Final = -5
-#: After IPVS, which takes the packets for Services from the input hook.
+#: This priority is after IPVS, which takes the packets for Services from the input hook.
 _INPUT_FILTER: Final = 105
-#: Just before ebtables' filter.
+#: This priority is just before the filter table of ebtables.
 _BRIDGE_FILTER: Final = -201
 _IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
 _OIFNAME: Final[Command] = {"meta": {"key": "oifname"}}
@@ -88,7 +92,7 @@ _TO_DISCOVERY: Final[list[Command]] = [
     match({"meta": {"key": "l4proto"}}, _ICMPV6),
     {"jump": {"target": _DISCOVERY}},
 ]
-#: Without IGMP the router would not know of a pod's groups. Like MLD, it is never routed.
+#: Accept IGMP, by which the router learns a pod's multicast groups. Like MLD, it is never routed.
 _IGMP: Final[list[Command]] = [
     match(payload("ip", "protocol"), 2),
     match(payload("ip", "ttl"), 1),
@@ -97,14 +101,14 @@ _IGMP: Final[list[Command]] = [
 ]
 
 _Rule = list[Command]
-#: The first chain for each address or port.
+#: Kind of traffic → a pod's address or bridge port → the name of the pod's entry chain.
 Entries = Mapping[Traffic, Mapping[str, str]]
 #: A live set with its table's family, its name and its type.
 ChangedSet = tuple[str, str, SetOf, LiveSet]
 
 
 class Tables(msgspec.Struct, frozen=True):
-    """The two tables, and the number and families of this host's pods that policies select."""
+    """The inet and bridge tables, with the number and the address families of the selected pods."""
 
     routed: Table = msgspec.field(default_factory=lambda: Table(ROUTED, NAME))
     bridged: Table = msgspec.field(default_factory=lambda: Table(BRIDGED, NAME))
@@ -122,7 +126,7 @@ class Tables(msgspec.Struct, frozen=True):
         return not self.routed.chains
 
     def enforces(self, port: str) -> bool:
-        """Return whether a policy selects the pod at a port, and is not only audited."""
+        """Return whether the pod at a bridge port is under a policy that is not in audit mode."""
         _, ports = self.bridged.sets.get(_PORTS_SET, _ports(()))
         return port in (ports.elements if isinstance(ports, LiveSet) else ports)
 
@@ -157,7 +161,8 @@ class Tables(msgspec.Struct, frozen=True):
 def reduced(commands: list[Command], missing: Collection[Part]) -> list[Command]:
     """Return a transaction for a kernel that lacks some of the ``OPTIONAL`` parts of nftables.
 
-    Without ``fib``, the host's own packets to a pod count as relayed ones, and policies apply.
+    Without ``fib``, the rules cannot distinguish the host's own packets from those that IPVS sends
+    on for other clients. Policies then apply to the host's packets too.
     """
     if Part.FIB_INET in missing:
         commands = [_without_match(each, _NOT_FROM_HOST) for each in commands]
@@ -174,7 +179,7 @@ def _without_match(command: Command, unwanted: Command) -> Command:
 
 
 def routed_table(content: Table, entries: Entries, pods: Collection[LocalPod]) -> Table:
-    """Complete the inet table for the pods that policies select."""
+    """Add base chains and verdict maps to ``content``, the policies' part of the inet table."""
     sets, chains = dict(content.sets), dict(content.chains)
     known = [[match({"ct": {"key": "state"}}, ["established", "related"], "in"), _ACCEPT]]
     no_pods: list[_Rule] = []
@@ -224,7 +229,10 @@ def bridged_table(
     *,
     filtered: Collection[Family],
 ) -> Table:
-    """Complete the bridge table; ``enforced`` are those of the pods that are not only audited."""
+    """Add base chains and verdict maps to ``content``, the policies' part of the bridge table.
+
+    ``pods`` are all selected pods. ``enforced`` are those with a policy that is not in audit mode.
+    """
     families = _families(entries)
     sets: dict[str, Set] = {_PORTS_SET: _ports(enforced), **content.sets}
     chains = dict(content.chains)
@@ -264,13 +272,16 @@ def bridged_table(
 
 
 def _usual(family: Family) -> Iterator[_Rule]:
-    """Yield the two rules that accept nearly all frames, and leave them to the inet table."""
+    """Yield two rules that accept unicast to the router or to a selected pod's own address.
+
+    These are nearly all frames. The inet table filters them.
+    """
     yield [match(_OIFNAME, ROUTER_PORT), _ACCEPT]
     yield [_is_own(_OIFNAME, DADDR, family), _ACCEPT]
 
 
 def _ipv6_chains(*, filtered: bool) -> dict[str, Chain]:
-    """Return the bridge table's chains that keep pods to the addresses that policies know."""
+    """Return the bridge table's IPv6 chains, which restrict pods to their assigned addresses."""
     family = Family.IPV6
     saddr, daddr = SADDR[family], DADDR[family]
     sent = [
@@ -286,7 +297,7 @@ def _ipv6_chains(*, filtered: bool) -> dict[str, Chain]:
         to_unknown,
         [_lookup(_OIFNAME, Traffic(Path.GROUPS, family))],
     ]
-    # the host routes packets for any address that a pod answers for
+    # the host would route to any address for which a pod answers a neighbour solicitation
     leaving = [
         [match(_ETHER_TYPE, family.nft, "!="), _ACCEPT],
         *_usual(family),
@@ -335,7 +346,7 @@ def _ports(pods: Iterable[LocalPod]) -> Set:
 
 
 def _around(addresses: Collection[str]) -> Network:
-    """Return the smallest network that has all the addresses, which are of one family."""
+    """Return the smallest network that contains all the addresses. They must be of one family."""
     found = list(map(pack, addresses))
     first, last = ip_address(min(found)), ip_address(max(found))
     differing_bits = (int(first) ^ int(last)).bit_length()

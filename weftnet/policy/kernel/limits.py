@@ -1,11 +1,13 @@
-"""The share of the kernel's rules that the policies of one namespace may take. Without I/O.
+"""Limits on the nftables rules and sets that the policies of one namespace may use. Sans-IO.
 
-All policies of a node are installed by one transaction, for which pods wait before they start. The
-limits keep that to a few seconds, whatever one tenant writes. They count only the policies that
-select pods of this node, and treat all ClusterNetworkPolicies as one namespace. Each family is
-counted by itself, so that a policy that fits still does once its pods have IPv6, too.
+A node installs all its policies in one transaction, and new pods wait for it before they start. The
+limits keep that transaction to a few seconds, whatever policies one namespace contains.
 
-Source of truth: docs/reference/policy.md#limits.
+Only policies that select pods of this node are counted. All ClusterNetworkPolicies together count
+as one namespace. IPv4 and IPv6 are counted separately, so a policy that fits does not stop fitting
+when its pods get IPv6 addresses too.
+
+Ref: docs/reference/policy.md#limits.
 """
 
 from __future__ import annotations
@@ -22,14 +24,17 @@ from weftnet.policy.rules.model import Action, Policy, Rule, Tier
 RULES_MAX: Final = 50_000
 SETS_MAX: Final = 2_000
 ELEMENTS_MAX: Final = 200_000
-#: A rule may name all pods, so the limit of elements grows with the cluster.
+#: A rule may select all pods, so the limit on set elements grows by this number for each pod.
 ELEMENTS_PER_POD: Final = 5
-#: All namespaces together may take so many times as much as one.
+#: The limits of the whole node, as a multiple of the limits of one namespace.
 NODE_SHARES: Final = 3
 
 
 class Size(msgspec.Struct, frozen=True):
-    """What a policy needs: nftables rules, and the number of elements of each set by any key."""
+    """The size of a policy: its number of nftables rules, and the number of elements in each set.
+
+    The keys of ``sets`` only serve to recognise a set that several policies share.
+    """
 
     rules: int
     sets: Mapping[object, int]
@@ -37,7 +42,7 @@ class Size(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class _Account:
-    """What some policies need together; they share sets."""
+    """The resources that a group of policies uses. A set that they share is counted once."""
 
     elements_max: int
     shares: int = 1
@@ -46,7 +51,7 @@ class _Account:
     sets: set[object] = field(default_factory=set)
 
     def with_policy(self, size: Size) -> dict[str, tuple[int, int]]:
-        """Return the amount and the limit of each resource, if one more policy is added."""
+        """Return each resource's use and limit, as they would be with one more policy."""
         new = [count for key, count in size.sets.items() if key not in self.sets]
         return {
             "nftables rules": (self.rules + size.rules, RULES_MAX * self.shares),
@@ -55,7 +60,7 @@ class _Account:
         }
 
     def add(self, size: Size) -> str:
-        """Add a policy if it fits; else return the limit that it exceeds."""
+        """Add a policy and return "". If it does not fit, return the exceeded limit as text."""
         amounts = self.with_policy(size)
         for name, (amount, limit) in amounts.items():
             if amount > limit:
@@ -65,20 +70,21 @@ class _Account:
         return ""
 
     def share(self, size: Size) -> float:
-        """Return the largest part of any limit that is used with one more policy."""
+        """Return the highest ratio of use to limit, as it would be with one more policy."""
         return max(amount / limit for amount, limit in self.with_policy(size).values())
 
 
 def elements_max(pod_count: int) -> int:
-    """Return one namespace's limit of set elements in a cluster of so many pods."""
+    """Return one namespace's limit of set elements in a cluster with ``pod_count`` pods."""
     return ELEMENTS_MAX + ELEMENTS_PER_POD * pod_count
 
 
 def over_limits(sizes: Iterable[tuple[Policy, Size]], pod_count: int) -> dict[str, str]:
     """Return the policies that do not fit, each with the reason.
 
-    Small policies are admitted before large ones, and those of modest namespaces before others. So
-    the result does not depend on the order of changes, and is the same after a restart.
+    Within a namespace, small policies are admitted first. On the node, ClusterNetworkPolicies are
+    admitted first, and then the namespaces that use the least. The result therefore does not depend
+    on the order in which policies were created, and is the same after a restart.
     """
     refused: dict[str, str] = {}
     accounts: dict[str, _Account] = {}
@@ -99,9 +105,9 @@ def over_limits(sizes: Iterable[tuple[Policy, Size]], pod_count: int) -> dict[st
 
 
 def closed(policy: Policy, reason: str) -> Policy:
-    """Return what is enforced in place of a policy that cannot be installed.
+    """Return the fail-closed policy that replaces a policy which cannot be installed.
 
-    A NetworkPolicy isolates its pods and allows nothing. Another one denies everything.
+    A NetworkPolicy still isolates its pods, but allows nothing. A ClusterNetworkPolicy denies all.
     """
     rules = () if policy.tier is Tier.NETWORK else (Rule(1, Action.DENY),)
     problem = f"it is not installed, and allows nothing: {reason}"

@@ -1,11 +1,13 @@
-"""The peers and ports of a rule as conditions of nftables rules. Sans-IO.
+"""Translates the peers and ports of a policy rule to nftables match expressions. Sans-IO.
 
-The kernel finds sets by a linear search, so the time for a transaction grows with the square of
-their number. A few addresses or ports are therefore compared one by one, in a rule each, and more
-are in a named set, which all rules with the same content share. No set is anonymous.
+The kernel finds a set by a linear search, so the duration of a transaction grows with the square of
+the number of sets. This module therefore uses few sets. A short list of addresses or ports becomes
+one nftables rule for each item. A longer list becomes a named set, which all rules with the same
+list share. No anonymous sets are used.
 
-Rules are tested one after the other for each new connection. So many rules without an order are
-pooled: their networks and ports become elements of one hash set for each prefix length.
+The kernel tests rules one after the other for each new connection. If a NetworkPolicy has many
+rules, they are therefore *pooled*: their networks and ports become the elements of hash sets, one
+set for each prefix length. This is possible because the rules of a NetworkPolicy have no order.
 """
 
 from __future__ import annotations
@@ -49,27 +51,28 @@ from weftnet.policy.rules.model import (
 )
 from weftnet.policy.rules.nodes import DNS_PORT, judge_own_host
 
-#: Conditions that all have to hold.
+#: A list of conditions, all of which must be true.
 Match = list[Command]
 _T = TypeVar("_T")
 
-#: The set with the pods and learned addresses of recent connections.
+#: The set of (pod address, destination) pairs that a ``domainNames`` rule has recently matched.
 USED_SET: Final = "used"
 SADDR: Final = {each: payload(each.nft, "saddr") for each in Family}
 DADDR: Final = {each: payload(each.nft, "daddr") for each in Family}
 _PROTOCOL: Final[Command] = {"meta": {"key": "l4proto"}}
 _DPORT: Final = payload("th", "dport")
-#: Most ranges or selectors that are tested one by one.
+#: Maximum number of ranges or selectors that are tested one by one, instead of in a common set.
 _COMPARED_MAX: Final = 4
-#: Fewest rules that are pooled, and most elements that one of them may become.
+#: Minimum number of rules in a policy for pooling.
 POOLED_MIN: Final = 32
+#: A rule that would need more set elements than this is not pooled.
 _POOLED_ELEMENTS_MAX: Final = 16
-#: The pods whose labels are known, and those of their namespaces.
+#: Selects every pod whose labels, and whose namespace's labels, are known.
 _ATTRIBUTED: Final = (PodSelector(namespaces=Selector((Requirement(NAME_LABEL, EXISTS),))),)
 
 
 class Matcher:
-    """The conditions of rules for some traffic; the sets that they need are added to ``parts``."""
+    """Builds match conditions for one kind of traffic, and adds the sets they need to ``parts``."""
 
     def __init__(self, traffic: Traffic, hosts: Hosts, parts: Parts) -> None:
         self._path, self._family = traffic.path, traffic.family
@@ -81,16 +84,19 @@ class Matcher:
         self.uses_hosts = False
 
     def matches(self, rule: Rule) -> Iterator[Match]:
-        """Yield conditions of which one holds exactly for the packets that the rule matches.
+        """Yield alternative matches. The rule matches a packet if and only if one of them does.
 
-        Ports come first, since a comparison of numbers is faster than a set lookup.
+        Each match tests the ports first, since comparing numbers is faster than a set lookup.
         """
         if peers := list(self._peers(rule)):
             for ports in self._ports(rule):
                 yield from ([*ports, *each] for each in peers)
 
     def matches_unattributed(self, rule: Rule) -> Iterator[Match]:
-        """Yield the same conditions, but only for a peer whose address is unattributed."""
+        """Yield a rule's matches, restricted to peers whose address is *unattributed*.
+
+        Such an address is in the pods' range, but no known pod or host has it.
+        """
         if self._path is not Path.TO_NODE and self._unattributed:
             yield from ([*each, *self._unattributed] for each in self.matches(rule))
 
@@ -111,7 +117,10 @@ class Matcher:
         return conditions
 
     def pool(self, rules: Sequence[Rule]) -> tuple[list[Match], Sequence[Rule]]:
-        """Return conditions for the blocks of rules with single ports, and all that is left."""
+        """Pool the address blocks of those rules whose ports are all single numbers.
+
+        Return the matches for the pools, and the rules or parts of rules that were not pooled.
+        """
         if len(rules) < POOLED_MIN or self._path is Path.TO_NODE:
             return [], rules
         pools: dict[int, set[Element]] = {}
@@ -146,7 +155,7 @@ class Matcher:
             yield []
             return
         selectors = sorted({each for each in rule.peers if isinstance(each, PodSelector)}, key=repr)
-        # a set for each selector is shared by more rules than one for their combination
+        # prefer one set for each selector: more rules can share it than a set for a combination
         is_many = len(selectors) > _COMPARED_MAX
         for wanted in [tuple(selectors)] if is_many else [(each,) for each in selectors]:
             name = self._follow(self._parts.followed, "p", wanted)
@@ -167,7 +176,7 @@ class Matcher:
             yield from self._own_host(blocks) if is_own else self._blocks(blocks)
 
     def _follow(self, sets: dict[str, tuple[_T, Family]], prefix: str, content: _T) -> str:
-        """Add a set whose elements the compiler fills in; return its name."""
+        """Declare a set whose elements the compiler will fill in; return its name."""
         name = name_for(name_in(self._family, prefix), content)
         sets[name] = content, self._family
         return name
@@ -178,7 +187,7 @@ class Matcher:
         return self._ranges(self._peer, "b", BLOCKS[self._family], ranges)
 
     def _own_host(self, blocks: list[Block]) -> Iterator[Match]:
-        """Yield the conditions for this host's addresses (:mod:`weftnet.policy.rules.nodes`)."""
+        """Yield the matches for connections to this host (:mod:`weftnet.policy.rules.nodes`)."""
         node = preferred(self._hosts.own, self._family)
         judged = [(each, judge_own_host(each, node, self._family)) for each in blocks]
         if any(has_all for _, has_all in judged):
@@ -204,7 +213,7 @@ class Matcher:
         names = list(dict.fromkeys(each for each in rule.ports if isinstance(each, NamedPort)))
         if self._path is not Path.GROUPS:
             yield from map(self._named_port, names)
-        elif names and rule.action is not Action.ACCEPT:  # a group has no named ports: fail closed
+        elif names and rule.action is not Action.ACCEPT:  # multicast has no port names: fail closed
             yield []
 
     def _named_port(self, port: NamedPort) -> Match:

@@ -1,4 +1,4 @@
-"""The parts of a table that some policies need, and the traffic that they are for. Without I/O."""
+"""Two basic types of the policy compiler: kinds of traffic, and pieces of a table. Sans-IO."""
 
 from __future__ import annotations
 
@@ -38,11 +38,12 @@ class Traffic(msgspec.Struct, frozen=True):
 
 
 class Parts(msgspec.Struct):
-    """Chains, and everything that they refer to, by name.
+    """A piece of an nftables table: chains, and the counters and sets that they refer to, by name.
 
-    ``sets`` are fixed. ``followed`` depend on all pods of the cluster, and ``local_ports`` on those
-    of this host. ``domains`` depend on what these have resolved. These three have addresses of
-    one family.
+    ``sets`` have fixed elements. The other three maps only describe a set for one address family,
+    and the compiler fills in its elements. For ``followed`` they come from all known pods of the
+    cluster, for ``local_ports`` from the named ports of this host's pods, and for ``domains`` from
+    the addresses that this host's pods have resolved by DNS.
     """
 
     chains: dict[str, Chain] = msgspec.field(default_factory=dict)

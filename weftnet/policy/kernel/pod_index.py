@@ -1,8 +1,11 @@
-"""An index of the cluster's pods, and the sets of addresses that rules select. Without I/O.
+"""An index of the known pods, which keeps the address sets of policy rules up to date. Sans-IO.
 
-A set is computed once, from the pods that have one of the labels it asks for, and then follows each
-change. A changed pod is tested only against the selectors that name its namespace or one of its
-labels, so its cost depends neither on the number of pods nor on that of policies.
+Each pod selector and each named port in a rule has an nftables set. The index computes such a set
+once, by examining only the pods that have a label which the selector requires. After that it
+updates the set whenever a pod changes.
+
+A changed pod is tested only against the selectors that could match it, judging by its namespace and
+labels. The cost of a change thus depends on neither the number of pods nor the number of policies.
 """
 
 from __future__ import annotations
@@ -17,13 +20,14 @@ from weftnet.policy.rules.addresses import of_family
 from weftnet.policy.rules.labels import IN, NAME_LABEL, Labels, Selector
 from weftnet.policy.rules.model import NamedPort, Pod, PodSelector
 
-#: What a set holds: the addresses of the pods that any selector matches, or where pods listen.
+#: The definition of a set: the addresses of the pods that any of the selectors matches, or the
+#: address, protocol and port number of each pod that has the named port.
 Wanted = tuple[PodSelector, ...] | NamedPort
-#: A namespace, a label's key and its value; "" stands for any.
+#: The key under which a selector is indexed: namespace, label key and label value. "" means any.
 _Anchor = tuple[str, str, str]
 _ANY_LABEL: Final = ("", "")
 _NONE: Final = frozenset[str]()
-#: So many steps of an intersection of sets take the time of one test of a selector.
+#: This many steps of a set intersection take about as long as one test of a selector.
 _INTERSECTIONS_PER_TEST: Final = 20
 #: A set in use.
 _Followed = tuple[Wanted, Family, LiveSet]
@@ -31,20 +35,20 @@ _K = TypeVar("_K")
 
 
 class PodIndex:
-    """All pods that have a network of their own, and all namespaces.
+    """The known pods that are not on the host's network, all namespaces, and the sets in use.
 
-    Each set in use has the same name as in the kernel.
+    Each set has the same name here as in the kernel.
     """
 
     def __init__(self) -> None:
         self.pods: dict[str, Pod] = {}
-        #: Replaced at each change, so that readers may keep it.
+        #: Replaced, not modified, at each change, so that readers may keep a reference.
         self.namespaces: Mapping[str, Labels] = {}
         self._by_namespace: dict[str, set[str]] = {}
         self._by_label: dict[tuple[str, str], set[str]] = {}
         self._by_port: dict[str, set[str]] = {}
         self._sets: dict[str, _Followed] = {}
-        #: None after a change of the sets in use.
+        #: An index of ``_sets``. It is None after a change of ``_sets``, and is rebuilt on demand.
         self._followers: _Followers | None = None
 
     def change(
@@ -72,7 +76,7 @@ class PodIndex:
                 live.add(element)
 
     def set_for(self, name: str, wanted: Wanted, family: Family) -> Set:
-        """Return a set that follows all later changes."""
+        """Return the set with this name, computing it if it is new. It is kept up to date."""
         if name not in self._sets:
             self._sets[name] = wanted, family, LiveSet(self._compute(wanted, family))
             self._followers = None
@@ -80,7 +84,7 @@ class PodIndex:
         return kinds[family], self._sets[name][2]
 
     def cost(self, wanted: Wanted, limit: int) -> int:
-        """Return how many pods and namespaces are examined for a set; stop above ``limit``."""
+        """Count the pods and namespaces examined in computing a set; stop above ``limit``."""
         if isinstance(wanted, NamedPort):
             return len(self._by_port.get(wanted.name, ()))
         total = 0
@@ -96,7 +100,7 @@ class PodIndex:
         return len(self._sets[name][2].elements) if name in self._sets else 0
 
     def keep(self, names: Container[str]) -> None:
-        """Drop all other sets."""
+        """Drop all sets except those in ``names``."""
         for name in [name for name in self._sets if name not in names]:
             del self._sets[name]
             self._followers = None
@@ -125,8 +129,8 @@ class PodIndex:
                     yield from of_family(pod.addresses, family)
 
     def _candidates(self, selector: PodSelector) -> tuple[Collection[str], int]:
-        """Return few pods that include all selected ones, and the cost of finding them."""
-        # a selected pod is in one group of each of these
+        """Return a small superset of a selector's pods, and the cost of finding that superset."""
+        # each condition is a list of groups of pods, and a selected pod is in a group of each list
         conditions = [
             [self._by_label.get((each.key, value), _NONE) for value in each.values]
             for each in selector.pods.requirements
@@ -162,7 +166,7 @@ class PodIndex:
 
 
 class _Followers:
-    """The sets in use, by something that a pod must have to be in them."""
+    """The sets in use, indexed by the namespace, label or port name that their pods must have."""
 
     def __init__(self, sets: Iterable[_Followed]) -> None:
         self._selectors = defaultdict[_Anchor, list[tuple[PodSelector, Family, LiveSet]]](list)
@@ -198,7 +202,7 @@ def services(port: NamedPort, pod: Pod, family: Family) -> list[Element]:
 
 
 def _required_labels(selector: Selector) -> list[tuple[str, str]]:
-    """Return labels of which each selected pod has one."""
+    """Return a list of labels such that every selected pod has at least one of them."""
     for each in selector.requirements:
         if each.operator == IN:
             return [(each.key, value) for value in each.values]

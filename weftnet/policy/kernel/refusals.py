@@ -1,4 +1,9 @@
-"""The policies because of which the kernel refuses the tables, so that all others can go on."""
+"""Finds the policies that make the kernel refuse the nftables tables, so that the rest can load.
+
+All policies are installed in one transaction, so a single policy can make the whole transaction
+fail. This module finds such policies by bisection, with dry runs. The compiler then replaces them
+with policies that allow nothing.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +18,10 @@ from weftnet.policy.kernel.compiler import Compiler
 from weftnet.policy.kernel.enforcer import Enforcer
 from weftnet.policy.rules.model import Policy
 
-#: An unchanged policy is tried again after this time, since the cause may be a lack of memory.
+#: A refused policy is tried again after this time, since the kernel may only have lacked memory.
 RETRY_S: Final = 600.0
 
-#: Returns why the kernel refuses the chains of some policies; "" if it takes them.
+#: A dry run with some policies. It returns the kernel's error, or "" if the kernel accepts them.
 Trial = Callable[[Sequence[Policy]], Awaitable[str]]
 
 
@@ -30,7 +35,7 @@ class Refusals:
         self._refused: dict[str, tuple[Policy, str, float]] = {}
 
     def current(self, changed: Container[str]) -> Mapping[str, str]:
-        """Return the reason for each policy to leave out; ``changed`` ones get another try."""
+        """Return the refused policies, each with the reason. ``changed`` policies are retried."""
         now = anyio.current_time()
         self._refused = {
             key: each for key, each in self._refused.items() if key not in changed and each[2] > now
@@ -43,10 +48,10 @@ class Refusals:
         return min((until - now for _, _, until in self._refused.values()), default=None)
 
     async def search(self) -> bool:
-        """Search the last tables for policies that the kernel refuses; return whether it has."""
+        """Search the last compiled tables for policies that the kernel refuses; True if any."""
         try:
             found = await find_refused(self._compiler().installed(), self._trial)
-        except NftError:  # no fault of a policy
+        except NftError:  # nft cannot run, which is not the fault of a policy
             return False
         until = anyio.current_time() + RETRY_S
         for policy, reason in found:
@@ -59,10 +64,10 @@ class Refusals:
 
 
 async def find_refused(policies: Sequence[Policy], trial: Trial) -> list[tuple[Policy, str]]:
-    """Return the policies to leave out, each with the kernel's reason, by bisection.
+    """Find the policies to leave out by bisection, and return each with the kernel's error.
 
-    If only their sum is too much, that is the last one. The result is empty if the fault is not one
-    of the policies.
+    If both halves of a group are accepted but the whole group is not, its last policy is left out.
+    The result is empty if the kernel refuses the tables even without any policy.
     """
     return [] if not policies or await trial(()) else await _bisect(policies, trial)
 

@@ -1,4 +1,4 @@
-"""The policies that apply to each pod of this host, for each path and family. Without I/O."""
+"""Finds the policies that select each pod of this host, for each kind of traffic. Sans-IO."""
 
 from __future__ import annotations
 
@@ -41,9 +41,10 @@ class LocalPod(msgspec.Struct, frozen=True, dict=True):
 
 
 class Selection(msgspec.Struct, frozen=True):
-    """The policies for some traffic of a pod, and the tiers that only report their denials.
+    """The policies for one kind of a pod's traffic, and the tiers that are in audit mode.
 
-    Unless the pod ``is_known``, these are the policies that may select it.
+    If ``is_known`` is false, the pod's labels are unknown, and ``policies`` are all the policies
+    that could select it.
     """
 
     traffic: Traffic
@@ -64,18 +65,18 @@ class Profile(msgspec.Struct, frozen=True, eq=False):
 
 
 class Selections:
-    """The selections for this host's pods; a pod is matched again only after a change."""
+    """Computes the selections of this host's pods, and caches them until pod or policies change."""
 
     def __init__(self) -> None:
-        #: Pod → its record, the policies that may select it, and those that do.
+        #: Pod's key → the pod, the policies that could select it, and the policies that select it.
         self._results: dict[str, tuple[Pod, _Policies, _Policies]] = {}
-        #: Namespace → the policies that may select its pods; the same object while they are.
+        #: Namespace → the policies that could select its pods. An unchanged tuple is reused.
         self._candidates: dict[str, _Policies] = {}
 
     def select(
         self, rules: Rules, local: Collection[LocalPod], pods: Mapping[str, Pod]
     ) -> dict[LocalPod, Profile]:
-        """Return the selections for all traffic of the pods that has policies."""
+        """Return the profile of each local pod that at least one policy selects."""
         self._update_candidates(rules, {each.namespace for each in local})
         before, self._results = self._results, {}
         profiles: dict[object, Profile] = {}

@@ -1,12 +1,14 @@
-"""An nftables table as a record, and the transaction from one state to the next. Sans-IO.
+"""A model of an nftables table, and the commands that turn one table into another. Sans-IO.
 
-Sets and verdict maps change element by element. The name of a policy's chain is a hash of its
-content (:func:`name_for`), so changed content is a new chain, to which the maps then point. A
-transaction has this order, since the kernel refuses to delete what is still in use: new objects,
-elements, rules, verdicts, then what is not used any more.
+Sets and verdict maps are updated element by element. A policy's chain is never edited: its name is
+a hash of its content (:func:`name_for`), so new content makes a new chain, and the verdict maps are
+then pointed to that chain.
 
-A :class:`LiveSet` may be as large as the cluster, so it is never copied or compared: it records its
-own changes.
+The kernel refuses to delete an object that is still in use. A transaction therefore first adds new
+objects, set elements and rules, then updates the verdict maps, and finally deletes unused objects.
+
+A :class:`LiveSet` may have an element for each pod of the cluster. It records its own changes, so
+that it need not be copied or compared.
 """
 
 from __future__ import annotations
@@ -22,16 +24,17 @@ from weftnet.linux.packet_filter.nft import Command
 
 #: An element of a set: text, or a tuple for sets whose keys have several parts.
 Element = str | tuple[str | int, ...]
-#: Services choose the content, so a collision has to be out of their reach.
+#: Hex digits of the hash in a name. Users choose the content, so they must not find a collision.
 _DIGEST_LEN: Final = 28
 _DYNAMIC_MAX: Final = 8192
 _PROTOCOLS: Final = {"tcp": 6, "udp": 17, "sctp": 132}
 
 
 class SetOf(msgspec.Struct, frozen=True):
-    """The type of a set's elements; with ``interval`` these are ranges (first, last).
+    """The type of an nftables set. With ``interval``, its elements are ranges (first, last).
 
-    With ``timeout_s``, rules add up to ``size`` elements, which expire after this time.
+    With ``timeout_s`` the set is dynamic: rules add up to ``size`` elements, which expire after
+    that time.
     """
 
     parts: tuple[str, ...]
@@ -69,7 +72,7 @@ def _pack(part: str, value: str | int) -> bytes:
 
 
 def _by_family(*parts: str, **more: Any) -> Mapping[Family, SetOf]:
-    """Return a type for each family; the part ``addr`` is an address of it."""
+    """Return a set type for each address family. The part ``addr`` stands for an address in it."""
     return {
         each: SetOf(tuple(one.replace("addr", f"ipv{each.version}_addr") for one in parts), **more)
         for each in Family
@@ -81,7 +84,7 @@ BLOCKS: Final = _by_family("addr", interval=True)
 SENDERS: Final = _by_family("addr", timeout_s=10)
 SERVICES: Final = _by_family("addr", "inet_proto", "inet_service")
 PAIRS: Final = _by_family("addr", "addr")
-#: More than all pods can learn, since a rule does not match if it finds its set full.
+#: The size exceeds what all pods can learn from DNS, because a rule fails if this set is full.
 USED_PAIRS: Final = _by_family("addr", "addr", timeout_s=50, size=1 << 22)
 PORT_ADDRESSES: Final = _by_family("ifname", "addr")
 PORT_NUMBERS: Final = SetOf(("inet_service",), interval=True)
@@ -89,7 +92,7 @@ PORTS: Final = SetOf(("ifname",))
 
 
 class LiveSet:
-    """The elements of a set, and their changes since the kernel last got them."""
+    """A set that changes in place, and records the changes that the kernel does not have yet."""
 
     __slots__ = ("added", "deleted", "elements")
 
@@ -138,7 +141,7 @@ def _difference(
 
 
 class Chain(msgspec.Struct, frozen=True):
-    """A chain: its rules as nft commands need them, and where it is hooked in, if anywhere."""
+    """A chain: its rules in the JSON form of nft, and its hook if it is a base chain."""
 
     rules: tuple[Command, ...]
     hook: Command | None = None
@@ -147,8 +150,8 @@ class Chain(msgspec.Struct, frozen=True):
 class Table(msgspec.Struct, frozen=True):
     """The content of a table.
 
-    ``sets`` has type and elements of each set, ``maps`` type and verdicts of each verdict map; a
-    verdict is the chain to jump to.
+    ``sets`` maps a set's name to its type and elements. ``maps`` maps a verdict map's name to its
+    key type and its entries. Each entry maps a key to the name of the chain to jump to.
     """
 
     family: str
@@ -232,7 +235,7 @@ class Table(msgspec.Struct, frozen=True):
 
 
 def name_in(family: Family, name: str) -> str:
-    """Return the name of a set or map that exists for each family."""
+    """Return the name that a set or map has in one family. IPv6 names end in 6."""
     return name if family is Family.IPV4 else f"{name}6"
 
 
