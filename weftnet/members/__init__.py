@@ -1,1 +1,1 @@
-"""Host keys: the list of members, invitations, and the gossip that keeps the list the same."""
+"""Membership by host keys: the signed member list, its replication, and joining by a token."""

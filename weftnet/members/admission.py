@@ -1,6 +1,6 @@
-"""The inviter's decision about a request to join. Sans-IO.
+"""The inviter's decision whether to admit a host that presents a token. Sans-IO.
 
-Source of truth: docs/protocol/members.md#joining.
+Ref: docs/protocol/members.md#joining.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _NEW_TOKEN: Final = "make a new one with 'weft invite'"
 
 
 class Decision(NamedTuple):
-    """A decision. The ``change`` and the ``invitations`` have to be stored before the response."""
+    """The inviter's decision. Store ``change`` and ``invitations`` before sending the response."""
 
     refusal: str = ""
     needs_new_key: bool = False
@@ -29,7 +29,7 @@ class Decision(NamedTuple):
     def response(
         self, roster: SignedRoster, own: PeerName, key: bytes, settings: dict[str, str]
     ) -> Hello:
-        """Return the response to the host with ``key``, once the decision is stored."""
+        """Return the response to the host with ``key``. Call this after storing the decision."""
         if self.refusal:
             refusal = self.refusal[:TEXT_LEN_MAX]
             return Hello(own.octets, refusal=refusal, needs_new_key=self.needs_new_key)
@@ -41,7 +41,7 @@ class Decision(NamedTuple):
 def decide(
     roster: SignedRoster, invitations: Invitations, request: Hello, key: bytes, now: float
 ) -> Decision:
-    """Decide about the host that has proved ``key``; ``now`` is Unix time."""
+    """Decide on the request of a host that has proved that it has ``key``; ``now`` is Unix time."""
     members, name = roster.list, PeerName(request.name)
     if members.admits(name, key):
         return Decision()

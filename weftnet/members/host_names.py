@@ -1,11 +1,13 @@
-"""The names of the hosts in a member list, and the host that a user means by one. Sans-IO.
+"""The names of the hosts in a member list, and the search for a host that a user names. Sans-IO.
 
-A host has two nicknames. Every status shows the current one, which the host chooses and may change.
-The list has the one with which it joined, and an admin has signed that. Both select the host, so a
-member can neither hide by a new nickname nor direct a command at another host: it can only make a
-nickname ambiguous. It cannot do that to a peer name or a key.
+A host has two nicknames. Status shows its current nickname, which the host chooses and may change.
+The member list has the nickname with which the host joined, and which an admin has signed.
 
-Source of truth: docs/guides/members.md#name-a-host.
+Both nicknames select the host in a command. So a member can neither hide behind a new nickname nor
+redirect a command to another host. At worst it can make a nickname ambiguous. It cannot make a peer
+name or a key ambiguous.
+
+Ref: docs/guides/members.md#name-a-host.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from weftnet.members.member_list import MemberList
 from weftnet.members.records import NICK_LEN_MAX, Admins, Admit, Host, Leave, Revoke
 from weftnet.mesh.interface import Mesh
 
-#: The shortest beginning of a key in hex that names a host.
+#: Minimum number of hex digits of a key that select a host.
 _KEY_PREFIX_MIN: Final = 8
 _SHOWN_MAX: Final = 20
 
@@ -33,13 +35,16 @@ Renamed = Mapping[str, str]
 
 
 class HostNames:
-    """The names of a list's hosts at one moment. ``renamed`` has those of hosts that are down."""
+    """The names of the hosts in a member list at one moment; make a new object for each command.
+
+    ``renamed`` supplies the nicknames of renamed hosts that are down.
+    """
 
     def __init__(self, members: MemberList, mesh: Mesh, renamed: Renamed | None = None) -> None:
         self._members, self._mesh, self._renamed = members, mesh, renamed or {}
 
     def current(self, host: Host) -> str:
-        """Return a host's nickname now, or when this node last saw it."""
+        """Return a host's current nickname; for a host that is down, the last one that was seen."""
         peer = self._mesh.peers.get(host.peer)
         if peer is not None and peer.nick and self._members.admits(host.peer, host.key):
             return peer.nick[:NICK_LEN_MAX]
@@ -51,11 +56,11 @@ class HostNames:
         return self._admitted.get(host.key, host.nick) if is_ending else host.nick
 
     def is_renamed(self, host: Host) -> bool:
-        """Return whether a host has another nickname than at its admission."""
+        """Return whether a host's nickname has changed since its admission."""
         return self.current(host) != self.joined_as(host)
 
     def is_reachable(self, host: Host) -> bool:
-        """Return whether a host is a member, and in the mesh."""
+        """Return whether a host is a member and is reachable in the mesh."""
         return host.peer in self._reachable and self._members.admits(host.peer, host.key)
 
     def describe(self, host: Host) -> str:
@@ -63,7 +68,7 @@ class HostNames:
         return format_peer(host.peer, self.current(host))
 
     def describe_fully(self, host: Host) -> str:
-        """Return a host's peer name with both of its nicknames, if they differ."""
+        """Return a host's peer name with its current nickname, and the original one if renamed."""
         former = f", joined as {self.joined_as(host)}" if self.is_renamed(host) else ""
         return format_peer(host.peer, self.current(host) + former)
 
@@ -73,7 +78,7 @@ class HostNames:
         return "" if host is None else self.current(host)
 
     def renamed(self) -> dict[str, str]:
-        """Return the nicknames to remember for the time when their hosts are down."""
+        """Return the changed nicknames by key, to be stored for when their hosts are down."""
         found = dict(self._renamed)
         for each in self._members.members.values():
             if (nick := self.current(each)) != each.nick:
@@ -83,7 +88,7 @@ class HostNames:
         return found
 
     def successors(self) -> dict[Host, Host]:
-        """Map unreachable members to the later, reachable ones that have their nicknames."""
+        """Map each unreachable member to a newer, reachable member that has the same nickname."""
         members = self._members.members.values()
         admitted = {entry.key: entry.at for _, entry in self._members.entries(Admit)}
         heirs = (each for each in members if self.is_reachable(each) and each.key in admitted)
@@ -107,8 +112,8 @@ class HostNames:
     ) -> Host:
         """Find a host by its peer name, one of its nicknames, or the beginning of its key.
 
-        The first of ``groups`` with a match counts. With ``gone``, the name means the former host
-        if another has taken its place.
+        Only the first of ``groups`` that has a match counts. With ``gone``, a name that a new host
+        has taken over selects the former host.
 
         Raises:
             ConfigError: no host matches, or several do.
@@ -131,9 +136,10 @@ class HostNames:
         return found[0]
 
     def for_revocation(self, host: Host, text: str) -> Host:
-        """Return a host under the nickname that its revocation gets; ``text`` has selected it.
+        """Return the host with the nickname to record in its revocation.
 
-        That is the current one only if the admin has typed it, since the host may have lied.
+        ``text`` is what the admin typed to select the host. The current nickname is recorded only
+        if the admin typed it, since the host chose that nickname and may have lied.
         """
         nick = self.current(host)
         is_typed = _is_nickname(text.strip().lower(), nick)
@@ -146,23 +152,23 @@ class HostNames:
         return any(_is_nickname(wanted, each) for each in nicks)
 
     def _rivals(self, wanted: str, renamed: Host, matches: list[Host]) -> list[Host]:
-        """List the hosts that a user may mean in place of a renamed one, in whatever group."""
+        """List the hosts of any group that the user may have meant instead of a renamed host."""
         if self._was_revoked_as(wanted, renamed):
             return []
         members = [each for each in self._members.members.values() if self._fits(wanted, each)]
         return members if _is_nickname(wanted, self.current(renamed)) else [*members, *matches]
 
     def _gone(self, wanted: str, matches: list[Host]) -> list[Host]:
-        """Return the one of ``matches`` that is gone, or all of them if that is not certain."""
+        """Return the host among ``matches`` that is gone, or all matches if that is not certain."""
         ended = [each for each in matches if self._members.has_ended(each.key)]
         listed = [each for each in matches if each not in ended]
         down = [each for each in listed if not self.is_reachable(each)]
         if down:
             is_replaced = len(down) == 1 and down[0] in self.successors()
             return down if is_replaced and not any(map(self.is_renamed, listed)) else matches
-        if len(listed) > 1:  # one of them may have failed a moment ago
+        if len(listed) > 1:  # One of these hosts may have failed too recently to be unreachable.
             return matches
-        # the command is repeated, or the host has left by itself
+        # Either the command is being repeated, or the host has left voluntarily.
         if revoked := [each for each in ended if self._was_revoked_as(wanted, each)]:
             return [max(revoked, key=lambda one: self._members.revocations[one.key].at)]
         return ended if ended and not any(map(self.is_renamed, ended)) else matches
@@ -196,7 +202,7 @@ class HostNames:
 
 
 def _identifies(wanted: str, host: Host) -> bool:
-    """Return whether a text is a host's peer name or its key, which no other host can claim."""
+    """Return whether a text is a host's peer name or key. No other host can claim either."""
     is_key = len(wanted) >= KEY_SHOWN_LEN and host.key.hex().startswith(wanted)
     return is_key or wanted.partition("(")[0] == str(host.peer)
 

@@ -1,10 +1,12 @@
-"""The inviter's table of its tokens. Sans-IO.
+"""The inviter's table of the tokens that it has made. Sans-IO.
 
-Only the inviter knows a token, by the hash of its secret, so one clock and one counter decide. The
-member list has the uses and the cancellation as well, for an inviter that is restored from a
-backup. Any revocation ends all older tokens, since the revoked host may have a copy of each.
+Only the inviter knows a token, and it stores only the hash of the secret. So one clock decides when
+a token expires, and one counter decides when it is used up. The member list records the uses and
+the cancellation too, in case the inviter is restored from a backup.
 
-Source of truth: docs/protocol/members.md#tokens.
+Any revocation ends all older tokens, since the revoked host may have a copy of each of them.
+
+Ref: docs/protocol/members.md#tokens.
 """
 
 from __future__ import annotations
@@ -23,10 +25,10 @@ from weftnet.members.records import TOKEN_ID_LEN, Admit
 from weftnet.members.roster import SignedRoster
 from weftnet.members.tokens import SECRET_LEN
 
-#: Most tokens that an inviter remembers, valid or not.
+#: Maximum number of tokens that an inviter remembers, whether they are valid or not.
 INVITATIONS_MAX: Final = 1024
 TTL_MAX_S: Final = 366 * 24 * 3600.0
-#: A clock may go back by this much, as when NTP corrects it.
+#: Largest backward step of the clock, as when NTP corrects it, that leaves a new token valid.
 _CLOCK_STEP_S: Final = 300.0
 
 
@@ -38,16 +40,17 @@ class End(enum.StrEnum):
     CANCELLED = "cancelled"
     LAPSED = "lapsed"
     REVOKED = "ended by a revocation"
-    #: The only one that may pass.
+    #: This is the only reason that is not final: the token is valid again when the clock advances.
     CLOCK = "made after the present time"
 
 
 class Invitation(msgspec.Struct, frozen=True):
-    """What the inviter stores of a token. ``made_at`` and ``expires_at`` are Unix time.
+    """What the inviter stores about a token. ``made_at`` and ``expires_at`` are Unix time.
 
-    ``uses`` are those that remain. ``since`` is the inviter's term as an admin, and ``invited`` and
-    ``revoked_digest`` are its list's at the making. ``is_cancelled`` is set with each stored
-    ``end``, for release 0.4.
+    ``uses`` is the number of remaining uses. ``since`` is the epoch of the inviter's appointment as
+    an admin. ``invited`` and ``revoked_digest`` are the member list's time and its digest of the
+    revoked keys when the token was made. ``is_cancelled`` is set whenever ``end`` is, because
+    release 0.4 does not read ``end``.
     """
 
     hash: bytes
@@ -67,7 +70,7 @@ class Invitation(msgspec.Struct, frozen=True):
         return self.hash[:TOKEN_ID_LEN]
 
     def current(self, roster: SignedRoster, now: float) -> Invitation:
-        """Return the token with the uses that the list has, and with its end if it has one."""
+        """Return the token with its uses and its ``end`` updated from the list and the clock."""
         members = roster.list
         used = max(self.used, members.token_uses[self.id])
         uses = self.uses + self.used - used
@@ -84,7 +87,7 @@ class Invitation(msgspec.Struct, frozen=True):
         return replace(self, uses=uses, used=used, is_cancelled=end is not None, end=end)
 
     def refusal(self, now: float) -> str:
-        """Return the sentence for the token's end; "" without one."""
+        """Return the text that explains why the token has ended; "" if it is valid."""
         match self.end:
             case None:
                 return ""
@@ -109,7 +112,10 @@ _REFUSALS: Final = {
 
 
 class Invitations:
-    """The tokens of one inviter. A change returns a new table, so that it can be stored first."""
+    """The tokens of one inviter.
+
+    The table is immutable. A change returns a new table, which the caller stores before using it.
+    """
 
     def __init__(self, invitations: Iterable[Invitation] = ()) -> None:
         self.all = tuple(invitations)
@@ -120,7 +126,7 @@ class Invitations:
         return next((each for each in self.all if each.hash == hashed), None)
 
     def current(self, roster: SignedRoster, now: float) -> list[Invitation]:
-        """List the tokens as they are now."""
+        """List the tokens, each updated by :meth:`Invitation.current`."""
         return [each.current(roster, now) for each in self.all]
 
     def valid(self, roster: SignedRoster, now: float) -> list[Invitation]:
@@ -128,7 +134,7 @@ class Invitations:
         return [each for each in self.current(roster, now) if each.end is None]
 
     def settled(self, roster: SignedRoster, now: float) -> Invitations:
-        """Return the table with all ends so far, which no change of the clock then undoes."""
+        """Return the table with each final end recorded, so that no clock step revives a token."""
         pairs = zip(self.all, self.current(roster, now), strict=True)
         return Invitations(old if new.end is End.CLOCK else new for old, new in pairs)
 
@@ -163,7 +169,7 @@ class Invitations:
         return Invitations((*kept, new)), secret
 
     def with_use(self, token: Invitation) -> Invitations:
-        """Return the table in which a host has used a valid token."""
+        """Return the table with one more use of a valid token."""
         used = replace(token, uses=token.uses - 1, used=token.used + 1)
         return Invitations(used if each.hash == token.hash else each for each in self.all)
 

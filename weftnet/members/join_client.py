@@ -1,10 +1,12 @@
-"""The connections by which a host presents its token: the shell of :mod:`weftnet.members.joining`.
+"""The connections over which a joining host presents its token to the inviter.
 
-The host dials all addresses and names at once, and again until its time is up. If none has led to
-the inviter, it also accepts connections, as from an inviter behind NAT. It sends the secret only to
-an end that has proved the token's key, and asks any other node to relay.
+:mod:`weftnet.members.joining` makes the decisions, and this module does the I/O. The host dials all
+addresses and names in parallel, and retries until PATIENCE_S has passed. If the first round does
+not reach the inviter, the host also accepts inbound connections, since the inviter may be behind
+NAT. It sends the token's secret only to a node that has proved that it has the inviter's key. Any
+other node is asked to relay the session to the inviter.
 
-Source of truth: docs/protocol/members.md#joining.
+Ref: docs/protocol/members.md#joining.
 """
 
 from __future__ import annotations
@@ -33,32 +35,36 @@ from weftnet.mesh.node import DIAL_TIMEOUT_S, connect
 from weftnet.mesh.transport import error_text
 from weftnet.state.key_files import KeyFiles
 
-#: The time for which a host tries to reach its inviter, which may be restarting.
+#: Time for which a host tries to reach its inviter, which may be restarting.
 PATIENCE_S: Final = scaled(60.0)
-#: The time for a response, and the pause between two attempts at one address.
+#: Time-out for a response.
 _RESPONSE_S: Final = 10.0
+#: Pause between two attempts at one address.
 _PAUSE_S: Final = 1.0
-#: The head start of the inviter itself before other members, and of names before addresses.
+#: Head start of a direct connection to the inviter over a session that a member relays.
 _DIRECT_FIRST_S: Final = 0.5
+#: Maximum head start of the token's host names over its IP addresses.
 _NAMES_FIRST_S: Final = 3.0
 _INBOUND_MAX: Final = 32
 _VERSIONS: Final = VERSION_KEYS, VERSION_KEYS
 
-#: Sends bytes, and returns the next that arrive. Raises OSError or RemoteProtocolError.
+#: A function that sends bytes and returns the next bytes that arrive. It raises OSError or
+#: RemoteProtocolError.
 Exchange = Callable[[bytes], Awaitable[bytes]]
-#: Until cancelled, gives each inbound connection to a function that then owns the socket.
+#: A function that passes each inbound connection to its argument until it is cancelled. The
+#: argument then owns the socket.
 Accept = Callable[[Callable[[socket.socket], None]], Awaitable[None]]
 
 
 class _WrongNodeError(RemoteProtocolError):
-    """A node that is not the inviter, and will not lead to it at a later attempt either."""
+    """The node is not the inviter, and will not relay to the inviter on a later attempt either."""
 
 
 class Routes(NamedTuple):
-    """The ways to the inviter besides the token's own.
+    """The means of reaching the inviter besides the addresses and names in the token.
 
-    ``peers`` are ``HOST:PORT``, and ``source`` is the address to dial from, "" for any.
-    ``through_mesh`` begins a session over the connections that a running node has.
+    ``peers`` are further ``HOST:PORT`` to dial. ``source`` is the address to dial from, or "" for
+    any. ``through_mesh`` begins a session over the mesh connections of a running node.
     """
 
     peers: Sequence[str] = ()
@@ -68,7 +74,10 @@ class Routes(NamedTuple):
 
 
 class Admitted(NamedTuple):
-    """The inviter's ``response`` to ``key``; ``peer`` is the dialled ``HOST:PORT``, if any."""
+    """The inviter's ``response`` that admits ``key``. ``peer`` is the dialled ``HOST:PORT``.
+
+    ``peer`` is empty if the session used an inbound connection or the mesh.
+    """
 
     response: Hello
     key: PrivateKey
@@ -88,7 +97,7 @@ class _Session:
     async def open(self) -> bytes:
         """Complete the handshake; return the other end's key."""
         if not self._is_client:
-            await self._receive()  # the dialer's greeting
+            await self._receive()  # Discard the dialer's own Hello.
         while not self.tls.peer_key:
             self._buffer += await self._exchange(self.tls.bytes_to_send())
             self.tls.receive(self._buffer)
@@ -106,9 +115,10 @@ class _Session:
 
 
 class JoinClient:
-    """One join. ``check`` gets the network's settings before the token is spent.
+    """One attempt to join a network with a token.
 
-    It blocks, and refuses them by a ConfigError.
+    ``check`` gets the network's shared settings before the token is used up, and raises ConfigError
+    to refuse them. It runs in a thread, so it may block.
     """
 
     def __init__(
@@ -128,7 +138,10 @@ class JoinClient:
         self._has_new_key = False
 
     async def run(self, key: PrivateKey, *, patient: bool) -> Admitted | None:
-        """Present the token. Unless ``patient``, try each address once, and then return None.
+        """Present the token, and return the inviter's response.
+
+        Without ``patient``, try each address only once, and return None if none leads to the
+        inviter.
 
         Raises:
             ConfigError: the inviter is unreachable or refuses, ``check`` refuses, or a new key
@@ -212,7 +225,10 @@ class JoinClient:
             await anyio.sleep(_PAUSE_S)
 
     async def _use(self, raw: socket.socket, dialled: str) -> None:
-        """Talk to the node at the other end; return only to be called again, with a new key."""
+        """Present the token over one connection, directly or through the node at its other end.
+
+        The method returns only if the host has made a new key, and must connect again with it.
+        """
         exchange = partial(_exchange, raw)
         buffer = bytearray(await exchange(encode_header(*_VERSIONS)))
         while len(buffer) < HEADER_LEN:
@@ -269,11 +285,12 @@ class JoinClient:
         await anyio.sleep_forever()
 
     async def _ask(self, session: _Session) -> Hello:
-        # the end of our patience must not fall between the token's use and the response
+        # Extend the deadline, so that the join is not given up after the token has been used but
+        # before the response has arrived.
         scope = self._tasks.cancel_scope
         scope.deadline = max(scope.deadline, anyio.current_time() + _RESPONSE_S)
         request = partial(Hello, self._host.name.octets, secret=self._token.secret)
-        # an inviter of release 0.4 admits the host at once, and has no settings
+        # An inviter of release 0.4 knows no dry run: it admits the host and sends no settings.
         response = await session.ask(request(nick=self._host.nick, is_dry_run=True))
         if response.is_dry_run:
             await run_in_thread(self._check, response.settings)

@@ -1,9 +1,13 @@
-"""What a token means for the host that is given it. Sans-IO.
+"""The decisions of a host that is given a token: whether to join, and what to store then. Sans-IO.
 
-The host decides by its own state. It applies a token once, and leaves a network with other members
-only for a new root key that one of them has made.
+The host decides by its own state, and applies each token only once. A token does not take the host
+out of a network that has other members, with two exceptions: one of these members has made a new
+root key, or the network is unlocked and the inviter is a peer.
 
-Source of truth: docs/protocol/members.md#joining.
+:mod:`weftnet.members.join_client` makes the connections, and :mod:`weftnet.members.admission` is
+the inviter's side.
+
+Ref: docs/protocol/members.md#joining.
 """
 
 from __future__ import annotations
@@ -34,8 +38,8 @@ DISTRUSTED: Final = (
 class Newcomer(NamedTuple):
     """The host that is given a token.
 
-    ``addresses`` are its own, ``known`` the peers that it has or had lately, and ``connected`` the
-    texts of those that it reaches now.
+    ``addresses`` are its own IP addresses. ``known`` are its present and recent peers.
+    ``connected`` describes the peers that it reaches now, for error messages.
     """
 
     name: PeerName
@@ -48,17 +52,19 @@ class Newcomer(NamedTuple):
 class Verdict(enum.Enum):
     """What a host does with a token."""
 
-    #: Nothing: it has had the token before, or is a member of the token's network.
+    #: Ignore the token: the host has seen it before, or is a member of the token's network.
     IGNORE = enum.auto()
-    #: Nothing either: the token is of another network, but the host may have used it under 0.4.
+    #: Ignore the token with a warning. It is for another network, but the host may have used it
+    #: under release 0.4, which kept no history.
     DISTRUST = enum.auto()
-    #: It is a member by its own list, which may be behind the inviter's: ask, if that is reachable.
+    #: Ask the inviter, if it is reachable. The host is a member by its own list, but that list may
+    #: be older than the inviter's.
     ASK = enum.auto()
     JOIN = enum.auto()
 
 
 def judge(token: Token, host: Newcomer, known: Stored | None) -> Verdict:
-    """Decide about a token; ``known`` is the host's state.
+    """Decide what a host does with a token; ``known`` is the host's stored state, if it has any.
 
     Raises:
         ConfigError: the token would take the host out of its network, or the host is a clone.
@@ -84,9 +90,10 @@ def _judge_member(token: Token, known: Stored, *, is_of_peer: bool) -> Verdict:
     if _is_of(token, members):
         return Verdict.IGNORE if token.stamp == members.stamp else Verdict.ASK
     is_of_member = members.owner(token.inviter) is not None
-    # two root keys in one mesh: the first invitation has run on two hosts
+    # One mesh has two root keys if the first 'weft invite' was run on two of its hosts.
     is_rival = is_of_peer and members.admins.keyless is not Keyless.NONE
-    if not token.network:  # only the inviter can say whether it has made a new root key
+    if not token.network:
+        # A token of release 0.4 names no network. Only its inviter knows if the root key is new.
         if is_of_member:
             return Verdict.ASK
         if members.has_ended(token.inviter):
@@ -100,7 +107,7 @@ def _judge_member(token: Token, known: Stored, *, is_of_peer: bool) -> Verdict:
 
 
 def noted(token: Token, known: Stored) -> Stored:
-    """Return the state of a host that has had a token."""
+    """Return the stored state with the token added to its history."""
     if token.id in known.history.tokens:
         return known
     return known._replace(history=known.history.with_token(token.id))
@@ -109,7 +116,7 @@ def noted(token: Token, known: Stored) -> Stored:
 def conclude(
     token: Token, name: PeerName, key: PrivateKey, known: Stored | None, response: Hello
 ) -> Stored:
-    """Return the state after the inviter has admitted ``key``.
+    """Return the state to store after the inviter has admitted ``key``.
 
     Raises:
         ConfigError: the response is not valid, or this host knows that the admission has ended.
@@ -136,12 +143,13 @@ def conclude(
     if is_same:
         return known._replace(key=key, members=members)
     if not token.network and members.network in known.history.networks and other_members(known):
-        return known  # an old token, whose inviter has remained in the former network
+        # The token is old, and its inviter has stayed in a network that this host has left.
+        return known
     return Stored(key, members, history=known.history.with_network(known.members.network))
 
 
 def outcome(name: PeerName, known: Stored | None, stored: Stored) -> Joined:
-    """Return what :func:`conclude` has changed."""
+    """Describe how ``stored``, the result of :func:`conclude`, differs from the state ``known``."""
     if known is None:
         return Joined(applied=True)
     is_member = known.members.admits(name, known.key.public)

@@ -1,19 +1,22 @@
-"""The member list: the records of one network, and who is a member by them. Sans-IO.
+"""The member list: the signed records of one network, and the members that they define. Sans-IO.
 
-The same records give the same members, in whatever order they are merged:
+The same records give the same members, in whatever order they are merged. The rules are:
 
-- Of the root key's records, that with the highest epoch, then the highest ID, names the admins. The
-  others stay, so that the root key on an old list undoes no revocation and no lock.
-- An admission counts while its signer is an admin. A revocation counts if its signer ever was one.
-- An admission is void if a revocation came between the making of its token and its use.
-- Of more than SIGNED_MAX records of one kind and one signer, those with the lowest IDs count.
-- Admins are members, and so is any other host whose key is admitted and not revoked, until it
-  leaves.
+- Among the root key's records, the one with the highest epoch, and then the highest ID, names the
+  admins. Its older records are kept. Therefore someone who uses the root key on an outdated list
+  undoes no revocation and no lock.
+- An admission counts while its signer is an admin. A revocation counts if its signer ever was an
+  admin, unless a former admin has signed it against a present admin.
+- An admission by a token is *void* if any host was revoked between the token's creation and use.
+- If one signer has more than SIGNED_MAX records of one kind, those with the lowest IDs count.
+- Every admin is a member, and so is every host whose key is admitted and not revoked. A host stops
+  being a member when it leaves.
 
-Release 0.4 refuses a message with a record that it does not know, and drops those of former admins.
-So these are *extra* records, which messages and digests keep apart.
+Release 0.4 knows only the root key's latest record, and the admissions and revocations by present
+admins. It refuses a message that has an unknown kind of record, and drops the records of former
+admins. Messages and digests therefore keep all other records apart, as *extra* records.
 
-Source of truth: docs/protocol/members.md#records.
+Ref: docs/protocol/members.md#records.
 """
 
 from __future__ import annotations
@@ -49,12 +52,16 @@ from weftnet.mesh.connection.key_handshake import Keyless
 
 _LAPSED_MAX: Final = 2 * SIGNED_MAX
 _Kind = TypeVar("_Kind", bound=Record)
-#: An admin's key, and the epoch of its appointment.
+#: An admin's term of office: its key, and the epoch of its appointment.
 _Term = tuple[bytes, int]
 
 
 class Change(NamedTuple):
-    """Records that belong together: the root key's latest, those of its admins, and extra ones."""
+    """Records that are sent and merged together.
+
+    ``admins`` is the root key's latest record. ``records`` are admissions and revocations by the
+    admins that it names, and ``extra`` are all other records.
+    """
 
     admins: Signed
     records: tuple[Signed, ...] = ()
@@ -67,7 +74,7 @@ class _Record(NamedTuple):
 
 
 class MemberList:
-    """The list of the network whose root key has signed ``admins``.
+    """The member list of the network whose root key has signed ``admins``.
 
     Raises:
         InvalidRecordError: ``admins`` is not valid.
@@ -78,30 +85,31 @@ class MemberList:
         self._latest = read_admins(admins)
         self.network = self._latest.network
         self._records: dict[bytes, _Record] = {}
-        #: Admissions that have ended with their admin, and revocations that the root key has
-        #: overridden. Only this node has them.
+        #: Records that no longer count: admissions whose admin was removed, and revocations that
+        #: the root key has overridden. They are kept for a warning, and are not replicated.
         self.lapsed: tuple[Admit | Revoke, ...] = ()
-        #: The root key's latest record, corrected by its others.
+        #: The root key's latest record, with the revocations and the lock of its other records.
         self.admins = self._latest
         #: Members by name and key, each as an :class:`Admin` or an :class:`Admit`.
         self.members: dict[tuple[bytes, bytes], Host] = {}
-        #: The revocations by key, except those of admins.
+        #: The revocations by key. A revocation of a present admin is left out.
         self.revocations: dict[bytes, Revoke] = {}
-        #: The keys that only a new key brings back: revoked by the root key, or left.
+        #: The keys that can never be listed again: the root key revoked them, or their hosts left.
         self.barred: frozenset[bytes] = frozenset()
         #: The hosts that have left, by key.
         self.left: dict[bytes, Leave] = {}
-        #: By key, the hosts that have joined by an ended token, with the revocation that ended it.
+        #: The void admissions by key, each with the revocation that had ended its token.
         self.void: dict[bytes, tuple[Admit, Revoke]] = {}
         #: The names of former members, except those that have returned with a new key.
         self.former_names: frozenset[PeerName] = frozenset()
-        #: The same without the hosts that have left by themselves.
+        #: The names in ``former_names``, except those of hosts that have left voluntarily.
         self.revoked_names: frozenset[PeerName] = frozenset()
-        #: The admissions of each token, and the tokens that are cancelled.
+        #: The number of admissions by each token.
         self.token_uses: Counter[bytes] = Counter()
+        #: The IDs of the cancelled tokens.
         self.cancelled: frozenset[bytes] = frozenset()
         self.digest = self.extra_digest = b""
-        #: A digest that changes with each further key that is revoked.
+        #: A digest of the revoked keys. It changes whenever a further key is revoked.
         self.revoked_digest = b""
         self._time = 0
         self._extra: set[bytes] = set()
@@ -111,7 +119,7 @@ class MemberList:
 
     @classmethod
     def restore(cls, stored: Change, lapsed: Iterable[Admit | Revoke]) -> MemberList:
-        """Make a list of this node's own stored records, whose signatures were checked before.
+        """Make a list from the records that this node has stored, without verifying them again.
 
         Raises:
             InvalidRecordError: a record is damaged.
@@ -124,19 +132,22 @@ class MemberList:
         return restored
 
     def copy(self) -> MemberList:
-        """Return a list that can be changed without this one."""
-        return copy.copy(self)  # a merge replaces each attribute that it changes
+        """Return a copy into which records can be merged without changing this list."""
+        return copy.copy(self)  # A merge replaces attributes, and never changes one in place.
 
     # --- queries ---------------------------------------------------------------------------------
 
     @property
     def rank(self) -> tuple[int, bytes]:
-        """The order of two lists' admins: the higher one replaces the other."""
+        """The rank of the root key's latest record. A record of higher rank replaces it."""
         return self.admins.epoch, self.signed_admins.id
 
     @property
     def stamp(self) -> bytes:
-        """A digest of all that ends a membership: a list with the same has missed none of it."""
+        """A digest of everything that ends a membership: the admins, revocations and departures.
+
+        A host whose list has the same stamp as the inviter's list has missed none of these.
+        """
         return _digest((self.signed_admins.id, self.revoked_digest, *self.left))[:4]
 
     def time(self, now: float) -> int:
@@ -164,11 +175,11 @@ class MemberList:
         return self._by_key.get(key)
 
     def has_ended(self, key: bytes) -> bool:
-        """Return whether a key is revoked or has left, so that no admission brings it back."""
+        """Return whether a key is revoked or its host has left, so that no admission counts."""
         return key in self.revocations or key in self.left
 
     def ids(self, *, extra: bool = False) -> list[bytes]:
-        """List the IDs of the present admins' admissions and revocations, or else of the rest."""
+        """List the IDs of the records by present admins, or with ``extra`` of the extra records."""
         return [ident for ident in self._records if (ident in self._extra) is extra]
 
     def has_record(self, ident: bytes) -> bool:
@@ -176,7 +187,7 @@ class MemberList:
         return ident in self._records
 
     def without(self, known: Container[bytes] = ()) -> Change:
-        """Return the list, less the records with the ``known`` IDs."""
+        """Return all records of the list as a change, except those with the ``known`` IDs."""
         return self._change(ident for ident in self._records if ident not in known)
 
     def select(self, records: Iterable[Signed]) -> Change:
@@ -190,13 +201,13 @@ class MemberList:
         return Change(self.signed_admins, *map(tuple, parts))
 
     def entries(self, kind: type[_Kind]) -> Iterator[tuple[Signed, _Kind]]:
-        """Yield the records of one kind."""
+        """Yield the records of one kind, each in its signed and its decoded form."""
         return ((one, entry) for one, entry in self._records.values() if isinstance(entry, kind))
 
     # --- changes ---------------------------------------------------------------------------------
 
     def is_replaced_by(self, admins: Signed) -> bool:
-        """Return whether a record of the root key replaces ours.
+        """Return whether a record of the root key outranks the latest one in this list.
 
         Raises:
             InvalidRecordError: the record is invalid, or of another network.
@@ -209,9 +220,10 @@ class MemberList:
         return (found.epoch, admins.id) > self.rank
 
     def merge(self, change: Change) -> Change | None:
-        """Add records, all or none; return the new ones, or None if nothing has changed.
+        """Merge all records of a change, or none; return the new ones, or None if none is new.
 
-        Only a member may supply ``change.extra``, since a former admin's key can sign those.
+        The caller must accept ``change.extra`` only from a member, since the key of a former admin
+        can sign extra records.
 
         Raises:
             InvalidRecordError: a record is malformed, forged, or of another network.
@@ -260,7 +272,7 @@ class MemberList:
         self.signed_admins, self._latest, self._records = top, latest, records
         self._index()
         lapsed: list[Admit | Revoke] = [
-            # an admin has no admission of its own
+            # An admin has no admission record, so make one up to describe the lapsed host.
             one if isinstance(one, Admit) else Admit(one.name, one.nick, one.key, one.key, 1)
             for one in members
             if one.key not in self._by_key and one.key not in self.void
@@ -270,7 +282,7 @@ class MemberList:
         self._index_former()
 
     def _index(self) -> None:
-        # by ID, so that the order of arrival decides nothing
+        # Sort by ID, so that the result does not depend on the order in which records arrived.
         records = [self._records[ident] for ident in sorted(self._records)]
         roots = [self._latest, *_of_kind(Admins, records)]
         admits, revokes = _of_kind(Admit, records), _of_kind(Revoke, records)
@@ -323,7 +335,7 @@ class MemberList:
         self.former_names = self.revoked_names.union(map(PeerName, left))
 
     def _is_unsettled(self, lapsed: Admit | Revoke) -> bool:
-        """Return whether nobody has decided about the host of a lapsed record."""
+        """Return whether the host of a lapsed record has yet to be admitted again or revoked."""
         if self.has_ended(lapsed.key):
             return False
         return isinstance(lapsed, Revoke) or lapsed.name not in self._names
@@ -342,10 +354,10 @@ def _terms(roots: Iterable[Admins]) -> set[_Term]:
 
 
 def _corrected(roots: list[Admins]) -> Admins:
-    """Return the first record without the admins that any has revoked, and with the last lock."""
+    """Return the first record, without admins that any record revokes, and with the latest lock."""
     revoked = {each.revoked.key for each in roots if each.revoked is not None}
     order = list(Keyless)
-    # of two at the same time, the stricter one
+    # If two records have set ``keyless`` in the same epoch, the stricter value wins.
     last = max(roots, key=lambda one: (one.keyless_since or one.epoch, -order.index(one.keyless)))
     return replace(
         roots[0],
@@ -358,10 +370,15 @@ def _corrected(roots: list[Admins]) -> Admins:
 def _counting(
     records: dict[bytes, _Record], signers: set[_Term], terms: set[_Term]
 ) -> dict[bytes, _Record]:
-    """Return the records that count; ``signers`` are the present admins, ``terms`` all so far."""
+    """Return the records that count.
+
+    ``signers`` are the terms of the present admins, and ``terms`` those of all admins so far.
+    """
     admins = {key for key, _ in signers}
     groups: defaultdict[tuple[type, bytes], list[bytes]] = defaultdict(list)
-    groups[Admins, b""] = []  # first, since the others depend on them in a split message
+    # The root key's records come first. If the list is split over several messages, the receiver
+    # needs them in order to accept the other records.
+    groups[Admins, b""] = []
     leaves: dict[bytes, bytes] = {}
     for ident in sorted(records):
         entry = records[ident].entry
@@ -370,7 +387,7 @@ def _counting(
         elif isinstance(entry, Leave):
             leaves.setdefault(entry.key, ident)
         elif (term := (entry.signer, entry.since)) in signers or (
-            # what a stolen admin has signed against another must not outlast that one's term
+            # A former admin's key may be stolen, so its revocations of present admins are dropped.
             isinstance(entry, Revoke) and term in terms and entry.key not in admins
         ):
             groups[type(entry), entry.signer].append(ident)

@@ -1,10 +1,13 @@
-"""The signed records of a member list, and their limits. Sans-IO.
+"""The signed records of which a member list consists, and their limits. Sans-IO.
 
-A record is passed on in its signer's bytes, so fields of later releases cross this node. A
-signature covers the record's kind, the network and the content. The network is named by its public
-root key.
+A network is identified by its public *root key*. The root key signs the record that names the
+*admins*, and the admins sign admissions and revocations with their host keys. A signature covers
+the network and the record's body, which includes the record's kind.
 
-Source of truth: docs/protocol/members.md#records.
+A node stores and forwards a record exactly as its signer encoded it, so fields of later releases
+pass through this node unchanged.
+
+Ref: docs/protocol/members.md#records.
 """
 
 from __future__ import annotations
@@ -19,9 +22,9 @@ from weftnet.crypto.host_key import KEY_LEN, SIGNATURE_LEN, PrivateKey, verify
 from weftnet.mesh.connection.key_handshake import Keyless
 
 ADMINS_MAX: Final = 8
-#: Most admissions that one admin signs, and most revocations.
+#: Maximum number of records of one kind, such as admissions, that count for one signer.
 SIGNED_MAX: Final = 8192
-#: A longer nickname is shortened in a record.
+#: Maximum length of a nickname in a record. A longer nickname is truncated.
 NICK_LEN_MAX: Final = 64
 ID_LEN: Final = 12
 TOKEN_ID_LEN: Final = 8
@@ -33,7 +36,8 @@ _LABEL: Final = b"weftnet members 1"
 Key = Annotated[bytes, msgspec.Meta(min_length=KEY_LEN, max_length=KEY_LEN)]
 Name = Annotated[bytes, msgspec.Meta(min_length=NAME_LEN, max_length=NAME_LEN)]
 Epoch = Annotated[int, msgspec.Meta(ge=1, le=1 << 62)]
-#: Milliseconds of Unix time, but later than all records that the signer knows; 0 from release 0.4.
+#: Unix time in milliseconds, raised if necessary above the time of every record that the signer
+#: knows. Records of release 0.4 have the time 0.
 Time = Annotated[int, msgspec.Meta(ge=0, le=TIME_MAX)]
 TokenId = Annotated[bytes, msgspec.Meta(max_length=TOKEN_ID_LEN)]
 
@@ -47,7 +51,7 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def of(cls, name: PeerName, nick: str, key: bytes) -> Host:
-        """Make a host, with as much of its nickname as a record takes."""
+        """Make a host, with its nickname truncated to NICK_LEN_MAX."""
         return Host(name.octets, nick[:NICK_LEN_MAX], key)
 
     @property
@@ -60,16 +64,20 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Admin(Host, frozen=True):
-    """An admin, and the epoch ``since`` which it is one. What it signed before does not count."""
+    """An admin that was appointed in the epoch ``since``.
+
+    Admissions that it signed during an earlier appointment do not count.
+    """
 
     since: Epoch
 
 
 class Admins(msgspec.Struct, frozen=True, omit_defaults=True, tag="admins"):
-    """The record that the root key signs.
+    """The record that names the admins. The root key signs it, and ``epoch`` numbers its versions.
 
-    ``keyless_since`` is the epoch that has set ``keyless``, 0 for this one. ``revoked`` is an admin
-    that this record removes and revokes.
+    ``keyless`` says which hosts may connect without a listed key. ``keyless_since`` is the epoch
+    that set this value; 0 means this record's own epoch. ``revoked`` is an admin that this record
+    removes and revokes.
     """
 
     network: Key
@@ -81,7 +89,10 @@ class Admins(msgspec.Struct, frozen=True, omit_defaults=True, tag="admins"):
 
 
 class Entry(Host, frozen=True):
-    """A record about a host, by the admin with the key ``signer`` and this ``since``."""
+    """A record that an admin has signed about a host, at the time ``at``.
+
+    ``signer`` is the admin's key, and ``since`` is the epoch of the admin's appointment.
+    """
 
     signer: Key
     since: Epoch
@@ -89,14 +100,17 @@ class Entry(Host, frozen=True):
 
 
 class Admit(Entry, frozen=True, tag="admit"):
-    """The admission of a key with a name; by a ``token``, if any, that was made at ``invited``."""
+    """The admission of a key under a peer name.
+
+    If the host joined by a token, ``token`` is the token's ID and ``invited`` its time of creation.
+    """
 
     token: TokenId = b""
     invited: Time = 0
 
 
 class Revoke(Entry, frozen=True, tag="revoke"):
-    """The revocation of a key, under any name."""
+    """The revocation of a key. It applies whatever peer name the key is used with."""
 
 
 class Leave(Host, frozen=True, tag="leave"):
@@ -109,7 +123,7 @@ class Leave(Host, frozen=True, tag="leave"):
 
 
 class Cancel(msgspec.Struct, frozen=True, tag="cancel"):
-    """The end of a token, which its inviter learns again if it is restored from a backup."""
+    """The cancellation of a token. An inviter that is restored from a backup relearns it here."""
 
     token: TokenId
     signer: Key
@@ -127,11 +141,11 @@ class Signed(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def id(self) -> bytes:
-        """The beginning of the body's hash."""
+        """The record's ID: the first bytes of the SHA-256 of its body."""
         return hashlib.sha256(self.body).digest()[:ID_LEN]
 
     def is_signed_by(self, key: bytes, network: bytes) -> bool:
-        """Return whether the signature is that of ``key``, for this network."""
+        """Return whether ``key`` has signed the record for ``network``."""
         return verify(key, _LABEL + network + self.body, self.signature)
 
 
@@ -152,7 +166,7 @@ def sign(record: Record, key: PrivateKey, network: bytes) -> Signed:
 
 
 def read_admins(signed: Signed) -> Admins:
-    """Decode the record of the admins, and check it against its own root key.
+    """Decode an :class:`Admins` record, and verify its signature with the root key that it names.
 
     Raises:
         InvalidRecordError: the record is malformed, or that key has not signed it.
@@ -167,7 +181,7 @@ def read_admins(signed: Signed) -> Admins:
 
 
 def read_entry(signed: Signed) -> Admit | Revoke:
-    """Decode an admission or a revocation, without a check of its signature.
+    """Decode an admission or a revocation, without verifying its signature.
 
     Raises:
         InvalidRecordError: the record is malformed.
@@ -182,7 +196,7 @@ def read_entry(signed: Signed) -> Admit | Revoke:
 
 
 def read_record(signed: Signed) -> Record | None:
-    """Decode any record, without a check of its signature; None if it is malformed or unknown."""
+    """Decode any record without verifying its signature; return None if malformed or unknown."""
     try:
         found: Record = _RECORD.decode(signed.body)
     except _UNREADABLE:

@@ -1,13 +1,13 @@
-"""The channel ``WeftJoin``, on which a member relays a newcomer's TLS records. Sans-IO.
+"""The channel ``WeftJoin``, on which a member relays a joining host's TLS session. Sans-IO.
 
     newcomer ── its own TLS session with the inviter ────────────────────── inviter
              ── Hello(relay_to, records) ──▶ member ── Flight ──▶
              ◀─ Hello(records) ──────────────       ◀─ Flight ───
 
-The member sees neither the secret nor the response. Nothing is repeated: after a loss, the newcomer
-begins anew.
+The member sees neither the token's secret nor the inviter's response. No message is retransmitted:
+if one is lost, the newcomer begins a new session.
 
-Source of truth: docs/protocol/members.md#through-a-member.
+Ref: docs/protocol/members.md#through-a-member.
 """
 
 from __future__ import annotations
@@ -32,12 +32,16 @@ if TYPE_CHECKING:
     from weftnet.crypto.tls import TlsSession
 
 CHANNEL: Final = "WeftJoin"
-#: Most sessions in each role. One of the inviter takes about 40 kB.
+#: Maximum number of sessions that a node relays, and of relayed sessions that it serves as the
+#: inviter. A session at the inviter takes about 40 kB.
 SESSIONS_MAX: Final = 256
 
 
 class Flight(msgspec.Struct, frozen=True, omit_defaults=True):
-    """TLS records of a session, which the relaying member numbers. ``addr`` is the newcomer's."""
+    """The TLS records that one end of a session sends in one go.
+
+    The relaying member chooses the number ``session``. ``addr`` is the newcomer's address.
+    """
 
     session: Annotated[int, msgspec.Meta(ge=0)]
     records: bytes
@@ -46,7 +50,10 @@ class Flight(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Request(NamedTuple):
-    """A request to join by the host that has proved ``key``; ``via`` is a relaying member."""
+    """A request to join, from a host that has proved that it has ``key``.
+
+    ``via`` is the member that relayed the request, if any.
+    """
 
     hello: Hello
     key: bytes
@@ -61,7 +68,10 @@ def is_of_release_0_4(mesh: Mesh, member: PeerName) -> bool:
 
 
 class Relay(UnicastOnly):
-    """The owner of the channel. ``submit`` takes the requests to this host, relayed or not."""
+    """The owner of the channel ``WeftJoin``.
+
+    ``submit`` gets each request for which this host is the inviter, whether it was relayed or not.
+    """
 
     def __init__(
         self,
@@ -79,7 +89,7 @@ class Relay(UnicastOnly):
         self._sessions: OrderedDict[tuple[PeerName, int], TlsSession] = OrderedDict()
 
     def handle(self, event: events.JoinRequested) -> None:
-        """Submit a request to this host, or pass one on to its inviter."""
+        """Submit a request that is meant for this host, or relay it to its inviter."""
         hello, own = event.request, self._mesh.options.name.octets
         respond = partial(self._mesh.respond_to_join, event.conn)
         if not hello.relay_to:
@@ -98,14 +108,14 @@ class Relay(UnicastOnly):
             respond(Hello(own, refusal=refusal, is_temporary=True))
 
     def send(self, inviter: PeerName, flight: Flight, take: Callable[[bytes], None]) -> bool:
-        """Send a flight, whose response ``take`` gets; return False if it cannot be sent."""
+        """Send a flight, and pass its response to ``take``; return False if it cannot be sent."""
         self._waiting[inviter, flight.session] = take
         if len(self._waiting) > SESSIONS_MAX:
             self._waiting.popitem(last=False)
         return self._channel.send(inviter, msgspec.msgpack.encode(flight))
 
     def on_unicast(self, source: PeerName, data: bytes, _now: float) -> None:
-        """Handle a flight. A bad one is dropped: the neighbour may only have forwarded it."""
+        """Handle a flight. A damaged one is ignored, since the neighbour may only be a relay."""
         try:
             flight = msgspec.msgpack.decode(data, type=Flight)
         except (msgspec.DecodeError, ValueError, RecursionError):
@@ -119,7 +129,7 @@ class Relay(UnicastOnly):
         if (roster := self._roster()) is None or source not in self._mesh.peers:
             return
         ident = source, flight.session
-        # a session is out of the table while its request waits
+        # A session is taken out of the table until its request has a response.
         tls = self._sessions.pop(ident, None) or new_session(roster.key, client=False)
         try:
             message = tls.receive(bytearray(flight.records))

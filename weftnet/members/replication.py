@@ -1,12 +1,12 @@
 """The channel ``WeftMembers``, which gives every node the same member list. Sans-IO.
 
-New records are flooded to all neighbours, not along a broadcast route, since the revoked host may
-be on that route. Each new connection and the periodic gossip compare digests, and repair what
-differs.
+A node floods new records to all its neighbours. It does not use a broadcast route, since the host
+that a record revokes may be a relay on that route. Nodes also compare digests of their lists, on
+each new connection and in the periodic gossip, and then exchange the records that differ.
 
-A node without a list takes the first unlocked one, if the network has a password.
+In a network with a password, a node without a list adopts the first unlocked list that it receives.
 
-Source of truth: docs/protocol/members.md#replication.
+Ref: docs/protocol/members.md#replication.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ from weftnet.mesh.interface import Mesh
 from weftnet.mesh.timers import RateLimits
 
 CHANNEL: Final = "WeftMembers"
-#: Most records in one message: all that the removal of an admin signs again.
+#: Maximum number of records in one message. It suffices for all the admissions and revocations that
+#: are signed again when an admin is removed.
 RECORDS_MAX: Final = 2 * SIGNED_MAX
 CHECKED_MAX: Final = 64
 _PEERS_MAX: Final = 16_384
@@ -49,9 +50,9 @@ log = logging.getLogger(__name__)
 
 
 class Digest(msgspec.Struct, frozen=True, tag="digest"):
-    """The digests of the list of the peer ``source``. It is also the channel's periodic gossip.
+    """The digests of the list that the peer ``source`` has; also the channel's periodic gossip.
 
-    ``extra`` is that of the extra records; release 0.4 has none.
+    ``extra`` is the digest of the extra records. Release 0.4 does not send it.
     """
 
     source: Name
@@ -60,7 +61,7 @@ class Digest(msgspec.Struct, frozen=True, tag="digest"):
     extra: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
 
     def encode(self) -> list[bytes]:
-        """Return the one payload."""
+        """Encode the digest as a single gossip payload."""
         return [msgspec.msgpack.encode(self)]
 
     def merge(self, other: GossipData) -> GossipData:
@@ -69,9 +70,10 @@ class Digest(msgspec.Struct, frozen=True, tag="digest"):
 
 
 class Have(msgspec.Struct, frozen=True, tag="have"):
-    """A request for the records whose IDs are not in ``ids``. ``last``: it gets no such request.
+    """A request for the records whose IDs are not in ``ids``.
 
-    ``extra`` are the IDs of the extra records; None asks for none of them.
+    ``extra`` has the IDs of the sender's extra records; None requests no extra records. Unless
+    ``last`` is set, the receiver may in turn request the records that it lacks.
     """
 
     network: Key
@@ -81,10 +83,11 @@ class Have(msgspec.Struct, frozen=True, tag="have"):
 
 
 class Update(msgspec.Struct, frozen=True, tag="update"):
-    """Records, with the sender's admins.
+    """Records, together with the root key's latest record ``admins`` that the sender has.
 
-    In a flood, ``base`` is the ID of the sender's admins before; only a node with the same has all
-    records that belong with the new ones. A response to :class:`Have` has none.
+    In a flood, ``base`` is the ID of the sender's ``admins`` before the change. Only a receiver
+    with that same record is sure to have all the records that the new ones depend on. A response to
+    :class:`Have` has no ``base``.
     """
 
     admins: Signed
@@ -94,14 +97,17 @@ class Update(msgspec.Struct, frozen=True, tag="update"):
 
 
 class Check(msgspec.Struct, frozen=True, tag="check"):
-    """A request to confirm once this epoch and the records ``ids`` are enforced."""
+    """A request to send :class:`Confirm` once this epoch and the records ``ids`` are enforced."""
 
     epoch: Annotated[int, msgspec.Meta(ge=0)]
     ids: Annotated[bytes, msgspec.Meta(max_length=ID_LEN * CHECKED_MAX)] = b""
 
     @classmethod
     def of(cls, epoch: int, change: Change) -> Check:
-        """Make the check of a change. Its records travel together, so the first stand for all."""
+        """Make the check for a change.
+
+        The records of a change are sent together, so it suffices to list the first CHECKED_MAX.
+        """
         records = change.records or change.extra
         return cls(epoch, b"".join(each.id for each in records[:CHECKED_MAX]))
 
@@ -126,7 +132,10 @@ def decode(data: bytes) -> Message | None:
 
 
 class Replication(UnicastOnly):
-    """The owner of the channel. ``adopt`` is called with the first list of a node without one."""
+    """The owner of the channel ``WeftMembers``.
+
+    If this node has no list yet, ``adopt`` is called with the first suitable list that it receives.
+    """
 
     def __init__(self, mesh: Mesh, adopt: Callable[[MemberList], None]) -> None:
         self.roster: SignedRoster | None = None
@@ -151,13 +160,14 @@ class Replication(UnicastOnly):
     def _queue(self, base: bytes, change: Change) -> None:
         source = self._source
         if self.roster is not None and source in self.roster.former:
-            source = None  # a host that leaves waits for this echo
+            source = None  # Echo the record to a host that leaves, which waits for that echo.
         self._unsent.append((source, Update(*change, base)))
 
     def propose(self, change: Change) -> None:
         """Send records that this node has not merged to its neighbours, and to the admins.
 
-        A neighbour of release 0.4 would not pass extra records on.
+        The admins are sent the records directly, since a neighbour of release 0.4 would not forward
+        extra records.
         """
         assert self.roster is not None
         admins = (each.peer for each in self.roster.list.active_admins())
@@ -180,19 +190,25 @@ class Replication(UnicastOnly):
     # --- confirmations ---------------------------------------------------------------------------
 
     def request(self, check: Check, peers: Iterable[PeerName]) -> None:
-        """Ask peers to confirm; their names go into :attr:`confirmations` if that has the check."""
+        """Send a check to peers.
+
+        To collect their responses, first add the check to :attr:`confirmations`.
+        """
         for peer in peers:
             self._send(peer, check)
 
     def enforced(self, members: MemberList) -> None:
-        """Note a list that the router has applied, and that the disk has stored or refused."""
+        """Record that a list is enforced, and confirm the waiting checks that it satisfies.
+
+        Call this once the router has applied the list, and the disk has stored or refused it.
+        """
         self._enforced = members
         self._checks = {
             peer: check for peer, check in self._checks.items() if not self._confirm(peer, check)
         }
 
     def is_enforced(self, check: Check) -> bool:
-        """Return whether this node could confirm a check."""
+        """Return whether this node enforces everything that a check asks for."""
         return _has(self._enforced, check)
 
     def _confirm(self, peer: PeerName, check: Check) -> bool:
@@ -203,19 +219,19 @@ class Replication(UnicastOnly):
     # --- the channel -----------------------------------------------------------------------------
 
     def complete(self) -> Digest | None:
-        """Return the digest of the list; None without one."""
+        """Return the digest of the list; None if this node has no list."""
         if self.roster is None:
             return None
         members, name = self.roster.list, self._mesh.options.name
         return Digest(name.octets, members.network, members.digest, members.extra_digest)
 
     def on_gossip(self, data: bytes, now: float) -> None:
-        """Handle a digest, which legacy peers forward to peers that are no neighbours."""
+        """Handle a digest. Its source need not be a neighbour, since legacy peers forward it."""
         if isinstance(message := decode(data), Digest):
             self._compare(message, now)
 
     def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
-        """Handle a message. A bad one is dropped: the neighbour may only have forwarded it."""
+        """Handle a message. A damaged one is ignored, since the neighbour may only be a relay."""
         if source not in self._mesh.peers:
             return
         match decode(data):
@@ -285,10 +301,11 @@ class Replication(UnicastOnly):
             self._ask(source, ours.network, now)
             return
         before = ours.digest, ours.extra_digest
-        if not ours.has_name(source):  # in an unlocked network it may be any host
+        if not ours.has_name(source):  # In an unlocked network, the sender need not be a member.
             change = change._replace(extra=())
         elif not update.base and update.admins != ours.signed_admins:
-            # the source may not know yet that the signer of a revocation was removed
+            # The sender may not know yet that the signer of a revocation is no longer an admin.
+            # Such a revocation still counts, but only as an extra record.
             change = change._replace(extra=(*update.extra, *update.records))
         roster.merge(change)
         is_full = len(update.records) + len(update.extra) == RECORDS_MAX

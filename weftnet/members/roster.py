@@ -1,10 +1,12 @@
-"""One host's view of a signed member list: whom it accepts, and what it signs as an admin. Sans-IO.
+"""One host's use of the member list: which peers it accepts, and which records it signs. Sans-IO.
 
-A peer's credentials may show newer admins. These are not merged at once: without the records that
-came with them, every host of a removed admin would stop being a member. The credentials are kept
-aside, and count until the list has caught up.
+In the handshake, each end shows *credentials*: the root key's latest record, and its own admission.
+A peer's credentials may name newer admins than this host's list does. Such a record is not merged
+at once. When an admin is removed, its admissions are signed again, and without those new records
+all the hosts that it admitted would stop being members. So the credentials are kept aside, where
+they admit that peer until the rest of the list has arrived.
 
-Source of truth: docs/protocol/members.md#credentials, docs/protocol/members.md#changes-of-admins.
+Ref: docs/protocol/members.md#credentials, docs/protocol/members.md#changes-of-admins.
 """
 
 from __future__ import annotations
@@ -70,7 +72,8 @@ class SignedRoster:
     def __init__(self, key: PrivateKey, members: MemberList) -> None:
         self.key = key
         self.list = members
-        #: The list has changed: the ID of its admins before, and the new records.
+        #: Emitted when the list changes, with the ID of the root key's previous record and with the
+        #: new records.
         self.changed = Signal[[bytes, Change]]()
         self._newer: MemberList | None = None
         self._own: tuple[bytes, bytes] = (b"", b"")
@@ -97,20 +100,20 @@ class SignedRoster:
 
     @property
     def former(self) -> frozenset[PeerName]:
-        """The same with the names of the hosts that have left by themselves."""
+        """The names in :attr:`revoked`, and those of the hosts that have left voluntarily."""
         return self.list.former_names
 
     @property
     def has_ended(self) -> bool:
-        """True if a signed record says that this host's key is revoked, or has left."""
+        """True if a signed record says that this host is revoked, or has left."""
         return self.list.has_ended(self.key.public)
 
     def has_key(self, name: PeerName) -> bool:
-        """Return whether a key is listed with this name."""
+        """Return whether the list has a key for this peer name."""
         return self.list.has_name(name)
 
     def refusal(self, name: PeerName, key: bytes) -> str:
-        """Return why a peer with this name and key is no member; "" if it is one."""
+        """Return why the peer with this name and key is not a member; "" if it is a member."""
         members, newer = self.list, self._newer
         if members.admits(name, key):
             return ""
@@ -135,10 +138,10 @@ class SignedRoster:
         return f"{name} with the key {fingerprint(key)} is not a member of this network"
 
     def credentials(self, peer_key: bytes, *, refused: bool) -> bytes:
-        """Return the admins with this host's admission.
+        """Encode this host's credentials for the peer with the key ``peer_key``.
 
-        A refused peer learns only what explains or ends its refusal: the record that has ended its
-        membership, or an unlock.
+        A ``refused`` peer gets only the records that explain or end its refusal: the record that
+        ended its membership, or the root key's record if the network is unlocked.
         """
         if not refused:
             if self._own[0] != self.list.digest:
@@ -153,13 +156,16 @@ class SignedRoster:
         return msgspec.msgpack.encode(_Credentials(*members.select(found)))
 
     def credentials_of(self, key: bytes) -> bytes:
-        """Return the admins, with the admission of a member that is none of them."""
+        """Encode the credentials of the member with this key. An admin's have no admission."""
         member = self.list.owner(key)
         found = [one for one, entry in self.list.entries(Admit) if entry is member]
         return msgspec.msgpack.encode(_Credentials(self.list.signed_admins, tuple(found)))
 
     def learn(self, credentials: bytes, name: PeerName, key: bytes) -> str:
-        """Accept what is valid in a peer's credentials; return a refusal for another root key."""
+        """Merge the valid records in a peer's credentials.
+
+        Return the text of a refusal if the peer has another root key, and otherwise "".
+        """
         with suppress(InvalidRecordError):
             change = read_credentials(credentials)
             ours, is_same = self.list.network, change.admins == self.list.signed_admins
@@ -181,13 +187,13 @@ class SignedRoster:
         self._newer = newer
         trial = self.list.copy()
         trial.merge(change)
-        # no member will send the rest of the list to a host that is none
+        # If this host is not a member, nobody will send it the rest of the list. So merge now.
         if trial.has_ended(own) or own in trial.void or not self.list.owner(own):
             self.merge(newer.without())
             self.merge(change)
 
     def leave(self, name: PeerName, nick: str) -> Change:
-        """Return the record by which this host leaves the network; it is not merged."""
+        """Sign and return the record by which this host leaves the network, without merging it."""
         own = Host.of(name, nick, self.key.public)
         signed = sign(Leave(own.name, own.nick, own.key), self.key, self.list.network)
         return Change(self.list.signed_admins, extra=(signed,))
@@ -196,14 +202,15 @@ class SignedRoster:
 
     @property
     def since(self) -> int:
-        """The epoch since which this host is an admin; 0 if it is none."""
+        """The epoch in which this host was appointed an admin; 0 if it is not an admin."""
         admin = self.list.admin(self.key.public)
         return 0 if admin is None or admin.key in self.list.left else admin.since
 
     def signed(self, kind: type[Admit | Revoke], hosts: Sequence[Host], now: float) -> Change:
-        """Return admissions or revocations, which are not merged yet; ``now`` is Unix time.
+        """Sign and return admissions or revocations, without merging them; ``now`` is Unix time.
 
-        The admissions and revocations among ``hosts`` are signed again, and keep their times.
+        An element of ``hosts`` that already is a record of this kind is signed again, and keeps its
+        original times.
 
         Raises:
             ConfigError: this host is no admin, or has signed too many records.
@@ -214,7 +221,7 @@ class SignedRoster:
         return Change(self.list.signed_admins, self._sign(kind, hosts, now))
 
     def require_room(self, kind: type[Admit | Revoke], count: int) -> None:
-        """Raise ConfigError unless this admin may sign so many further records."""
+        """Raise ConfigError unless this admin may sign ``count`` further records of this kind."""
         if count > self.room(kind):
             raise ConfigError(
                 f"this admin has signed its limit of {SIGNED_MAX} {RECORD_NAMES[kind]}; "
@@ -222,13 +229,13 @@ class SignedRoster:
             )
 
     def admitting(self, host: Host, token: bytes, invited: int, now: float) -> Change:
-        """Return the admission of a host by a token. Raises as :meth:`signed`."""
+        """Sign and return a host's admission by a token. Raises ConfigError like :meth:`signed`."""
         at = max(self.list.time(now), invited)
         entry = Admit(host.name, host.nick, host.key, self.key.public, 1, at, token, invited)
         return self.signed(Admit, [entry], now)
 
     def cancelling(self, tokens: Sequence[bytes]) -> Change:
-        """Return the records that end tokens, as far as the limit allows."""
+        """Sign and return the cancellations of tokens, as many as SIGNED_MAX allows."""
         entries = [Cancel(each, self.key.public, self.since) for each in tokens]
         extra = (sign(each, self.key, self.list.network) for each in entries[: self.room(Cancel)])
         return Change(self.list.signed_admins, extra=tuple(extra))
@@ -270,7 +277,7 @@ class SignedRoster:
         return Change(self._next_epoch(root, admins=(*admins.admins, new)))
 
     def invited_by(self, admin: Host) -> list[Host]:
-        """List the members that depend on one admin's signature."""
+        """List the members that only this admin has admitted."""
         admits = (entry for _, entry in self.list.entries(Admit))
         others = {(each.name, each.key) for each in admits if each.signer != admin.key}
         members = self.list.members.items()
@@ -279,13 +286,14 @@ class SignedRoster:
     def without_admin(
         self, root: PrivateKey, admin: Host, dropped: Collection[bytes], now: float, *, revoke: bool
     ) -> Change:
-        """Return the change that removes another admin, with its records signed again by this one.
+        """Return the change that removes another admin. This host signs that admin's records again.
 
-        The hosts that it invited stay members, except those with the ``dropped`` keys. With
-        ``revoke`` the admin does not stay a member either.
+        The hosts that the removed admin invited stay members, except those with the ``dropped``
+        keys. The admin itself stays a member too, unless ``revoke`` is set.
 
         Raises:
-            ConfigError: this host is no admin or that admin itself, or has signed too many records.
+            ConfigError: this host is not an admin, is the admin to remove, or has signed too many
+                records.
         """
         if admin.key == self.key.public:
             raise ConfigError(
@@ -295,16 +303,19 @@ class SignedRoster:
         members, invited = self.list, self.invited_by(admin)
         kept = [each for each in invited if each.key not in dropped]
         kept += [] if revoke or admin.key in members.left else [admin]
-        # release 0.4 drops the revocations of a former admin
+        # Sign the admin's revocations again, since release 0.4 drops those of a former admin.
         gone = [e for _, e in members.entries(Revoke) if e.signer == admin.key]
-        gone = [each for each in gone if each.key in members.revocations]  # not of an admin
-        # the revocation of a key that no other admin has admitted only documents it
+        # Leave out the revocations that do not count because they are against a present admin.
+        gone = [each for each in gone if each.key in members.revocations]
+        # A key that no other admin has admitted loses its membership anyway. Its revocation only
+        # documents that, and may be left out.
         admitted = {e.key for _, e in members.entries(Admit) if e.signer != admin.key}
         revoked = ([admin] if revoke else []) + [each for each in gone if each.key in admitted]
         documented = [each for each in invited if each.key in dropped]
         documented += [each for each in gone if each.key not in admitted]
         records = self.signed(Admit, kept, now).records + self.signed(Revoke, revoked, now).records
-        # a stolen admin may have filled its limit, which must not use up ours
+        # Someone who stole the admin's key may have signed up to its limit. So spend at most half
+        # of this host's remaining revocations on those that only document.
         records += self._sign(Revoke, documented[: (self.room(Revoke) - len(revoked)) // 2], now)
         rest = tuple(each for each in members.admins.admins if each.key != admin.key)
         by_root = Host(admin.name, admin.nick, admin.key) if revoke else None
@@ -324,7 +335,7 @@ class SignedRoster:
 
 
 def ended_token(admission: Admit, revocation: Revoke) -> str:
-    """Return why an admission is void."""
+    """Return the text that explains why an admission is void."""
     return f"{admission} has joined by a token that the revocation of {revocation} had ended"
 
 

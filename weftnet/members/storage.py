@@ -1,4 +1,8 @@
-"""The content of a host's key files (:mod:`weftnet.state.key_files`). Every function blocks."""
+"""Reading and writing a host's key and member list.
+
+:mod:`weftnet.state.key_files` names the files and writes them safely; this module defines their
+content. Every public function blocks on the disk.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +28,9 @@ _REJOIN: Final = "move it away, and launch with --join and a new token"
 
 
 class History(msgspec.Struct, frozen=True):
-    """The IDs of the tokens that a host was given, and the public root keys that it has left.
+    """The IDs of the tokens that a host was given, and the root keys of the networks it has left.
 
-    ``is_partial``: the host has had its list under release 0.4, which kept neither.
+    ``is_partial`` is True if the host got its list under release 0.4, which recorded neither.
     """
 
     tokens: tuple[bytes, ...] = ()
@@ -43,7 +47,11 @@ class History(msgspec.Struct, frozen=True):
 
 
 class Stored(NamedTuple):
-    """A host's key, its member list, its tokens, its history, and members' new nicknames."""
+    """Everything that a host stores about its membership.
+
+    ``invitations`` are the tokens that it has made. ``renamed`` has the current nicknames of the
+    members that have changed their nickname, by their keys in hex.
+    """
 
     key: PrivateKey
     members: MemberList
@@ -71,13 +79,13 @@ class _Users(msgspec.Struct):
 
 
 class _OldFile(msgspec.Struct):
-    """What only release 0.4 has stored: the keys that have used each token."""
+    """The part of the file that only release 0.4 wrote: the keys that have used each token."""
 
     invitations: tuple[_Users, ...]
 
 
 def load_key(files: KeyFiles) -> PrivateKey:
-    """Return this host's key, which is made if there is none. Raises ConfigError."""
+    """Return this host's key; create and store one if there is none. Raises ConfigError."""
     if (content := key_files.read(files.key)) is None:
         return replace_key(files)
     try:
@@ -94,14 +102,15 @@ def replace_key(files: KeyFiles) -> PrivateKey:
 
 
 def make_next_key(files: KeyFiles) -> PrivateKey:
-    """Make the key that replaces a revoked one once it is admitted. Raises ConfigError."""
+    """Make the key that will replace a revoked key after its admission. Raises ConfigError."""
     key = PrivateKey.generate()
-    key_files.write(files.next_key, key.to_pem())  # the inviter's response may be lost
+    # Store the key first: the inviter may admit it, and the response may then be lost.
+    key_files.write(files.next_key, key.to_pem())
     return key
 
 
 def load_joining_key(files: KeyFiles) -> PrivateKey:
-    """Return the key of a join that has not ended, or else this host's. Raises ConfigError."""
+    """Return the new key of an unfinished join, or else this host's key. Raises ConfigError."""
     try:
         return PrivateKey.from_pem(key_files.read(files.next_key) or b"")
     except ValueError:
@@ -131,7 +140,10 @@ def load(files: KeyFiles) -> Stored | None:
 
 
 def _converted(found: Invitation, keys: tuple[bytes, ...], members: MemberList) -> Invitation:
-    """Convert a token of release 0.4, which ended only with a revoked host that had used it."""
+    """Convert a token that release 0.4 has stored; return any other token unchanged.
+
+    In that release, a revocation ended a token only if the revoked host had used the token.
+    """
     if found.revoked_digest:
         return found
     end = End.REVOKED if any(key in members.revocations for key in keys) else None
@@ -149,7 +161,9 @@ def _converted(found: Invitation, keys: tuple[bytes, ...], members: MemberList) 
 
 
 def save(files: KeyFiles, stored: Stored) -> None:
-    """Store all but the key; from then on the node never starts unencrypted by mistake.
+    """Store everything except the key.
+
+    This also records that the node encrypts, so that it never starts unencrypted by mistake.
 
     Raises:
         ConfigError: the disk refuses the write.
@@ -162,7 +176,7 @@ def save(files: KeyFiles, stored: Stored) -> None:
 
 
 def save_with_key(files: KeyFiles, stored: Stored) -> None:
-    """Store a state whose key may be a new one. Raises ConfigError."""
+    """Store everything, including the key, which may be new. Raises ConfigError."""
     key_files.write(files.key, stored.key.to_pem())
     save(files, stored)
     key_files.remove(files.next_key)

@@ -1,13 +1,15 @@
-"""The text of a token, by which a host joins. Sans-IO.
+"""The text format of a token, with which a host joins a network. Sans-IO.
 
     "weft1" base32( block( flags (1) | inviter's key (32) | secret (16) | addresses ) )
             base32( block( network (8) | stamp (4) | inviter's name (6) | host names ) )
 
-A block is its length (1), its content and a check (4). Release 0.4 writes and reads only the first.
-Base32 has no character that a shell or a chat program treats specially, and the lengths show where
-a token ends in other text. No message here quotes a token.
+A block consists of its length (1 byte), its content and a checksum (4 bytes). Release 0.4 writes
+and reads only the first block. Base32 has no character that a shell or a chat program treats
+specially, and the lengths show where a token ends within other text.
 
-Source of truth: docs/protocol/members.md#tokens.
+A token contains a secret, so no error message of this module quotes a token.
+
+Ref: docs/protocol/members.md#tokens.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from weftnet.members.records import TOKEN_ID_LEN
 
 PREFIX: Final = "weft1"
 ADDRESSES_MAX: Final = 8
-#: Longest text in which a token is looked for.
+#: Maximum length of a text that is searched for a token.
 TEXT_LEN_MAX: Final = 64 * 1024
 SECRET_LEN: Final = 16
 NETWORK_LEN: Final = 8
@@ -38,24 +40,27 @@ _REUSABLE: Final = 0x01
 _EXTENDED: Final = 0x02
 _HEAD_LEN: Final = 1 + KEY_LEN + SECRET_LEN
 _ORIGIN_LEN: Final = NETWORK_LEN + _STAMP_LEN + NAME_LEN
-#: Most characters of all host names, each with its port and a separator.
+#: Maximum total length of a token's host names, including their ports and separators.
 NAMES_LEN_MAX: Final = 255 - 1 - _ORIGIN_LEN - _CHECK_LEN
 _DAMAGED: Final = "the token is damaged or incomplete; copy it again, with all its lines"
 
 
 class TokenError(ValueError):
-    """A text that has no usable token; the message names the cause."""
+    """The error for a text that contains no usable token. Its message names the cause."""
 
 
 class TruncatedTokenError(TokenError):
-    """A token whose end is missing."""
+    """The error for a token whose end is missing."""
 
 
 class Token(msgspec.Struct, frozen=True):
-    """A token. ``addresses`` lead to the inviter or to other members, each with its port.
+    """A decoded token. ``inviter`` is the public key of the admin that made it.
 
-    ``network`` begins the public root key, and ``stamp`` is that of the inviter's list. ``peer`` is
-    the inviter's name, and ``names`` are ``HOST:PORT``. A token of release 0.4 has none of these.
+    ``addresses`` are IP addresses and ports of the inviter or of other members.
+
+    A token of release 0.4 lacks the following fields. ``network`` has the first bytes of the public
+    root key. ``stamp`` is :attr:`MemberList.stamp` of the inviter's list. ``peer`` is the inviter's
+    peer name. ``names`` are further places to dial, as ``HOST:PORT``.
     """
 
     inviter: bytes
@@ -72,7 +77,7 @@ class Token(msgspec.Struct, frozen=True):
 
     @property
     def id(self) -> bytes:
-        """The beginning of the secret's hash, which is public."""
+        """The token's ID: the first bytes of the secret's hash. The ID is not secret."""
         return hashlib.sha256(self.secret).digest()[:TOKEN_ID_LEN]
 
     def encode(self) -> str:
@@ -89,16 +94,16 @@ class Token(msgspec.Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: str) -> Token:
-        """Find a token in a text, also if it is wrapped, quoted or among other words.
+        """Find and decode a token in a text, even if it is wrapped, quoted or among other words.
 
         Raises:
-            TokenError: there is none, or it is damaged.
+            TokenError: the text contains no token, or the token is damaged.
         """
         if len(text) > TEXT_LEN_MAX:
             raise TokenError(f"this is no token: it has more than {TEXT_LEN_MAX} characters")
         letters = re.sub("[^a-z0-9]", "", unicodedata.normalize("NFKC", text).lower())
         errors = []
-        # the prefix may also be part of a host name in the text
+        # Try several occurrences of the prefix, since a host name in the text may contain it too.
         for found in list(re.finditer(PREFIX, letters))[:8]:
             try:
                 return cls._decode(letters[found.end() :])
@@ -145,7 +150,10 @@ def _block(content: bytes) -> str:
 
 
 def _read_block(letters: str, begin: int, least: int) -> tuple[bytes, int]:
-    """Return the content of the block at ``begin``, of ``least`` bytes or more, and its end."""
+    """Decode the block at the index ``begin``; return its content and the index of its end.
+
+    The content must have at least ``least`` bytes.
+    """
     end = begin + 2
     if len(letters) >= end:
         length = _from_base32(letters[begin:end])[0]
