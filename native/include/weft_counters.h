@@ -1,5 +1,8 @@
-/* weft_counters.h - the list of all counters, expanded here to an enum. weftnet/contract/counters.py repeats the
- * names and explains each, and a test keeps the two equal. X(C name, exported name). */
+/* weft_counters.h - the list of all counters, which this file expands to an enum.
+ *
+ * Each entry is X(C name, exported name). weftnet/contract/counters.py repeats the names in the same order and explains
+ * each counter. A test checks that the two lists are equal.
+ */
 #ifndef WEFT_COUNTERS_H
 #define WEFT_COUNTERS_H
 

@@ -1,15 +1,17 @@
-/* weft_native.h - the data path of Weftnet: every type and call that Python or a fuzz target may use.
+/* weft_native.h - the interface of Weftnet's C data path: every type and function that Python or a fuzz target may use.
  *
- * Rules of the whole library:
- *   - no allocation per frame: a batch owns its memory from creation to destruction;
- *   - every pointer comes with its length; any bytes from the network are valid input;
- *   - a call returns a count >= 0 or one of the negative WN_ERR_ codes, never errno itself
- *     (a batch keeps the errno of a failed system call in wn_batch_errno());
- *   - the code does not depend on Python; cffi releases the GIL around every call;
- *   - integers on the wire are big-endian.
+ * These rules hold for the whole library:
+ *   - Nothing is allocated per frame. A batch owns its memory from its creation to its destruction.
+ *   - Every pointer comes with its length, and any bytes from the network are valid input.
+ *   - A function returns a count >= 0 or one of the negative WN_ERR_ codes. A batch keeps the errno of a failed system
+ *     call, which wn_batch_errno returns.
+ *   - The code does not depend on Python. cffi releases the GIL around every call.
+ *   - Integers on the wire are big-endian.
  *
- * Ownership: only one thread at a time may use a batch. Any number of threads may use a wn_datapath at
- * once: its tables are swapped under a read-write lock, and its FDB has a lock of its own.
+ * Only one thread at a time may use a batch. Any number of threads may use a wn_datapath at once: its tables are
+ * swapped under a read-write lock, and its FDB has its own lock.
+ *
+ * native/src/base/batch.h explains the terms frame, record, datagram, message and inject.
  */
 #ifndef WEFT_NATIVE_H
 #define WEFT_NATIVE_H
@@ -23,7 +25,7 @@ enum {
     WN_ERR_TRUNCATED = -1, /* a record or header runs past the end of its datagram or frame */
     WN_ERR_TRAILING = -2,  /* 1..13 bytes after the last record */
     WN_ERR_NOMEM = -3,     /* no memory */
-    WN_ERR_RANGE = -4,     /* an argument is outside what the call accepts */
+    WN_ERR_RANGE = -4,     /* an argument is out of range */
     WN_ERR_FULL = -5,      /* a fixed table has no free slot */
     WN_ERR_SYSCALL = -6,   /* a system call failed: see wn_batch_errno() */
     WN_ERR_AGAIN = -7      /* the kernel would block */
@@ -41,52 +43,51 @@ enum {
 #define WN_FRAG_TEST_LEN 60001
 #define WN_PMTU_PROBE_LEN 60000
 #define WN_MTU_FLOOR 552
-#define WN_AGGREGATE_MAX 100 /* records in one datagram */
+#define WN_AGGREGATE_MAX 100 /* maximum number of records in one datagram */
 
 /* ---- checksums (RFC 1071, RFC 1624) ---------------------------------------------------------- */
-/* Add the ones-complement sum of len bytes to `sum`; the first byte is the high byte of a word. The result fits
- * in 16 bits. It may be the `sum` of the next call if the parts before have an even length. */
+/* Return `sum` plus the ones' complement sum of `len` bytes, whose first byte is the high byte of a word. The result
+ * fits in 16 bits. It may be passed as `sum` to the next call if all parts so far have an even length. */
 uint32_t wn_csum_add(const uint8_t *data, size_t len, uint32_t sum);
-/* The same in portable code, to which tests compare the vectorised implementations. */
+/* Compute wn_csum_add in portable code. Tests compare the vectorised implementations with this one. */
 uint32_t wn_csum_add_portable(const uint8_t *data, size_t len, uint32_t sum);
-/* The same with the named implementation, added to *sum; WN_ERR_RANGE if this CPU cannot run it. For tests
- * and benchmarks. */
+/* Add the bytes to *sum with the named implementation, for tests and benchmarks. Return WN_ERR_RANGE if this CPU cannot
+ * run that implementation. */
 int wn_csum_add_by(const char *backend, const uint8_t *data, size_t len, uint32_t *sum);
 /* Return the name of the implementation that this CPU uses: "avx2" or "portable". */
 const char *wn_csum_backend(void);
-/* Fold a sum of big-endian words to 16 bits in host order; NOT complemented. */
+/* Fold a sum of big-endian words to 16 bits in host order. The result is not complemented. */
 uint16_t wn_csum_fold(uint32_t sum);
-/* Return the pseudo header's sum; addrs points at source and destination address in a row (8 or 32 bytes). */
+/* Return the sum of the pseudo header. `addrs` points at the source and destination addresses (8 or 32 bytes). */
 uint32_t wn_csum_pseudo4(const uint8_t *addrs, uint8_t proto, uint32_t l4_len);
 uint32_t wn_csum_pseudo6(const uint8_t *addrs, uint8_t proto, uint32_t l4_len);
-/* Return the new checksum after a change of one 16-bit word (RFC 1624 eqn. 3); values in host order. */
+/* Return the new checksum after one 16-bit word has changed (RFC 1624 eqn. 3). All values are in host order. */
 uint16_t wn_csum_update16(uint16_t csum, uint16_t before, uint16_t after);
-/* Write the checksum into the IPv4 header of header_len bytes at ip. */
+/* Compute and store the checksum of the IPv4 header at `ip`, which has `header_len` bytes. */
 void wn_ip4_set_csum(uint8_t *ip, size_t header_len);
 
-/* ---- frame view ------------------------------------------------------------------------------ */
+/* ---- wn_view: the offsets and flags of a parsed frame ---------------------------------------- */
 enum {
     WN_VIEW_IPV4 = 1,     /* untagged, type 0x0800, valid header: docs/protocol/sleeve.md#ipv4-frames */
-    WN_VIEW_DF = 2,       /* DF bit of that IPv4 header */
-    WN_VIEW_FRAGMENT = 4, /* IPv4 offset or MF not zero, or an IPv6 fragment header */
-    WN_VIEW_L4 = 8,       /* there is a complete TCP or UDP header at l4_off, the frame has the whole packet,
-                             and the packet is not a fragment */
-    WN_VIEW_EXT = 16,     /* IPv4 options or IPv6 extension headers are present */
-    WN_VIEW_LATER = 32    /* a fragment whose offset is not zero: no L4 header follows */
+    WN_VIEW_DF = 2,       /* the DF bit of the IPv4 header is set */
+    WN_VIEW_FRAGMENT = 4, /* the IPv4 offset or MF is not zero, or there is an IPv6 fragment header */
+    WN_VIEW_L4 = 8, /* a complete TCP or UDP header is at l4_off, and the frame holds the whole, unfragmented packet */
+    WN_VIEW_EXT = 16,  /* IPv4 options or IPv6 extension headers are present */
+    WN_VIEW_LATER = 32 /* a fragment whose offset is not zero: no L4 header follows */
 };
 enum { WN_TCP_FIN = 0x01, WN_TCP_PSH = 0x08, WN_TCP_ACK = 0x10, WN_TCP_CWR = 0x80 };
 typedef struct wn_view {
-    uint32_t l3_off;      /* bytes from frame start to the IP header; 14 + 4 per VLAN tag */
-    uint32_t l4_off;      /* to the TCP/UDP header (with WN_VIEW_L4), or to the end of the IP header(s) */
-    uint32_t payload_off; /* to the TCP/UDP payload (with WN_VIEW_L4) */
-    uint32_t ip_len;      /* length of the IP packet by its header, header included; at most to the frame's end */
-    uint16_t ethertype;   /* innermost, host order; below 0x0600: an 802.3 length */
+    uint32_t l3_off;      /* offset of the IP header in the frame: 14, plus 4 for each VLAN tag */
+    uint32_t l4_off;      /* offset of the TCP or UDP header (with WN_VIEW_L4), else of the end of the IP headers */
+    uint32_t payload_off; /* offset of the TCP or UDP payload (with WN_VIEW_L4) */
+    uint32_t ip_len;      /* length of the IP packet according to its header, but limited to the frame's end */
+    uint16_t ethertype;   /* the innermost EtherType, in host order; below 0x0600: an 802.3 length */
     uint8_t vlan_tags;    /* 0..2 */
-    uint8_t ip_version;   /* 4, 6, or 0: neither, or a broken header (also set after VLAN tags) */
+    uint8_t ip_version;   /* 4 or 6, also behind VLAN tags; 0: not IP, or a malformed header */
     uint8_t l4_proto;     /* IP protocol number, 0 if ip_version is 0 */
     uint8_t flags;        /* WN_VIEW_ */
 } wn_view;
-/* Parse a frame; WN_OK, or WN_ERR_TRUNCATED for fewer than 14 bytes. Never reads beyond len. */
+/* Parse a frame without reading beyond `len`. Return WN_OK, or WN_ERR_TRUNCATED if it has fewer than 14 bytes. */
 int wn_frame_parse(const uint8_t *frame, size_t len, wn_view *view);
 
 /* ---- sleeve codec (docs/protocol/sleeve.md#datagrams, docs/protocol/sleeve.md#special-frames) ---- */
@@ -98,30 +99,32 @@ typedef struct wn_record {
     uint32_t next; /* offset of the next record within the given bytes */
 } wn_record;
 enum { WN_SPECIAL_NONE = 0, WN_SPECIAL_HEARTBEAT = 1, WN_SPECIAL_FRAG_TEST = 2, WN_SPECIAL_PMTU = 3 };
-/* Read the record at data, which is after the sender name. Returns 1 and sets *record, 0 at the clean end of the
- * datagram, WN_ERR_TRUNCATED or WN_ERR_TRAILING. */
+/* Parse the record at `data`, somewhere after a datagram's sender name. Return 1 and set *record, or return 0 at the
+ * exact end of the datagram. For a malformed datagram, return WN_ERR_TRUNCATED or WN_ERR_TRAILING. */
 int wn_sleeve_next(const uint8_t *data, size_t len, wn_record *record);
 /* Write the 14-byte record header. */
 void wn_sleeve_put_record(uint8_t out[WN_RECORD_LEN], const uint8_t src[WN_NAME_LEN], const uint8_t dst[WN_NAME_LEN],
                           uint16_t frame_len);
-/* Return the WN_SPECIAL_ kind of a frame: NONE unless it starts with 14 zero bytes; else its length alone determines
- * the kind. *all_zero (may be NULL) becomes 1 if the frame is special and all its bytes are zero: only then may a
- * fragmentation test be acknowledged. */
+/* Return the WN_SPECIAL_ kind of a frame. A frame is special if it starts with 14 zero bytes, and its length alone then
+ * determines the kind. *all_zero (may be NULL) is set to 1 if the frame is special and all its bytes are zero. A
+ * fragmentation test may be acknowledged only in that case. */
 int wn_sleeve_special(const uint8_t *frame, size_t len, int *all_zero);
 
 /* ---- ICMP "too big" and IPv4 fragmentation (docs/protocol/sleeve.md#icmp-errors,
  * docs/protocol/sleeve.md#ip-fragments) ---- */
-/* Build the Ethernet frame with the ICMP error that reports `mtu` to the sender of `frame`. Returns its length; or 0
- * if RFC 1122 3.2.2 / RFC 4443 2.4(e) forbid the error (ICMP error inside, not the first fragment,
- * multicast or broadcast source or destination, unspecified source), the frame is not an IPv4 frame
- * (IPv6 packet), or cap is too small. out needs 14 + 20 + 8 + 68 bytes for IPv4 and 14 + 1280 for IPv6,
- * with 4 more for each VLAN tag of an IPv6 frame. */
+/* Build the Ethernet frame with the ICMP error that reports `mtu` to the sender of `frame`, and return its length.
+ * `out` needs 14 + 20 + 8 + 68 bytes for IPv4. For IPv6 it needs 14 + 1280 bytes, plus 4 for each VLAN tag. Return 0
+ * in these cases:
+ *   - RFC 1122 3.2.2 or RFC 4443 2.4(e) forbids the error: the packet is itself an ICMP error or a later fragment, its
+ *     source or destination is multicast or broadcast, or its source is unspecified.
+ *   - The frame is not an IPv4 frame or has no IPv6 packet, respectively.
+ *   - `cap` is too small. */
 size_t wn_icmp4_too_big(const uint8_t *frame, size_t len, uint16_t mtu, uint8_t *out, size_t cap);
 size_t wn_icmp6_too_big(const uint8_t *frame, size_t len, uint32_t mtu, uint8_t *out, size_t cap);
-/* Return the number of fragments of an IPv4 frame for `mtu`; 1 if it fits; WN_ERR_RANGE if mtu leaves no 8 bytes
- * of payload, DF forbids fragments, the frame ends before its packet does, or it is not an IPv4 frame. */
+/* Return the number of fragments that an IPv4 frame needs for `mtu`; 1 if it fits. Return WN_ERR_RANGE if `mtu` leaves
+ * fewer than 8 bytes of payload, if DF is set, or if the frame is truncated or is not an IPv4 frame. */
 int wn_ip4_fragment_count(const uint8_t *frame, size_t len, uint16_t mtu);
-/* Build fragment `index` (from 0) in out. Returns the frame's length (padded to 60) or WN_ERR_RANGE. */
+/* Build fragment `index` (counted from 0) in `out`. Return the frame's length, padded to 60, or WN_ERR_RANGE. */
 int wn_ip4_fragment_build(const uint8_t *frame, size_t len, uint16_t mtu, int index, uint8_t *out, size_t cap);
 
 /* ---- FDB: MAC -> peer (docs/protocol/sleeve.md#mac-table) ---------------------------------------- */
@@ -140,10 +143,11 @@ typedef struct wn_fdb_entry {
 enum { WN_LEARN_NEW = 1, WN_LEARN_REFRESHED = 2, WN_LEARN_MOVED = 3, WN_LEARN_CONFLICT = 4, WN_LEARN_FULL = 5 };
 wn_fdb *wn_fdb_new(void);
 void wn_fdb_free(wn_fdb *fdb);
-/* Learn the source of a captured frame: insert or refresh its entry for `ourself`. An entry of another peer stays
- * (CONFLICT), unless it was not refreshed for more than WN_FDB_TAKEOVER_S: then the container has moved here (NEW). */
+/* Learn the source of a captured frame: insert or refresh its entry for `ourself`. If the address belongs to another
+ * peer, the entry stays and the result is WN_LEARN_CONFLICT. But if that entry has not been refreshed for more than
+ * WN_FDB_TAKEOVER_S, the container has moved here, and the result is WN_LEARN_NEW. */
 int wn_fdb_learn_local(wn_fdb *fdb, const uint8_t mac[6], uint16_t ourself, uint32_t now_s);
-/* Learn the source of a received frame that is addressed to us: insert, refresh or overwrite (MOVED). */
+/* Learn the source of a received frame that is addressed to us: insert, refresh or overwrite (MOVED) its entry. */
 int wn_fdb_learn_remote(wn_fdb *fdb, const uint8_t mac[6], uint16_t peer, uint32_t now_s);
 /* Return the peer index of a MAC address, or WN_PEER_NONE. */
 uint16_t wn_fdb_lookup(wn_fdb *fdb, const uint8_t mac[6], uint32_t now_s);
@@ -151,7 +155,7 @@ uint16_t wn_fdb_lookup(wn_fdb *fdb, const uint8_t mac[6], uint32_t now_s);
 size_t wn_fdb_expire(wn_fdb *fdb, uint32_t now_s);
 size_t wn_fdb_forget_peer(wn_fdb *fdb, uint16_t peer);
 size_t wn_fdb_size(const wn_fdb *fdb);
-/* Copy up to cap entries in table order; return the number copied. */
+/* Copy up to `cap` entries to `out`, in table order. Return the number of entries copied. */
 size_t wn_fdb_dump(const wn_fdb *fdb, wn_fdb_entry *out, size_t cap);
 
 #include "weft_datapath.h"

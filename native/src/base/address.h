@@ -1,4 +1,4 @@
-/* address.h - underlay addresses of both families (wn_addr), and their form in socket calls. */
+/* address.h - helpers for underlay addresses of both families (wn_addr), and for their socket addresses. */
 #ifndef WN_ADDRESS_H
 #define WN_ADDRESS_H
 
@@ -9,9 +9,9 @@
 
 #include "weft_native.h"
 
-#define WN_MAPPED_LEN 12 /* ::ffff:0:0/96, the prefix of an IPv4 address */
+#define WN_MAPPED_LEN 12 /* length of ::ffff:0:0/96, the prefix of an IPv4 address in a wn_addr */
 
-/* An address with a port, as the kernel takes it. */
+/* A socket address: an IP address with a port, in the kernel's format. */
 typedef union wn_endpoint {
     struct sockaddr any;
     struct sockaddr_in ipv4;
@@ -27,7 +27,7 @@ static inline int wn_addr_family(const wn_addr *addr)
     return memcmp(addr, &(wn_addr){{[10] = 0xff, 0xff}}, WN_MAPPED_LEN) == 0 ? WN_IPV4 : WN_IPV6;
 }
 
-/* Convert an IPv4 address in network order; 0 is none. */
+/* Convert an IPv4 address in network order to a wn_addr. 0 becomes the unset address. */
 static inline wn_addr wn_addr_of_ipv4(uint32_t ipv4)
 {
     wn_addr addr = {{[10] = 0xff, 0xff}};
@@ -35,7 +35,7 @@ static inline wn_addr wn_addr_of_ipv4(uint32_t ipv4)
     return ipv4 ? addr : (wn_addr){{0}};
 }
 
-/* Return an IPv4 address in network order; 0 for none. */
+/* Return the IPv4 address in a wn_addr, in network order; 0 if the address is not set. */
 static inline uint32_t wn_addr_ipv4(const wn_addr *addr)
 {
     uint32_t ipv4 = 0;
@@ -43,7 +43,7 @@ static inline uint32_t wn_addr_ipv4(const wn_addr *addr)
     return ipv4;
 }
 
-/* Make an endpoint of a WN_IPV family; an address that is not set stands for any. */
+/* Make an endpoint of the family WN_IPV4 or WN_IPV6. An unset address becomes the wildcard address. */
 static inline wn_endpoint wn_endpoint_of(int family, const wn_addr *addr, uint16_t port)
 {
     wn_endpoint at = {.ipv6 = {.sin6_family = AF_INET6, .sin6_port = htons(port)}};

@@ -1,4 +1,7 @@
-/* batch.c - adds frames and events to a batch; fakes, fuzzing and tests also add input and copy results. */
+/* batch.c - resets a batch, and adds frames and events to it.
+ *
+ * The remaining functions copy input into a batch and results out of it, mainly for fakes, fuzz targets and tests.
+ */
 #include "batch.h"
 #include "packets/bytes.h"
 
@@ -41,7 +44,7 @@ int wn_batch_event(const wn_batch *batch, int index, wn_event *out)
     return WN_OK;
 }
 
-/* Events beyond the table's end are lost, which does no harm: the cause of each repeats. */
+/* If the table is full, the event is lost. That does no harm, because the cause of every event recurs. */
 void wn_batch_add_event(wn_batch *batch, const wn_event *event)
 {
     if (batch->n_events < WN_EVENTS)
@@ -133,7 +136,7 @@ int wn_batch_msg_info(const wn_batch *batch, int index, wn_msg_info *out)
     return WN_OK;
 }
 
-/* Copy n iovecs to out; return the length, or WN_ERR_RANGE if cap is too small. */
+/* Concatenate n iovecs in `out`. Return the length, or WN_ERR_RANGE if it exceeds `cap`. */
 static int gather(const struct iovec *iov, uint32_t n, uint8_t *out, size_t cap)
 {
     size_t used = 0;

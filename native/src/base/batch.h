@@ -1,4 +1,33 @@
-/* batch.h - the layout of a batch: the frames of one wake-up, and what the stages make of them. */
+/* batch.h - the layout of a batch, which holds the input of one wake-up and all that the stages make of it.
+ *
+ * In this picture, an indented item is a part of the item above it:
+ *
+ *   batch
+ *     receive slot (wn_dgram)   the input from a socket: one datagram, or a UDP GRO batch of equally long datagrams
+ *       datagram                a UDP payload: the sender's name, followed by records
+ *         record                the names of the source and destination peers, a length, and one frame
+ *     frame (wn_frame)          an Ethernet frame or a super-frame; read from the port, or found in a received record
+ *     send slot (wn_slot)       the records that wait to be packed for one neighbour and one channel (DF or non-DF)
+ *       record (wn_out_rec)     a record header, and one frame, segment or fragment
+ *     message (wn_msg)          the output to a socket: one datagram, or a UDP GSO batch of equally long datagrams
+ *       datagram                the sender's name, followed by records of one send slot
+ *     inject (wn_inject)        the output to the port: a virtio header, and one frame or several coalesced frames
+ *     event (wn_event)          a heartbeat or an error, for Python
+ *
+ *   job                         what a worker takes from the flow queues, loads into its batch, and forwards at once
+ *     run (wn_run)              consecutive frames of one flow; a flow queue is a list of runs (queues/queues.h)
+ *       frame
+ *
+ * The stages convert these into each other:
+ *
+ *   port -> wn_port_read -----------------------+            +-> wn_encap -> send slots -> messages -> socket
+ *                                               +-> frames --+
+ *   socket -> receive slots -> wn_decap --------+            +-> wn_coalesce -> injects -> port
+ *
+ * The workers put the flow queues in the middle of this diagram: they split the frames into runs, and later load a job
+ * of runs into a batch. Each read of a descriptor gets a ticket, a serial number. Workers process their reads in
+ * parallel, and the tickets make the runs enter the flow queues in the order of the reads (workers/workers.c).
+ */
 #ifndef WN_BATCH_H
 #define WN_BATCH_H
 
@@ -14,8 +43,8 @@
 #include "address.h"
 
 #define WN_VNET_LEN 10
-#define WN_HEADROOM 64u              /* before each captured frame: sender name, record header, vnet header */
-#define WN_ICMP_BYTES (128u * 1024u) /* for ICMP errors and reverse ARP, after the receive slots */
+#define WN_HEADROOM 64u /* room before each captured frame for the sender's name, record header and virtio header */
+#define WN_ICMP_BYTES (128u * 1024u) /* room after the receive slots for ICMP errors and reverse ARP */
 #define WN_ICMP_AT (WN_DGRAMS * WN_DGRAM_SLOT)
 #define WN_ARENA_BYTES (WN_ICMP_AT + WN_ICMP_BYTES)
 #define WN_HDR_BYTES (512u * 1024u)
@@ -23,23 +52,23 @@
 #define WN_RECS 8192u
 #define WN_IOVS (2u * WN_RECS + 2u * WN_FRAMES)
 #define WN_MSGS WN_RECS
-#define WN_SEAL_BYTES (8u * 1024u * 1024u)   /* sealed datagrams of a batch */
-#define WN_SEAL_RESERVE (2u * 1024u * 1024u) /* more than one unit of encap can need */
-#define WN_GRO_MAX 128u                      /* sealed datagrams in one receive slot */
+#define WN_SEAL_BYTES (8u * 1024u * 1024u)   /* room for the sealed (encrypted) datagrams of a batch */
+#define WN_SEAL_RESERVE (2u * 1024u * 1024u) /* more than wn_encap needs for one frame to one neighbour */
+#define WN_GRO_MAX 128u                      /* maximum number of sealed datagrams in one receive slot */
 #define WN_EVENTS 64u
-#define WN_SLOTS 64u
-#define WN_DGRAMS 64u        /* receive slots */
-#define WN_DGRAM_SLOT 65728u /* 64 KiB and three cache lines, so that slots do not alias in the cache */
+#define WN_SLOTS 64u         /* number of send slots */
+#define WN_DGRAMS 64u        /* number of receive slots */
+#define WN_DGRAM_SLOT 65728u /* bytes of a slot: 64 KiB plus three cache lines, against cache aliasing */
 #define WN_BUFFERS 16u       /* see wn_batch.buffers */
 #define WN_CAPTURE_BUDGET (1024u * 1024u)
-#define WN_SEGMENTS_MAX 1500u       /* pieces of one super-frame */
-#define WN_SEGMENT_HEADERS_MAX 512u /* of a super-frame, from Ethernet to TCP */
-#define WN_GSO_SEGMENTS 64u         /* datagrams in one GSO batch; older kernels accept no more */
+#define WN_SEGMENTS_MAX 1500u       /* maximum number of segments of one super-frame */
+#define WN_SEGMENT_HEADERS_MAX 512u /* maximum length of a super-frame's headers, from Ethernet to TCP */
+#define WN_GSO_SEGMENTS 64u         /* maximum number of datagrams in a GSO batch; the limit of older kernels */
 #define WN_IOV_PER_MSG 1024u        /* UIO_MAXIOV */
 #define WN_DROP_NONE 0xffffu
 #define WN_PEER_BROADCAST 0xfffeu
 
-/* virtio-net header, host order as the TAP uses it (struct virtio_net_hdr). */
+/* The virtio-net header (struct virtio_net_hdr), in host byte order as the TAP uses it. */
 typedef struct wn_vnet {
     uint8_t flags;
     uint8_t gso_type;
@@ -55,7 +84,7 @@ typedef struct wn_vnet {
 #define WN_GSO_UDP_L4 5
 #define WN_GSO_ECN 0x80
 
-/* What the FDB knew of a captured frame's source. */
+/* Whether the source MAC address of a captured frame was in the FDB, is new, or has moved here from another peer. */
 enum { WN_ORIGIN_KNOWN, WN_ORIGIN_NEW, WN_ORIGIN_MOVED };
 
 typedef struct wn_frame {
@@ -63,27 +92,28 @@ typedef struct wn_frame {
     uint32_t len;
     uint16_t src_peer;
     uint16_t dst_peer;    /* WN_PEER_BROADCAST: flood */
-    uint16_t from;        /* forwarder that received it; WN_FORWARDER_NONE: captured here */
-    uint16_t drop;        /* WN_DROP_NONE or counter index */
-    uint16_t to;          /* forwarder to which it was sent last, or for which it is a copy; or WN_FORWARDER_NONE */
-    uint8_t is_copy;      /* of a frame for several neighbours; see wn_batch.copies */
-    uint8_t is_verified;  /* received: its checksums are known to be right */
-    uint8_t is_predicted; /* received: it has the headers of the frame before it; encapsulation/prediction.h */
-    uint8_t deliver;
-    uint8_t flood;
-    uint8_t relay;
-    uint8_t echo;      /* an echo response, which goes back by `from` */
-    uint8_t headroom;  /* 1: WN_HEADROOM writable bytes precede data */
-    uint8_t here;      /* received: the destination is known to be on our bridge */
-    uint8_t fragment;  /* deliver in fragments: the frame is longer than the bridge takes */
-    uint8_t origin;    /* captured: WN_ORIGIN_ */
-    uint8_t n_targets; /* captured, for a group: it goes only to so many peers; see wn_targets_of */
-    uint8_t buffer;    /* index in wn_batch.buffers plus 1; 0: it is in none */
+    uint16_t from;        /* the forwarder that received the frame; WN_FORWARDER_NONE: it was captured here */
+    uint16_t drop;        /* the counter of the reason for dropping the frame, or WN_DROP_NONE */
+    uint16_t to;          /* the forwarder to which it was last sent, or that this copy is for; or WN_FORWARDER_NONE */
+    uint8_t is_copy;      /* one neighbour's copy of a frame for several neighbours; see wn_batch.copies */
+    uint8_t is_verified;  /* received frames: the checksums are known to be correct */
+    uint8_t is_predicted; /* received frames: the headers match the previous frame; see encapsulation/prediction.h */
+    uint8_t deliver;      /* write the frame to our bridge */
+    uint8_t flood;        /* send the frame along the broadcast tree of src_peer */
+    uint8_t relay;        /* send the frame to dst_peer; also set for captured unicast */
+    uint8_t echo;         /* an echo response, which is sent back through the forwarder `from` */
+    uint8_t headroom;     /* 1: `data` is preceded by WN_HEADROOM writable bytes */
+    uint8_t here;         /* received frames: the destination is known to be on our bridge */
+    uint8_t fragment;     /* deliver the frame in IP fragments, since it exceeds the bridge's MTU */
+    uint8_t origin;       /* captured frames: WN_ORIGIN_ */
+    uint8_t n_targets;    /* captured group frames: send only to this number of peers; see wn_targets_of */
+    uint8_t buffer;       /* 1 + the index of the lent buffer that holds the data (wn_batch.buffers); 0: none */
     wn_vnet vnet;
-    int16_t next; /* next frame of the same super-frame, -1: last */
+    int16_t next; /* index of the next frame of the same coalesced super-frame; -1: this is the last */
 } wn_frame;
 
-/* One sleeve record to send: p1 starts with the record header and has 6 writable bytes before it. */
+/* A sleeve record to be sent, in two parts. The first part (p1) begins with the record header, and is preceded by 6
+ * writable bytes for the sender's name. The second part (p2) may be empty. */
 typedef struct wn_out_rec {
     uint8_t *p1;
     const uint8_t *p2;
@@ -109,12 +139,12 @@ typedef struct wn_msg {
     uint16_t forwarder;
     uint8_t df;
     uint8_t sealed;
-    bool special;    /* the router's own, such as a heartbeat */
-    uint8_t ttl;     /* 0: the socket's */
-    bool from_only;  /* no other source may take the place of `from` */
-    uint32_t stream; /* number of the stream that it was packed for, 0: for UDP */
-    uint32_t key;    /* generation of the session that it was packed for, 0: to be sent unencrypted */
-    wn_addr from;    /* none: the kernel chooses */
+    bool special;    /* the message has the router's own special frames, such as a heartbeat */
+    uint8_t ttl;     /* 0: use the socket's default */
+    bool from_only;  /* never fall back to a source address other than `from` */
+    uint32_t stream; /* number of the TCP stream that the message was packed for; 0: UDP */
+    uint32_t key;    /* generation of the session that the message was packed for; 0: send it unencrypted */
+    wn_addr from;    /* source address; if it is unset, the kernel chooses */
     wn_endpoint to;
 } wn_msg;
 
@@ -124,7 +154,7 @@ typedef struct wn_inject {
     uint32_t n_iov;
     uint32_t len;
     uint32_t frames;
-    int32_t first; /* first frame of a super-frame, -1: not a super-frame */
+    int32_t first; /* index of the first frame of a super-frame; -1: not a super-frame */
 } wn_inject;
 
 typedef struct wn_dgram {
@@ -133,9 +163,9 @@ typedef struct wn_dgram {
     uint32_t gso_size;
     wn_addr addr;
     uint16_t port;
-    uint8_t buffer; /* as in wn_frame */
-    bool by_esp;    /* it has the mark that ESP sets: WN_FAST_BY_ESP */
-    bool by_stream; /* it came on the stream of the neighbour that it names */
+    uint8_t buffer; /* see wn_frame.buffer */
+    bool by_esp;    /* the packet has the mark that ESP sets (WN_FAST_BY_ESP) */
+    bool by_stream; /* the datagram arrived on the TCP stream of the neighbour that it names as sender */
 } wn_dgram;
 
 typedef struct wn_session wn_session; /* crypto/crypto.h */
@@ -144,8 +174,9 @@ enum { WN_OPEN_PLAIN = 0, WN_OPEN_DONE = 1, WN_OPEN_DROPPED = 2, WN_OPEN_BY_ESP 
 
 struct wn_batch {
     uint8_t *arena;
-    /* Memory of WN_DGRAM_SLOT bytes for each of the first frames of a TAP, or receive slots, in place of the arena's.
-     * The flow queues lend it, and keep what is read there without a copy. */
+    /* Buffers of WN_DGRAM_SLOT bytes that the flow queues have lent to the batch. The first frames from a TAP, or
+     * the first receive slots, use these buffers instead of the arena. The flow queues can then keep the data
+     * without copying it. */
     uint8_t *buffers[WN_BUFFERS];
     uint32_t n_buffers;
     uint8_t *hdr;
@@ -154,9 +185,10 @@ struct wn_batch {
     uint32_t hdr_used;
     wn_frame *frames;
     uint32_t n_frames;
-    uint16_t *targets; /* WN_RECEIVERS_MAX for each frame */
-    /* With `defers`, wn_encap does not send a frame for several neighbours to those with a link of their own. It leaves
-     * a copy for each here, which is to wait in the flow queues until that link has room. */
+    uint16_t *targets; /* WN_RECEIVERS_MAX peer indices for each frame */
+    /* If `defers` is set and a frame is for several neighbours, wn_encap skips the neighbours that have their own link
+     * (wn_has_own_link). For each of them it adds a copy of the frame to `copies` instead. The copy then waits in the
+     * flow queues until that link has room. */
     bool defers;
     wn_frame *copies;
     uint32_t n_copies;
@@ -168,26 +200,26 @@ struct wn_batch {
     uint32_t n_iovs;
     wn_msg *msgs;
     uint32_t n_msgs;
-    uint32_t next_msg; /* first one not sent yet */
+    uint32_t next_msg; /* index of the first message that has not been sent yet */
     wn_inject *injects;
     uint32_t n_injects;
     wn_dgram dgrams[WN_DGRAMS];
     uint32_t n_dgrams;
-    uint32_t rx_vlen; /* slots to offer next time */
-    bool is_drained;  /* the read that filled it found no more */
+    uint32_t rx_vlen; /* number of receive slots to offer to the next recvmmsg */
+    bool is_drained;  /* the read that filled the batch left the descriptor empty */
     wn_event events[WN_EVENTS];
     uint32_t n_events;
-    /* where to continue after a call that returned WN_MORE */
+    /* Where wn_encap and wn_decap continue after they have returned WN_MORE. */
     uint32_t encap_frame;
     uint32_t encap_hop;
     uint32_t decap_dgram;
-    uint32_t decap_off; /* within that datagram */
-    /* sealing and opening; allocated at first use */
+    uint32_t decap_off; /* position within the receive slot `decap_dgram` */
+    /* For sealing and opening. The memory is allocated at its first use. */
     uint8_t *seal;
     uint32_t seal_used;
-    uint32_t packed_bytes; /* bytes of records, with those that sealing may add */
+    uint32_t packed_bytes; /* length of all records, plus the bytes that sealing may add */
     bool open_ran;
-    uint8_t *opened; /* WN_GRO_MAX per receive slot: WN_OPEN_ */
+    uint8_t *opened; /* the WN_OPEN_ state of each datagram; WN_GRO_MAX entries for each receive slot */
     wn_scratch *scratch;
     int err;
 };

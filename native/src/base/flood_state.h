@@ -1,4 +1,4 @@
-/* flood_state.h - the part of the datapath's layout that belongs to floods/. */
+/* flood_state.h - the datapath's state for limiting floods and suppressing duplicates. The code is in floods/. */
 #ifndef WN_FLOOD_STATE_H
 #define WN_FLOOD_STATE_H
 
@@ -16,13 +16,13 @@ typedef struct wn_receiver {
     uint8_t name[WN_NAME_LEN];
 } wn_receiver;
 
-/* A token bucket that counts what was taken, so that it begins full. */
+/* A token bucket. It counts the tokens that were spent, so a zeroed bucket is full. */
 typedef struct wn_budget {
     uint32_t spent;
     uint32_t at_s;
 } wn_budget;
 
-/* The peer at which an address was last used, unless that is as the ring says. */
+/* The peer that last used an address, if that differs from what the ring implies; see floods/sightings.c. */
 typedef struct wn_sighting {
     wn_addr addr;
     uint16_t peer;
@@ -34,55 +34,57 @@ typedef struct wn_member {
     bool in_use;
 } wn_member;
 
-/* The flooded frames of the last moment; floods/duplicates.c. */
+/* The table of recently flooded frames, by which duplicates are detected; see floods/duplicates.c. */
 #define WN_DUPLICATE_BUCKETS 4096u
 #define WN_DUPLICATE_WAYS 8u
 #define WN_DUPLICATE_SENDERS 4u
 
 typedef struct wn_frame_key {
-    uint32_t tag;      /* of the hash; 0: never used */
-    uint32_t burst_ms; /* when the latest burst of equal frames began */
+    uint32_t tag;      /* part of the frame's hash; 0: the entry has never been used */
+    uint32_t burst_ms; /* start time of the latest burst of identical frames */
 } wn_frame_key;
 
 typedef struct wn_copy_count {
-    uint16_t ingress; /* the forwarder plus 1; 0: none */
+    uint16_t ingress; /* 1 + the forwarder by which the copies arrive; 0: unused */
     uint16_t count;
     uint16_t seen_ms;
 } wn_copy_count;
 
 typedef struct wn_copies {
     uint16_t delivered;
-    uint16_t before_burst; /* delivered before the latest burst */
-    uint16_t unforwarded;  /* delivered in that burst, and not passed on */
+    uint16_t before_burst; /* number of copies delivered before the latest burst */
+    uint16_t unforwarded;  /* number of copies delivered in the latest burst, but not yet forwarded */
     wn_copy_count from[WN_DUPLICATE_SENDERS];
 } wn_copies;
 
 typedef struct wn_duplicates {
     wn_frame_key keys[WN_DUPLICATE_BUCKETS][WN_DUPLICATE_WAYS];
-    wn_copies copies[WN_DUPLICATE_WAYS][WN_DUPLICATE_BUCKETS]; /* by way, so that low rates touch few pages */
+    /* indexed by way first, so that low rates touch few pages */
+    wn_copies copies[WN_DUPLICATE_WAYS][WN_DUPLICATE_BUCKETS];
 } wn_duplicates;
 
 typedef struct wn_floods {
-    /* under the datapath's lock */
+    /* Protected by wn_datapath.lock: */
     wn_flood_settings settings;
     wn_receiver *receivers;
     size_t n_receivers;
-    bool all_known;                      /* every other peer takes directed frames */
-    uint8_t epochs[WN_PEERS_MAX];        /* changes with a peer's connection or path */
-    bool took_directed[WN_PEERS_MAX];    /* the peer has had an entry that says so */
-    uint16_t unlisted[WN_RECEIVERS_MAX]; /* such peers that have none now, as while their control restarts */
+    bool all_known;                      /* the receivers of every other peer are known; see wn_receivers_check */
+    uint8_t epochs[WN_PEERS_MAX];        /* incremented when a peer's connection or path changes */
+    bool took_directed[WN_PEERS_MAX];    /* the peer has had a WN_RECEIVER_PEER entry */
+    uint16_t unlisted[WN_RECEIVERS_MAX]; /* peers that have lost that entry, as while their control restarts */
     uint32_t n_unlisted;
 
-    /* under fdb_lock */
+    /* Protected by fdb_lock: */
     int fd;
-    bool notified; /* fd was written since the last wn_snoop_read */
+    bool notified; /* `fd` has been written since the last wn_snoop_read */
     uint32_t retry_until_s[WN_REQUEST_SLOTS];
     wn_budget budget, sender_budgets[WN_SENDER_SLOTS];
     wn_sighting sightings[WN_SIGHTING_SLOTS];
     uint32_t claims[WN_CLAIMS_MAX], n_claims;
-    bool contested[WN_CONTESTED_SLOTS]; /* by derived link-local address: another host has probed or used it */
+    /* by hash of a derived link-local address: another host has probed or used it */
+    bool contested[WN_CONTESTED_SLOTS];
     wn_member members[WN_MEMBERSHIPS_MAX];
-    uint32_t refused_s; /* when a membership last did not fit; 0: all did */
+    uint32_t refused_s; /* the last time that the table had no room for a membership; 0: no overflow */
     uint32_t router_until_s, remote_router_until_s;
     uint32_t rarp_minute;
     uint8_t rarp_sent[WN_RARP_BITS / 8];

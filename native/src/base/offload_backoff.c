@@ -1,8 +1,8 @@
-/* offload_backoff.c - offloads that the kernel refused, and the time to try them again.
+/* offload_backoff.c - decides when to retry an offload that the kernel has refused.
  *
- * UDP GSO and coalesced frames save most of the work, but whether the kernel accepts them depends on its
- * version, the device, and the path (IPsec, a device without checksum offload). Each attempt may cost a failed call,
- * so the first one follows soon, and later ones after longer and longer waits.
+ * UDP GSO and coalesced frames save most of the CPU time. But whether the kernel accepts them depends on its version,
+ * on the device (checksum offload) and on the path (IPsec). Each retry may cost a failed system call, so the wait
+ * before a retry doubles with each refusal, from WAIT_FIRST_S up to WAIT_MAX_S.
  */
 #include <time.h>
 

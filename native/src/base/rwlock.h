@@ -1,8 +1,8 @@
-/* rwlock.h - a read-write lock that prefers its writer, with any C library.
+/* rwlock.h - a read-write lock that prefers writers, whichever C library is used.
  *
- * Under load some worker always holds the gate, so a lock that prefers readers never admits the
- * writer. glibc has an attribute for that, and musl has none. Here a writer takes a mutex first, and readers that
- * arrive meanwhile queue at that mutex. Without a writer, a reader pays one load more.
+ * Under load, some worker always holds the read lock, so a lock that prefers readers would starve the writer. glibc has
+ * an attribute that prefers writers, but musl has none. Therefore a writer first takes a mutex, and readers that arrive
+ * meanwhile wait for that mutex. Without a writer, this costs a reader one extra load from memory.
  */
 #ifndef WN_RWLOCK_H
 #define WN_RWLOCK_H
@@ -12,8 +12,8 @@
 
 typedef struct wn_rwlock {
     pthread_rwlock_t rwlock;
-    pthread_mutex_t writer; /* held by the writer, from before it waits until it is done */
-    bool has_writer;        /* atomic; a writer holds writer */
+    pthread_mutex_t writer; /* held by the writer, from before it waits for `rwlock` until it unlocks */
+    bool has_writer;        /* atomic; a writer holds the mutex */
 } wn_rwlock;
 
 static inline void wn_rwlock_init(wn_rwlock *lock)
@@ -29,7 +29,7 @@ static inline void wn_rwlock_destroy(wn_rwlock *lock)
     pthread_rwlock_destroy(&lock->rwlock);
 }
 
-/* Enter as one of many readers. A reader must not enter twice. */
+/* Take the read lock. It is not recursive: a thread must not take it twice. */
 static inline void wn_rdlock(wn_rwlock *lock)
 {
     if (__atomic_load_n(&lock->has_writer, __ATOMIC_RELAXED)) {
@@ -41,7 +41,7 @@ static inline void wn_rdlock(wn_rwlock *lock)
 
 static inline void wn_rdunlock(wn_rwlock *lock) { pthread_rwlock_unlock(&lock->rwlock); }
 
-/* Keep new readers out, and wait for those inside. The same thread opens the gate again. */
+/* Take the write lock: block new readers, and wait for the current ones. The same thread must call wn_wrunlock. */
 static inline void wn_wrlock(wn_rwlock *lock)
 {
     pthread_mutex_lock(&lock->writer);
