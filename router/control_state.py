@@ -1,4 +1,9 @@
-"""Applies the state that control sends to every part of the router that depends on it."""
+"""Applies the state that control sends to every part of the router that depends on it.
+
+The peer table, the connections, the direct paths and the kernel's fast path must change together
+and in a fixed order, or a frame could leave unencrypted. All changes of the peer table therefore go
+through :class:`ControlState`.
+"""
 
 from __future__ import annotations
 
@@ -26,17 +31,17 @@ from weftnet.router.held_routes import RoutingState
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.packet_log import PacketLog
 
-#: A little longer than a connection without echoes is retained (:mod:`weftnet.router.retention`).
+#: Maximum wait for convergence before a handover. It is a little longer than a connection without
+#: echoes is retained (:mod:`weftnet.router.retention`).
 _CONVERGE_S: Final = 15.0
 
 log = logging.getLogger(__name__)
 
 
 class ControlState:
-    """The peer table with its users: static links, connections, paths, fast path, packet log.
+    """Updates the peer table, and with it the static links, connections, paths and fast path.
 
-    ``fast`` is replaced whenever the router has tried to open the fast path. ``emit`` takes the
-    reports of retained connections to control.
+    ``emit`` sends a message to control. It is used to report the retained connections.
     """
 
     def __init__(
@@ -72,20 +77,21 @@ class ControlState:
         log.debug("state applied", extra=kv(seq=update.seq, peers=len(self._table.peers)))
 
     def apply_first(self, snapshot: Snapshot) -> None:
-        """Apply the first snapshot of a link to control; raises as :meth:`apply`.
+        """Apply the first snapshot on a new control link. Raises the same errors as :meth:`apply`.
 
-        After a handover, control does not name the connections that the predecessor had retained.
+        Each applied connection with a grant is retained if the snapshot lacks it. This matters
+        after a handover, when control does not name the connections that the predecessor retained.
         """
         granted = (each.peer for each in self._table.applied.connections.values() if each.grant)
         self.apply(msgspec.structs.replace(snapshot, cut=(*snapshot.cut, *granted)))
         self.judge(PathVerdicts())
 
     def control_lost(self) -> None:
-        """Keep all direct paths and held routes, since nothing could bring them back."""
+        """Keep all direct paths and held routes while control is down and cannot restore them."""
         self.judge(PathVerdicts(frozenset(self._table.pinned), held=self._table.absent))
 
     def judge(self, verdicts: PathVerdicts) -> None:
-        """Apply control's verdicts to direct paths, retained connections and held routes."""
+        """Apply control's decisions on which paths, retained connections and held routes stay."""
         if self._paths is not None:
             self._paths.judge(verdicts)
         retention = self._table.retention
@@ -105,12 +111,12 @@ class ControlState:
         *,
         snapshot: bool = False,
     ) -> None:
-        """Withdraw, swap, offer. Only in this order does no frame leave unencrypted.
+        """Apply planned states. The order of the steps ensures that no frame leaves unencrypted.
 
-        1. Withdraw from the kernel each neighbour whose connection ends or gets a key, and end the
-           direct paths that the new state does not allow.
-        2. Swap in the keys and tables. Then end the paths whose place a connection has taken.
-        3. Offer neighbours to the kernel, once their sleeve side matches the new state.
+        1. Withdraw from the kernel's fast path each neighbour whose connection ends or gets a key.
+           End the direct paths that are no longer allowed.
+        2. Swap in the keys and tables. Then end each direct path that a connection has replaced.
+        3. Offer neighbours to the fast path, now that their sleeve side matches the new state.
         """
         changed: set[bytes] = set()
         peers = self._table.peers
@@ -140,7 +146,7 @@ class ControlState:
         self._report_retained(repeat=False)
 
     def _report_retained(self, *, repeat: bool) -> None:
-        """Report the changed persistent connections to control; with ``repeat`` all of them."""
+        """Report the changed persistent connections to control. With ``repeat``, report all."""
         table, before = self._table, self._reported
         self._reported = {}
         for name, peers in table.behind_persistent().items():
@@ -156,19 +162,20 @@ class ControlState:
                 behind=peers,
             )
             if name not in before:
-                self._connections.liveness.suspect(sleeve.index)  # its router may have ended too
+                # Probe the neighbour now. Its router may have ended together with its control.
+                self._connections.liveness.suspect(sleeve.index)
             if repeat or report != before.get(name):
                 self._emit(report)
         for name in before.keys() - self._reported.keys():
             self._emit(PathAddress(name))
 
     async def wait_for_snapshot(self) -> None:
-        """Wait until there is a state to forward by."""
+        """Wait until the first snapshot has been applied."""
         while self._table.seq < 0:
             await self._changed.wait()
 
     async def expire(self) -> None:
-        """Drop retained connections, held routes and former keys when their time is over."""
+        """Drop retained connections, held routes and former keys when they expire."""
         while True:
             deadline = self._table.deadline
             wait_s = math.inf if deadline is None else max(0.0, deadline - time.monotonic())
@@ -178,7 +185,7 @@ class ControlState:
                 self._apply([self._table.plan_expiry(time.monotonic())])
 
     async def drop_unpinned(self, paths: DirectPaths) -> None:
-        """Remove each peer that only its direct path has kept, once that has ended."""
+        """Remove each peer that only a direct path kept in the tables, once that path ends."""
         while True:
             await paths.unpinned.wait(debounce_s=1.0)
             self._apply([self._table.plan_expiry(time.monotonic())])

@@ -1,14 +1,15 @@
-"""Wiring of the router process: settings, control link, bridge, sockets, forwarding, handover.
+"""The router process: builds all its parts, runs them, and dispatches control's messages.
 
-The start has this order:
+The router starts in this order:
 
-1. Bind the sleeve port and check for conflicting devices. Either may fail, before the host is
-changed.
+1. Bind the sleeve's UDP port, and check for conflicting devices. Either step may fail, and the host
+   is then still unchanged.
 2. Wait for control's first snapshot.
-3. Set up bridge and port, then forward frames.
+3. Set up the bridge and the router's port on it, and begin to forward frames.
 
-From then on the process needs control only for changes. After a handover the sockets, the port and
-the first snapshot are those of the predecessor.
+From then on the router needs control only for changes. In a handover
+(:mod:`weftnet.router.handover`), the sockets, the bridge port and the first snapshot come from the
+predecessor instead.
 """
 
 from __future__ import annotations
@@ -96,12 +97,15 @@ from weftnet.router.running import Running
 from weftnet.router.settings import parse
 
 log = logging.getLogger(__name__)
-#: Well below the time after which the supervisor kills a router.
+#: Maximum time for draining. It is well below the time after which the supervisor kills a router.
 _DRAIN_MAX_S: Final = 2.5
 
 
 class Drainer:
-    """The router's end of the exchange of :class:`Leaving` and :class:`Drain`.
+    """Lets other peers move their routes away from this router before it stops.
+
+    The router sends :class:`Leaving` to control. Control withdraws this node's connections from the
+    topology, and responds with :class:`Drain`, which says how long the router must keep relaying.
 
     Ref: docs/protocol/sleeve.md#changes-of-routes.
     """
@@ -114,12 +118,12 @@ class Drainer:
         self._wait_s = 0.0
 
     def handle(self, response: Drain) -> None:
-        """Take control's response."""
+        """Handle control's response to :class:`Leaving`."""
         self._wait_s = response.wait_s
         self._responded.set()
 
     async def drain(self, state: RoutingState) -> None:
-        """Return when the router may stop; at once if it relays for nobody."""
+        """Wait until the router may stop. Return at once if it relays for no other peer."""
         relays = any(route.via for route in state.broadcast if route.src != state.name)
         if not (relays and self.is_supported and self._link.connected):
             return
@@ -133,7 +137,7 @@ class Drainer:
 class Router:
     """One router process, from its start to its end.
 
-    ``handover`` is what the previous router has handed over (:mod:`weftnet.router.handover`).
+    ``handover`` has the state and descriptors of the predecessor; it is None for a normal start.
     """
 
     def __init__(self, settings: RouterOptions, handover: Handover | None = None) -> None:
@@ -141,7 +145,7 @@ class Router:
         self._handover = handover
         self._datapath = Datapath()
         self._box = SealedBox(self._datapath)
-        # the port outlives its router, so it shows that this is a restart
+        # The bridge port outlives its router. If the port already exists, this is a restart.
         retention = Retention(time.monotonic()) if index_of(PORT) else None
         self._table = PeerTable(self._datapath, retention)
         self._table.is_recursive = partial(is_recursive, settings.bridge)
@@ -195,7 +199,7 @@ class Router:
             self._link.emit,
         )
         self._link.lost.connect(self._state.control_lost)
-        #: None while the router starts: control may request reports before the port is open.
+        #: None until the bridge port is open. Control may request reports before that.
         self._running: Running | None = None
         self._successor: Successor | None = None
         self._started_s = time.monotonic()
@@ -248,7 +252,7 @@ class Router:
                     await self._successor.close()
 
     def _watchers(self, running: Running, *, was_sealed: bool) -> dict[str, Work]:
-        """Return the tasks that follow changes while the router forwards, by name."""
+        """Return the background tasks that run while the router forwards, by name."""
         follow_routes = partial(watch_routes, self._table, self._connections, self._paths)
         watchers: dict[str, Work] = {
             "adapt its datagrams to the host's routes": follow_routes,
@@ -260,11 +264,11 @@ class Router:
         return watchers
 
     async def drain(self) -> None:
-        """Forward until other peers no longer need this router, before it is stopped."""
+        """Wait until other peers no longer relay through this router. Call this before a stop."""
         await self._drainer.drain(self._table.applied)
 
     def _prepare_host(self) -> None:
-        """Take over from Weave Net if asked to, and refuse a host with conflicting devices."""
+        """Adopt Weave Net's devices if ``--adopt`` is set, and reject conflicting devices."""
         layout = self._desired_layout("", 0)
         if self._settings.adopt:
             from weftnet.capture.adopt import adopt
@@ -282,17 +286,20 @@ class Router:
         port: FramePort
         if self._handover is None:
             port = await run_in_thread(open_port, layout, self._settings.buffer_bytes)
-        else:  # the MTU may be new; BridgeRepair checks the rest of the layout, and reports errors
+        else:
+            # Only apply the MTU, which may be new. BridgeRepair checks the remaining layout later,
+            # and reports any errors.
             with suppress(PlatformError):
                 await run_in_thread(ensure_bridge, layout)
             port = TapPort(HandedTap(self._handover.tap), layout.port, self._handover.data.joins)
         self._datapath.set_port_mtu(min(mtu, layout.port_mtu))
         upcalls = None if self._handover is None else self._handover.upcalls
         tap = None if upcalls is None else HandedTap(upcalls)
-        with anyio.CancelScope(shield=True):  # what is open must reach Running, which closes it
+        # Do not cancel here. Whatever is opened must reach Running, which closes it.
+        with anyio.CancelScope(shield=True):
             fast = await self._open_fast_path(layout, tap)
         if tap is not None and isinstance(fast, NoFastPath):
-            tap.close()  # a later attempt needs its name
+            tap.close()  # A later attempt to open the fast path needs this TAP's name.
             await run_in_thread(remove_inherited_path, self._esp_manager.vxlan_port, layout.port)
         not_cached = (
             "--no-flow-cache is set" if self._settings.no_flow_cache else self._router_only()
@@ -312,14 +319,14 @@ class Router:
         )
 
     async def _follow_encryption(self, running: Running) -> None:
-        """Make room for the cipher in the MTU, when a running network begins to use host keys."""
+        """Lower the MTU by the cipher's overhead when a running network begins to use host keys."""
         while not self._table.sealed:
             await self._snapshot_applied.wait()
-        with suppress(PlatformError):  # the bridge's repair tries again, and reports it
+        with suppress(PlatformError):  # BridgeRepair tries again, and reports the error.
             await running.lower_mtu(await run_in_thread(self._mtu))
 
     def _router_only(self) -> str:
-        """Return why the kernel must forward no frame; "" if it may."""
+        """Return why the router must forward every frame itself; "" if the kernel may forward."""
         if self._table.not_fast:
             return self._table.not_fast
         if self._packets is not None:
@@ -358,20 +365,21 @@ class Router:
             return without(str(err))
         return FastPath(kernel, self._datapath, table, self._connections, self._link.emit)
 
-    # --- handover to the next router -------------------------------------------------------------
+    # --- handover to a successor -----------------------------------------------------------------
 
     async def _await_successor(self, scope: anyio.CancelScope) -> None:
-        """Cancel the scope as soon as another router asks to take this one's place."""
+        """Wait until another router asks to replace this router, then cancel ``scope``."""
         converged = partial(self._state.wait_until_converged, self._link)
         successor = await wait_for_successor(self._settings, converged)
-        # Relayed frames need not wait for the handover. But earlier releases hold no routes to us.
+        # Drain first, so that relayed frames take a detour instead of waiting for the handover.
+        # That is safe only if all neighbours hold their routes to us, as earlier releases do not.
         if all(each.overlaps for each in self._table.applied.connections.values()):
             await self.drain()
         self._successor = successor
         scope.cancel()
 
     def _hands_over(self, running: Running) -> bool:
-        """Return whether another router takes over the descriptors that are open here."""
+        """Return whether a successor takes over this router's open descriptors."""
         compatible = self._successor is not None and self._successor.compatible
         return compatible and isinstance(running.port, TapPort)
 
@@ -470,7 +478,7 @@ class Router:
 
 
 def _bridge_mac(name: bytes) -> str:
-    """Return the bridge's MAC: the peer name without the multicast bit, which users may set."""
+    """Return the bridge's MAC: the peer name with the multicast bit cleared (users may set it)."""
     return ":".join(f"{octet:02x}" for octet in (name[0] & 0xFE, *name[1:]))
 
 
@@ -493,7 +501,10 @@ async def _serve(settings: RouterOptions, *, succeeds: bool) -> None:
 
 
 def _check_cold_start(settings: RouterOptions) -> None:
-    """Try to open what a handover provides, since the next start has to. Raises WeftError."""
+    """Check that this router could also start without a handover. Raises WeftError if it could not.
+
+    A handover provides the sockets and the TAP, but the next restart must open them itself.
+    """
     check_bindable(settings.host, settings.port)
     if settings.capture == TapPort.kind:
         check_access(PORT)
@@ -521,7 +532,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _refuse(err: BaseException) -> int:
-    """Print an error as one line, in nested groups the first and innermost; return 1."""
+    """Print an error as one line, and return the exit code 1. Of a group, print the first error."""
     while isinstance(err, BaseExceptionGroup):
         err = err.exceptions[0]
     print(f"weft: {err}", file=sys.stderr)  # noqa: T201

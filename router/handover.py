@@ -1,22 +1,23 @@
-"""The handover from one router process to the next on the same host, without a lost frame.
+"""The handover from one router process to the next on the same host, without losing a frame.
 
-The predecessor listens on a Unix socket next to control's. The successor connects there and sends
-its address, port, bridge and kind of capture. The predecessor waits until its table has converged,
-stops forwarding and hands over:
+The running router, the *predecessor*, listens on a Unix socket next to control's socket. The new
+router, the *successor*, connects to it and sends its address, port, bridge and kind of capture. The
+predecessor waits until its peer table has converged, stops forwarding, and hands over:
 
-- its open descriptors: UDP sockets and TAPs, in which frames wait meanwhile;
+- its open descriptors: the UDP sockets and TAPs, in which frames queue meanwhile;
 - its peers, connections, direct paths, MAC addresses and multicast listeners;
 - each key with its sequence numbers, and the state of its renewal.
 
-The successor continues as the same router, and neither control nor neighbours notice the change.
-The predecessor ends only when the successor forwards, since frames on the fast path need its
-programs until then.
+The successor continues as the same router, so neither control nor the neighbours notice the change.
+The predecessor exits only when the successor forwards, because until then the frames on the fast
+path need the predecessor's BPF programs.
 
-A router with another format, address, port, bridge or capture gets no state: the predecessor ends,
-and the successor starts as usual.
+A successor with another data format, address, port, bridge or kind of capture gets no state. The
+predecessor then exits, and the successor starts as after a normal restart.
 
-Releases without IPv6 take part too. Such a router gets neither the IPv6 sockets nor the connections
-that use them, and its successor opens these sockets itself.
+The handover also works with releases that lack IPv6. As a successor, such a release gets neither
+the IPv6 sockets nor the connections that use them. If it is the predecessor, the successor opens
+the IPv6 sockets itself.
 """
 
 from __future__ import annotations
@@ -52,11 +53,11 @@ from weftnet.router.direct_paths.paths import HandedPath
 from weftnet.router.peer_table import PeerTable
 
 SOCKET_NAME: Final = "handover.sock"
-#: Version of the format of :class:`HandoverData`. A new field with a default needs no new one.
+#: The format version of :class:`HandoverData`. A new field with a default needs no new version.
 VERSION: Final = 1
-#: Most MAC addresses handed over; further ones are learned again from their next frame.
+#: Maximum number of MAC addresses handed over. Any others are learned again from their next frame.
 MACS_MAX: Final = 20_000
-#: The predecessor ends after this long in any case; the successor needs less than a second.
+#: The predecessor exits after this long in any case. The successor needs less than a second.
 _TIMEOUT_S: Final = 10.0
 _REQUEST_LEN_MAX: Final = 4096
 _DESCRIPTORS_MAX: Final = 6
@@ -66,7 +67,7 @@ log = logging.getLogger(__name__)
 
 
 class HandoverRequest(msgspec.Struct, frozen=True):
-    """The settings of the successor, compared with the predecessor's before a handover."""
+    """The settings of the successor. The predecessor compares them with its own."""
 
     host: str
     port: int
@@ -74,7 +75,7 @@ class HandoverRequest(msgspec.Struct, frozen=True):
     capture: str
     version: int = VERSION
     schema: int = SCHEMA_VERSION
-    #: The router takes IPv6 sockets and connections. This is not compared.
+    #: The successor supports IPv6 sockets and connections. This field is not compared.
     ipv6: bool = False
 
     @classmethod
@@ -83,26 +84,27 @@ class HandoverRequest(msgspec.Struct, frozen=True):
         return cls(settings.host, settings.port, settings.bridge, settings.capture, ipv6=True)
 
     def matches(self, settings: RouterOptions) -> bool:
-        """Return whether a router with these settings can hand over to the one that asks."""
+        """Return whether a router with these settings can hand over to the requesting router."""
         return msgspec.structs.replace(self, ipv6=True) == self.of(settings)
 
 
 class HandoverData(msgspec.Struct, frozen=True):
-    """The state that a router hands over with its descriptors.
+    """The state that a router hands over together with its descriptors."""
 
-    Control knows the router by ``instance``. ``used`` has the sequence numbers of each key, by
-    connection number. ``macs`` are pairs of MAC address and peer name. ``joins`` is the mask of
-    GSO types that the TAP accepts. ``keys`` are by neighbour; ``state`` has the current key of
-    each too, with which a release without renewals goes on.
-    """
-
+    #: The number by which control identifies the router.
     instance: int
+    #: The applied state. It has the current key of each connection, which is all that a release
+    #: without key renewal needs.
     state: Snapshot
+    #: The sequence numbers that each key has used, by connection number.
     used: dict[int, Progress]
+    #: The FDB, as pairs of MAC address and peer name.
     macs: tuple[tuple[bytes, bytes], ...]
+    #: The mask of GSO types that the TAP accepts.
     joins: int
     paths: tuple[HandedPath, ...] = ()
     memberships: tuple[Membership, ...] = ()
+    #: The state of the key renewal, by neighbour.
     keys: dict[bytes, HandedKeys] = {}
 
 
@@ -114,9 +116,11 @@ def handover_data(
     gso_types: int,
     paths: tuple[HandedPath, ...] = (),
 ) -> HandoverData:
-    """Return the state to hand over. This router must not send any more, since its keys go on.
+    """Return the state to hand over.
 
-    A key that this router refused is left out of ``used``, so that the successor refuses it too.
+    This router must not send anything afterwards, because the successor continues with the same
+    keys and sequence numbers. A key that this router refused is left out of ``used``, so that the
+    successor refuses it too.
     """
     known, used, keys = table.applied, {}, {}
     for name, neighbour in table.neighbours.items():
@@ -168,7 +172,7 @@ def _with_current_state(connection: Connection, sleeve: SleeveConnection | None)
 
 
 class Handover(msgspec.Struct):
-    """Handed-over state and descriptors, in the successor. Call :meth:`done` once it forwards."""
+    """What the successor has received. The successor calls :meth:`done` once it forwards."""
 
     data: HandoverData
     sockets: dict[Family, SocketPair]
@@ -178,21 +182,22 @@ class Handover(msgspec.Struct):
     stream: UNIXSocketStream
 
     def fill_fdb(self, datapath: Datapath, table: PeerTable) -> None:
-        """Learn the predecessor's MAC addresses, after its state was applied."""
+        """Fill the FDB with the predecessor's MAC addresses. Apply the handed-over state first."""
         macs = ((mac, table.index_of(peer)) for mac, peer in self.data.macs if peer in table.peers)
         datapath.fill_fdb(macs, int(time.monotonic()))
 
     async def done(self) -> None:
-        """Let the predecessor end, since the successor forwards, and drop this copy of the keys."""
+        """Signal to the predecessor that it may exit, and drop this object's copy of the keys."""
         state = msgspec.structs.replace(self.data.state, connections=())
         self.data = msgspec.structs.replace(self.data, state=state, paths=(), keys={})
         await self.stream.aclose()
 
 
 async def take_over(settings: RouterOptions) -> Handover | None:
-    """Take over from the router that runs on this host; return None if none runs or can hand over.
+    """Take over from the router that runs on this host.
 
-    Waits until the predecessor is ready, or has ended.
+    Waits until the predecessor has handed over or has exited. Returns None if no router runs, or if
+    the running router cannot hand over.
     """
     try:
         stream = await anyio.connect_unix(_path(settings))
@@ -227,7 +232,7 @@ async def _receive(stream: UNIXSocketStream, length: int) -> bytes:
 
 
 class Successor:
-    """A router that asked to replace this one. ``compatible``: it can use our descriptors."""
+    """A router that has asked to replace this router. It gets our state only if ``compatible``."""
 
     def __init__(self, stream: UNIXSocketStream, *, compatible: bool, ipv6: bool) -> None:
         self._stream = stream
@@ -251,7 +256,7 @@ class Successor:
                 await self._stream.receive(1)
 
     async def close(self) -> None:
-        """Close the connection; without a handover the successor then starts as usual."""
+        """Close the connection. If nothing was handed over, the successor then starts normally."""
         await self._stream.aclose()
 
 
@@ -272,12 +277,13 @@ def _without_ipv6(state: Snapshot) -> Snapshot:
 async def wait_for_successor(
     settings: RouterOptions, converged: Callable[[], Awaitable[None]]
 ) -> Successor:
-    """Return the next router that asks to replace this one, after awaiting ``converged``."""
+    """Wait until a router asks to replace this router, then await ``converged``, and return it."""
     path = _path(settings)
     try:
         listener = await anyio.create_unix_listener(path, mode=0o600)
     except OSError as err:
-        # a systemd unit may not write there, and no other router asks it to hand over
+        # A systemd unit may lack permission to write there. No other router asks such a unit to
+        # hand over, so this is not an error.
         log.debug("no router can take over from this one", extra=kv(addr=path, err=str(err)))
         await anyio.sleep_forever()
     try:
@@ -296,9 +302,9 @@ async def wait_for_successor(
 
 
 async def _request(stream: UNIXSocketStream) -> HandoverRequest | None:
-    """Return the request that a process sends; None if it is not authorised, or sends none.
+    """Read a handover request. Return None if the sender is not authorised, or sends nothing.
 
-    An unreadable request may come from another release. It counts as incompatible.
+    A request that cannot be decoded may come from another release. It is treated as incompatible.
     """
     raw = stream.extra_attributes[anyio.abc.SocketAttribute.raw_socket]()
     _, uid, _ = struct.unpack("3i", raw.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))

@@ -1,10 +1,13 @@
-"""The liveness of connections, direct paths and VXLAN: the shell around native/src/echoes/.
+"""Detects dead and lossy links by echo requests, in the manner of BFD (RFC 5880).
 
-A *link* is a forwarder together with an overlay. Its owner has it watched, and acts on its state.
-A tick is one call into C for all links. Ticks run on the main loop, which has to act on a verdict
-anyway; while that loop is busy, no time is counted against any link.
+The state machine is in native/src/echoes/. This module drives it with a timer, and sends its
+requests. A *link* is one forwarder with one overlay: the sleeve side or the VXLAN side of a
+connection or direct path. The link's owner calls :meth:`Liveness.watch`, and acts on its state.
 
-Source of truth: docs/protocol/echoes.md.
+Each *tick* of the timer is one call into C for all links. Ticks run on the main event loop, because
+that loop must act on a change of state anyway. While the loop is busy, no link's time-out advances.
+
+Ref: docs/protocol/echoes.md.
 """
 
 from __future__ import annotations
@@ -27,27 +30,30 @@ from weftnet.router.pipeline.stages import Box, DatagramSocket
 
 TICK_S: Final = lib.WN_ECHO_TICK_MS / 1000
 RETRY_S: Final = lib.WN_ECHO_RETRY_MS / 1000
-#: The loop's timers may fire a little early, and a tick must not fall into the previous interval.
+#: Added to each wait for a tick. The event loop's timers may fire slightly early, and a tick must
+#: not fall into the previous interval.
 _MARGIN_S: Final = 0.003
 _RECEIVED: Final = COUNTER_NAMES.index(Counter.RECEIVED_DATAGRAMS)
 _OVERLAYS: Final = {SLEEVE: lib.WN_BY_SLEEVE, FAST: lib.WN_BY_VXLAN}
 
 
 class LinkStatus(NamedTuple):
-    """A link's state, how often it was given up in all and recently, its round-trip time and loss.
-
-    ``is_left``: the link is held down for its loss alone. ``is_idle``: both ends have said that
-    they have no frames for each other. ``quiet_s``: the time since the last response.
-    """
+    """What echoes have shown about a link."""
 
     state: LinkState
+    #: How often the link has been taken out of use, in total.
     silences: int
+    #: How often that has happened recently.
     flaps: int
     rtt_us: int
+    #: The share of echo requests that were lost; None if it is not known yet.
     loss: float | None
     is_lossy: bool
+    #: The link is held down only because of its loss.
     is_left: bool
+    #: Both ends have announced that they have no frames for each other.
     is_idle: bool
+    #: The time since the last response.
     quiet_s: float = math.inf
 
 
@@ -55,9 +61,10 @@ class Liveness:
     """The watched links of a router."""
 
     def __init__(self, datapath: Datapath, udp: DatagramSocket, box: Box) -> None:
-        #: One of this forwarder's links has a new state, or the forwarder's use has changed.
+        #: Emitted with a forwarder index when one of its links has a new state, or when the
+        #: forwarder's use has changed.
         self.changed = Signal[[int]]()
-        #: The packet socket by which VXLAN requests leave.
+        #: The packet socket for VXLAN echo requests; -1 until the fast path has started.
         self.vxlan_fd = -1
         self._datapath = datapath
         self._udp = udp
@@ -73,11 +80,11 @@ class Liveness:
         self._received = -1
 
     def add_socket(self, fd: int) -> None:
-        """Name a socket at which responses arrive."""
+        """Register a socket at which responses arrive, so that a tick can detect unread ones."""
         self._sockets.register(fd, select.POLLIN)
 
     def watch(self, forwarder: int, uid: int | None, overlay: str = SLEEVE) -> None:
-        """Watch a link whose echoes have this UID, or with None stop that. It may be repeated."""
+        """Watch a link whose echoes have this UID, or stop if ``uid`` is None. It is idempotent."""
         if self._uids.get((forwarder, overlay)) == uid:
             return
         if uid is None:
@@ -94,22 +101,22 @@ class Liveness:
             lib.wn_link_set_transit(self._datapath.c, forwarder, forwarder in self._transit)
 
     def hold(self, forwarder: int, hold_s: float) -> None:
-        """Give a connection up until its first response after ``hold_s``, whatever its history."""
+        """Hold a connection down for ``hold_s``. Its first response after that brings it back."""
         lib.wn_link_hold(self._datapath.c, forwarder, round(hold_s * 1000))
         self.changed.emit(forwarder)
 
     def set_transit(self, forwarders: Set[int]) -> None:
-        """Name the forwarders that are probed also while they have no frames."""
+        """Set the forwarders that are probed continuously, even while they have no frames."""
         for each in forwarders ^ self._transit:
             lib.wn_link_set_transit(self._datapath.c, each, each in forwarders)
         self._transit = forwarders
 
     def suspect(self, forwarder: int) -> None:
-        """Probe a neighbour that another router has found silent."""
+        """Probe a neighbour at once, because there is a sign that it may be down."""
         lib.wn_link_suspect(self._datapath.c, forwarder)
 
     def status(self, forwarder: int, overlay: str = SLEEVE) -> LinkStatus:
-        """Return what is known of a link."""
+        """Return the status of a link."""
         found = self._status
         lib.wn_link_get_status(self._datapath.c, forwarder, _OVERLAYS[overlay], found)
         return LinkStatus(
@@ -125,7 +132,10 @@ class Liveness:
         )
 
     def take_long(self, forwarder: int) -> bool:
-        """Return whether long frames may have been sent since the last call, watched or not."""
+        """Return whether a forwarder may have sent long frames since the last call.
+
+        This also works for a forwarder that is not watched.
+        """
         return bool(lib.wn_link_take_long(self._datapath.c, forwarder))
 
     def state(self, forwarder: int, overlay: str = SLEEVE) -> LinkState:
@@ -133,12 +143,12 @@ class Liveness:
         return self.status(forwarder, overlay).state
 
     def announce_pause(self) -> None:
-        """Ask the peers for patience, since this router hands over to another."""
+        """Tell the peers to expect a short silence, because this router is about to hand over."""
         lib.wn_echoes_announce_pause(self._datapath.c, self._batch.c)
         self._send()
 
     def tick(self) -> float:
-        """Send the requests that are due, and report new states; return the next interval."""
+        """Send the requests that are due and emit :attr:`changed`; return the next interval."""
         if self._is_retrying and self._is_reader_starved():
             return RETRY_S
         got = lib.wn_echoes_tick(self._datapath.c, self._batch.c, self.vxlan_fd, self._changed)
@@ -149,7 +159,7 @@ class Liveness:
         return RETRY_S if self._is_retrying else TICK_S
 
     async def run(self) -> None:
-        """Tick until cancelled, by a callback of the loop, which costs less than waking a task."""
+        """Tick until cancelled. Ticks are callbacks of the loop, which cost less than a task."""
         try:
             self._on_timer(asyncio.get_running_loop())
             await anyio.sleep_forever()
@@ -161,12 +171,14 @@ class Liveness:
         interval_s = TICK_S
         try:
             interval_s = self.tick()
-        finally:  # the loop only logs a callback's exception, and links would keep their states
+        finally:
+            # Schedule the next tick even after an exception, which the event loop may only log.
+            # Otherwise all links would keep their current state forever.
             wait_s = interval_s - time.monotonic() % interval_s + _MARGIN_S
             self._timer = loop.call_later(wait_s, self._on_timer, loop)
 
     def _is_reader_starved(self) -> bool:
-        """Return whether datagrams wait, and the thread that reads them has made no progress."""
+        """Return whether datagrams are queued and none has been read since the last call."""
         before, self._received = self._received, self._datapath.counters()[_RECEIVED]
         return before == self._received and bool(self._sockets.poll(0))
 

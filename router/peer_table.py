@@ -1,10 +1,21 @@
-"""The data path's tables, built from the state that control sends. Sans-IO.
+"""Builds the C data path's forwarding tables from the state that control sends. Sans-IO.
 
-Each known peer and neighbour has a small index, which never changes because FDB entries and
-forwarders refer to it. Each change builds new tables and swaps them in at once.
+The data path refers to peers by small indices. Each known peer has a *peer index*, and each
+neighbour also has a *forwarder index*. An index never changes while its peer is known, because FDB
+entries and forwarders store it. A change of the state builds new tables, and swaps them in
+atomically.
 
-The applied state is control's desired state. Connections lost with a control process, ours or a
-neighbour's, are added to it (:mod:`weftnet.router.retention`).
+There are two states. The *desired* state is what control has sent. The *applied* state, by which
+frames are forwarded, is the desired state with these additions:
+
+- connections that were lost with a control process, ours or a neighbour's
+  (:mod:`weftnet.router.retention`);
+- recently replaced routes (:mod:`weftnet.router.held_routes`);
+- *pinned* peers, which stay known because we have a direct path to them.
+
+An update takes two steps. :meth:`PeerTable.plan` checks it and computes the states to apply, and
+:meth:`PeerTable.swap` installs each state. Between these steps, :mod:`weftnet.router.control_state`
+withdraws from the kernel's fast path whatever the new state forbids.
 """
 
 from __future__ import annotations
@@ -32,14 +43,14 @@ from weftnet.router.held_routes import HOLD_S, RoutingState
 from weftnet.router.retention import Retention
 
 _PORT_MAX: Final = 65535
-#: IPv4's own minimum (RFC 791).
+#: The minimum MTU of IPv4 (RFC 791).
 _MTU_MIN: Final = 68
 
 log = logging.getLogger(__name__)
 
 
 class _Indices:
-    """Assigns small indices to names, the lowest free one first."""
+    """Assigns small indices to names. A new name gets the lowest free index."""
 
     def __init__(self) -> None:
         self.of: dict[bytes, int] = {}
@@ -47,7 +58,7 @@ class _Indices:
         self._next = 0
 
     def assign(self, name: bytes) -> int:
-        """Return the name's number, a new one if it has none."""
+        """Return the index of a name. Assign an index if the name has none yet."""
         index = self.of.get(name)
         if index is not None:
             return index
@@ -58,7 +69,7 @@ class _Indices:
         return self._next
 
     def release(self, name: bytes) -> int:
-        """Free the name's number and return it."""
+        """Free the index of a name, and return that index."""
         index = self.of.pop(name)
         del self.names[index]
         self._next = min(self._next, index)
@@ -66,7 +77,7 @@ class _Indices:
 
     @property
     def span(self) -> int:
-        """One more than the highest number in use."""
+        """One more than the highest index in use."""
         return max(self.names, default=-1) + 1
 
 
@@ -78,7 +89,7 @@ class Neighbour(msgspec.Struct, frozen=True):
 
 
 class PeerTable:
-    """The peers, connections and routes behind the data path's tables."""
+    """The peers, connections and routes from which the data path's tables are built."""
 
     def __init__(self, datapath: Datapath, retention: Retention | None = None) -> None:
         self._datapath = datapath
@@ -88,7 +99,8 @@ class PeerTable:
         self._desired = self._applied = RoutingState(b"", {}, {})
         self._planned_at = 0.0
         self._built_from: object = None
-        #: The time until which a neighbour may still send by its previous connection or path.
+        #: By neighbour: the time until which the key of its previous connection or direct path is
+        #: still accepted.
         self._former_until: dict[bytes, float] = {}
         self.nick = ""
         #: Reason why the fast path is disabled; "" if it is not.
@@ -97,7 +109,8 @@ class PeerTable:
         self.sealed = False
         #: True if it also has peers without either.
         self.mixed = False
-        #: Peers that are in no applied state, whatever is retained, held or pinned.
+        #: The peers that are shut out. They are removed from each state before it is applied, even
+        #: if their connection is retained or their route is held.
         self.revoked: frozenset[bytes] = frozenset()
         #: True if future neighbours may be unencrypted.
         self.may_be_clear = True
@@ -105,27 +118,29 @@ class PeerTable:
         #: unencrypted.
         self.paths = False
         self.trusted: tuple[str, ...] = ()
-        #: Peers that keep their index while control does not name them, since they have a path.
+        #: The peers to which we have a direct path. They keep their index even while they are
+        #: missing from the desired state.
         self.pinned: dict[bytes, Peer] = {}
-        #: Those of them whose release suppresses duplicates of flooded frames.
+        #: The pinned peers whose release suppresses duplicates of flooded frames.
         self.deduplicating: set[bytes] = set()
-        #: Number of the applied state; -1 before the first.
+        #: The sequence number of control's last update; -1 before the first snapshot.
         self.seq = -1
-        #: Neighbours whose session key was already used: nothing may be sent to them.
+        #: The neighbours whose session key was used before. Nothing may be sent to them.
         self.keys_refused: set[bytes] = set()
-        #: Returns whether the route to an address, from one of ours, leads into the overlay.
+        #: Returns whether the host's route to an address, from a source address, is *recursive*:
+        #: whether it leads into the overlay itself.
         self.is_recursive: Callable[[str, str], bool] = lambda _addr, _source: False
-        #: Neighbours that get no datagrams for that reason.
+        #: The neighbours that get no datagrams because the route to them is recursive.
         self.recursive: set[bytes] = set()
 
     @property
     def name(self) -> bytes:
-        """Name of this peer; b"" before the first snapshot."""
+        """This node's own peer name; b"" before the first snapshot."""
         return self._applied.name
 
     @property
     def deadline(self) -> float | None:
-        """Time at which :meth:`plan_expiry` is due; None if nothing is retained."""
+        """The time at which :meth:`plan_expiry` must be called; None if nothing will expire."""
         deadline = min((self.retention.deadline, *self._former_until.values()))
         return None if deadline == math.inf else deadline
 
@@ -148,12 +163,12 @@ class PeerTable:
 
     @property
     def peers(self) -> Mapping[bytes, Peer]:
-        """All peers by name, this one included."""
+        """All peers by name, including this node itself."""
         return self._applied.known
 
     @property
     def absent(self) -> frozenset[bytes]:
-        """The peers that are applied although control does not name them."""
+        """The peers that are in the applied state but not in the desired state."""
         return frozenset(self._applied.known.keys() - self._desired.known.keys())
 
     def neighbour(self, name: bytes) -> Neighbour | None:
@@ -170,11 +185,14 @@ class PeerTable:
         return self._peers.names.get(index)
 
     def is_in_topology(self, name: bytes) -> bool:
-        """Return whether control names a peer."""
+        """Return whether a peer is in control's desired state."""
         return name in self._desired.known
 
     def behind_persistent(self) -> dict[bytes, tuple[bytes, ...]]:
-        """Return the peers outside the topology that each persistent connection leads to."""
+        """Return, for each persistent connection, the peers that only this connection keeps known.
+
+        These are the peers that are routed through it but are missing from the desired state.
+        """
         behind: dict[bytes, list[bytes]] = {name: [] for name in self.retention.persistent}
         for route in self._applied.unicast if behind else ():
             if route.via in behind and not self.is_in_topology(route.dst):
@@ -192,7 +210,8 @@ class PeerTable:
     def plan(self, update: Snapshot | Delta, now: float) -> list[RoutingState]:
         """Accept an update from control; return the states that the caller must :meth:`swap` in.
 
-        There is one, or two if retained peers must first give up their indices.
+        Usually there is one state. If the indices would run out, another state precedes it, which
+        drops the retained peers and so frees their indices.
 
         Raises:
             RemoteProtocolError: the update is inconsistent; the old state stays applied.
@@ -220,20 +239,24 @@ class PeerTable:
         return list(map(self._without_revoked, states))
 
     def plan_expiry(self, now: float) -> RoutingState:
-        """Return the state without the connections and routes that were retained long enough."""
+        """Return the state to apply now, without the connections and routes that have expired."""
         self._planned_at = now
         return self._without_revoked(self.retention.apply(self._desired, now))
 
     def _without_revoked(self, state: RoutingState) -> RoutingState:
         gone = self.revoked & state.known.keys()
         for name in gone:
-            self.retention.drop(name)  # the name may return with a new key
+            # The name may be admitted again with a new key, and must not get its old connection.
+            self.retention.drop(name)
         return state.without(gone) if gone else state
 
     def _plan(
         self, desired: RoutingState, retain: Iterable[bytes], now: float
     ) -> list[RoutingState]:
-        """Return the states that lead to ``desired``, with lost connections to ``retain`` added."""
+        """Return the states that lead to ``desired``.
+
+        A connection that ``desired`` lacks is retained if its neighbour is in ``retain``.
+        """
         self._planned_at = now
         _check(desired, self._desired)
         purge = bool(_overflow(self._applied, desired)) and self._retains
@@ -254,7 +277,7 @@ class PeerTable:
         return [before, state] if purge else [state]
 
     def _lost(self, before: RoutingState, desired: RoutingState) -> set[bytes]:
-        """Return the neighbours whose connection ends with ``desired``, except retained ones."""
+        """Return the neighbours whose connection ends with ``desired`` and is not yet retained."""
         return {
             name
             for name, connection in before.connections.items()
@@ -265,8 +288,8 @@ class PeerTable:
     def swap(self, state: RoutingState, used: Mapping[int, Progress] | None = None) -> set[bytes]:
         """Install a planned state's keys and tables; return the neighbours that are new or changed.
 
-        In a handover, ``used`` has the predecessor's sequence numbers for each key, by connection
-        number. A key without an entry is then refused.
+        In a handover, ``used`` has the sequence numbers that the predecessor has used with each
+        key, by connection number. A key without an entry is refused, since a nonce could repeat.
         """
         before = self._applied
         if absent := {name: peer for name, peer in self.pinned.items() if name not in state.known}:
@@ -292,7 +315,7 @@ class PeerTable:
             if self._planned_at >= until or name not in state.connections:
                 del self._former_until[name]
                 self._datapath.forget_former(self._forwarders.of[name])
-        # release indices only after the swap, when no table uses them
+        # Release indices only after the swap, when no table refers to them any more.
         for name in gone_peers:
             self._peers.release(name)
         for name in gone_forwarders:
@@ -307,18 +330,20 @@ class PeerTable:
     ) -> None:
         before = self._applied.connections.get(name)
         if before is not None and before.conn == connection.conn != 0:
-            return  # the same connection, whose address heartbeats keep up to date
+            return  # The connection is unchanged, and heartbeats keep its address up to date.
         index, peer = self._forwarders.of[name], self._peers.of[name]
         addr, port = connection.addr, connection.port
         path = forwarder_of(peer) if name in self.pinned else None
         former = path if before is None else index
         if former is not None and connection.conn and not addr:
-            # most likely the old address is still right; a heartbeat will correct it
+            # The new connection has no address yet. The address of the previous connection or path
+            # is most likely still right. If it is not, the first heartbeat corrects it.
             stats = self._datapath.forwarder_stats(former)
             usable = stats.addr and Family.of(stats.addr) is connection.family
             if usable and connection.trusts(stats.addr):
                 addr, port = stats.addr, stats.port
-        # no address while the key changes: nothing must leave unencrypted or under the old one
+        # Clear the address while the key changes, so that no frame leaves unencrypted or under the
+        # old key.
         self._datapath.set_forwarder(index, peer, name, "", 0)
         self._datapath.set_source(index, connection.source, only=bool(connection.trusted))
         self._datapath.set_vxlan(index, "")
@@ -358,7 +383,10 @@ class PeerTable:
         )
 
     def _build_if_changed(self, state: RoutingState) -> Tables | None:
-        """Return new tables; None if they would be the same, as at most steps of a connection."""
+        """Build the tables for a state; return None if they would equal the current tables.
+
+        Most updates only advance the state of a connection, and need no new tables.
+        """
         inputs = (
             msgspec.structs.replace(state, connections={}),
             {name: (each.conn, each.overlaps) for name, each in state.connections.items()},
@@ -386,7 +414,9 @@ class PeerTable:
             if uni.dst != state.name:
                 tables.set_unicast(peers[uni.dst], forwarders[uni.via])
         for route in state.broadcast:
-            # without a connection to the parent, no neighbour passes for it
+            # We forward a source's floods when they come from our parent in its broadcast tree. If
+            # we have no connection to the parent, use an index that no neighbour has, so that no
+            # other neighbour is taken for the parent.
             if route.parent:
                 has_parent = route.parent in state.connections
                 parent = forwarders[route.parent] if has_parent else forwarder_of(peers[state.name])
@@ -398,9 +428,11 @@ class PeerTable:
         return tables
 
     def _route_by_paths(self, tables: Tables, state: RoutingState) -> None:
-        """Send our floods and requests by direct path to the peers that control has no route to.
+        """Route over direct paths to the pinned peers to which control has no working route.
 
-        A held route, or a last resort, may lead through a dead relay. Floods then take both ways.
+        Our own floods go over such a path, and so does unicast if there is no other route at all.
+        A held route or a route of last resort may lead through a dead relay. In that case floods
+        take both that route and the path, provided that the peer suppresses the duplicates.
         """
         unrouted = self.pinned.keys() - state.connections.keys()
         unrouted -= {route.dst for route in self._desired.unicast if not route.last_resort}
@@ -440,7 +472,10 @@ def _with_delta(before: RoutingState, delta: Delta) -> RoutingState:
 
 
 def _overflow(before: RoutingState, after: RoutingState) -> str:
-    """Return which indices run out during a swap, when both states hold theirs; "" if none."""
+    """Return which limit on indices a swap would exceed; "" if none.
+
+    During a swap, the peers and neighbours of both states have indices at the same time.
+    """
     if len(before.known.keys() | after.known.keys()) > lib.WN_PEERS_MAX:
         return f"more than {lib.WN_PEERS_MAX} peers"
     if len(before.connections.keys() | after.connections.keys()) > lib.WN_NEIGHBOURS_MAX:
@@ -449,7 +484,10 @@ def _overflow(before: RoutingState, after: RoutingState) -> str:
 
 
 def _check(state: RoutingState, checked: RoutingState) -> None:
-    """Raise RemoteProtocolError if ``state`` is inconsistent; ``checked`` is an earlier one."""
+    """Raise RemoteProtocolError if ``state`` is inconsistent.
+
+    ``checked`` is a state that has passed this check. Its connections are not checked again.
+    """
     known, connections = state.known, state.connections
     if set(map(len, known)) - {6}:
         raise RemoteProtocolError("control link: a peer name is not 6 bytes")
@@ -465,7 +503,7 @@ def _check(state: RoutingState, checked: RoutingState) -> None:
         for uni in state.unicast
     ):
         raise RemoteProtocolError("control link: a unicast route has an unknown peer or next hop")
-    hops = {route.via for route in state.broadcast}  # thousands of routes share a few
+    hops = {route.via for route in state.broadcast}  # Thousands of routes share a few lists.
     if not all(route.src in known for route in state.broadcast) or not all(
         set(via) <= connections.keys() for via in hops
     ):

@@ -1,4 +1,7 @@
-"""The parts of the router's report: counters, connections to neighbours, and MAC addresses."""
+"""Builds the parts of the router's report to control, from which status and metrics are made.
+
+The parts are the counters, the connections and direct paths, and the MAC addresses in the FDB.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +28,10 @@ from weftnet.router.liveness import LinkStatus, Liveness
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.udp import SleeveSocket
 
-#: How long status shows the wrong address from which a neighbour's frames came, and how much
-#: later an echo response from the right address ends that.
+#: Status shows a wrong source address of a neighbour's frames for at most this long.
 _WRONG_ADDR_SHOWN_S: Final = 60.0
+#: Status stops showing it sooner if an echo response from the right address arrives this long
+#: after the last frame from the wrong address.
 _WRONG_ADDR_OVER_S: Final = 10.0
 _GIVEN_UP: Final = {
     LinkState.SILENT: "silent: echo requests get no response",
@@ -43,12 +47,12 @@ def count_all(datapath: Datapath, udp: SleeveSocket) -> dict[str, int]:
 
 
 def mac_reports(
-    datapath: Datapath, table: PeerTable, most: int
+    datapath: Datapath, table: PeerTable, limit: int
 ) -> tuple[tuple[MacReport, ...], int]:
-    """Return up to ``most`` known MAC addresses with their peers, and the number of all."""
+    """Return up to ``limit`` MAC addresses of the FDB with their peers, and the total number."""
     peers = table.peers_by_index()
     now_s = int(time.monotonic())
-    entries, total = datapath.fdb_entries(most)
+    entries, total = datapath.fdb_entries(limit)
     unknown = Peer(b"\0" * 6, "")
     found = tuple(
         MacReport(
@@ -82,7 +86,7 @@ def forwarder_reports(
     fast: FastPath | NoFastPath,
     cache: FlowCache | None,
 ) -> tuple[ForwarderReport, ...]:
-    """Return the report on each neighbour's datagrams, by router and kernel together."""
+    """Return a report for each neighbour, with the sum of the router's and the kernel's counts."""
     now, liveness = time.monotonic(), connections.liveness
     detoured = {each.dst for each in table.applied.unicast if each.via != each.dst}
     out = []
@@ -104,7 +108,7 @@ def forwarder_reports(
 
 
 def _is_misaddressed(stats: ForwarderStats, echoes: LinkStatus, now: float) -> bool:
-    """Return whether a neighbour's frames may still come from an address that is not its own."""
+    """Return whether a neighbour's frames seem to be still coming from a wrong address."""
     ago_s = now - stats.wrong_addr_s
     is_over = ago_s >= min(_WRONG_ADDR_SHOWN_S, echoes.quiet_s + _WRONG_ADDR_OVER_S)
     return stats.wrong_addr not in ("", stats.addr) and not is_over
@@ -113,7 +117,7 @@ def _is_misaddressed(stats: ForwarderStats, echoes: LinkStatus, now: float) -> b
 def path_reports(
     datapath: Datapath, table: PeerTable, paths: DirectPaths, cache: FlowCache | None
 ) -> tuple[ForwarderReport, ...]:
-    """Return the report on each direct path that frames take."""
+    """Return a report for each direct path that is in use."""
     now = time.monotonic()
     reports = {
         each.forwarder: msgspec.structs.replace(
@@ -129,7 +133,7 @@ def path_reports(
             pmtu_bytes=each.path.mtu.kernel_bytes,
             rtt_us=round(each.path.rtt_s * 1e6),
             nat=each.path.is_translated,
-            **_of_keys(each.keys, now),
+            **_key_fields(each.keys, now),
         )
         for name, each in paths.opened.items()
         if paths.takes_frames(each)
@@ -180,7 +184,7 @@ def _with_sleeve(report: ForwarderReport, sleeve: SleeveConnection, now: float) 
         stack_frag=forwarder.stack_frag,
         heard_ago_s=-1.0 if received_at is None else now - received_at,
         degraded=outside if sleeve.untrusted else forwarder.degraded(now),
-        **_of_keys(sleeve.keys, now),
+        **_key_fields(sleeve.keys, now),
     )
 
 
@@ -189,26 +193,28 @@ def _with_echoes(
 ) -> ForwarderReport:
     sleeve, vxlan = liveness.status(forwarder), liveness.status(forwarder, FAST)
     used = vxlan if report.overlay == FAST else sleeve
-    # a very lossy link is often silent for a moment, which is no other fault
+    # A very lossy link is often silent for a moment. Report it as lossy, not as silent.
     is_silent = sleeve.state.is_given_up and not sleeve.is_lossy
     is_lossy = not is_silent and (used.is_lossy or sleeve.state.is_given_up)
-    verdict = _GIVEN_UP[sleeve.state] if is_silent else ""
+    problem = _GIVEN_UP[sleeve.state] if is_silent else ""
     if is_lossy:
-        verdict = LOSSY + ("frames take a detour" if is_detoured else "no better route is known")
+        problem = LOSSY + ("frames take a detour" if is_detoured else "no better route is known")
     return msgspec.structs.replace(
         report,
-        loss=sleeve.loss if used.loss is None else used.loss,  # idle VXLAN has few echoes
+        # An idle VXLAN link has too few echoes to measure its loss, so fall back to the sleeve's.
+        loss=sleeve.loss if used.loss is None else used.loss,
         lossy=is_lossy,
         echoes=bool(sleeve.rtt_us),
         rtt_us=sleeve.rtt_us or report.rtt_us,
         silent=is_silent,
-        silences=max(sleeve.silences, vxlan.silences),  # most faults hit both
+        # Take the maximum, not the sum, since most faults hit both the sleeve and VXLAN.
+        silences=max(sleeve.silences, vxlan.silences),
         flaps=max(sleeve.flaps, vxlan.flaps),
-        degraded="; ".join(filter(None, (report.degraded, verdict))),
+        degraded="; ".join(filter(None, (report.degraded, problem))),
     )
 
 
-def _of_keys(keys: ForwarderKeys | None, now: float) -> dict[str, float | bool]:
+def _key_fields(keys: ForwarderKeys | None, now: float) -> dict[str, float | bool]:
     if keys is None:
         return {}
     return {"key_age_s": now - keys.renewal.current.made_at, "renews_keys": keys.renewal.agreed}

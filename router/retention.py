@@ -1,23 +1,25 @@
-"""Connections whose datagram side outlives their TCP side. Sans-IO.
+"""Keeps a connection's UDP side in use after its TCP side has ended. Sans-IO.
 
-When control ends, its TCP connections end, but its router and ours can still exchange datagrams.
-Frames also need a connection that the mesh has closed as a surplus or a duplicate, until routes
-have moved. Such a connection is retained for RETENTION_S, or until a new one takes its place, and
-:mod:`weftnet.router.held_routes` keeps routes over it. One that is closed for a fault ends at once.
+When a neighbour's control process ends, its TCP connections end too, but its router can still
+exchange datagrams with ours. Such a connection is *retained* for RETENTION_S, or until a new
+connection replaces it, and :mod:`weftnet.router.held_routes` keeps the routes over it. A connection
+that the mesh has closed as surplus or as a duplicate is retained too, because frames need it until
+the routes have moved. A connection that was closed because of a fault ends at once.
 
-If the neighbour answers echo requests at the end of that time, the connection persists: until a new
-one takes its place, its heartbeats time out, or control ends it
+If the neighbour still responds to echo requests after RETENTION_S, the connection *persists*. It
+then stays until a new connection replaces it, its heartbeats time out, or control ends it
 (:mod:`weftnet.control.paths.keeper`).
 
-A direct route to the neighbour takes precedence over control's detour for PREFERRED_S after the
-loss, and after a new connection. In these times neighbours take each other for the next hop to the
-peer. A link that control had given up before the loss is never preferred.
+For PREFERRED_S after the loss, and again after a new connection, the direct route to the neighbour
+takes precedence over control's detour. During these times the other peers have not yet converged,
+and a detour could loop. A link that control had already taken out of the routes is never preferred.
 
-A restart of this node's own control is handled alike: the new process names no connections at
-first, and those of the old process are retained.
+A restart of this node's own control is handled in the same way. The new process names no
+connections at first, so the connections of the old process are retained.
 
-A restarted router has nothing to retain, but its neighbours have. For RETENTION_S it uses
-each established connection at once, a second before control has the routes.
+A restarted router has nothing to retain, but its neighbours have retained their routes to it. So
+for RETENTION_S it uses each connection as soon as that is established, which is about a second
+before control has computed the routes.
 
 Ref: docs/protocol/mesh.md#when-control-is-down.
 """
@@ -33,21 +35,23 @@ import msgspec
 from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, UnicastRoute
 from weftnet.router.held_routes import RETENTION_S, HeldRoutes, RoutingState
 
-#: A neighbour reports a change within a second; then the other peers compute new routes.
+#: A neighbour announces a change within a second, and the other peers then need time to compute
+#: their new routes.
 PREFERRED_S: Final = 2.0
 
 
 class _Retained(msgspec.Struct):
-    """One neighbour's connection. ``was_direct``: frames for the neighbour itself took it."""
+    """A retained connection. It was lost at ``since``, and is retained until ``until``."""
 
     since: float
     peer: Peer
     connection: Connection
+    #: Frames for the neighbour itself used this connection, so the direct route is preferred.
     was_direct: bool
-    #: Frames for the neighbour took another connection.
+    #: Frames for the neighbour itself went through a relay.
     was_relayed: bool
     until: float
-    #: The connection goes on beyond RETENTION_S if its echoes are answered.
+    #: The connection stays beyond RETENTION_S if the neighbour responds to echo requests.
     may_persist: bool
     replaced_at: float | None = None
 
@@ -58,12 +62,15 @@ class _Retained(msgspec.Struct):
 
 
 class Retention:
-    """The retained connections. :meth:`apply` adds them, and held routes, to control's state."""
+    """The retained connections. :meth:`apply` adds them and the held routes to control's state.
+
+    ``responds`` returns whether a neighbour responds to echo requests. ``restarted_at`` is the time
+    at which this router started, if it replaces an earlier router on this host.
+    """
 
     def __init__(self, restarted_at: float = -math.inf) -> None:
-        #: Returns whether a neighbour answers echo requests.
         self.responds: Callable[[bytes], bool] = lambda _name: False
-        #: The peers that other routers reach by their retained connections.
+        #: The peers that other routers still reach over their own retained connections.
         self.held: frozenset[bytes] = frozenset()
         self._restarted_at = restarted_at
         self._retained: dict[bytes, _Retained] = {}
@@ -72,17 +79,17 @@ class Retention:
 
     @property
     def has_connections(self) -> bool:
-        """True for RETENTION_S after a connection was retained."""
+        """True while any connection has been retained for less than RETENTION_S."""
         return any(self._applied_at < each.since + RETENTION_S for each in self._retained.values())
 
     @property
     def persistent(self) -> set[bytes]:
-        """The neighbours whose retained connection persists while its echoes are answered."""
+        """The neighbours whose retained connection persists as long as they respond to echoes."""
         return {name for name, each in self._retained.items() if each.may_persist}
 
     @property
     def deadline(self) -> float:
-        """Time at which the result of :meth:`apply` changes without an update from control."""
+        """The time at which the result of :meth:`apply` changes without an update from control."""
         ends = (
             end
             for retained in self._retained.values()
@@ -92,10 +99,10 @@ class Retention:
         return min((self._routes.deadline, *ends, *(one.until for one in self._retained.values())))
 
     def retain(self, names: Iterable[bytes], applied: RoutingState, now: float) -> None:
-        """Retain the applied connections to these neighbours, which were aborted, not closed.
+        """Retain the applied connections to these neighbours, which control no longer has.
 
-        A connection that is already retained stays as it is. If a newer one had replaced it and is
-        lost as well, the newer one is retained.
+        A connection that is already retained keeps its timers. If a newer connection had replaced
+        it and is now lost too, the newer connection is retained instead.
         """
         for name in names:
             connection = applied.connections[name]
@@ -112,12 +119,15 @@ class Retention:
                 )
 
     def limit(self, name: bytes) -> None:
-        """End a persistent connection RETENTION_S after its loss, or at once if that has passed."""
+        """Stop a connection from persisting.
+
+        It then ends RETENTION_S after its loss, or at once if that time has passed.
+        """
         if (retained := self._retained.get(name)) is not None and retained.may_persist:
             retained.may_persist, retained.until = False, retained.since + RETENTION_S
 
     def drop(self, name: bytes) -> None:
-        """Stop retaining a neighbour's connection, because its new connection was closed."""
+        """Stop retaining a neighbour's connection now, for example after a close for a fault."""
         self._retained.pop(name, None)
 
     def is_retained(self, name: bytes, connection: Connection) -> bool:
@@ -153,18 +163,20 @@ class Retention:
             connection = connections.setdefault(name, retained.connection)
             if connection is not retained.connection and retained.replaced_at is None:
                 if connection.overlaps and now >= retained.preferred_until:
-                    retained.was_direct = False  # the detour works, the new connection not yet
+                    # The detour works by now, but the new connection is not yet established.
+                    retained.was_direct = False
                 retained.replaced_at = now
-                if retained.may_persist:  # the new connection needs time to get its routes
+                if retained.may_persist:  # Allow time for the new connection to get its routes.
                     retained.may_persist, retained.until = False, now + RETENTION_S
             if connection.overlaps and not retained.connection.overlaps:
-                # in an upgrade, the neighbour's new control drives the predecessor for a while
+                # During an upgrade, the neighbour's new control process runs for a while with the
+                # old router, which does not support overlapping routes.
                 connections[name] = msgspec.structs.replace(connection, overlaps=False)
         return msgspec.structs.replace(desired, known=known, connections=connections)
 
 
 def _with_direct_routes(state: RoutingState) -> RoutingState:
-    """Return the state with a route to each established neighbour that has none."""
+    """Return the state with a direct route added for each established neighbour without a route."""
     routed = {route.dst for route in state.unicast}
     new = [
         name for name, each in state.connections.items() if each.established and name not in routed

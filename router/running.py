@@ -1,4 +1,8 @@
-"""A router whose port is open: pipelines, workers, fast path, flow cache, bridge repair."""
+"""The parts of the router that exist only once its bridge port is open.
+
+:class:`Running` starts and stops the pipelines or the worker threads, the fast path, the flow cache
+and the repair of the bridge. :mod:`weftnet.router.daemon` builds it.
+"""
 
 from __future__ import annotations
 
@@ -46,19 +50,23 @@ from weftnet.router.pipeline.workers import Workers
 log = logging.getLogger(__name__)
 
 OpenFastPath = Callable[[BridgeLayout], Awaitable[FastPath | NoFastPath]]
-#: Time to wait for the overlay's copy of a frame, which would prove a loop.
+#: Time to wait before a MAC address counts as moved to this host. If the same frame arrives from
+#: the overlay meanwhile, it has come through a loop, and the address has not moved.
 COPY_WAIT_S: Final = 0.2
 
 
 async def announce_moves(datapath: Datapath, egress: Pipeline) -> None:
-    """Send the first frames of moved containers, by which other routers learn of the move."""
+    """Send the first frame of each container that has moved here, until cancelled.
+
+    The data path holds such a frame back for COPY_WAIT_S. Other routers learn of the move from it.
+    """
     kept = os.eventfd(0)
     lib.wn_moves_watch(datapath.c, kept)
     try:
         while True:
             await anyio.wait_readable(kept)
             batch, taken_s = egress.pool.take(), int(time.monotonic())
-            if batch is None:  # the socket is full
+            if batch is None:  # All batches are waiting for the full socket.
                 await anyio.sleep(COPY_WAIT_S)
                 continue
             os.eventfd_read(kept)
@@ -77,7 +85,7 @@ def _worker_limit(settings: RouterOptions) -> int:
 
 
 class Running:
-    """Everything that exists only once the port is open. It owns ``port`` and ``fast``."""
+    """A router whose bridge port is open. :meth:`close` closes ``port`` and the fast path."""
 
     def __init__(
         self,
@@ -113,7 +121,7 @@ class Running:
         self._egress = build_egress(*parts)
         self._workers: Workers | None = None
         self._worker_starts = Reconciler("forward with worker threads", self._start_workers)
-        if settings.loops != NO_THREADS and packets is None:  # only the pipeline logs frames
+        if settings.loops != NO_THREADS and packets is None:  # Only the pipeline can log frames.
             self._workers = Workers(
                 datapath,
                 port_ref,
@@ -128,7 +136,8 @@ class Running:
             )
         self._events = events
         self._build_ingress = partial(build_ingress, *parts)
-        #: The readers of port and sockets, unless the workers read them, and of the upcall TAP.
+        #: ``_reader`` reads the bridge port and the sockets while no workers run. ``_upcalls``
+        #: reads the fast path's upcall TAP.
         self._reader, self._upcalls = Reader(()), Reader(())
         self._has_sources = False
         self._tasks: TaskGroup | None = None
@@ -140,7 +149,7 @@ class Running:
 
     @property
     def taps(self) -> list[int]:
-        """The TAPs for a handover: the port, and the upcall TAP if any."""
+        """The TAP descriptors for a handover: the bridge port, then the upcall TAP if any."""
         upcalls = [self._fast.kernel.upcall_fd] if isinstance(self._fast, FastPath) else []
         return [self.port.fileno(), *upcalls]
 
@@ -150,9 +159,10 @@ class Running:
 
     @asynccontextmanager
     async def forwarding(self, reopen: OpenFastPath | None) -> AsyncIterator[None]:
-        """Forward frames during the block. Afterwards no thread sends any more.
+        """Forward frames while the ``with`` block runs. After the block, no thread sends any more.
 
-        ``reopen`` tries again to open a missing fast path; None if the user wants none.
+        If there is no fast path, ``reopen`` is called from time to time to try to open it. Pass
+        None if the fast path is turned off.
 
         Raises:
             LocalProtocolError: a callback of the event loop failed.
@@ -160,7 +170,8 @@ class Running:
         failures: list[str] = []
 
         def callback_failed(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-            # a reader that failed once fails every time: a restart is better than a silent stop
+            # A reader that has failed once would fail every time. End the process, so that it is
+            # restarted instead of silently forwarding nothing.
             loop.default_exception_handler(context)
             failures.append(str(context.get("exception") or context.get("message")))
             tasks.cancel_scope.cancel()
@@ -202,7 +213,7 @@ class Running:
             raise LocalProtocolError(f"the data path failed: {failures[0]}")
 
     def _read_by_pipeline(self) -> None:
-        """Have the pipeline read port and sockets, until workers can be started."""
+        """Read the bridge port and the sockets with the pipelines, until workers can be started."""
         assert self._tasks is not None
         datapath = self._datapath
         if not self._has_sources:
@@ -236,19 +247,23 @@ class Running:
         tasks.start_soon(fast.run)
 
     async def _retry_fast_path(self, reopen: OpenFastPath, tasks: TaskGroup) -> None:
-        """Open the fast path once its obstacle has gone, such as another holder of its port."""
+        """Retry until the fast path opens, for example once another program has freed its port."""
         backoff = Backoff(*FAST_RETRY_S)
         while isinstance(self._fast, NoFastPath):
             await anyio.sleep(backoff.next_delay())
             if self._fast.is_missed:
-                with anyio.CancelScope(shield=True):  # what is open must reach close()
+                # Do not cancel here. Whatever is opened must be stored, so that close() finds it.
+                with anyio.CancelScope(shield=True):
                     self._fast = await reopen(self.bridge.layout)
         self._start_fast_path(self._fast, tasks)
         self.flow_cache.restart(self._fast)
         log.info("the fast path has become available")
 
     async def close(self, *, to_successor: bool) -> None:
-        """End flow cache and TAP queues; fast path and port too, unless a successor has them."""
+        """Close the flow cache and the TAP queues.
+
+        Also close the fast path and the bridge port, unless a successor has taken them over.
+        """
         await run_in_thread(partial(self.flow_cache.close, to_successor=to_successor))
         if self._workers is not None:
             await run_in_thread(partial(self._workers.close, to_successor=to_successor))
@@ -257,13 +272,13 @@ class Running:
             self.port.close()
 
     def set_bridge_mac(self, mac: str) -> None:
-        """Change the bridge's MAC address, if it has another."""
+        """Set the bridge's MAC address, if it differs from the current address."""
         if mac != self.bridge.layout.mac:
             self.bridge.layout = msgspec.structs.replace(self.bridge.layout, mac=mac)
             self.bridge.request_check()
 
     async def lower_mtu(self, mtu: int) -> None:
-        """Give the bridge a lower MTU, which control then gives to the containers.
+        """Lower the bridge's MTU. Control then lowers the MTU of the containers.
 
         Raises:
             PlatformError: the kernel refused.

@@ -1,9 +1,14 @@
-"""The direct paths of a router: the shell around :mod:`weftnet.router.direct_paths.path`.
+"""Runs all direct paths of a router.
 
-The data path reports a peer whose frames are relayed, and control negotiates a path with it. From
-then on the path needs no control: it outlives a restart of either, and a handover passes it on.
+A *direct path* is UDP between two peers that have no mesh connection. It avoids the detour through
+a relay. The C data path reports each peer whose frames are relayed, and this module asks control
+to negotiate a path with that peer. From then on the path does not need control. It survives a
+restart of the control process at either end, and is passed to the successor in a handover.
 
-Source of truth: docs/protocol/paths.md.
+For each path this module keeps the Sans-IO state machine of
+:mod:`weftnet.router.direct_paths.path`, and connects it to the UDP socket and the data path.
+
+Ref: docs/protocol/paths.md.
 """
 
 from __future__ import annotations
@@ -64,17 +69,17 @@ from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.stages import Box
 from weftnet.router.pipeline.udp import SleeveSocket, path_mtu
 
-#: The first pause after a failure, and the longest; each is twice the one before.
+#: The first and the longest pause after a failed attempt. The pause doubles with each failure.
 RETRY_FIRST_S: Final = 5.0
 RETRY_MAX_S: Final = 300.0
-#: A failure is forgotten when no frame has caused another attempt for so long after its pause.
+#: A failure is forgotten this long after its pause has ended, unless another attempt fails.
 _KEPT_S: Final = 120.0
 
-#: The interval at which paths are checked for frames.
+#: Interval at which the data path is asked which paths have had frames.
 POLL_S: Final = 0.5
 _GIVEN_UP: Final = "the direct path is silent, or was a moment ago"
 _LOSSY: Final = "the direct path loses many packets"
-#: A path ends when its peer is missing from the topology for so long, unless control keeps it.
+#: A path ends when its peer has been missing from the topology this long, unless control keeps it.
 ABSENT_S: Final = scaled(60.0)
 _STRAY: Final = COUNTER_NAMES.index(Counter.DROP_STRAY_SPECIAL)
 _EXPIRED: Final = COUNTER_NAMES.index(Counter.KEYS_EXPIRED)
@@ -89,7 +94,7 @@ class _Failure(NamedTuple):
 
 
 class Failures:
-    """The last failure of each peer."""
+    """The failed attempts to open a path, with the back-off, by peer name."""
 
     def __init__(self) -> None:
         self._by_name: dict[bytes, _Failure] = {}
@@ -108,7 +113,7 @@ class Failures:
         self._by_name.pop(name, None)
 
     def count(self, name: bytes) -> int:
-        """Return the number of a peer's failures in a row."""
+        """Return the number of a peer's consecutive failures."""
         failure = self._by_name.get(name)
         return 0 if failure is None else failure.attempts
 
@@ -125,7 +130,7 @@ class Failures:
 
 
 class HandedPath(msgspec.Struct, frozen=True):
-    """A path for the next router; ``used`` are the sequence numbers of the key in ``terms``."""
+    """A path in a handover. ``used`` has the sequence numbers of the key in ``terms``."""
 
     terms: OpenPath
     status: Status
@@ -135,16 +140,19 @@ class HandedPath(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class OpenedPath:
-    """A path with its peer's index, its own address, and what its forwarder was last given."""
+    """An open path. ``terms`` is what the two control processes agreed, ``peer`` the peer index."""
 
     terms: OpenPath
     peer: int
     path: Path
     vxlan: PathVxlan
-    #: None if unencrypted. ``terms`` has no real key.
+    #: None if the path is unencrypted. The key in ``terms`` is only a random placeholder.
     keys: ForwarderKeys | None
+    #: The source address of our datagrams.
     source: str = ""
+    #: The status that was last written to the path's forwarder in the data path.
     applied: Status = field(default_factory=Status)
+    #: The time since which the peer has been missing from the topology.
     absent_since: float = math.inf
 
     @property
@@ -154,9 +162,9 @@ class OpenedPath:
 
 
 class DirectPaths:
-    """The paths by peer name, all on one event loop.
+    """The direct paths of a router, by peer name. Use it from the main event loop only.
 
-    ``host`` is the only address of this router, "" for any. ``fast`` is replaced whenever the
+    ``host`` is the router's bound address; "" for any. ``fast`` is replaced whenever the
     router has tried to open the fast path.
     """
 
@@ -176,7 +184,7 @@ class DirectPaths:
         self.fast = fast
         self.liveness = liveness
         liveness.changed.connect(self._liveness_changed)
-        #: Set when a peer that only its path has kept in the tables can go.
+        #: Set when a path has ended whose peer is not in the topology. That peer can be removed.
         self.unpinned = Trigger()
         self._datapath = datapath
         self._table = table
@@ -190,7 +198,7 @@ class DirectPaths:
         self._has_paths = Trigger()
 
     async def run(self) -> None:
-        """Request paths and keep them, until cancelled."""
+        """Request paths as frames need them, and maintain the open paths, until cancelled."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(keep_running, "request direct paths", self._request_paths)
             tasks.start_soon(keep_running, "follow the use of its direct paths", self._poll)
@@ -199,7 +207,7 @@ class DirectPaths:
     # --- from control ----------------------------------------------------------------------------
 
     def open(self, terms: OpenPath, handed: HandedPath | None = None) -> None:
-        """Open a path in place of any earlier one, unless the peer is a neighbour by now."""
+        """Open a path, replacing any earlier path. Do nothing if the peer is now a neighbour."""
         name, table, now = terms.peer, self._table, time.monotonic()
         if name not in table.peers or name == table.name or table.neighbour(name) is not None:
             return
@@ -219,7 +227,8 @@ class DirectPaths:
             return
         keys = None
         if terms.key:
-            # Requests go to earlier releases too, which ignore them: a path outlives an upgrade.
+            # Renewal requests are sent even to an earlier release, which ignores them. The path
+            # survives an upgrade of that peer, and its key is renewed from then on.
             renewal = Renewal.begin(
                 terms.key, now, initiates=terms.outbound, agreed=terms.renews_keys
             )
@@ -234,15 +243,18 @@ class DirectPaths:
         table.pinned[name] = table.peers[name]
         self._has_paths.set()
         self._apply(entry)
-        # after a handover the first message must wait until this router receives
+        # After a handover, delay the first message until this router can receive the response.
         self._timers.set_by(name, now + (POLL_S if handed else 0))
 
     def refuse(self, refusal: PathRefused) -> None:
-        """Stop asking for a path for a while."""
+        """Handle control's refusal of a path: do not ask for one to this peer for a while."""
         self._fail(refusal.peer, refusal.reason)
 
     def withdraw(self, neighbours: Container[bytes]) -> None:
-        """End the paths to the peers that are about to be ``neighbours``, and forbidden ones."""
+        """End the paths to peers in ``neighbours``, and the paths that are no longer allowed.
+
+        Also record which of the remaining peers are missing from the topology.
+        """
         now = time.monotonic()
         for name, entry in list(self.opened.items()):
             if name in neighbours or not self._is_allowed(entry.terms):
@@ -253,12 +265,12 @@ class DirectPaths:
                 entry.absent_since = now
 
     def repeat_addresses(self) -> None:
-        """Report all paths to a new control."""
+        """Report all paths again, since a new control process does not know them."""
         for entry in self.opened.values():
             self._report(entry)
 
     def judge(self, verdicts: PathVerdicts) -> None:
-        """End the paths that control revokes, and keep those that it vouches for."""
+        """End the paths in ``verdicts.ended``, and keep the working paths in ``verdicts.kept``."""
         now = time.monotonic()
         for name, entry in list(self.opened.items()):
             if entry.path.is_only_route and entry.absent_since < now:
@@ -271,13 +283,13 @@ class DirectPaths:
                 self._flush(entry, now)
 
     def close(self) -> None:
-        """End all paths and notify their peers, since no router will continue with them."""
+        """Close all paths and notify their peers. Call this only if there is no successor."""
         for entry in list(self.opened.values()):
             entry.path.close()
             self._flush(entry, time.monotonic())
 
     def abort(self, name: bytes, reason: str) -> None:
-        """End a path on which nothing may be sent any more."""
+        """End a path without notifying its peer, because nothing may be sent on it any more."""
         self._remove(name)
         self._fail(name, reason)
 
@@ -326,23 +338,24 @@ class DirectPaths:
     def _follow_echoes(self, entry: OpenedPath, now: float) -> None:
         liveness, forwarder = self.liveness, entry.forwarder
         liveness.watch(forwarder, entry.terms.uid if entry.path.has_echoes else None)
-        # The kernel of a paused router still forwards. The data path relays the other frames.
+        # If VXLAN responds, the path is alive even while the peer's router is paused, because the
+        # peer's kernel still forwards. The data path relays the frames that need the sleeve.
         by_kernel = liveness.state(forwarder, FAST) is LinkState.ALIVE
         entry.path.handle_echoes(LinkState.ALIVE if by_kernel else liveness.state(forwarder), now)
 
     def takes_frames(self, entry: OpenedPath) -> bool:
-        """Return whether a path is up, and not given up."""
+        """Return whether frames use a path: it is up, and echoes have not taken it out of use."""
         return entry.applied.usable and not self.liveness.state(entry.forwarder).is_given_up
 
     def reprobe(self) -> None:
-        """Read the kernel's path MTUs, since it refuses no frame that it forwards itself."""
+        """Re-read the kernel's path MTU for the paths that use VXLAN, which see no EMSGSIZE."""
         now = time.monotonic()
         for entry in [each for each in self.opened.values() if not each.vxlan.not_fast(now)]:
             entry.path.read_kernel_mtu(now)
             self._flush(entry, now)
 
     def follow_routes(self) -> None:
-        """Send from the address that the kernel chooses now, and announce it."""
+        """Move each path to the source address that the kernel now chooses, and notify the peer."""
         now = time.monotonic()
         for entry in [each for each in self.opened.values() if each.source]:
             source = self._source(entry.terms, entry.path.remote[0])
@@ -381,7 +394,7 @@ class DirectPaths:
     # --- handover --------------------------------------------------------------------------------
 
     def hand_over(self) -> tuple[HandedPath, ...]:
-        """Return the paths that work. This router must not send any more."""
+        """Return the working paths for a successor. This router must not send afterwards."""
         return tuple(self._handed(each) for each in self.opened.values() if each.applied.usable)
 
     def _handed(self, entry: OpenedPath) -> HandedPath:
@@ -392,7 +405,7 @@ class DirectPaths:
         return HandedPath(terms, entry.applied, used, keys.hand_over())
 
     def take_over(self, paths: Iterable[HandedPath]) -> None:
-        """Continue with the paths of the previous router, after its state was applied."""
+        """Continue the predecessor's paths in a handover. Apply its snapshot first."""
         for each in paths:
             self.open(each.terms, each)
 
@@ -429,9 +442,9 @@ class DirectPaths:
         self._flush(entry, now)
 
     def _flush(self, entry: OpenedPath, now: float) -> None:
-        """Apply a path's state, and then send its messages, which promise that state."""
+        """Apply a path's state to the data path, and then send the messages that announce it."""
         path, name = entry.path, entry.terms.peer
-        if path.has_echoes:  # both came with the same release
+        if path.has_echoes:  # Echoes and duplicate suppression came with the same release.
             self._table.deduplicating.add(name)
         self._follow_echoes(entry, now)
         self._apply(entry)
@@ -484,7 +497,8 @@ class DirectPaths:
         self._udp.send(self._datapath, batch)
         errors = {event.kind for event in batch.events()}
         if lib.WN_EVENT_SEND_ERROR in errors and to == entry.applied.remote:
-            entry.applied = entry.applied._replace(remote=NOWHERE)  # choose our address again
+            # Our source address may be gone. Make _apply() choose the source address again.
+            entry.applied = entry.applied._replace(remote=NOWHERE)
         return lib.WN_EVENT_PATH_MTU not in errors
 
     def _remove(self, name: bytes) -> None:
@@ -507,7 +521,7 @@ class DirectPaths:
             self._native.postpone(self._table.index_of(name), retry_at)
 
     def _source(self, terms: OpenPath, addr: str) -> str:
-        """Return our address for datagrams to ``addr``; "" if the path must not lead there."""
+        """Return our source address towards ``addr``; "" if the path must not use ``addr``."""
         if Family.of(addr) not in self._udp.receivers:
             return ""
         try:

@@ -1,17 +1,17 @@
-"""The log of ``--pkt-debug``: a line per frame with its peer, which tcpdump cannot show.
+"""The log of ``--pkt-debug``: one line for each frame, with its peer, which tcpdump cannot show.
 
     frame captured dir=out src=… dst=… type=0x0800 bytes=98 peer=ce:02:00:00:00:02(host2)
     frame injected dir=in  …    from that peer, for our bridge
-    frame relayed  dir=in  …    from that peer, for the one in ``to``
-    frame dropped  …            ``reason`` is the counter that it went to
+    frame relayed  dir=in  …    from that peer, for the peer in ``to``
+    frame dropped  …            ``reason`` is the name of the drop counter
 
-``flood`` marks a frame that goes to every peer, and then no peer is named, or one that also goes on
-to others. A super-frame of the kernel is one line. Some drops show in the counters only: data that
-was dropped before it was a frame, such as a datagram that cannot be decrypted, and one of several
-copies of a frame.
+On a captured frame, ``flood`` means that the frame goes to every peer, and no peer is named. On an
+injected frame, it means that the frame is also forwarded to other peers. A GSO super-frame is
+logged as one line. Two kinds of drop appear only in the counters: data that was dropped before it
+became a frame, such as a datagram that cannot be decrypted, and one of several copies of a frame.
 
-Without the option the stages have no watch, and frames may take the workers. The log is slow
-but bounded: of the frames beyond LINES_PER_S only the number is logged.
+With this option, all frames go through the pipelines instead of the worker threads. The log is
+slow, but its cost is bounded: beyond LINES_PER_S, frames are only counted.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ _REASONS: Final = tuple(Counter)
 
 
 class PacketLog:
-    """The frame log of all pipelines. ``clock`` returns seconds."""
+    """The frame log of all pipelines.
+
+    ``peer_at`` returns the peer that has a peer index. ``clock`` returns the time in seconds.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         log.setLevel(logging.DEBUG)
@@ -48,7 +51,7 @@ class PacketLog:
         self._suppressed = 0
 
     def looked_up(self, batch: Batch) -> None:
-        """Log captured frames with their destination, or the reason of a drop."""
+        """Log each captured frame with its destination, or with the reason why it was dropped."""
         for frame in self._frames(batch):
             if frame.drop != _DROP_NONE:
                 self._log("frame dropped", "out", frame, reason=_REASONS[frame.drop])
@@ -60,7 +63,7 @@ class PacketLog:
                 self._log("frame captured", "out", frame, peer=self._peer(frame.dst_peer))
 
     def encapsulated(self, batch: Batch) -> None:
-        """Log frames for a peer that were dropped for lack of a route, or for their size."""
+        """Log the frames that were dropped during encapsulation: without a route, or too long."""
         for frame in self._frames(batch, dropped=True):
             self._log(
                 "frame dropped",
@@ -76,14 +79,14 @@ class PacketLog:
             peer = self._peer(frame.src_peer)
             if frame.deliver:
                 self._log("frame injected", "in", frame, peer=peer, flood=frame.flood or None)
-            elif frame.relay and any(frame.dst_mac):  # not an echo response
+            elif frame.relay and any(frame.dst_mac):  # An echo response has an all-zero MAC.
                 to = self._peer(frame.dst_peer)
                 self._log("frame relayed", "in", frame, peer=peer, to=to)
 
     def _frames(self, batch: Batch, *, dropped: bool = False) -> Iterator[Any]:
-        """Yield the descriptors of a batch's frames, as far as the limit of lines allows.
+        """Yield the descriptors of a batch's frames, until the rate limit is reached.
 
-        With ``dropped`` only frames that were dropped during encapsulation.
+        With ``dropped``, yield only the frames that were dropped during encapsulation.
         """
         count = lib.wn_batch_frames(batch.c)
         frame = ffi.new("wn_frame_info *")

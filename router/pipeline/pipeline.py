@@ -1,6 +1,7 @@
-"""The egress and ingress pipelines: stages joined by channels, and their pool of batches.
+"""Builds the egress and ingress pipelines from their stages, channels and pool of batches.
 
-Each is built from its last stage to its first, since a stage is given the channels it sends into.
+A pipeline is built from its last stage to its first, because each stage needs the channels into
+which it sends. :mod:`weftnet.router.pipeline.stages` shows the order of the stages.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ from weftnet.router.pipeline.stages import (
     Send,
 )
 
-#: Batches per direction. More would only queue; an empty pool is the back-pressure.
+#: Number of batches in a pipeline. More would only wait in queues. An empty pool stops the reading,
+#: which is the back-pressure.
 POOL_SIZE: Final = 4
 
 EventHandler = Callable[[Batch], None]
@@ -38,11 +40,11 @@ class Pipeline:
     def __init__(self, pool: Pool, entry: Channel, send: Channel) -> None:
         self.pool = pool
         self.entry = entry
-        #: Channel of the sending stage, the only one that the kernel can block.
+        #: The channel of the Send stage, the only stage that the kernel can block.
         self.send = send
 
     async def serve(self) -> None:
-        """Offer refused batches to the kernel again, until cancelled."""
+        """Retry the batches that a full socket has blocked, until cancelled."""
         await keep_running("send its waiting datagrams", self.send.serve)
 
 

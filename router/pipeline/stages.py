@@ -1,10 +1,14 @@
-"""The stages of both pipelines, each of which processes a whole batch in one C call.
+"""The stages of the two pipelines. Each stage processes a whole batch in one call into C.
 
 Egress:   capture → Lookup → Encapsulate → Seal → Send → Recycle
 Ingress:  receive → Open → Decapsulate → Deliver → Encapsulate → Seal → Send → Recycle
 
-A stage may leave work in a batch (WN_MORE). Recycle returns such a batch to this stage. The batch's
-memory is reused only after its earlier messages were sent.
+Seal encrypts and Open decrypts. The ingress pipeline continues after Deliver in order to relay
+frames to other peers.
+
+Encapsulate and Decapsulate may run out of room in a batch, and then leave work in it (WN_MORE).
+Recycle returns such a batch to that stage. By then the batch's earlier messages have been sent, so
+their memory can be reused.
 """
 
 from __future__ import annotations
@@ -28,7 +32,7 @@ class DatagramReceiver(Protocol):
     """A socket at which datagrams arrive; see :mod:`weftnet.router.pipeline.udp`."""
 
     def receive(self, datapath: Datapath, batch: Batch) -> int:
-        """Fill the batch without blocking; return the number of datagrams, below 0 on an error."""
+        """Fill the batch without blocking; return the number of datagrams, negative on an error."""
 
     def fileno(self) -> int:
         """Return the descriptor to poll for datagrams; -1 for none."""
@@ -38,7 +42,7 @@ class DatagramSocket(Protocol):
     """The sleeve sockets as the stages see them; see :mod:`weftnet.router.pipeline.udp`."""
 
     def send(self, datapath: Datapath, batch: Batch) -> bool:
-        """Send the batch's messages; return False if the rest must wait for :meth:`writable`."""
+        """Send the batch's messages; return False if some must wait for :meth:`writable`."""
 
     async def writable(self) -> None:
         """Wait until the sockets may take more datagrams."""
@@ -68,7 +72,7 @@ class FrameWatch(Protocol):
 
 
 class PortRef:
-    """The bridge port in use, which changes when its device was created again."""
+    """A reference to the bridge port in use. The port is replaced when its device is re-created."""
 
     __slots__ = ("port",)
 
@@ -85,7 +89,7 @@ class _Immediate:
 
 
 class Lookup(_Immediate):
-    """The stage that learns sources, finds destinations and drops frames for local containers.
+    """The stage that learns source MACs, looks up destinations, and drops host-local frames.
 
     Ref: docs/protocol/sleeve.md#captured-frames.
     """
@@ -99,7 +103,7 @@ class Lookup(_Immediate):
         self._watch = watch
 
     def work(self, batch: Batch) -> bool:
-        """Look up the batch's frames; recycle the batch if none goes on."""
+        """Look up the batch's frames. Recycle the batch if no frame is for another peer."""
         going = lib.wn_lookup(self._datapath, batch.c, int(time.monotonic()))
         if self._watch is not None:
             self._watch.looked_up(batch)
@@ -229,7 +233,7 @@ class Decapsulate(_Immediate):
 
 
 class Deliver(_Immediate):
-    """The stage that coalesces segments, writes frames to the bridge, and passes on the rest."""
+    """The stage that coalesces segments and writes frames to the bridge. Relayed frames go on."""
 
     def __init__(self, datapath: Datapath, port_ref: PortRef, out: Channel) -> None:
         self._datapath = datapath
@@ -246,7 +250,10 @@ class Deliver(_Immediate):
 
 
 class Recycle(_Immediate):
-    """The last stage, which returns a batch to the stage that left work in it, or to the pool."""
+    """The last stage. It returns a batch to the stage that left work in it, or else to the pool.
+
+    The channels of those stages are built after this stage, and so are ``Late``.
+    """
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
@@ -255,9 +262,9 @@ class Recycle(_Immediate):
         self.decapsulate: Channel | None = None
 
     def work(self, batch: Batch) -> bool:
-        """Return the batch to its next stage or to the pool.
+        """Return the batch to the stage that left work in it, or else to the pool.
 
-        Relaying comes first, since unpacking further datagrams reuses the frame table.
+        Relaying must finish first, because unpacking more datagrams overwrites the frame table.
         """
         if batch.more_relay and self.encapsulate is not None:
             self.encapsulate.send(batch)

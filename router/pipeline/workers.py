@@ -1,8 +1,10 @@
-"""The workers: threads in C that read port and sockets in the place of the pipeline.
+"""Starts and stops the *workers*: C threads that forward frames instead of the Python pipelines.
 
-``native/src/workers/`` runs the stages of :mod:`weftnet.router.pipeline.stages` without Python,
-with a queue for each flow. Only events, such as heartbeats, and the errors of descriptors come
-here. Ref: docs/design/datapath.md#workers.
+The workers (``native/src/workers/``) read the bridge port and the sockets. They run the stages of
+:mod:`weftnet.router.pipeline.stages` without Python, and keep a queue for each flow. Python sees
+only events, such as heartbeats, and errors on descriptors. This module handles both.
+
+Ref: docs/design/datapath.md#workers.
 """
 
 from __future__ import annotations
@@ -30,16 +32,16 @@ _KINDS: Final = {"tap": lib.WN_PORT_TAP, "packet": lib.WN_PORT_PACKET}
 
 log = logging.getLogger(__name__)
 
-#: Reading is a small part of the work, so one queue is enough for so many workers.
+#: Number of workers that share one TAP queue. Reading is only a small part of a worker's work.
 _WORKERS_PER_QUEUE: Final = 2
 
 
 class Workers:
-    """The threads of a router, with flow queues of ``queue_bytes`` in all.
+    """The worker threads of a router. ``queue_bytes`` is the total size of their flow queues.
 
-    ``limit`` returns the most that may run. ``request_check`` asks for a call of :meth:`check` and
-    then of :meth:`follow_check`. ``on_no_threads`` is called when the threads could not be started,
-    except by :meth:`start`, which raises.
+    ``limit`` returns the maximum number of workers. ``request_check`` asks the owner to call
+    :meth:`check` in a thread, and then :meth:`follow_check`. ``on_no_threads`` is called when
+    :meth:`try_start` or :meth:`restart` cannot start the threads.
     """
 
     def __init__(
@@ -75,14 +77,14 @@ class Workers:
         self._loop = asyncio.get_running_loop()
         self._events = Batch()
         self._c: Any = None
-        #: The sources that have failed, by number, with the time of their next try.
+        #: The sources that are paused after an error, with the timer that resumes each, by number.
         self._paused: dict[int, asyncio.TimerHandle] = {}
 
     def start(self) -> None:
-        """Start on the present descriptors of port and sockets.
+        """Start the threads on the current descriptors of the bridge port and the sockets.
 
         Raises:
-            PlatformError: the process may have no more threads or descriptors.
+            PlatformError: the process has reached its limit of threads or descriptors.
         """
         port = self._port = self._port_ref.port
         self._tap_fds = self._tap_queues.fds
@@ -126,11 +128,12 @@ class Workers:
         self._tap_queues.close(to_successor=to_successor)
 
     def check(self) -> None:
-        """Find the present limit, and open or check the TAP queues if they are needed. Blocking."""
+        """Update the worker limit, and open or check the TAP queues if needed. Blocking."""
         self._limit = self._find_limit()
         if not self._needs_tap_queues or self._port_ref.port.kind != "tap":
             return
-        if self._tap_fds != self._tap_queues.fds:  # the threads may read what ensure would close
+        # The threads still read other descriptors, which ensure() might close. Wait for a restart.
+        if self._tap_fds != self._tap_queues.fds:
             return
         count = min(math.ceil(self._limit / _WORKERS_PER_QUEUE), lib.WN_TAP_QUEUES_MAX)
         try:
@@ -142,24 +145,24 @@ class Workers:
             self._refusal = str(err)
 
     def follow_check(self) -> None:
-        """Apply what has changed, and read a port again that had an error."""
+        """Apply a new worker limit or new TAP queues, and retry the port after a read error."""
         if self._c is None:
             return
         lib.wn_workers_set_limit(self._c, self._limit)
         if self._tap_fds and not self._tap_queues.fds:
-            self._request_check()  # it closes the queues, and may open new ones
+            self._request_check()  # The next check closes the old queues, and may open new ones.
         is_replaced = self._port is not self._port_ref.port or self._tap_fds != self._tap_queues.fds
         if is_replaced or lib.WN_SOURCE_PORT in self._paused:
             self.restart()
 
     def restart(self) -> None:
-        """Restart on descriptors that were reopened."""
+        """Restart the threads if they run, so that they use descriptors that were reopened."""
         if self._c is not None:
             self.stop()
             self.try_start()
 
     def try_start(self) -> None:
-        """Start, or else call ``on_no_threads``."""
+        """Start the threads, or call ``on_no_threads`` if that fails."""
         try:
             self.start()
         except PlatformError:
