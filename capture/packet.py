@@ -17,17 +17,9 @@ import struct
 from typing import Final
 
 from weftnet.base.errors import CaptureError
+from weftnet.linux import uapi
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
-
-_SOL_PACKET: Final = 263
-_ADD_MEMBERSHIP: Final = 1
-_AUXDATA: Final = 8
-_VNET_HDR: Final = 15
-_IGNORE_OUTGOING: Final = 23
-_MR_PROMISC: Final = 1
-_ETH_P_ALL: Final = 3
-_SO_RCVBUFFORCE: Final = 33
 
 #: A number of frames larger than a batch holds.
 _MOST: Final = 1 << 20
@@ -79,16 +71,16 @@ def open_packet(interface: str, buffer_bytes: int) -> PacketPort:
         raise CaptureError("open packet socket", interface, reason, err.errno or 0) from err
     try:
         index = socket.if_nametoindex(interface)
-        sock.setsockopt(_SOL_PACKET, _VNET_HDR, 1)
-        sock.setsockopt(_SOL_PACKET, _AUXDATA, 1)
-        sock.setsockopt(_SOL_PACKET, _IGNORE_OUTGOING, 1)
-        promiscuous = struct.pack("iHH8s", index, _MR_PROMISC, 0, b"")
-        sock.setsockopt(_SOL_PACKET, _ADD_MEMBERSHIP, promiscuous)
+        sock.setsockopt(uapi.SOL_PACKET, uapi.PACKET_VNET_HDR, 1)
+        sock.setsockopt(uapi.SOL_PACKET, uapi.PACKET_AUXDATA, 1)
+        sock.setsockopt(uapi.SOL_PACKET, uapi.PACKET_IGNORE_OUTGOING, 1)
+        promiscuous = struct.pack("iHH8s", index, uapi.PACKET_MR_PROMISC, 0, b"")
+        sock.setsockopt(uapi.SOL_PACKET, uapi.PACKET_ADD_MEMBERSHIP, promiscuous)
         try:
-            sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, buffer_bytes)
+            sock.setsockopt(socket.SOL_SOCKET, uapi.SO_RCVBUFFORCE, buffer_bytes)
         except PermissionError:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer_bytes)
-        sock.bind((interface, _ETH_P_ALL))
+        sock.bind((interface, uapi.ETH_P_ALL))
     except OSError as err:
         sock.close()
         code = err.errno or errno.ENODEV  # if_nametoindex sets no errno

@@ -23,24 +23,17 @@ import pytun
 
 from weftnet.base.errors import CaptureError
 from weftnet.base.user_namespace import in_user_namespace
+from weftnet.linux import uapi
 from weftnet.native import lib
 from weftnet.native.datapath import VNET_LEN, Batch, Datapath
 
-_TUNSETOFFLOAD: Final = 0x400454D0
-_TUNSETVNETHDRSZ: Final = 0x400454D8
-_TUN_F_CSUM: Final = 0x01
-_TUN_F_TSO4: Final = 0x02
-_TUN_F_TSO6: Final = 0x04
-_TUN_F_TSO_ECN: Final = 0x08
-_TUN_F_USO4: Final = 0x20
-_TUN_F_USO6: Final = 0x40
-_TSO: Final = _TUN_F_CSUM | _TUN_F_TSO4 | _TUN_F_TSO6 | _TUN_F_TSO_ECN
+_TSO: Final = uapi.TUN_F_CSUM | uapi.TUN_F_TSO4 | uapi.TUN_F_TSO6 | uapi.TUN_F_TSO_ECN
 _COALESCE_TCP: Final = lib.WN_COALESCE_TCP4 | lib.WN_COALESCE_TCP6
 #: Sets of offloads, the largest first, each with the super-frames that the kernel then accepts.
 _OFFLOADS: Final = (
-    (_TSO | _TUN_F_USO4 | _TUN_F_USO6, lib.WN_COALESCE_ALL),
+    (_TSO | uapi.TUN_F_USO4 | uapi.TUN_F_USO6, lib.WN_COALESCE_ALL),
     (_TSO, _COALESCE_TCP),  # before 6.2: no UDP segmentation
-    (_TUN_F_CSUM, 0),
+    (uapi.TUN_F_CSUM, 0),
     (0, 0),
 )
 _BUSY_RETRY_S: Final = 1.5
@@ -160,11 +153,11 @@ def check_access(interface: str) -> None:
 
 def prepare_queue(fd: int) -> int:
     """Set the header and all offloads; return the mask of GSO types that the kernel accepts."""
-    fcntl.ioctl(fd, _TUNSETVNETHDRSZ, struct.pack("i", VNET_LEN))
+    fcntl.ioctl(fd, uapi.TUNSETVNETHDRSZ, struct.pack("i", VNET_LEN))
     os.set_blocking(fd, False)
     for offloads, gso_types in _OFFLOADS:
         try:
-            fcntl.ioctl(fd, _TUNSETOFFLOAD, offloads)
+            fcntl.ioctl(fd, uapi.TUNSETOFFLOAD, offloads)
         except OSError as err:
             if err.errno != errno.EINVAL or not offloads:
                 raise

@@ -19,7 +19,7 @@ from weftnet.base.errors import CaptureError, PlatformError
 from weftnet.capture.bridge import TAP_MTU_MAX
 from weftnet.capture.tap import TapDevice, open_device, prepare_queue
 from weftnet.linux import link_requests as req
-from weftnet.linux import tc
+from weftnet.linux import tc, uapi
 from weftnet.linux.devices import TAP_QUEUES
 from weftnet.linux.links import find_link, find_link_of
 from weftnet.linux.rtnetlink import RouteSocket
@@ -28,8 +28,7 @@ from weftnet.native import ffi, lib
 
 _FLAGS: Final = pytun.IFF_VNET_HDR | pytun.IFF_MULTI_QUEUE
 #: Without it, the first queue would join the TAP of a router that is still handing over.
-_IFF_TUN_EXCL: Final = 0x8000
-_TUNSETSTEERINGEBPF: Final = 0x800454E0
+_EXCLUSIVE: Final = uapi.IFF_TUN_EXCL
 #: What ``net.core.default_qdisc`` usually is. On a TAP they never hold a frame back.
 _DEFAULT_QDISCS: Final = (*tc.NO_QUEUE, "pfifo_fast", "fq_codel", "fq")
 
@@ -110,11 +109,11 @@ class TapQueues:
                     raise OSError(ffi.errno, os.strerror(ffi.errno))
                 self._programs = programs
             for number in range(count):
-                flags = _FLAGS if number else _FLAGS | _IFF_TUN_EXCL
+                flags = _FLAGS if number else _FLAGS | _EXCLUSIVE
                 self._queues.append(open_device(TAP_QUEUES, flags))
                 prepare_queue(self._queues[-1].fileno())
             steering = struct.pack("i", lib.wn_spread_steering(self._programs))
-            fcntl.ioctl(self._queues[0].fileno(), _TUNSETSTEERINGEBPF, steering)
+            fcntl.ioctl(self._queues[0].fileno(), uapi.TUNSETSTEERINGEBPF, steering)
         except OSError as err:
             self._close_queues()
             code = err.errno or 0

@@ -34,7 +34,7 @@ from weftnet.capture.device import FramePort
 from weftnet.capture.packet import open_packet
 from weftnet.capture.renamed import restore_name
 from weftnet.capture.tap import open_tap
-from weftnet.linux import socket_filter
+from weftnet.linux import socket_filter, uapi
 from weftnet.linux.devices import PACKET_END, PORT, index_of
 from weftnet.linux.event_socket import TYPE_AT, WITHOUT_PORTS, EventSocket
 from weftnet.router.pipeline.stages import PortRef
@@ -42,20 +42,17 @@ from weftnet.router.pipeline.stages import PortRef
 log = logging.getLogger(__name__)
 
 #: Netlink groups: links, IPv6 routes, advertised prefixes.
-_GROUPS: Final = 0x1 | 0x400 | 0x20000
-_NEWROUTE: Final = 24
-_DELROUTE: Final = 25
-_PROTO_RA: Final = 9
+_GROUPS: Final = uapi.RTMGRP_LINK | uapi.RTMGRP_IPV6_ROUTE | uapi.RTMGRP_IPV6_PREFIX
 #: Offset in a netlink message of the protocol that made a route.
 _PROTOCOL: Final = 21
 #: Passes only routes from router advertisements, since others may be very many.
 _FILTER: Final = (
     *WITHOUT_PORTS,
     socket_filter.load_byte(TYPE_AT),
-    socket_filter.skip(_DELROUTE, equal=4),
-    socket_filter.skip(_NEWROUTE, other=2),
+    socket_filter.skip(uapi.RTM_DELROUTE, equal=4),
+    socket_filter.skip(uapi.RTM_NEWROUTE, other=2),
     socket_filter.load_byte(_PROTOCOL),
-    socket_filter.skip(_PROTO_RA, other=1),
+    socket_filter.skip(uapi.RTPROT_RA, other=1),
     socket_filter.ACCEPT,
     socket_filter.DROP,
 )

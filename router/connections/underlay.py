@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from weftnet.base.ip import IPV6_MTU_MIN, Family
 from weftnet.crypto.ciphers import Cipher
+from weftnet.linux import uapi
 from weftnet.linux.addresses import list_addresses
 from weftnet.linux.links import Link, all_links
 from weftnet.linux.routes import KernelRoute, list_routes
@@ -22,7 +23,6 @@ from weftnet.router.connections.path_mtu import PACKET_MAX, overhead
 
 #: MTU of plain Ethernet, used if no interface is found.
 DEFAULT_MTU: Final = 1500
-_RTN_UNICAST: Final = 1
 _LOOPBACK: Final = 1
 #: The kinds of ports that containers and virtual machines have.
 _GUEST_PORTS: Final = ("veth", "tun")
@@ -74,7 +74,7 @@ def _outward(routes: Iterable[KernelRoute], links: Mapping[int, Link]) -> set[in
     wired = {link.bridge for link in links.values() if link.kind not in _GUEST_PORTS}
     found: set[int] = set()
     for route in routes:
-        if route.kind != _RTN_UNICAST:
+        if route.kind != uapi.RTN_UNICAST:
             continue
         has_gateway = route.gateway is not None or len(route.interfaces) > 1
         for index in (links.keys() & route.interfaces) - {_LOOPBACK}:

@@ -37,7 +37,7 @@ from weftnet.base.timers import TimerTask
 from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import Connection, OverlayFailed, OverlayMessage, Peer, ToControl
 from weftnet.contract.overlays import FAST, FAST_OFFER, FAST_RETRY_S, FAST_SILENCE, VXLAN_PORT_STEP
-from weftnet.linux import tc
+from weftnet.linux import uapi
 from weftnet.linux.event_socket import EventSocket, route_events, watch_route_events
 from weftnet.linux.routes import ADDRESS_GROUP, ROUTING_GROUPS
 from weftnet.linux.xfrm import Direction
@@ -403,7 +403,7 @@ class FastPath:
         await manager.watch(self.check_esp)
 
     async def _watch_host(self) -> None:
-        groups = tc.GROUP | ADDRESS_GROUP
+        groups = uapi.RTMGRP_TC | ADDRESS_GROUP
         # routes may change all the time, so their events wait for the next check
         with route_events(groups | ROUTING_GROUPS) as routing:
             self._paths.clear()

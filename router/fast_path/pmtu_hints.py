@@ -28,7 +28,7 @@ from weftnet.base.readiness import wait_readable
 from weftnet.base.threads import run_in_thread
 from weftnet.linux import socket_filter
 from weftnet.linux.event_socket import EventSocket
-from weftnet.linux.xfrm import IPSEC_GROUPS, NETLINK_XFRM
+from weftnet.linux.xfrm import IPSEC_GROUPS
 
 log = logging.getLogger(__name__)
 
@@ -109,7 +109,7 @@ async def _next_targets(icmp: socket.socket, family: Family) -> set[bytes] | Non
 async def _watch_ipsec(on_hint: OnHint) -> None:
     try:
         # in a thread, since the kernel may load a module first
-        events = await run_in_thread(EventSocket, NETLINK_XFRM, IPSEC_GROUPS)
+        events = await run_in_thread(EventSocket, socket.NETLINK_XFRM, IPSEC_GROUPS)
     except OSError as err:
         log.debug("IPsec not watched", extra=kv(err=str(err)))
         return

@@ -6,15 +6,14 @@ from typing import Final
 
 import msgspec
 
-from weftnet.linux import tc
+from weftnet.linux import tc, uapi
 from weftnet.linux.event_socket import EventSocket
 from weftnet.linux.link_events import read_change
 from weftnet.linux.netlink import split
 from weftnet.linux.routes import ROUTE_AND_RULE_GROUPS
-from weftnet.linux.rtnetlink import DELLINK, NEWLINK
 
 #: The netlink groups of links, of routes and rules of both families, and of qdiscs and filters.
-GROUPS: Final = 0x1 | ROUTE_AND_RULE_GROUPS | tc.GROUP
+GROUPS: Final = uapi.RTMGRP_LINK | ROUTE_AND_RULE_GROUPS | uapi.RTMGRP_TC
 _EVENT_LEN: Final = 8192
 
 
@@ -44,7 +43,7 @@ class Changes(msgspec.Struct):
         return lost or bool(found)
 
     def _add(self, kind: int, message: bytes) -> None:
-        if kind in (NEWLINK, DELLINK):
+        if kind in (uapi.RTM_NEWLINK, uapi.RTM_DELLINK):
             link = read_change(message)
             self.links.add(link.index)
             if link.gone:  # the kernel does not notify of its qdiscs

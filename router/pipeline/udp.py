@@ -18,6 +18,7 @@ import anyio
 from weftnet.base.errors import ConfigError, UnderlayError, WeftError
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
+from weftnet.linux import uapi
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch, Datapath, addr_to_c
 from weftnet.native.sockets import SocketPair, open_pair, sockets_to_c
@@ -25,7 +26,10 @@ from weftnet.native.sockets import SocketPair, open_pair, sockets_to_c
 log = logging.getLogger(__name__)
 
 #: IP_MTU and IPV6_MTU, with their levels.
-_MTU_OPTIONS: Final = {Family.IPV4: (socket.IPPROTO_IP, 14), Family.IPV6: (socket.IPPROTO_IPV6, 24)}
+_MTU_OPTIONS: Final = {
+    Family.IPV4: (socket.IPPROTO_IP, uapi.IP_MTU),
+    Family.IPV6: (socket.IPPROTO_IPV6, uapi.IPV6_MTU),
+}
 
 
 class Receiver:

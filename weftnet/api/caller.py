@@ -32,28 +32,25 @@ import msgspec
 from starlette.requests import Request
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
+from weftnet.linux import uapi
 from weftnet.linux.netlink import HEADER, NetlinkSocket
 
 _STATE: Final = "weft_caller"
 _UCRED: Final = struct.Struct("3i")
-#: SO_PEERGROUPS of <asm-generic/socket.h>, which the socket module does not name.
-_SO_PEERGROUPS: Final = 59
 #: Python's getsockopt returns at most so many groups; with more, only the primary group counts.
 _GROUPS_MAX: Final = 256
 _GROUP: Final = struct.Struct("i")
 
-_NETLINK_SOCK_DIAG: Final = 4
-_SOCK_DIAG_BY_FAMILY: Final = 20
 #: inet_diag_req_v2 up to its sockid: family, protocol, extensions, states.
 _WANTED: Final = struct.Struct("=BBBxI")
 #: inet_diag_sockid: ports, addresses, interface, and a cookie that means "any".
 _SOCKET: Final = struct.Struct("!HH16s16s")
-_ANY_SOCKET: Final = struct.pack("=III", 0, 0xFFFFFFFF, 0xFFFFFFFF)
+_ANY_SOCKET: Final = struct.pack("=III", 0, uapi.INET_DIAG_NOCOOKIE, uapi.INET_DIAG_NOCOOKIE)
 #: inet_diag_msg: family, state, then behind its sockid timers, queues, user and inode.
 _FOUND: Final = struct.Struct("=BB2x48x12xII")
 _RESPONSE_LEN: Final = 4096
 #: ESTABLISHED, FIN_WAIT1, FIN_WAIT2: connected, and still able to read a response.
-_CONNECTED: Final = (1, 4, 5)
+_CONNECTED: Final = (uapi.TCP_ESTABLISHED, uapi.TCP_FIN_WAIT1, uapi.TCP_FIN_WAIT2)
 
 Address = tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int]
 
@@ -72,7 +69,7 @@ class Credentials(msgspec.Struct, frozen=True):
         pid, uid, gid = _UCRED.unpack(raw)
         more = b""
         with suppress(OSError):
-            more = sock.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_MAX * _GROUP.size)
+            more = sock.getsockopt(socket.SOL_SOCKET, uapi.SO_PEERGROUPS, _GROUPS_MAX * _GROUP.size)
         return cls(pid, uid, frozenset({gid, *(group for (group,) in _GROUP.iter_unpack(more))}))
 
 
@@ -222,8 +219,8 @@ def _query_sock_diag(there: Address, here: Address) -> int | None:
     family = socket.AF_INET if there[0].version == 4 else socket.AF_INET6
     body = _WANTED.pack(family, socket.IPPROTO_TCP, 0, 0xFFFFFFFF)
     body += _SOCKET.pack(there[1], here[1], there[0].packed, here[0].packed) + _ANY_SOCKET
-    with NetlinkSocket(_NETLINK_SOCK_DIAG) as kernel:  # responds during the send call
-        response = kernel.request(_SOCK_DIAG_BY_FAMILY, body, length=_RESPONSE_LEN)
+    with NetlinkSocket(uapi.NETLINK_SOCK_DIAG) as kernel:  # responds during the send call
+        response = kernel.request(uapi.SOCK_DIAG_BY_FAMILY, body, length=_RESPONSE_LEN)
     _, state, user, inode = _FOUND.unpack_from(response, HEADER.size)
     return user if inode and state in _CONNECTED else None
 

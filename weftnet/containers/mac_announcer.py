@@ -28,6 +28,7 @@ import anyio
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.contract.floods import DIRECTED_MAC
+from weftnet.linux import uapi
 from weftnet.linux.devices import PORT
 
 #: Time between announcements, well below the ten minutes after which routers expire an FDB entry.
@@ -45,7 +46,9 @@ log = logging.getLogger(__name__)
 
 def announcement(mac: bytes, to: bytes = _BROADCAST) -> bytes:
     """Build the frame that announces a MAC address."""
-    body = _HEAD.pack(0x8035, 1, 0x0800, 6, 4, 3) + 2 * (mac + bytes(4))
+    body = _HEAD.pack(
+        uapi.ETH_P_RARP, uapi.ARPHRD_ETHER, uapi.ETH_P_IP, 6, 4, uapi.ARPOP_RREQUEST
+    ) + 2 * (mac + bytes(4))
     return (to + mac + body).ljust(60, b"\0")
 
 

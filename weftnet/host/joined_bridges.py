@@ -12,6 +12,7 @@ from typing import Final
 
 from weftnet.base.errors import CaptureError, NetlinkError
 from weftnet.linux import link_requests as req
+from weftnet.linux import uapi
 from weftnet.linux.errors import BridgeMissingError
 from weftnet.linux.interface_names import check_ifname
 from weftnet.linux.link_requests import BridgeOption, PortOption
@@ -23,8 +24,8 @@ OUR_END: Final = "vethwebl"
 THEIR_END: Final = "vethwebg"
 #: States of a port. LISTENING is the only state without forwarding that lasts when another port
 #: changes.
-LISTENING: Final = 1
-FORWARDING: Final = 3
+LISTENING: Final = uapi.BR_STATE_LISTENING
+FORWARDING: Final = uapi.BR_STATE_FORWARDING
 #: The kernel passes a change of carrier on to the bridge within a second.
 _CARRIER_S: Final = 5.0
 _SUFFIX_LEN: Final = 7

@@ -23,16 +23,21 @@ from weftnet.base.ip import Address, Family, Interface, Network
 from weftnet.base.threads import run_in_thread
 from weftnet.host.addresses.kernel import list_gateways
 from weftnet.ipam.idents import EXPOSE_IDENT, exposed_bridge
+from weftnet.linux import uapi
 from weftnet.linux.interface_names import GATEWAY_BRIDGE
 from weftnet.linux.links import find_link_of
 from weftnet.linux.routes import KernelRoute, list_routes
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.state.store import StateStore, state_path
 
-_TABLE_LOCAL: Final = 255
-_PROTOCOL_KERNEL: Final = 2
-#: unicast, blackhole, unreachable, prohibit, throw, nat
-_ROUTE_TYPES: Final = (1, 6, 7, 8, 9, 10)
+_ROUTE_TYPES: Final = (
+    uapi.RTN_UNICAST,
+    uapi.RTN_BLACKHOLE,
+    uapi.RTN_UNREACHABLE,
+    uapi.RTN_PROHIBIT,
+    uapi.RTN_THROW,
+    uapi.RTN_NAT,
+)
 #: A shorter route is a piece of a default route, as OpenVPN's 0.0.0.0/1 is.
 _PREFIX_LEN_MIN: Final = 8
 #: Blocks from which ranges are suggested: private, benchmark (RFC 2544) and unique local (RFC 4193)
@@ -105,7 +110,7 @@ def host_routes(ignored: Iterable[str] = ()) -> list[HostRoute]:
             route.destination,
             names.get(route.interfaces[0], "") if route.interfaces else "",
             route.source,
-            route.protocol == _PROTOCOL_KERNEL,
+            route.protocol == uapi.RTPROT_KERNEL,
         )
         for route in routes
     )
@@ -241,7 +246,7 @@ def is_part_of_default_route(destination: Network) -> bool:
 
 def _counts(route: KernelRoute) -> bool:
     to = route.destination
-    if route.table == _TABLE_LOCAL or route.kind not in _ROUTE_TYPES:
+    if route.table == uapi.RT_TABLE_LOCAL or route.kind not in _ROUTE_TYPES:
         return False
     if is_part_of_default_route(to):
         return False

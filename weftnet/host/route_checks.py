@@ -11,9 +11,10 @@ from itertools import islice
 from typing import NamedTuple
 
 from weftnet.base.ip import Address, Network
+from weftnet.linux import uapi
 from weftnet.linux.addresses import list_addresses
 from weftnet.linux.links import find_device, find_link, find_link_of
-from weftnet.linux.routes import MAIN, find_route, table_to
+from weftnet.linux.routes import find_route, table_to
 from weftnet.linux.rtnetlink import RouteSocket
 
 
@@ -91,7 +92,7 @@ def _wrong_route(host: RouteSocket, address: Address, subnet: Network, device: s
         )
     other, table = find_link_of(host, path.interface), table_to(str(address))
     detail = f"the kernel routes {address} by {other.name if other else 'another device'}"
-    if table != MAIN:
+    if table != uapi.RT_TABLE_MAIN:
         return RouteFault(
             f"{detail} (table {table}), not by {device}",
             f"run '{ip} rule add to {subnet} lookup main priority 1', which exempts that subnet "

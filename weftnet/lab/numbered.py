@@ -23,6 +23,7 @@ from itertools import pairwise, permutations
 from typing import Final, Self
 
 from weftnet.lab.container import Container
+from weftnet.linux import uapi
 
 BROADCAST: Final = "255.255.255.255"
 GROUP: Final = "239.1.1.1"
@@ -32,7 +33,6 @@ _PORT: Final = 7300
 _DATAGRAM: Final = struct.Struct("!HHI")
 #: A datagram that arrives later than this after the last one was sent counts as lost.
 _DRAIN_S: Final = 0.5
-_SO_RCVBUFFORCE: Final = 33
 _BUFFER_BYTES: Final = 8 << 20
 
 
@@ -171,6 +171,6 @@ def _open(interface: str) -> socket.socket:
     made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     made.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
     made.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
-    made.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
+    made.setsockopt(socket.SOL_SOCKET, uapi.SO_RCVBUFFORCE, _BUFFER_BYTES)
     made.bind(("", _PORT))
     return made

@@ -22,19 +22,10 @@ from typing import Self
 
 from weftnet.base.errors import WeftError
 from weftnet.lab.frames import checksum
+from weftnet.linux import uapi
 
 BUFFER_BYTES = 256 * 1024 * 1024
 
-_ETH_P_ALL = 0x0003
-_SOL_PACKET = 263
-_PACKET_STATISTICS = 6
-_PACKET_AUXDATA = 8
-_PACKET_VNET_HDR = 15
-_PACKET_OUTGOING = 4
-_STATUS_VLAN_VALID = 1 << 4
-_SO_RCVBUFFORCE = 33
-_SO_TIMESTAMPNS = 35
-_GSO_UDP_L4 = 5
 _GSO_KIND_MASK = 0x7F
 
 _VNET = struct.Struct("=BBHHHH")
@@ -89,8 +80,10 @@ class Capture:
                 )
             except BlockingIOError:
                 break
-            self._packets.extend(_unpack(data, control, address[2] == _PACKET_OUTGOING))
-        _, drops = struct.unpack("=II", self._socket.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8))
+            self._packets.extend(_unpack(data, control, address[2] == socket.PACKET_OUTGOING))
+        _, drops = struct.unpack(
+            "=II", self._socket.getsockopt(uapi.SOL_PACKET, uapi.PACKET_STATISTICS, 8)
+        )
         if drops:
             raise CaptureOverflowError(f"capture on {self._label}: {drops} packets lost")
         return self._packets
@@ -124,11 +117,11 @@ def _open(interface: str) -> socket.socket:
     # Protocol 0 receives nothing: no packet slips in before the options are set.
     sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
     try:
-        sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, BUFFER_BYTES)
-        sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
-        sock.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)
-        sock.setsockopt(_SOL_PACKET, _PACKET_AUXDATA, 1)
-        sock.bind((interface, _ETH_P_ALL))
+        sock.setsockopt(socket.SOL_SOCKET, uapi.SO_RCVBUFFORCE, BUFFER_BYTES)
+        sock.setsockopt(socket.SOL_SOCKET, uapi.SO_TIMESTAMPNS, 1)
+        sock.setsockopt(uapi.SOL_PACKET, uapi.PACKET_VNET_HDR, 1)
+        sock.setsockopt(uapi.SOL_PACKET, uapi.PACKET_AUXDATA, 1)
+        sock.bind((interface, uapi.ETH_P_ALL))
     except BaseException:
         sock.close()
         raise
@@ -140,14 +133,14 @@ def _unpack(data: bytes, control: list[tuple[int, int, bytes]], outgoing: bool) 
     frame = data[_VNET.size :]
     time_ns = 0
     for level, kind, body in control:
-        if level == _SOL_PACKET and kind == _PACKET_AUXDATA:
+        if level == uapi.SOL_PACKET and kind == uapi.PACKET_AUXDATA:
             status, _, _, _, _, tci, tpid = _AUX.unpack_from(body)
-            if status & _STATUS_VLAN_VALID:
-                frame = frame[:12] + struct.pack("!HH", tpid or 0x8100, tci) + frame[12:]
-        elif level == socket.SOL_SOCKET and kind == _SO_TIMESTAMPNS:
+            if status & uapi.TP_STATUS_VLAN_VALID:
+                frame = frame[:12] + struct.pack("!HH", tpid or uapi.ETH_P_8021Q, tci) + frame[12:]
+        elif level == socket.SOL_SOCKET and kind == uapi.SO_TIMESTAMPNS:
             seconds, nanoseconds = struct.unpack_from("=qq", body)
             time_ns = seconds * 1_000_000_000 + nanoseconds
-    if gso_kind & _GSO_KIND_MASK == _GSO_UDP_L4:
+    if gso_kind & _GSO_KIND_MASK == uapi.VIRTIO_NET_HDR_GSO_UDP_L4:
         for segment in segment_udp(frame, gso_size):
             yield Packet(time_ns, outgoing, segment)
     else:

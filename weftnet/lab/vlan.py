@@ -26,25 +26,17 @@ from typing import Final
 
 from weftnet.base.errors import PlatformError
 from weftnet.lab.node import Node
+from weftnet.linux import uapi
 
-_ETH_P_ALL: Final = 0x0003
-_ETH_P_8021Q: Final = 0x8100
 _SYS_BPF: Final = {"x86_64": 321, "aarch64": 280, "riscv64": 280}
-_BPF_PROG_LOAD: Final = 5
-_BPF_PROG_TYPE_SCHED_CLS: Final = 3
 
-_HELPER_VLAN_PUSH: Final = 18
-_HELPER_VLAN_POP: Final = 19
-_HELPER_REDIRECT: Final = 23
 _SKB_VLAN_PRESENT: Final = 20
 _SKB_VLAN_TCI: Final = 24
-_ACTION_UNSPEC: Final = -1
 
-_RTM_NEWTFILTER: Final = 44
-_NLM_REQUEST_ACK_CREATE_EXCL: Final = 0x1 | 0x4 | 0x400 | 0x200
-_CLSACT_INGRESS: Final = 0xFFFFFFF2
-_TCA_KIND, _TCA_OPTIONS, _TCA_BPF_FD, _TCA_BPF_NAME, _TCA_BPF_FLAGS = 1, 2, 6, 7, 8
-_TCA_BPF_FLAG_ACT_DIRECT: Final = 1
+_NLM_REQUEST_ACK_CREATE_EXCL: Final = (
+    uapi.NLM_F_REQUEST | uapi.NLM_F_ACK | uapi.NLM_F_CREATE | uapi.NLM_F_EXCL
+)
+_CLSACT_INGRESS: Final = uapi.TC_H_CLSACT & uapi.TC_H_MAJ_MASK | uapi.TC_H_MIN_INGRESS
 
 
 def add(node: Node, parent: str, vid: int, addresses: Sequence[str]) -> str:
@@ -111,12 +103,16 @@ _EXIT: Final = _instruction(0x95)
 
 
 def _redirect(ifindex: int) -> bytes:
-    return _move(1, ifindex) + _move(2, 0) + _call(_HELPER_REDIRECT) + _EXIT
+    return _move(1, ifindex) + _move(2, 0) + _call(uapi.BPF_FUNC_redirect) + _EXIT
 
 
 def _push_program(vid: int, ifindex: int) -> bytes:
     """Assemble the program that adds tag ``vid`` and sends out of ``ifindex`` (context in r1)."""
-    tag = _move(2, socket.htons(_ETH_P_8021Q)) + _move(3, vid) + _call(_HELPER_VLAN_PUSH)
+    tag = (
+        _move(2, socket.htons(uapi.ETH_P_8021Q))
+        + _move(3, vid)
+        + _call(uapi.BPF_FUNC_skb_vlan_push)
+    )
     return tag + _redirect(ifindex)
 
 
@@ -125,7 +121,7 @@ def _pop_program(vid: int, ifindex: int) -> bytes:
 
     Other frames pass unchanged. The context is in r1.
     """
-    take = _copy(1, 6) + _call(_HELPER_VLAN_POP) + _redirect(ifindex)
+    take = _copy(1, 6) + _call(uapi.BPF_FUNC_skb_vlan_pop) + _redirect(ifindex)
     skip = len(take) // 8
     test = (
         _copy(6, 1)
@@ -135,7 +131,7 @@ def _pop_program(vid: int, ifindex: int) -> bytes:
         + _instruction(0x57, 2, imm=0x0FFF)  # r2 &= VID mask
         + _instruction(0x55, 2, off=skip, imm=vid)  # another VLAN: pass
     )
-    return test + take + _move(0, _ACTION_UNSPEC) + _EXIT
+    return test + take + _move(0, uapi.TC_ACT_UNSPEC) + _EXIT
 
 
 def load_program(program: bytes, kind: int) -> int:
@@ -157,7 +153,7 @@ def load_program(program: bytes, kind: int) -> int:
     call_number = _SYS_BPF.get(platform.machine())
     if call_number is None:
         raise OSError(0, f"no BPF call number for {platform.machine()}")
-    fd: int = libc.syscall(call_number, _BPF_PROG_LOAD, attributes, len(attributes))
+    fd: int = libc.syscall(call_number, uapi.BPF_PROG_LOAD, attributes, len(attributes))
     if fd < 0:
         errno = ctypes.get_errno()
         raise OSError(errno, os.strerror(errno))
@@ -175,18 +171,18 @@ def _attach(ifindex: int, program: bytes, name: str, *, priority: int) -> None:
     Raises:
         OSError: the kernel refuses.
     """
-    fd = load_program(program, _BPF_PROG_TYPE_SCHED_CLS)
+    fd = load_program(program, uapi.BPF_PROG_TYPE_SCHED_CLS)
     try:
         options = (
-            _attribute(_TCA_BPF_FD, struct.pack("=I", fd))
-            + _attribute(_TCA_BPF_NAME, name.encode() + b"\0")
-            + _attribute(_TCA_BPF_FLAGS, struct.pack("=I", _TCA_BPF_FLAG_ACT_DIRECT))
+            _attribute(uapi.TCA_BPF_FD, struct.pack("=I", fd))
+            + _attribute(uapi.TCA_BPF_NAME, name.encode() + b"\0")
+            + _attribute(uapi.TCA_BPF_FLAGS, struct.pack("=I", uapi.TCA_BPF_FLAG_ACT_DIRECT))
         )
-        info = (priority << 16) | socket.htons(_ETH_P_ALL)
+        info = (priority << 16) | socket.htons(uapi.ETH_P_ALL)
         body = struct.pack("=BxxxiIII", 0, ifindex, 0, _CLSACT_INGRESS, info)
-        body += _attribute(_TCA_KIND, b"bpf\0") + _attribute(_TCA_OPTIONS, options)
+        body += _attribute(uapi.TCA_KIND, b"bpf\0") + _attribute(uapi.TCA_OPTIONS, options)
         header = struct.pack(
-            "=IHHII", 16 + len(body), _RTM_NEWTFILTER, _NLM_REQUEST_ACK_CREATE_EXCL, 1, 0
+            "=IHHII", 16 + len(body), uapi.RTM_NEWTFILTER, _NLM_REQUEST_ACK_CREATE_EXCL, 1, 0
         )
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as link:
             link.send(header + body)

@@ -12,13 +12,13 @@ import msgspec
 
 from weftnet.base.ip import Address, Family, Interface
 from weftnet.linux import link_requests as req
+from weftnet.linux import uapi
 from weftnet.linux.links import find_link
 from weftnet.linux.netlink import HEADER, attribute, number_of, read_attributes, text_of
 from weftnet.linux.rtnetlink import REPLACE, Request, RouteSocket
 
 #: ifaddrmsg: family, prefix length, flags, scope, interface.
 _HEAD: Final = struct.Struct("=BBBBI")
-_IFA_ADDRESS, _IFA_LOCAL, _IFA_LABEL, _IFA_RT_PRIORITY, _IFA_PROTO = 1, 2, 3, 9, 11
 _IP: Final = [each.af for each in Family]
 
 
@@ -37,7 +37,7 @@ class Mark(enum.IntEnum):
 
 
 #: The attribute by which a message is recognised without decoding it; a host may have hundreds.
-NETWORK_MARK: Final = attribute(_IFA_RT_PRIORITY, int(Mark.NETWORK))
+NETWORK_MARK: Final = attribute(uapi.IFA_RT_PRIORITY, int(Mark.NETWORK))
 
 
 class LinkAddress(msgspec.Struct, frozen=True):
@@ -55,7 +55,7 @@ class LinkAddress(msgspec.Struct, frozen=True):
 def add_marked(index: int, address: IPv6Interface, mark: Mark) -> Request:
     """Request an address with a mark for a link; if the link has the address, it gets the mark."""
     plain = req.add_address(index, address)
-    body = plain.body + attribute(_IFA_RT_PRIORITY, int(mark))
+    body = plain.body + attribute(uapi.IFA_RT_PRIORITY, int(mark))
     return Request(plain.kind, body, plain.what, REPLACE)
 
 
@@ -103,13 +103,13 @@ def list_addresses(
 def _read(message: bytes) -> LinkAddress:
     _, length, flags, scope, index = _HEAD.unpack_from(message, HEADER.size)
     found = read_attributes(message[HEADER.size + _HEAD.size :])
-    metric = number_of(found.get(_IFA_RT_PRIORITY))
+    metric = number_of(found.get(uapi.IFA_RT_PRIORITY))
     return LinkAddress(
         index,
-        ip_interface((found.get(_IFA_LOCAL) or found[_IFA_ADDRESS], length)),
+        ip_interface((found.get(uapi.IFA_LOCAL) or found[uapi.IFA_ADDRESS], length)),
         flags,
         scope,
-        text_of(found.get(_IFA_LABEL, b"")),
-        number_of(found.get(_IFA_PROTO)),
+        text_of(found.get(uapi.IFA_LABEL, b"")),
+        number_of(found.get(uapi.IFA_PROTO)),
         next((each for each in Mark if each == metric), None),
     )

@@ -5,7 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-_BITS: Final = {"NET_ADMIN": 12, "NET_RAW": 13, "SYS_MODULE": 16, "SYS_ADMIN": 21}
+from weftnet.linux import uapi
+
+_BITS: Final = {
+    "NET_ADMIN": uapi.CAP_NET_ADMIN,
+    "NET_RAW": uapi.CAP_NET_RAW,
+    "SYS_MODULE": uapi.CAP_SYS_MODULE,
+    "SYS_ADMIN": uapi.CAP_SYS_ADMIN,
+}
 
 
 def effective() -> int:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import ctypes
 import os
 import resource
-from typing import Final
 
-_PR_SET_DUMPABLE: Final = 4
+from weftnet.linux import uapi
 
 
 def disable() -> None:
@@ -20,4 +19,4 @@ def disable() -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_CORE)
     resource.setrlimit(resource.RLIMIT_CORE, (1 if hard else 0, hard))
     if os.geteuid() == 0:  # the flag gives /proc/self to root, which would lock another user out
-        ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, *[ctypes.c_ulong(0)] * 4)
+        ctypes.CDLL(None).prctl(uapi.PR_SET_DUMPABLE, *[ctypes.c_ulong(0)] * 4)

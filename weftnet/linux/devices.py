@@ -7,6 +7,8 @@ import fcntl
 import socket
 from typing import Final
 
+from weftnet.linux import uapi
+
 PORT: Final = "vethwe-bridge"
 #: The other end of the port when the router captures packets, as Weave Net's does too.
 PACKET_END: Final = "vethwe-pcap"
@@ -20,7 +22,6 @@ TAP_QUEUES: Final = "vethwe-queues"
 FAST_DATAPATH: Final = "datapath"
 #: Prefix in a device's alias. The device's usual name follows, so that a renamed device is found.
 USUAL_NAME: Final = "weft:"
-_SIOCGIFINDEX: Final = 0x8933
 _IFREQ_LEN: Final = 40
 
 
@@ -39,7 +40,7 @@ def is_missing(link: str) -> bool:
     """
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
-            fcntl.ioctl(probe, _SIOCGIFINDEX, link.encode().ljust(_IFREQ_LEN, b"\0"))
+            fcntl.ioctl(probe, uapi.SIOCGIFINDEX, link.encode().ljust(_IFREQ_LEN, b"\0"))
     except OSError as err:
         return err.errno == errno.ENODEV
     return False

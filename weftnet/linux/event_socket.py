@@ -11,10 +11,9 @@ from typing import Final
 import anyio
 
 from weftnet.base.readiness import wait_readable
-from weftnet.linux import socket_filter
+from weftnet.linux import socket_filter, uapi
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.linux.netlink import RECEIVE_LEN, NetlinkSocket
-from weftnet.linux.rtnetlink import DELLINK, NEWLINK
 
 #: Limits the work that a flood of changes causes.
 _PAUSE_S: Final = 0.5
@@ -25,8 +24,8 @@ _NAME_AT: Final = 36
 #: The beginning of a socket filter that drops the notifications about containers' ports.
 WITHOUT_PORTS: Final = (
     socket_filter.load_byte(TYPE_AT),
-    socket_filter.skip(NEWLINK, equal=1),
-    socket_filter.skip(DELLINK, other=5),
+    socket_filter.skip(uapi.RTM_NEWLINK, equal=1),
+    socket_filter.skip(uapi.RTM_DELLINK, other=5),
     socket_filter.load_word(_NAME_AT),
     socket_filter.skip(int.from_bytes(HOST_PREFIX[:4].encode()), other=3),
     socket_filter.load_word(_NAME_AT + 4),

@@ -31,13 +31,12 @@ from typing import Final
 from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Address, Family
 from weftnet.base.names import Mac
+from weftnet.linux import uapi
 
 #: Pauses between the announcements of one address.
 GAPS_S: Final = (0.1, 0.9)
 #: Limit of waiting repeats. Each holds a file descriptor; beyond the limit there are no repeats.
 _WAITING_MAX: Final = 512
-_ETH_P_ARP: Final = 0x0806
-_REQUEST: Final = 1
 _HEAD: Final = struct.Struct("!HHBBH")
 #: Version, payload length, next header, hop limit.
 _IPV6_HEAD: Final = struct.Struct("!IHBB")
@@ -64,9 +63,10 @@ def announcement(mac: Mac, address: Address) -> bytes:
 
 def gratuitous_arp(mac: Mac, address: IPv4Address) -> bytes:
     """Build the 42-byte frame that announces ``address`` at ``mac``."""
-    ethernet = b"\xff" * 6 + mac.octets + _ETH_P_ARP.to_bytes(2, "big")
+    ethernet = b"\xff" * 6 + mac.octets + uapi.ETH_P_ARP.to_bytes(2, "big")
     own = address.packed
-    return ethernet + _HEAD.pack(1, 0x0800, 6, 4, _REQUEST) + mac.octets + own + bytes(6) + own
+    head = _HEAD.pack(uapi.ARPHRD_ETHER, uapi.ETH_P_IP, 6, 4, uapi.ARPOP_REQUEST)
+    return ethernet + head + mac.octets + own + bytes(6) + own
 
 
 def announcing_socket(ifname: str) -> socket.socket:

@@ -12,8 +12,7 @@ import struct
 from typing import Final
 
 from weftnet.base.errors import NetlinkError
-from weftnet.linux import rtnetlink as rt
-from weftnet.linux import tc
+from weftnet.linux import tc, uapi
 from weftnet.linux.netlink import HEADER
 from weftnet.linux.rtnetlink import Request, RouteSocket
 
@@ -34,7 +33,9 @@ class Guards:
     def attach(self, program: int) -> None:
         """Guard each interface with an IPv4 address, unless its qdisc is of another kind."""
         self._may_exist = True
-        request = Request(rt.GETADDR, _ADDRESS.pack(socket.AF_INET, 0), "addresses", rt.DUMP)
+        request = Request(
+            uapi.RTM_GETADDR, _ADDRESS.pack(socket.AF_INET, 0), "addresses", uapi.NLM_F_DUMP
+        )
         with RouteSocket() as netlink:
             found = netlink.listed(request, lambda each: _ADDRESS.unpack_from(each, HEADER.size)[1])
             self.interfaces = frozenset(

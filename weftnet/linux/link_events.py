@@ -9,13 +9,12 @@ from typing import Final
 
 import msgspec
 
+from weftnet.linux import uapi
 from weftnet.linux.event_socket import EventSocket
 from weftnet.linux.links import read_link
 from weftnet.linux.netlink import split
-from weftnet.linux.rtnetlink import DELLINK, NEWLINK
 
-_GROUPS: Final = 0x1 | 0x10  # RTMGRP_LINK, RTMGRP_IPV4_IFADDR
-_IPV6_GROUP: Final = 0x100  # RTMGRP_IPV6_IFADDR
+_GROUPS: Final = uapi.RTMGRP_LINK | uapi.RTMGRP_IPV4_IFADDR
 _TYPE_AND_FAMILY: Final = struct.Struct("=4xH10xB")
 
 
@@ -40,7 +39,7 @@ class LinkEvents(EventSocket):
     """
 
     def __init__(self, *, ipv6: bool = False) -> None:
-        super().__init__(socket.NETLINK_ROUTE, _GROUPS | (_IPV6_GROUP if ipv6 else 0))
+        super().__init__(socket.NETLINK_ROUTE, _GROUPS | (uapi.RTMGRP_IPV6_IFADDR if ipv6 else 0))
 
     async def wait(self) -> None:
         """Wait until something has changed. A burst of changes ends one call only."""
@@ -59,19 +58,19 @@ def changes(datagrams: Iterable[bytes]) -> Iterator[LinkChange]:
     """Yield the changes of links in notifications from :meth:`LinkEvents.read`."""
     for datagram in datagrams:
         for kind, _, _, message in split(datagram):
-            if kind in (NEWLINK, DELLINK):
+            if kind in (uapi.RTM_NEWLINK, uapi.RTM_DELLINK):
                 yield read_change(message)
 
 
 def is_deletion(message: bytes) -> bool:
     """Return whether a link has left this namespace; a bridge reports a lost port alike."""
     kind, family = _TYPE_AND_FAMILY.unpack_from(message)
-    return bool(kind == DELLINK and family != socket.AF_BRIDGE)
+    return bool(kind == uapi.RTM_DELLINK and family != socket.AF_BRIDGE)
 
 
 def read_change(message: bytes) -> LinkChange:
     """Decode the netlink message of one link, either a notification or an entry of a list."""
     kind, _ = _TYPE_AND_FAMILY.unpack_from(message)
     link, gone = read_link(message), is_deletion(message)
-    master = 0 if kind == DELLINK and not gone else link.bridge
+    master = 0 if kind == uapi.RTM_DELLINK and not gone else link.bridge
     return LinkChange(link.index, link.name, master, link.peer_index, gone)

@@ -18,43 +18,21 @@ import msgspec
 
 from weftnet.base.ip import Address, Interface, Network
 from weftnet.linux import rtnetlink as rt
+from weftnet.linux import uapi
 from weftnet.linux.netlink import attribute
 from weftnet.linux.rtnetlink import Request
 
 MULTICAST: Final = ipaddress.IPv4Network("224.0.0.0/4")
 MULTICAST6: Final = ipaddress.IPv6Network("ff00::/8")
 
-_IFF_UP: Final = 1
-_SKIP_STATS: Final = 8
-_NODAD: Final = 0x02
-_IFA_PROTO: Final = 11
-_IFA_FLAGS, _NOPREFIXROUTE = 8, 0x200
-_SCOPE_LINK: Final = 253
-_TABLE_MAIN: Final = 254
-_TABLE_LOCAL: Final = 255
-#: The protocol of routes that are added with ``ip route``, as Weave Net's are.
-_PROTO_BOOT: Final = 3
-_UNICAST: Final = 1
-_MULTICAST: Final = 5
 _FAMILIES: Final = {4: socket.AF_INET, 6: socket.AF_INET6}
 
 #: ifinfomsg: index, flags, and the mask of the flags to change.
 _LINK: Final = struct.Struct("=4xiII")
-_IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_MASTER, _IFLA_LINKINFO = 1, 3, 4, 10, 18
-_IFLA_IFALIAS, _IFLA_NET_NS_FD, _IFLA_EXT_MASK, _IFLA_TARGET_NETNSID = 20, 28, 29, 46
-_IFLA_PROP_LIST, _IFLA_ALT_IFNAME, _NESTED = 52, 53, 0x8000
-_INFO_KIND, _INFO_DATA, _INFO_SLAVE_KIND, _INFO_SLAVE_DATA = 1, 2, 4, 5
-_VETH_INFO_PEER: Final = 1
-_NO_LL_LEARN: Final = 1
-_VXLAN_LEARNING, _VXLAN_PORT, _VXLAN_UDP_CSUM = 7, 15, 18
-_VXLAN_UDP_ZERO_CSUM6_RX, _VXLAN_COLLECT_METADATA = 20, 25
 #: ifaddrmsg: family, prefix length, flags, index.
 _ADDRESS: Final = struct.Struct("=BBBxI")
-_IFA_ADDRESS, _IFA_LOCAL, _IFA_LABEL, _IFA_BROADCAST, _IFA_TARGET_NETNSID = 1, 2, 3, 4, 10
 #: rtmsg: family, prefix length, table, protocol, scope, type.
 _ROUTE: Final = struct.Struct("=BB2xBBBB4x")
-_RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_PRIORITY = 1, 4, 5, 6
-_NETNSA_FD = 3
 
 #: Values of attributes by their types; those that are None are left out.
 _Values = dict[int, bytes | str | int | None]
@@ -63,36 +41,36 @@ _Values = dict[int, bytes | str | int | None]
 class BridgeOption(enum.IntEnum):
     """The attributes ``IFLA_BR_*`` of a bridge."""
 
-    FORWARD_DELAY = 1
-    STP_STATE = 5
-    VLAN_FILTERING = 7
-    MCAST_SNOOPING = 23
-    NF_CALL_IPTABLES = 36
-    NF_CALL_IP6TABLES = 37
-    MULTI_BOOLOPT = 46
+    FORWARD_DELAY = uapi.IFLA_BR_FORWARD_DELAY
+    STP_STATE = uapi.IFLA_BR_STP_STATE
+    VLAN_FILTERING = uapi.IFLA_BR_VLAN_FILTERING
+    MCAST_SNOOPING = uapi.IFLA_BR_MCAST_SNOOPING
+    NF_CALL_IPTABLES = uapi.IFLA_BR_NF_CALL_IPTABLES
+    NF_CALL_IP6TABLES = uapi.IFLA_BR_NF_CALL_IP6TABLES
+    MULTI_BOOLOPT = uapi.IFLA_BR_MULTI_BOOLOPT
 
 
 class PortOption(enum.IntEnum):
     """The attributes ``IFLA_BRPORT_*`` of a bridge port. MODE is the hairpin mode."""
 
-    STATE = 1
-    MODE = 4
-    GUARD = 5
-    PROTECT = 6
-    LEARNING = 8
-    UNICAST_FLOOD = 9
-    PROXYARP = 10
-    PROXYARP_WIFI = 12
-    FLUSH = 24
-    MCAST_FLOOD = 27
-    MCAST_TO_UCAST = 28
-    VLAN_TUNNEL = 29
-    BCAST_FLOOD = 30
-    NEIGH_SUPPRESS = 32
-    ISOLATED = 33
-    LOCKED = 39
-    MAB = 40
-    NEIGH_VLAN_SUPPRESS = 43
+    STATE = uapi.IFLA_BRPORT_STATE
+    MODE = uapi.IFLA_BRPORT_MODE
+    GUARD = uapi.IFLA_BRPORT_GUARD
+    PROTECT = uapi.IFLA_BRPORT_PROTECT
+    LEARNING = uapi.IFLA_BRPORT_LEARNING
+    UNICAST_FLOOD = uapi.IFLA_BRPORT_UNICAST_FLOOD
+    PROXYARP = uapi.IFLA_BRPORT_PROXYARP
+    PROXYARP_WIFI = uapi.IFLA_BRPORT_PROXYARP_WIFI
+    FLUSH = uapi.IFLA_BRPORT_FLUSH
+    MCAST_FLOOD = uapi.IFLA_BRPORT_MCAST_FLOOD
+    MCAST_TO_UCAST = uapi.IFLA_BRPORT_MCAST_TO_UCAST
+    VLAN_TUNNEL = uapi.IFLA_BRPORT_VLAN_TUNNEL
+    BCAST_FLOOD = uapi.IFLA_BRPORT_BCAST_FLOOD
+    NEIGH_SUPPRESS = uapi.IFLA_BRPORT_NEIGH_SUPPRESS
+    ISOLATED = uapi.IFLA_BRPORT_ISOLATED
+    LOCKED = uapi.IFLA_BRPORT_LOCKED
+    MAB = uapi.IFLA_BRPORT_MAB
+    NEIGH_VLAN_SUPPRESS = uapi.IFLA_BRPORT_NEIGH_VLAN_SUPPRESS
 
 
 #: The formats of the bridge's options that are wider than one byte.
@@ -122,7 +100,9 @@ def _pack(values: _Values) -> bytes:
 
 
 def _link(values: _Values, index: int = 0, *, up: bool | None = None) -> bytes:
-    return _LINK.pack(index, _IFF_UP if up else 0, 0 if up is None else _IFF_UP) + _pack(values)
+    return _LINK.pack(index, uapi.IFF_UP if up else 0, 0 if up is None else uapi.IFF_UP) + _pack(
+        values
+    )
 
 
 def _octets(mac: str) -> bytes:
@@ -130,57 +110,78 @@ def _octets(mac: str) -> bytes:
 
 
 def _veth(near: _Values, far: _Values) -> bytes:
-    info = _pack({_INFO_KIND: "veth", _INFO_DATA: attribute(_VETH_INFO_PEER, _link(far))})
-    return _link(near | {_IFLA_LINKINFO: info})
+    info = _pack(
+        {
+            uapi.IFLA_INFO_KIND: "veth",
+            uapi.IFLA_INFO_DATA: attribute(uapi.VETH_INFO_PEER, _link(far)),
+        }
+    )
+    return _link(near | {uapi.IFLA_LINKINFO: info})
 
 
 def get_link(name: str) -> Request:
     """Request a link by its name."""
-    return Request(rt.GETLINK, _link({_IFLA_IFNAME: name, _IFLA_EXT_MASK: _SKIP_STATS}), name)
+    return Request(
+        uapi.RTM_GETLINK,
+        _link({uapi.IFLA_IFNAME: name, uapi.IFLA_EXT_MASK: uapi.RTEXT_FILTER_SKIP_STATS}),
+        name,
+    )
 
 
 def get_link_of(index: int, *, netnsid: int | None = None) -> Request:
     """Request a link by its index, in this namespace or in the one with the ID ``netnsid``."""
-    body = _link({_IFLA_EXT_MASK: _SKIP_STATS, _IFLA_TARGET_NETNSID: netnsid}, index)
-    return Request(rt.GETLINK, body, f"device {index}")
+    body = _link(
+        {uapi.IFLA_EXT_MASK: uapi.RTEXT_FILTER_SKIP_STATS, uapi.IFLA_TARGET_NETNSID: netnsid}, index
+    )
+    return Request(uapi.RTM_GETLINK, body, f"device {index}")
 
 
 def list_links(*, master: int | None = None, kind: str | None = "veth") -> Request:
     """Request the links of a kind, or of all kinds; with ``master`` only that bridge's ports."""
-    info = None if kind is None else attribute(_INFO_KIND, kind)
-    body = _link({_IFLA_EXT_MASK: _SKIP_STATS, _IFLA_LINKINFO: info, _IFLA_MASTER: master})
-    return Request(rt.GETLINK, body, "links", rt.DUMP)
+    info = None if kind is None else attribute(uapi.IFLA_INFO_KIND, kind)
+    body = _link(
+        {
+            uapi.IFLA_EXT_MASK: uapi.RTEXT_FILTER_SKIP_STATS,
+            uapi.IFLA_LINKINFO: info,
+            uapi.IFLA_MASTER: master,
+        }
+    )
+    return Request(uapi.RTM_GETLINK, body, "links", uapi.NLM_F_DUMP)
 
 
 def _bridge(option: BridgeOption, *values: int) -> bytes:
     data = attribute(option, struct.pack(_WIDE.get(option, "B"), *values))
-    return _pack({_INFO_KIND: "bridge", _INFO_DATA: data})
+    return _pack({uapi.IFLA_INFO_KIND: "bridge", uapi.IFLA_INFO_DATA: data})
 
 
 def _port(options: Mapping[PortOption, int | None]) -> bytes:
     data = _pack({key: b"" if each is None else bytes([each]) for key, each in options.items()})
-    return _pack({_INFO_SLAVE_KIND: "bridge", _INFO_SLAVE_DATA: data})
+    return _pack({uapi.IFLA_INFO_SLAVE_KIND: "bridge", uapi.IFLA_INFO_SLAVE_DATA: data})
 
 
 def make_bridge(name: str) -> Request:
     """Request a bridge without multicast snooping; it is down."""
     info = _bridge(BridgeOption.MCAST_SNOOPING, 0)
-    return Request(rt.NEWLINK, _link({_IFLA_IFNAME: name, _IFLA_LINKINFO: info}), name, rt.MAKE)
+    return Request(
+        uapi.RTM_NEWLINK, _link({uapi.IFLA_IFNAME: name, uapi.IFLA_LINKINFO: info}), name, rt.MAKE
+    )
 
 
 def set_bridge(index: int, name: str, option: BridgeOption, *values: int) -> Request:
     """Request another value for an option of a bridge."""
-    return Request(rt.NEWLINK, _link({_IFLA_LINKINFO: _bridge(option, *values)}, index), name)
+    return Request(
+        uapi.RTM_NEWLINK, _link({uapi.IFLA_LINKINFO: _bridge(option, *values)}, index), name
+    )
 
 
 def set_port(index: int, name: str, options: Mapping[PortOption, int | None]) -> Request:
     """Request other values for options of a bridge port; FLUSH takes None."""
-    return Request(rt.NEWLINK, _link({_IFLA_LINKINFO: _port(options)}, index), name)
+    return Request(uapi.RTM_NEWLINK, _link({uapi.IFLA_LINKINFO: _port(options)}, index), name)
 
 
 def ignore_link_local(bridge: int) -> Request:
     """Request that a bridge learns no MAC address from frames to 01:80:c2:00:00:0X."""
-    value = mask = _NO_LL_LEARN
+    value = mask = 1 << uapi.BR_BOOLOPT_NO_LL_LEARN
     return set_bridge(bridge, f"device {bridge}", BridgeOption.MULTI_BOOLOPT, value, mask)
 
 
@@ -205,98 +206,112 @@ def make_pair(pair: Pair) -> Request:
     """
     mac = None if pair.mac is None else _octets(pair.mac)
     body = _veth(
-        {_IFLA_IFNAME: pair.host_ifname, _IFLA_MTU: pair.mtu, _IFLA_MASTER: pair.bridge},
         {
-            _IFLA_IFNAME: pair.ifname,
-            _IFLA_MTU: pair.mtu,
-            _IFLA_NET_NS_FD: pair.netns_fd,
-            _IFLA_ADDRESS: mac,
+            uapi.IFLA_IFNAME: pair.host_ifname,
+            uapi.IFLA_MTU: pair.mtu,
+            uapi.IFLA_MASTER: pair.bridge,
+        },
+        {
+            uapi.IFLA_IFNAME: pair.ifname,
+            uapi.IFLA_MTU: pair.mtu,
+            uapi.IFLA_NET_NS_FD: pair.netns_fd,
+            uapi.IFLA_ADDRESS: mac,
         },
     )
-    return Request(rt.NEWLINK, body, pair.host_ifname, rt.MAKE)
+    return Request(uapi.RTM_NEWLINK, body, pair.host_ifname, rt.MAKE)
 
 
 def make_veth_pair(name: str, other: str, *, mtu: int | None = None) -> Request:
     """Request a veth pair with both ends in this namespace, both down."""
-    body = _veth({_IFLA_IFNAME: name, _IFLA_MTU: mtu}, {_IFLA_IFNAME: other, _IFLA_MTU: mtu})
-    return Request(rt.NEWLINK, body, name, rt.MAKE)
+    body = _veth(
+        {uapi.IFLA_IFNAME: name, uapi.IFLA_MTU: mtu}, {uapi.IFLA_IFNAME: other, uapi.IFLA_MTU: mtu}
+    )
+    return Request(uapi.RTM_NEWLINK, body, name, rt.MAKE)
 
 
 def make_vxlan(name: str, udp_port: int) -> Request:
     """Request a VXLAN device for all network identifiers, which learns nothing; it is down."""
     options: _Values = {
-        _VXLAN_COLLECT_METADATA: b"\1",
-        _VXLAN_LEARNING: b"\0",
-        _VXLAN_PORT: udp_port.to_bytes(2, "big"),
-        _VXLAN_UDP_CSUM: b"\0",
-        _VXLAN_UDP_ZERO_CSUM6_RX: b"\1",
+        uapi.IFLA_VXLAN_COLLECT_METADATA: b"\1",
+        uapi.IFLA_VXLAN_LEARNING: b"\0",
+        uapi.IFLA_VXLAN_PORT: udp_port.to_bytes(2, "big"),
+        uapi.IFLA_VXLAN_UDP_CSUM: b"\0",
+        uapi.IFLA_VXLAN_UDP_ZERO_CSUM6_RX: b"\1",
     }
-    info = _pack({_INFO_KIND: "vxlan", _INFO_DATA: _pack(options)})
-    return Request(rt.NEWLINK, _link({_IFLA_IFNAME: name, _IFLA_LINKINFO: info}), name, rt.MAKE)
+    info = _pack({uapi.IFLA_INFO_KIND: "vxlan", uapi.IFLA_INFO_DATA: _pack(options)})
+    return Request(
+        uapi.RTM_NEWLINK, _link({uapi.IFLA_IFNAME: name, uapi.IFLA_LINKINFO: info}), name, rt.MAKE
+    )
 
 
 def finish_host_end(index: int, name: str, alias: str, *, hairpin: bool) -> Request:
     """Request alias, hairpin mode and state "up" for a host end that is already on its bridge."""
     info = _port({PortOption.MODE: hairpin})
-    body = _link({_IFLA_IFALIAS: alias, _IFLA_LINKINFO: info}, index, up=True)
-    return Request(rt.NEWLINK, body, name)
+    body = _link({uapi.IFLA_IFALIAS: alias, uapi.IFLA_LINKINFO: info}, index, up=True)
+    return Request(uapi.RTM_NEWLINK, body, name)
 
 
 def join(index: int, name: str, bridge: int) -> Request:
     """Request that a link becomes a port of a bridge; ``bridge`` 0 takes it off its bridge."""
-    return Request(rt.NEWLINK, _link({_IFLA_MASTER: bridge}, index), name)
+    return Request(uapi.RTM_NEWLINK, _link({uapi.IFLA_MASTER: bridge}, index), name)
 
 
 def set_up(index: int, name: str) -> Request:
     """Request the state "up" for a link."""
-    return Request(rt.NEWLINK, _link({}, index, up=True), name)
+    return Request(uapi.RTM_NEWLINK, _link({}, index, up=True), name)
 
 
 def set_down(index: int, name: str) -> Request:
     """Request the state "down" for a link, which deletes its routes."""
-    return Request(rt.NEWLINK, _link({}, index, up=False), name)
+    return Request(uapi.RTM_NEWLINK, _link({}, index, up=False), name)
 
 
 def set_mtu(index: int, name: str, mtu: int) -> Request:
     """Request another MTU for a link."""
-    return Request(rt.NEWLINK, _link({_IFLA_MTU: mtu}, index), name)
+    return Request(uapi.RTM_NEWLINK, _link({uapi.IFLA_MTU: mtu}, index), name)
 
 
 def set_mac(index: int, name: str, mac: str) -> Request:
     """Request another MAC address for a link."""
-    return Request(rt.NEWLINK, _link({_IFLA_ADDRESS: _octets(mac)}, index), name)
+    return Request(uapi.RTM_NEWLINK, _link({uapi.IFLA_ADDRESS: _octets(mac)}, index), name)
 
 
 def set_alias(index: int, name: str, alias: str) -> Request:
     """Request another alias for a link."""
-    return Request(rt.NEWLINK, _link({_IFLA_IFALIAS: alias}, index), name)
+    return Request(uapi.RTM_NEWLINK, _link({uapi.IFLA_IFALIAS: alias}, index), name)
 
 
 def set_altname(index: int, altname: str, *, add: bool) -> Request:
     """Request the addition or the deletion of an alternative name, which Linux 5.5 has added."""
-    body = _link({_IFLA_PROP_LIST | _NESTED: attribute(_IFLA_ALT_IFNAME, altname)}, index)
-    return Request(rt.NEWLINKPROP if add else rt.DELLINKPROP, body, altname)
+    body = _link(
+        {uapi.IFLA_PROP_LIST | uapi.NLA_F_NESTED: attribute(uapi.IFLA_ALT_IFNAME, altname)}, index
+    )
+    return Request(uapi.RTM_NEWLINKPROP if add else uapi.RTM_DELLINKPROP, body, altname)
 
 
 def rename(index: int, name: str) -> list[Request]:
     """Request a new name for a link; it goes down meanwhile, since older kernels insist on that."""
-    named = Request(rt.NEWLINK, _link({_IFLA_IFNAME: name}, index), name)
+    named = Request(uapi.RTM_NEWLINK, _link({uapi.IFLA_IFNAME: name}, index), name)
     return [set_down(index, name), named, set_up(index, name)]
 
 
 def move(index: int, name: str, netns_fd: int) -> Request:
     """Request that a link goes to another namespace; ``%d`` in its new name is a free number."""
-    return Request(rt.NEWLINK, _link({_IFLA_NET_NS_FD: netns_fd, _IFLA_IFNAME: name}, index), name)
+    return Request(
+        uapi.RTM_NEWLINK,
+        _link({uapi.IFLA_NET_NS_FD: netns_fd, uapi.IFLA_IFNAME: name}, index),
+        name,
+    )
 
 
 def delete_link(index: int, name: str) -> Request:
     """Request the deletion of a link; deleting one end of a veth pair deletes both."""
-    return Request(rt.DELLINK, _link({}, index), name)
+    return Request(uapi.RTM_DELLINK, _link({}, index), name)
 
 
 def _address(index: int, address: Interface, flags: int = 0) -> bytes:
     head = _ADDRESS.pack(_FAMILIES[address.version], address.network.prefixlen, flags, index)
-    return head + _pack({_IFA_LOCAL: address.packed, _IFA_ADDRESS: address.packed})
+    return head + _pack({uapi.IFA_LOCAL: address.packed, uapi.IFA_ADDRESS: address.packed})
 
 
 def add_address(
@@ -307,30 +322,32 @@ def add_address(
     An IPv6 address is valid at once, without duplicate address detection, since no two peers
     allocate the same address.
     """
-    flags = _NODAD if address.version == 6 else 0
+    flags = uapi.IFA_F_NODAD if address.version == 6 else 0
     body = _address(index, address, flags)
     if not has_route:
-        body += attribute(_IFA_FLAGS, flags | _NOPREFIXROUTE)
+        body += attribute(uapi.IFA_FLAGS, flags | uapi.IFA_F_NOPREFIXROUTE)
     if address.version == 4 and address.network.prefixlen < 31:
-        body += attribute(_IFA_BROADCAST, address.network.broadcast_address.packed)
-    return Request(rt.NEWADDR, body + _pack({_IFA_LABEL: label}), str(address), rt.MAKE)
+        body += attribute(uapi.IFA_BROADCAST, address.network.broadcast_address.packed)
+    return Request(uapi.RTM_NEWADDR, body + _pack({uapi.IFA_LABEL: label}), str(address), rt.MAKE)
 
 
 def replace_address(index: int, address: Interface, protocol: int = 0) -> Request:
     """Request an IPv4 address with an IFA_PROTO for a link, which may have the address already."""
-    body = _address(index, address) + _pack({_IFA_PROTO: bytes([protocol]) if protocol else None})
-    return Request(rt.NEWADDR, body, str(address), rt.REPLACE)
+    body = _address(index, address) + _pack(
+        {uapi.IFA_PROTO: bytes([protocol]) if protocol else None}
+    )
+    return Request(uapi.RTM_NEWADDR, body, str(address), rt.REPLACE)
 
 
 def delete_address(index: int, address: Interface) -> Request:
     """Request the removal of an address from a link."""
-    return Request(rt.DELADDR, _address(index, address), str(address))
+    return Request(uapi.RTM_DELADDR, _address(index, address), str(address))
 
 
 def list_addresses(index: int, *, netnsid: int | None = None) -> Request:
     """Request the addresses of a link, here or in the namespace with the ID ``netnsid``."""
-    body = _ADDRESS.pack(socket.AF_UNSPEC, 0, 0, index) + _pack({_IFA_TARGET_NETNSID: netnsid})
-    return Request(rt.GETADDR, body, f"addresses of device {index}", rt.DUMP)
+    body = _ADDRESS.pack(socket.AF_UNSPEC, 0, 0, index) + _pack({uapi.IFA_TARGET_NETNSID: netnsid})
+    return Request(uapi.RTM_GETADDR, body, f"addresses of device {index}", uapi.NLM_F_DUMP)
 
 
 def add_route(index: int, route: Route, *, on_link: bool = False) -> Request:
@@ -339,18 +356,23 @@ def add_route(index: int, route: Route, *, on_link: bool = False) -> Request:
     ``on_link``: the destination is on the link itself, not behind a gateway.
     """
     to, gateway = route.destination, route.gateway
-    scope = _SCOPE_LINK if on_link or gateway is None else 0
+    scope = uapi.RT_SCOPE_LINK if on_link or gateway is None else uapi.RT_SCOPE_UNIVERSE
     head = _ROUTE.pack(
-        _FAMILIES[to.version], to.prefixlen, _TABLE_MAIN, _PROTO_BOOT, scope, _UNICAST
+        _FAMILIES[to.version],
+        to.prefixlen,
+        uapi.RT_TABLE_MAIN,
+        uapi.RTPROT_BOOT,
+        scope,
+        uapi.RTN_UNICAST,
     )
     values: _Values = {
-        _RTA_OIF: index,
-        _RTA_DST: to.network_address.packed if to.prefixlen else None,
-        _RTA_GATEWAY: None if gateway is None else gateway.packed,
+        uapi.RTA_OIF: index,
+        uapi.RTA_DST: to.network_address.packed if to.prefixlen else None,
+        uapi.RTA_GATEWAY: None if gateway is None else gateway.packed,
     }
     # each link needs its own route to a gateway, even if another link of the container has one
     flags = rt.APPEND if on_link else rt.MAKE
-    return Request(rt.NEWROUTE, head + _pack(values), f"route {to}", flags)
+    return Request(uapi.RTM_NEWROUTE, head + _pack(values), f"route {to}", flags)
 
 
 def add_ipv6_multicast_route(index: int) -> Request:
@@ -359,9 +381,20 @@ def add_ipv6_multicast_route(index: int) -> Request:
     The kernel gives every link such a route in the table "local", with the metric 256.
     """
     to = MULTICAST6
-    head = _ROUTE.pack(socket.AF_INET6, to.prefixlen, _TABLE_LOCAL, _PROTO_BOOT, 0, _MULTICAST)
-    values: _Values = {_RTA_OIF: index, _RTA_DST: to.network_address.packed, _RTA_PRIORITY: 255}
-    return Request(rt.NEWROUTE, head + _pack(values), f"route {to}", rt.MAKE)
+    head = _ROUTE.pack(
+        socket.AF_INET6,
+        to.prefixlen,
+        uapi.RT_TABLE_LOCAL,
+        uapi.RTPROT_BOOT,
+        uapi.RT_SCOPE_UNIVERSE,
+        uapi.RTN_MULTICAST,
+    )
+    values: _Values = {
+        uapi.RTA_OIF: index,
+        uapi.RTA_DST: to.network_address.packed,
+        uapi.RTA_PRIORITY: 255,
+    }
+    return Request(uapi.RTM_NEWROUTE, head + _pack(values), f"route {to}", rt.MAKE)
 
 
 def add_routes(index: int, routes: Iterable[Route], networks: Collection[Network]) -> list[Request]:
@@ -386,4 +419,6 @@ def add_routes(index: int, routes: Iterable[Route], networks: Collection[Network
 
 def get_nsid(netns_fd: int) -> Request:
     """Request the ID (nsid) of another namespace in this one; it is -1 if there is none."""
-    return Request(rt.GETNSID, bytes(4) + attribute(_NETNSA_FD, netns_fd), "the namespace's ID")
+    return Request(
+        uapi.RTM_GETNSID, bytes(4) + attribute(uapi.NETNSA_FD, netns_fd), "the namespace's ID"
+    )

@@ -20,20 +20,13 @@ from typing import Final
 import msgspec
 
 from weftnet.linux import link_requests as req
+from weftnet.linux import uapi
 from weftnet.linux.link_requests import PortOption
 from weftnet.linux.netlink import HEADER, each_attribute, number_of, read_attributes, text_of
 from weftnet.linux.rtnetlink import RouteSocket
 
 _HEAD: Final = struct.Struct("=4xH10xBxxxiI")
 _ATTRIBUTES_AT: Final = 32
-_ADDRESS, _IFNAME, _MTU, _LINK, _QDISC, _MASTER = 1, 3, 4, 5, 6, 10
-_PROTINFO, _LINKINFO, _IFALIAS, _LINK_NETNSID = 12, 18, 20, 37
-_KIND, _DATA, _SLAVE_KIND, _SLAVE_DATA = 1, 2, 4, 5
-_XDP, _XDP_ATTACHED = 43, 2
-_PROP_LIST, _ALT_IFNAME = 52, 53
-_FORWARDING: Final = 3
-_UP, _LOWER_UP = 1, 0x10000
-_NETNSA_NSID: Final = 1
 
 
 class Link(msgspec.Struct, frozen=True):
@@ -74,7 +67,7 @@ class Device(Link, frozen=True, kw_only=True):
 
 def read_device(message: bytes) -> Device:
     """Decode the response to a request for a link, with its options."""
-    info = read_attributes(read_attributes(message[_ATTRIBUTES_AT:]).get(_LINKINFO, b""))
+    info = read_attributes(read_attributes(message[_ATTRIBUTES_AT:]).get(uapi.IFLA_LINKINFO, b""))
 
     def options(kind: int, data: int) -> dict[int, int]:
         found = info.get(data, b"") if text_of(info.get(kind, b"")) == "bridge" else b""
@@ -82,9 +75,9 @@ def read_device(message: bytes) -> Device:
 
     return Device(
         *msgspec.structs.astuple(read_link(message)),
-        has_carrier=bool(_HEAD.unpack_from(message)[3] & _LOWER_UP),
-        bridge_options=options(_KIND, _DATA),
-        port_options=options(_SLAVE_KIND, _SLAVE_DATA),
+        has_carrier=bool(_HEAD.unpack_from(message)[3] & uapi.IFF_LOWER_UP),
+        bridge_options=options(uapi.IFLA_INFO_KIND, uapi.IFLA_INFO_DATA),
+        port_options=options(uapi.IFLA_INFO_SLAVE_KIND, uapi.IFLA_INFO_SLAVE_DATA),
     )
 
 
@@ -92,29 +85,34 @@ def read_link(message: bytes) -> Link:
     """Decode a message about a link."""
     _, _, index, flags = _HEAD.unpack_from(message)
     found = read_attributes(message[_ATTRIBUTES_AT:])
-    info = read_attributes(found.get(_LINKINFO, b""))
-    port = found.get(_PROTINFO, b"")
-    if text_of(info.get(_SLAVE_KIND, b"")) == "bridge":
-        port = info.get(_SLAVE_DATA, b"")
+    info = read_attributes(found.get(uapi.IFLA_LINKINFO, b""))
+    port = found.get(uapi.IFLA_PROTINFO, b"")
+    if text_of(info.get(uapi.IFLA_INFO_SLAVE_KIND, b"")) == "bridge":
+        port = info.get(uapi.IFLA_INFO_SLAVE_DATA, b"")
     settings = read_attributes(port)
-    properties = each_attribute(found.get(_PROP_LIST, b""))
-    nsid = found.get(_LINK_NETNSID)
+    properties = each_attribute(found.get(uapi.IFLA_PROP_LIST, b""))
+    nsid = found.get(uapi.IFLA_LINK_NETNSID)
     return Link(
         index=index,
-        name=text_of(found.get(_IFNAME, b"")),
-        kind=text_of(info.get(_KIND, b"")),
-        mac=found.get(_ADDRESS, b"").hex(":"),
-        mtu=number_of(found.get(_MTU)),
-        up=bool(flags & _UP),
-        alias=text_of(found.get(_IFALIAS, b"")),
-        bridge=number_of(found.get(_MASTER)),
-        peer_index=number_of(found.get(_LINK)),
+        name=text_of(found.get(uapi.IFLA_IFNAME, b"")),
+        kind=text_of(info.get(uapi.IFLA_INFO_KIND, b"")),
+        mac=found.get(uapi.IFLA_ADDRESS, b"").hex(":"),
+        mtu=number_of(found.get(uapi.IFLA_MTU)),
+        up=bool(flags & uapi.IFF_UP),
+        alias=text_of(found.get(uapi.IFLA_IFALIAS, b"")),
+        bridge=number_of(found.get(uapi.IFLA_MASTER)),
+        peer_index=number_of(found.get(uapi.IFLA_LINK)),
         peer_nsid=None if nsid is None else int.from_bytes(nsid, sys.byteorder, signed=True),
         hairpin=number_of(settings.get(PortOption.MODE)) != 0,
-        forwards=number_of(settings.get(PortOption.STATE)) == _FORWARDING,
-        has_xdp=number_of(read_attributes(found.get(_XDP, b"")).get(_XDP_ATTACHED)) != 0,
-        altnames=tuple(text_of(value) for kind, value in properties if kind == _ALT_IFNAME),
-        qdisc=text_of(found.get(_QDISC, b"")),
+        forwards=number_of(settings.get(PortOption.STATE)) == uapi.BR_STATE_FORWARDING,
+        has_xdp=number_of(
+            read_attributes(found.get(uapi.IFLA_XDP, b"")).get(uapi.IFLA_XDP_ATTACHED)
+        )
+        != 0,
+        altnames=tuple(
+            text_of(value) for kind, value in properties if kind == uapi.IFLA_ALT_IFNAME
+        ),
+        qdisc=text_of(found.get(uapi.IFLA_QDISC, b"")),
     )
 
 
@@ -155,5 +153,5 @@ def all_links(netlink: RouteSocket) -> list[Link]:
 def nsid_of(netlink: RouteSocket, netns_fd: int) -> int:
     """Return the ID that another namespace has here, or -1. Raises as :func:`find_link`."""
     (message,) = netlink.one(req.get_nsid(netns_fd)).found
-    value = read_attributes(message[HEADER.size + 4 :])[_NETNSA_NSID]
+    value = read_attributes(message[HEADER.size + 4 :])[uapi.NETNSA_NSID]
     return int.from_bytes(value, sys.byteorder, signed=True)

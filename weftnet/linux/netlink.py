@@ -24,16 +24,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final, Self, TypeVar
 
-from weftnet.linux import socket_filter
+from weftnet.linux import socket_filter, uapi
 from weftnet.linux.socket_filter import Instruction
 
 _Buffer = TypeVar("_Buffer", bytes, memoryview)
 
-NETFILTER: Final = 12
-#: Message types: an error or acknowledgement, and the end of a dump.
-ERROR, DONE = 2, 3
-#: Flags of a request.
-ACK, EXCL, CREATE, DUMP = 0x4, 0x200, 0x400, 0x300
 HEADER: Final = struct.Struct("=IHHII")
 #: Length of a message up to the end of its error code.
 STATUS_LEN: Final = HEADER.size + 4
@@ -41,17 +36,17 @@ RECEIVE_LEN: Final = 1 << 17
 #: The kernel responds during the send call, and is slow only while another process holds RTNL.
 TIMEOUT_S: Final = 30
 
-_REQUEST: Final = 0x1
-_ACK_TLVS: Final = 0x200
-_ATTR_MSG: Final = 1
 _ATTRIBUTE: Final = struct.Struct("=HH")
-_TYPE_MASK: Final = 0x3FFF
-_SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
 #: The cause of EMSGSIZE. An old nft stays at the default size; others go up to the maximum.
 SMALL_BUFFER: Final = (
     "the transaction exceeds the socket's buffer, which root of a user namespace cannot force; "
     "outside of this container, raise the sysctls net.core.wmem_default and net.core.wmem_max"
 )
+
+
+def group_mask(group: int) -> int:
+    """Return the bit for a multicast group that the kernel's headers give only by its number."""
+    return 1 << (group - 1)
 
 
 def split(datagram: _Buffer) -> Iterator[tuple[int, int, int, _Buffer]]:
@@ -86,7 +81,7 @@ def each_attribute(data: bytes) -> Iterator[tuple[int, bytes]]:
         length, kind = _ATTRIBUTE.unpack_from(data, start)
         if length < _ATTRIBUTE.size or start + length > len(data):
             return
-        yield kind & _TYPE_MASK, data[start + _ATTRIBUTE.size : start + length]
+        yield kind & uapi.NLA_TYPE_MASK, data[start + _ATTRIBUTE.size : start + length]
         start += (length + 3) & ~3
 
 
@@ -106,9 +101,9 @@ def read_status(kind: int, flags: int, message: bytes) -> tuple[int, str]:
         return 0, ""
     (code,) = struct.unpack_from("=i", message, HEADER.size)
     reason = ""
-    if kind == ERROR and flags & _ACK_TLVS:
+    if kind == uapi.NLMSG_ERROR and flags & uapi.NLM_F_ACK_TLVS:
         extended = message[STATUS_LEN + HEADER.size :]  # after the header of the request
-        reason = text_of(read_attributes(extended).get(_ATTR_MSG, b""))
+        reason = text_of(read_attributes(extended).get(uapi.NLMSGERR_ATTR_MSG, b""))
     return -code, reason
 
 
@@ -137,7 +132,7 @@ class NetlinkSocket:
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeout)
             if buffer_bytes:
                 try:
-                    self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, buffer_bytes)
+                    self._socket.setsockopt(socket.SOL_SOCKET, uapi.SO_RCVBUFFORCE, buffer_bytes)
                 except OSError:  # without the privilege the size is limited by net.core.rmem_max
                     self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer_bytes)
             if program:
@@ -178,7 +173,7 @@ class NetlinkSocket:
             _, kind, flags, responds_to, _ = HEADER.unpack_from(response)
             if responds_to == sequence:
                 break
-        if kind == ERROR and (code := read_status(kind, flags, response)[0]):
+        if kind == uapi.NLMSG_ERROR and (code := read_status(kind, flags, response)[0]):
             raise OSError(code, os.strerror(code))
         return response
 
@@ -191,7 +186,7 @@ class NetlinkSocket:
         datagram = b"".join(self._encode(*request) for request in requests)
         if len(datagram) > RECEIVE_LEN:
             try:
-                self._socket.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, len(datagram))
+                self._socket.setsockopt(socket.SOL_SOCKET, uapi.SO_SNDBUFFORCE, len(datagram))
             except PermissionError:  # the size is then limited by net.core.wmem_max
                 self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, len(datagram))
         try:
@@ -200,12 +195,12 @@ class NetlinkSocket:
             if err.errno == errno.EMSGSIZE:
                 raise OSError(err.errno, SMALL_BUFFER) from err
             raise
-        awaited = sum(bool(flags & ACK) for _, flags, _ in requests)
+        awaited = sum(bool(flags & uapi.NLM_F_ACK) for _, flags, _ in requests)
         while awaited:
             for kind, flags, _, message in split(self._socket.recv(RECEIVE_LEN)):
-                if kind == ERROR and (code := read_status(kind, flags, message)[0]):
+                if kind == uapi.NLMSG_ERROR and (code := read_status(kind, flags, message)[0]):
                     raise OSError(code, os.strerror(code))
-                awaited -= kind == ERROR
+                awaited -= kind == uapi.NLMSG_ERROR
 
     def dump(self, kind: int) -> list[bytearray]:
         """List all objects of a kind, without message headers, in buffers that can be wiped.
@@ -213,14 +208,14 @@ class NetlinkSocket:
         Raises:
             OSError: the socket failed.
         """
-        self._send(kind, DUMP, b"")
+        self._send(kind, uapi.NLM_F_DUMP, b"")
         found: list[bytearray] = []
         buffer = bytearray(RECEIVE_LEN)
         try:
             while True:
                 size = self._socket.recv_into(buffer)
                 for response, _, _, message in split(memoryview(buffer)[:size]):
-                    if response in (DONE, ERROR):
+                    if response in (uapi.NLMSG_DONE, uapi.NLMSG_ERROR):
                         return found
                     found.append(bytearray(message[HEADER.size :]))
         finally:
@@ -239,11 +234,11 @@ class NetlinkSocket:
         Raises:
             OSError: the kernel refused.
         """
-        self._send(kind, DUMP, body)
+        self._send(kind, uapi.NLM_F_DUMP, body)
         while True:
             parts = select(self._socket.recv(RECEIVE_LEN))
             for response, flags, _, message in chain.from_iterable(map(split, parts)):
-                if response in (DONE, ERROR):
+                if response in (uapi.NLMSG_DONE, uapi.NLMSG_ERROR):
                     if code := read_status(response, flags, message)[0]:
                         raise OSError(code, os.strerror(code))
                     return
@@ -263,6 +258,8 @@ class NetlinkSocket:
         length = HEADER.size + len(body)
         message = bytearray((length + 3) & ~3)
         # XFRM copies the port ID into the notifications that the request causes
-        HEADER.pack_into(message, 0, length, kind, _REQUEST | flags, self._sequence, self.port_id)
+        HEADER.pack_into(
+            message, 0, length, kind, uapi.NLM_F_REQUEST | flags, self._sequence, self.port_id
+        )
         message[HEADER.size : length] = body
         return message

@@ -25,6 +25,7 @@ from typing import Final, Generic, Self, TypeVar
 import msgspec
 
 from weftnet.base.errors import PlatformError
+from weftnet.linux import uapi
 from weftnet.linux.errors import NO_TASK, NetnsError, NetnsGoneError
 
 T = TypeVar("T")
@@ -32,8 +33,6 @@ T = TypeVar("T")
 #: The directory in which ``ip netns`` keeps named namespaces.
 NAMED: Final = Path("/var/run/netns")
 _OWN: Final = "/proc/thread-self/ns/net"
-_CLONE_NEWNET: Final = 0x40000000
-_NS_GET_NSTYPE: Final = 0xB703
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
@@ -98,7 +97,7 @@ class Netns:
             raise NetnsError(f"{path} is not a network namespace")
         fd = os.open(f"/proc/self/fd/{probe}", os.O_RDONLY | os.O_CLOEXEC)
         try:
-            if fcntl.ioctl(fd, _NS_GET_NSTYPE) != _CLONE_NEWNET:
+            if fcntl.ioctl(fd, uapi.NS_GET_NSTYPE) != uapi.CLONE_NEWNET:
                 raise NetnsError(f"{path} is a namespace of another kind, not a network namespace")
         except BaseException:
             os.close(fd)
@@ -159,7 +158,7 @@ class _NamespaceThread(threading.Thread, Generic[T]):
     def run(self) -> None:
         """Enter the namespace and call the function; runs in the new thread."""
         try:
-            if _libc.setns(self._netns_fd, _CLONE_NEWNET) != 0:
+            if _libc.setns(self._netns_fd, uapi.CLONE_NEWNET) != 0:
                 number = ctypes.get_errno()
                 raise PlatformError("enter", "network namespace", os.strerror(number), number)
             self._results.append(self._function())

@@ -24,33 +24,26 @@ from typing import Final
 from weftnet.base.ip import Address, Family, Interface
 from weftnet.base.names import Mac
 from weftnet.linux import link_requests as req
+from weftnet.linux import uapi
 from weftnet.linux.addresses import NETWORK_MARK
 from weftnet.linux.devices import index_of
 from weftnet.linux.errors import BridgeMissingError
-from weftnet.linux.netlink import CREATE, HEADER, attribute, read_attributes
-from weftnet.linux.rtnetlink import DUMP, MAKE, NEWADDR, Request, RouteSocket
+from weftnet.linux.netlink import HEADER, attribute, read_attributes
+from weftnet.linux.rtnetlink import MAKE, Request, RouteSocket
 from weftnet.linux.settings import sysctl
 
 #: Family, prefix length, flags, scope, interface index.
 _ADDRESS: Final = struct.Struct("=BBBBI")
-_IFA_ADDRESS, _IFA_LOCAL, _IFA_CACHEINFO = 1, 2, 6
-_NODAD: Final = 0x02
-_SCOPE_HOST: Final = 254
-_DEPRECATED: Final = attribute(_IFA_CACHEINFO, struct.pack("=II8x", 0, 0xFFFFFFFF))
+_DEPRECATED: Final = attribute(uapi.IFA_CACHEINFO, struct.pack("=II8x", 0, 0xFFFFFFFF))
 #: Errors for an address that is gone, maybe with its link or with all of IPv6.
 _GONE: Final = (errno.EADDRNOTAVAIL, errno.ENODEV, errno.ENXIO, errno.EOPNOTSUPP)
 
-_NEWADDRLABEL, _DELADDRLABEL, _GETADDRLABEL = 72, 73, 74
 #: Family, prefix length, interface index.
 _LABEL: Final = struct.Struct("=BxBxI4x")
-_IFAL_ADDRESS, _IFAL_LABEL = 1, 2
-_OUR_LABEL: Final = attribute(_IFAL_LABEL, 6783)
+_OUR_LABEL: Final = attribute(uapi.IFAL_LABEL, 6783)
 
-_NEWNEIGH, _DELNEIGH, _GETNEIGH = 28, 29, 30
 #: Family, interface index, flags.
 _NEIGHBOUR: Final = struct.Struct("=B3xI2xBx")
-_NDA_DST, _NDA_LLADDR = 1, 2
-_NTF_USE: Final = 1
 
 
 def is_anycast(address: Interface) -> bool:
@@ -77,7 +70,9 @@ def add(bridge: str, addresses: Iterable[Interface]) -> list[Interface]:
     with RouteSocket() as host:
         for each in addresses:
             if each.version == 6 and not is_anycast(each):
-                host.one(Request(_NEWADDRLABEL, _label(index, each), str(each)), errno.EEXIST)
+                host.one(
+                    Request(uapi.RTM_NEWADDRLABEL, _label(index, each), str(each)), errno.EEXIST
+                )
             if not host.one(_addition(index, each), errno.EEXIST).errno:
                 added.append(each)
     return added
@@ -90,59 +85,61 @@ def remove(bridge: str, addresses: Iterable[Interface]) -> None:
         for each in addresses:
             host.one(req.delete_address(index, each), *_GONE)
             if each.version == 6:
-                label = Request(_DELADDRLABEL, _label(index, each), str(each))
+                label = Request(uapi.RTM_DELADDRLABEL, _label(index, each), str(each))
                 host.one(label, errno.ESRCH, *_GONE)
 
 
 def remove_stale_labels() -> None:
     """Remove the address labels of deleted bridges, which the kernel keeps."""
-    request = Request(_GETADDRLABEL, _LABEL.pack(socket.AF_INET6, 0, 0), "address labels", DUMP)
+    request = Request(
+        uapi.RTM_GETADDRLABEL, _LABEL.pack(socket.AF_INET6, 0, 0), "address labels", uapi.NLM_F_DUMP
+    )
     with RouteSocket() as host:
         found = host.listed(request, bytes, errno.EOPNOTSUPP)
         ours = [each[HEADER.size :] for each in found if each.endswith(_OUR_LABEL)]
         links = dict(socket.if_nameindex()) if ours else {}
         for body in ours:
             if (index := _LABEL.unpack_from(body)[2]) and index not in links:
-                host.one(Request(_DELADDRLABEL, body, request.what), errno.ESRCH)
+                host.one(Request(uapi.RTM_DELADDRLABEL, body, request.what), errno.ESRCH)
 
 
 def forget_neighbour(bridge: str, address: Address) -> None:
     """Delete an entry of the neighbour cache, if there is one."""
     with RouteSocket() as host:
-        host.one(_neighbour(_DELNEIGH, bridge, address), errno.ENOENT)
+        host.one(_neighbour(uapi.RTM_DELNEIGH, bridge, address), errno.ENOENT)
 
 
 def resolve(bridge: str, address: Address) -> Mac | None:
     """Return a neighbour's MAC address; if that is not known yet, have the kernel solicit it."""
     with RouteSocket() as host:
-        host.one(_neighbour(_NEWNEIGH, bridge, address, _NTF_USE, CREATE))
-        (message,) = host.listed(_neighbour(_GETNEIGH, bridge, address), bytes)
-    octets = read_attributes(message[HEADER.size + _NEIGHBOUR.size :]).get(_NDA_LLADDR)
+        host.one(_neighbour(uapi.RTM_NEWNEIGH, bridge, address, uapi.NTF_USE, uapi.NLM_F_CREATE))
+        (message,) = host.listed(_neighbour(uapi.RTM_GETNEIGH, bridge, address), bytes)
+    octets = read_attributes(message[HEADER.size + _NEIGHBOUR.size :]).get(uapi.NDA_LLADDR)
     return Mac(octets) if octets else None
 
 
 def _neighbour(kind: int, bridge: str, address: Address, use: int = 0, flags: int = 0) -> Request:
     head = _NEIGHBOUR.pack(Family.of(address).af, index_of(bridge), use)
-    return Request(kind, head + attribute(_NDA_DST, address.packed), str(address), flags)
+    return Request(kind, head + attribute(uapi.NDA_DST, address.packed), str(address), flags)
 
 
 def _addition(index: int, address: Interface) -> Request:
     is_ipv6 = address.version == 6
-    scope = _SCOPE_HOST if is_anycast(address) and not is_ipv6 else 0
-    flags = _NODAD if is_ipv6 else 0
+    scope = uapi.RT_SCOPE_HOST if is_anycast(address) and not is_ipv6 else uapi.RT_SCOPE_UNIVERSE
+    flags = uapi.IFA_F_NODAD if is_ipv6 else 0
     body = _ADDRESS.pack(Family.of(address).af, address.network.prefixlen, flags, scope, index)
-    body += attribute(_IFA_LOCAL, address.packed) + NETWORK_MARK
+    body += attribute(uapi.IFA_LOCAL, address.packed) + NETWORK_MARK
     if is_ipv6 and is_anycast(address):
         body += _DEPRECATED
-    return Request(NEWADDR, body, str(address), MAKE)
+    return Request(uapi.RTM_NEWADDR, body, str(address), MAKE)
 
 
 @lru_cache(maxsize=4096)  # each new container causes a listing
 def _address_in(body: bytes) -> Interface:
-    packed = read_attributes(body[_ADDRESS.size :])[_IFA_ADDRESS]
+    packed = read_attributes(body[_ADDRESS.size :])[uapi.IFA_ADDRESS]
     return ip_interface((packed, _ADDRESS.unpack_from(body)[1]))
 
 
 def _label(index: int, address: Interface) -> bytes:
     head = _LABEL.pack(socket.AF_INET6, address.network.prefixlen, index)
-    return head + attribute(_IFAL_ADDRESS, address.network.network_address.packed) + _OUR_LABEL
+    return head + attribute(uapi.IFAL_ADDRESS, address.network.network_address.packed) + _OUR_LABEL

@@ -10,14 +10,15 @@ import os
 import signal
 from typing import Final
 
+from weftnet.linux import uapi
+
 #: The variable in which a parent passes its process ID.
 PARENT: Final = "WEFT_PARENT"
-_PR_SET_PDEATHSIG: Final = 1
 
 
 def die_with_parent() -> None:
     """Tie this process to its parent, if the parent has set :data:`PARENT`."""
     if parent := os.environ.pop(PARENT, ""):
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+        ctypes.CDLL(None).prctl(uapi.PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
         if str(os.getppid()) != parent:  # the parent died before the call above
             os._exit(1)

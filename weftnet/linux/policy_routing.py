@@ -20,20 +20,20 @@ import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.ip import Address, Family, Network
-from weftnet.linux import routes
 from weftnet.linux import rtnetlink as rt
+from weftnet.linux import uapi
 from weftnet.linux.netlink import HEADER, attribute, read_attributes
 from weftnet.linux.netns import Netns
 from weftnet.linux.routes import KernelRoute, list_routes
 from weftnet.linux.rtnetlink import Request, RouteSocket
 
-MAIN: Final = routes.MAIN
+MAIN: Final = uapi.RT_TABLE_MAIN
 #: The table "default", which IPv4 consults after the main table.
-DEFAULT_TABLE: Final = 253
+DEFAULT_TABLE: Final = uapi.RT_TABLE_DEFAULT
 #: Not assigned in iproute2's rt_protos.
 PROTOCOL: Final = 119
 #: The protocol of routes that are added with ``ip route``, and by Docker.
-BOOT: Final = 3
+BOOT: Final = uapi.RTPROT_BOOT
 #: The mark of the node's routes in attached containers. It is high, so that such a route does not
 #: hinder one that the user or the runtime adds later.
 METRIC: Final = 6783
@@ -41,9 +41,6 @@ METRIC: Final = 6783
 #: has its action in the place of the type.
 _HEAD: Final = struct.Struct("=BBB2xBBB4x")
 _RANGE: Final = struct.Struct("=HH")
-_DST, _SRC, _OIF, _GATEWAY, _PRIORITY, _SUPPRESS, _TABLE = 1, 2, 4, 5, 6, 14, 15
-_PREFSRC, _RULE_PROTOCOL, _IP_PROTO, _SPORT_RANGE = 7, 21, 22, 23
-_UNICAST, _THROW, _TO_TABLE, _SCOPE_LINK = 1, 9, 1, 253
 
 
 class TableRoute(msgspec.Struct, frozen=True):
@@ -68,18 +65,24 @@ class TableRoute(msgspec.Struct, frozen=True):
     def request(self, *, add: bool) -> Request:
         """Request the addition or the deletion of the route."""
         to = self.destination
-        scope = _SCOPE_LINK if self.index and self.gateway is None else 0
-        kind = _UNICAST if self.index else _THROW
+        scope = (
+            uapi.RT_SCOPE_LINK if self.index and self.gateway is None else uapi.RT_SCOPE_UNIVERSE
+        )
+        kind = uapi.RTN_UNICAST if self.index else uapi.RTN_THROW
         body = _HEAD.pack(Family.of(to).af, to.prefixlen, 0, self.protocol, scope, kind)
-        body += attribute(_DST, to.network_address.packed) + attribute(_OIF, self.index)
-        body += attribute(_TABLE, self.table) + attribute(_PRIORITY, self.metric)
+        body += attribute(uapi.RTA_DST, to.network_address.packed) + attribute(
+            uapi.RTA_OIF, self.index
+        )
+        body += attribute(uapi.RTA_TABLE, self.table) + attribute(uapi.RTA_PRIORITY, self.metric)
         if self.gateway is not None:
-            body += attribute(_GATEWAY, self.gateway.packed)
+            body += attribute(uapi.RTA_GATEWAY, self.gateway.packed)
         if self.source is not None:
-            body += attribute(_PREFSRC, self.source.packed)
+            body += attribute(uapi.RTA_PREFSRC, self.source.packed)
         what = f"route {to}"
         return (
-            Request(rt.NEWROUTE, body, what, rt.APPEND) if add else Request(rt.DELROUTE, body, what)
+            Request(uapi.RTM_NEWROUTE, body, what, rt.APPEND)
+            if add
+            else Request(uapi.RTM_DELROUTE, body, what)
         )
 
 
@@ -96,18 +99,22 @@ class Rule(msgspec.Struct, frozen=True):
     def request(self, *, add: bool) -> Request:
         """Request the addition or the deletion of the rule."""
         length = 0 if self.source is None else self.family.bits
-        body = _HEAD.pack(self.family.af, 0, length, 0, 0, _TO_TABLE)
-        body += attribute(_TABLE, self.table) + attribute(_PRIORITY, self.priority)
-        body += attribute(_RULE_PROTOCOL, bytes([PROTOCOL]))
+        body = _HEAD.pack(self.family.af, 0, length, 0, 0, uapi.FR_ACT_TO_TBL)
+        body += attribute(uapi.FRA_TABLE, self.table) + attribute(uapi.FRA_PRIORITY, self.priority)
+        body += attribute(uapi.FRA_PROTOCOL, bytes([PROTOCOL]))
         if self.source is not None:
-            body += attribute(_SRC, self.source.packed)
+            body += attribute(uapi.FRA_SRC, self.source.packed)
         if self.ports is not None:
-            body += attribute(_IP_PROTO, bytes(self.ports[:1]))
-            body += attribute(_SPORT_RANGE, _RANGE.pack(*self.ports[1:]))
+            body += attribute(uapi.FRA_IP_PROTO, bytes(self.ports[:1]))
+            body += attribute(uapi.FRA_SPORT_RANGE, _RANGE.pack(*self.ports[1:]))
         if self.skips_default:
-            body += attribute(_SUPPRESS, 0)
+            body += attribute(uapi.FRA_SUPPRESS_PREFIXLEN, 0)
         what = f"routing rule {self.priority}"
-        return Request(rt.NEWRULE, body, what, rt.MAKE) if add else Request(rt.DELRULE, body, what)
+        return (
+            Request(uapi.RTM_NEWRULE, body, what, rt.MAKE)
+            if add
+            else Request(uapi.RTM_DELRULE, body, what)
+        )
 
 
 Entry = TableRoute | Rule
@@ -168,7 +175,9 @@ def own_routes(netlink: RouteSocket, family: Family, index: int) -> set[TableRou
 
 
 def _list_rules(netlink: RouteSocket, family: Family) -> list[bytes]:
-    request = Request(rt.GETRULE, _HEAD.pack(family.af, 0, 0, 0, 0, 0), "routing rules", rt.DUMP)
+    request = Request(
+        uapi.RTM_GETRULE, _HEAD.pack(family.af, 0, 0, 0, 0, 0), "routing rules", uapi.NLM_F_DUMP
+    )
     found = netlink.listed(request, bytes, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)
     # a kernel without IPv6 responds with the rules of all families
     return [each[HEADER.size :] for each in found if each[HEADER.size] == family.af]
@@ -182,19 +191,19 @@ def _table_route(route: KernelRoute) -> TableRoute:
 
 def _read_rule(family: Family, message: bytes) -> Rule | None:
     found = read_attributes(message[_HEAD.size :])
-    if _number(found, _RULE_PROTOCOL) != PROTOCOL:
+    if _number(found, uapi.FRA_PROTOCOL) != PROTOCOL:
         return None
     ports = None
-    if _SPORT_RANGE in found:
-        first, last = _RANGE.unpack(found[_SPORT_RANGE])
-        ports = (found.get(_IP_PROTO, b"\0")[0], first, last)
+    if uapi.FRA_SPORT_RANGE in found:
+        first, last = _RANGE.unpack(found[uapi.FRA_SPORT_RANGE])
+        ports = (found.get(uapi.FRA_IP_PROTO, b"\0")[0], first, last)
     return Rule(
         family,
-        _number(found, _PRIORITY),
-        _number(found, _TABLE),
-        ip_address(found[_SRC]) if _SRC in found else None,
+        _number(found, uapi.FRA_PRIORITY),
+        _number(found, uapi.FRA_TABLE),
+        ip_address(found[uapi.FRA_SRC]) if uapi.FRA_SRC in found else None,
         ports,
-        found.get(_SUPPRESS) == bytes(4),
+        found.get(uapi.FRA_SUPPRESS_PREFIXLEN) == bytes(4),
     )
 
 

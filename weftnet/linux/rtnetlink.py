@@ -20,43 +20,27 @@ import msgspec
 
 from weftnet.base.errors import NetlinkError
 from weftnet.linux import netlink as nl
+from weftnet.linux import uapi
 
 T = TypeVar("T")
 
-NEWLINK: Final = 16
-DELLINK: Final = 17
-GETLINK: Final = 18
-NEWADDR: Final = 20
-DELADDR: Final = 21
-GETADDR: Final = 22
-NEWROUTE: Final = 24
-DELROUTE: Final = 25
-GETROUTE: Final = 26
-NEWRULE: Final = 32
-DELRULE: Final = 33
-GETRULE: Final = 34
-GETQDISC: Final = 38
-GETTFILTER: Final = 46
-GETNSID: Final = 90
-GETSTATS: Final = 94
-NEWLINKPROP: Final = 108
-DELLINKPROP: Final = 109
-#: The request for conntrack entries, in the protocol NETFILTER.
-GETFLOW: Final = 0x101
-_LISTS: Final = (GETLINK, GETADDR, GETROUTE, GETRULE, GETQDISC, GETTFILTER)
+NEWLINK, DELLINK = uapi.RTM_NEWLINK, uapi.RTM_DELLINK
+
+_LISTS: Final = (
+    uapi.RTM_GETLINK,
+    uapi.RTM_GETADDR,
+    uapi.RTM_GETROUTE,
+    uapi.RTM_GETRULE,
+    uapi.RTM_GETQDISC,
+    uapi.RTM_GETTFILTER,
+)
 
 #: Flags of a request that creates an object.
-MAKE: Final = nl.CREATE | nl.EXCL
+MAKE: Final = uapi.NLM_F_CREATE | uapi.NLM_F_EXCL
 #: NLM_F_CREATE and NLM_F_REPLACE: create an object, or change the one that exists.
-REPLACE: Final = 0x500
+REPLACE: Final = uapi.NLM_F_CREATE | uapi.NLM_F_REPLACE
 #: NLM_F_CREATE and NLM_F_APPEND: add a route after those to the same destination.
-APPEND: Final = 0xC00
-#: Flags of a dump request.
-DUMP: Final = nl.DUMP
-
-_DUMP_INTR: Final = 0x10
-_SOL_NETLINK: Final = 270
-_CAP_ACK, _EXT_ACK, _STRICT_CHECK = 10, 11, 12
+APPEND: Final = uapi.NLM_F_CREATE | uapi.NLM_F_APPEND
 
 
 class Request(msgspec.Struct):
@@ -110,8 +94,8 @@ class RouteSocket(nl.NetlinkSocket):
         except OSError as err:
             raise _translated(err, "a netlink socket") from err
         try:
-            for option in (_CAP_ACK, _EXT_ACK, _STRICT_CHECK):
-                self._socket.setsockopt(_SOL_NETLINK, option, 1)
+            for option in (uapi.NETLINK_CAP_ACK, uapi.NETLINK_EXT_ACK, uapi.NETLINK_GET_STRICT_CHK):
+                self._socket.setsockopt(uapi.SOL_NETLINK, option, 1)
         except OSError as err:
             self.close()
             raise _translated(err, "a netlink socket") from err
@@ -157,8 +141,8 @@ class RouteSocket(nl.NetlinkSocket):
         octets = bytearray()
         for request in requests:
             # a dump ends with DONE; there is no separate acknowledgement
-            is_dump = request.flags & DUMP == DUMP and request.kind in _LISTS
-            flags = request.flags if is_dump else request.flags | nl.ACK
+            is_dump = request.flags & uapi.NLM_F_DUMP == uapi.NLM_F_DUMP and request.kind in _LISTS
+            flags = request.flags if is_dump else request.flags | uapi.NLM_F_ACK
             octets += self._encode(request.kind, flags, request.body)
             responses[self._sequence] = Response(request)
         waiting = set(responses)
@@ -176,8 +160,8 @@ class RouteSocket(nl.NetlinkSocket):
             response = responses.get(sequence)
             if response is None:
                 continue  # the response to an earlier request that timed out
-            response.is_interrupted |= bool(flags & _DUMP_INTR)
-            if kind in (nl.ERROR, nl.DONE):
+            response.is_interrupted |= bool(flags & uapi.NLM_F_DUMP_INTR)
+            if kind in (uapi.NLMSG_ERROR, uapi.NLMSG_DONE):
                 response.errno, response.reason = nl.read_status(kind, flags, message)
                 waiting.discard(sequence)
             else:

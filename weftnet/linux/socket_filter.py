@@ -11,16 +11,19 @@ import struct
 from collections.abc import Sequence
 from typing import Final
 
-_SO_ATTACH_FILTER: Final = 26
-_LOAD_BYTE: Final = 0x30
-_LOAD_HALF: Final = 0x28
-_LOAD_WORD: Final = 0x20
-_LOAD_IPV4_HEADER_LEN: Final = 0xB1
-_LOAD_HALF_INDEXED: Final = 0x48
-_AND: Final = 0x54
-_JUMP_EQUAL: Final = 0x15
-_RETURN: Final = 0x06
+from weftnet.linux import uapi
+
+_LOAD_BYTE: Final = uapi.BPF_LD | uapi.BPF_B | uapi.BPF_ABS
+_LOAD_HALF: Final = uapi.BPF_LD | uapi.BPF_H | uapi.BPF_ABS
+_LOAD_WORD: Final = uapi.BPF_LD | uapi.BPF_W | uapi.BPF_ABS
+_LOAD_IPV4_HEADER_LEN: Final = uapi.BPF_LDX | uapi.BPF_B | uapi.BPF_MSH
+_LOAD_HALF_INDEXED: Final = uapi.BPF_LD | uapi.BPF_H | uapi.BPF_IND
+_AND: Final = uapi.BPF_ALU | uapi.BPF_AND | uapi.BPF_K
+_JUMP_EQUAL: Final = uapi.BPF_JMP | uapi.BPF_JEQ | uapi.BPF_K
+_RETURN: Final = uapi.BPF_RET | uapi.BPF_K
 _WHOLE: Final = 0xFFFFFFFF
+#: Offset at which a load reads the packet's metadata, as an unsigned number.
+_METADATA: Final = uapi.SKF_AD_OFF & 0xFFFFFFFF
 
 #: Operation code, numbers of instructions to skip if true and if false, and operand.
 Instruction = tuple[int, int, int, int]
@@ -28,9 +31,12 @@ Instruction = tuple[int, int, int, int]
 ACCEPT: Final[Instruction] = (_RETURN, 0, 0, _WHOLE)
 DROP: Final[Instruction] = (_RETURN, 0, 0, 0)
 #: Load 1 if the frame has a VLAN tag, else 0. The kernel keeps the tag apart from the frame.
-LOAD_IS_TAGGED: Final[Instruction] = (_LOAD_WORD, 0, 0, 0xFFFFF030)
+LOAD_IS_TAGGED: Final[Instruction] = (_LOAD_WORD, 0, 0, _METADATA + uapi.SKF_AD_VLAN_TAG_PRESENT)
 #: Load the number of the frame's VLAN.
-LOAD_VLAN: Final[tuple[Instruction, ...]] = ((_LOAD_WORD, 0, 0, 0xFFFFF02C), (_AND, 0, 0, 0xFFF))
+LOAD_VLAN: Final[tuple[Instruction, ...]] = (
+    (_LOAD_WORD, 0, 0, _METADATA + uapi.SKF_AD_VLAN_TAG),
+    (_AND, 0, 0, 0xFFF),
+)
 #: Load the two bytes after the header of an IPv4 packet, whatever its options.
 LOAD_HALF_AFTER_IPV4: Final[tuple[Instruction, ...]] = (
     (_LOAD_IPV4_HEADER_LEN, 0, 0, 0),
@@ -69,4 +75,4 @@ def attach(sock: socket.socket, program: Sequence[Instruction]) -> None:
     """
     code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *each) for each in program))
     head = struct.pack("@HP", len(program), ctypes.addressof(code))
-    sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, head)
+    sock.setsockopt(socket.SOL_SOCKET, uapi.SO_ATTACH_FILTER, head)

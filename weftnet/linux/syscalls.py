@@ -12,27 +12,24 @@ import ctypes
 import os
 from typing import Final
 
-#: By number, since glibc has wrappers only from 2.36 on. Only Alpha and MIPS have other numbers.
-_PIDFD_SEND_SIGNAL: Final = 424
-_PIDFD_OPEN: Final = 434
-_MFD_CLOEXEC: Final = 1
+from weftnet.linux import uapi
 
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def pidfd_open(pid: int) -> int:
     """Return a descriptor of a process, which becomes readable when the process ends."""
-    return _syscall(_PIDFD_OPEN, pid, 0)
+    return _syscall(uapi.SYS_pidfd_open, pid, 0)
 
 
 def pidfd_send_signal(pidfd: int, signal_number: int) -> None:
     """Send a signal to the process of a descriptor from :func:`pidfd_open`."""
-    _syscall(_PIDFD_SEND_SIGNAL, pidfd, signal_number, 0, 0)
+    _syscall(uapi.SYS_pidfd_send_signal, pidfd, signal_number, 0, 0)
 
 
 def memfd_create(name: str) -> int:
     """Return a descriptor of a new file in memory; ``name`` shows only in /proc."""
-    return _checked(_libc.memfd_create(os.fsencode(name), _MFD_CLOEXEC))
+    return _checked(_libc.memfd_create(os.fsencode(name), uapi.MFD_CLOEXEC))
 
 
 def setns(fd: int, kind: int) -> None:

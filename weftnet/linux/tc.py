@@ -16,11 +16,10 @@ import msgspec
 
 from weftnet.base.errors import NetlinkError
 from weftnet.linux import rtnetlink as rt
-from weftnet.linux.netlink import CREATE, HEADER, attribute, read_attributes, text_of
+from weftnet.linux import uapi
+from weftnet.linux.netlink import HEADER, attribute, read_attributes, text_of
 from weftnet.linux.rtnetlink import Request, RouteSocket
 
-#: The netlink group with changes of qdiscs and filters.
-GROUP: Final = 0x8
 CLSACT: Final = "clsact"
 #: The kinds of qdiscs that have an ingress side.
 INGRESS_KINDS: Final = (CLSACT, "ingress")
@@ -29,24 +28,19 @@ NO_QUEUE: Final = ("noqueue", "noop")
 _PRIORITY: Final = 0x7766
 _LAST_PRIORITY: Final = _PRIORITY + 1
 _NAME: Final = "weft"
-_NEWQDISC, _DELQDISC, _NEWTFILTER, _DELTFILTER = 36, 37, 44, 45
 #: The kinds of the notifications of GROUP.
-EVENTS: Final = frozenset(range(_NEWQDISC, _DELTFILTER + 1))
+EVENTS: Final = frozenset(range(uapi.RTM_NEWQDISC, uapi.RTM_DELTFILTER + 1))
 #: tcmsg: interface, handle, parent, and a filter's priority and protocol.
 _HEAD: Final = struct.Struct("=4xiIII")
 #: Handle and parent of a clsact or ingress qdisc; an interface has one of the two at most.
-_QDISC, _QDISC_PARENT = 0xFFFF_0000, 0xFFFF_FFF1
-_KIND, _OPTIONS, _CHAIN = 1, 2, 11
-_BPF_FD, _BPF_NAME, _BPF_FLAGS = 6, 7, 8
-_DIRECT_ACTION: Final = 1
-_ETH_P_ALL: Final = socket.htons(3)
+_QDISC, _QDISC_PARENT = uapi.TC_H_CLSACT & uapi.TC_H_MAJ_MASK, uapi.TC_H_CLSACT
 
 
 class Side(enum.IntEnum):
     """The two sides of a clsact qdisc, by their handles."""
 
-    INGRESS = 0xFFFF_FFF2
-    EGRESS = 0xFFFF_FFF3
+    INGRESS = _QDISC | uapi.TC_H_MIN_INGRESS
+    EGRESS = _QDISC | uapi.TC_H_MIN_EGRESS
 
 
 class Filter(msgspec.Struct, frozen=True):
@@ -77,8 +71,10 @@ class Hook(msgspec.Struct, frozen=True):
 
     def filters(self, netlink: RouteSocket) -> list[Filter]:
         """List all filters on this side of the interface."""
-        body = _HEAD.pack(self.index, 0, self.side, 0) + attribute(_CHAIN, 0)
-        return netlink.listed(Request(rt.GETTFILTER, body, self.name, rt.DUMP), _read_filter)
+        body = _HEAD.pack(self.index, 0, self.side, 0) + attribute(uapi.TCA_CHAIN, 0)
+        return netlink.listed(
+            Request(uapi.RTM_GETTFILTER, body, self.name, uapi.NLM_F_DUMP), _read_filter
+        )
 
     def is_attached(self, netlink: RouteSocket) -> bool:
         """Return whether the node's program is attached."""
@@ -108,12 +104,12 @@ class Hook(msgspec.Struct, frozen=True):
             reason = "it has an ingress qdisc; replace it with clsact"
             raise NetlinkError("attach a filter to", self.name, reason, errno.EEXIST)
         options = (
-            attribute(_BPF_FD, program)
-            + attribute(_BPF_NAME, _NAME)
-            + attribute(_BPF_FLAGS, _DIRECT_ACTION)
+            attribute(uapi.TCA_BPF_FD, program)
+            + attribute(uapi.TCA_BPF_NAME, _NAME)
+            + attribute(uapi.TCA_BPF_FLAGS, uapi.TCA_BPF_FLAG_ACT_DIRECT)
         )
-        body = self._filter() + attribute(_OPTIONS, options)
-        netlink.one(Request(_NEWTFILTER, body, self.name, CREATE))
+        body = self._filter() + attribute(uapi.TCA_OPTIONS, options)
+        netlink.one(Request(uapi.RTM_NEWTFILTER, body, self.name, uapi.NLM_F_CREATE))
         return made
 
     def detach(self, netlink: RouteSocket, *, keep_qdisc: bool = False) -> None:
@@ -121,34 +117,36 @@ class Hook(msgspec.Struct, frozen=True):
         if not self.is_attached(netlink):
             return
         gone = (errno.ENOENT, errno.EINVAL, errno.ENODEV)
-        netlink.one(Request(_DELTFILTER, self._filter(), self.name), *gone)
+        netlink.one(Request(uapi.RTM_DELTFILTER, self._filter(), self.name), *gone)
         sides = (Hook(self.index, self.name, side) for side in Side)
         if not keep_qdisc and not any(each.filters(netlink) for each in sides):
-            netlink.one(_clsact(_DELQDISC, self.index, self.name), *gone)
+            netlink.one(_clsact(uapi.RTM_DELQDISC, self.index, self.name), *gone)
 
     @property
     def _priority(self) -> int:
         return _LAST_PRIORITY if self.is_last else _PRIORITY
 
     def _filter(self) -> bytes:
-        info = self._priority << 16 | _ETH_P_ALL
-        return _HEAD.pack(self.index, self.handle, self.side, info) + attribute(_KIND, "bpf")
+        info = self._priority << 16 | socket.htons(uapi.ETH_P_ALL)
+        return _HEAD.pack(self.index, self.handle, self.side, info) + attribute(
+            uapi.TCA_KIND, "bpf"
+        )
 
 
 def add_clsact(index: int, name: str) -> Request:
     """Request a clsact qdisc. An interface that is up drops what it should send meanwhile."""
-    return _clsact(_NEWQDISC, index, name, rt.MAKE)
+    return _clsact(uapi.RTM_NEWQDISC, index, name, rt.MAKE)
 
 
 def _clsact(kind: int, index: int, name: str, flags: int = 0) -> Request:
-    body = _HEAD.pack(index, _QDISC, _QDISC_PARENT, 0) + attribute(_KIND, CLSACT)
+    body = _HEAD.pack(index, _QDISC, _QDISC_PARENT, 0) + attribute(uapi.TCA_KIND, CLSACT)
     return Request(kind, body, name, flags)
 
 
 def qdiscs(netlink: RouteSocket) -> dict[int, str]:
     """Return "clsact" or "ingress" for each interface that has such a qdisc, by its index."""
-    request = Request(rt.GETQDISC, _HEAD.pack(0, 0, 0, 0), "qdiscs", rt.DUMP)
-    found = (read_qdisc_change(_NEWQDISC, each) for each in netlink.listed(request, bytes))
+    request = Request(uapi.RTM_GETQDISC, _HEAD.pack(0, 0, 0, 0), "qdiscs", uapi.NLM_F_DUMP)
+    found = (read_qdisc_change(uapi.RTM_NEWQDISC, each) for each in netlink.listed(request, bytes))
     return {each.index: each.kind for each in found if each is not None}
 
 
@@ -161,9 +159,9 @@ def interface_of(message: bytes) -> int | None:
 def read_qdisc_change(kind: int, message: bytes) -> QdiscChange | None:
     """Decode one of the ``EVENTS``; return None unless it is about a clsact or ingress qdisc."""
     index, _, parent, _ = _HEAD.unpack_from(message, HEADER.size)
-    if kind not in (_NEWQDISC, _DELQDISC) or parent != _QDISC_PARENT:
+    if kind not in (uapi.RTM_NEWQDISC, uapi.RTM_DELQDISC) or parent != _QDISC_PARENT:
         return None
-    return QdiscChange(index, _kind(message), kind == _NEWQDISC)
+    return QdiscChange(index, _kind(message), kind == uapi.RTM_NEWQDISC)
 
 
 def _read_filter(message: bytes) -> Filter:
@@ -172,4 +170,4 @@ def _read_filter(message: bytes) -> Filter:
 
 
 def _kind(message: bytes) -> str:
-    return text_of(read_attributes(message[HEADER.size + _HEAD.size :]).get(_KIND, b""))
+    return text_of(read_attributes(message[HEADER.size + _HEAD.size :]).get(uapi.TCA_KIND, b""))

@@ -12,11 +12,9 @@ import struct
 from typing import Final
 
 from weftnet.base.ip import Family
-from weftnet.linux.netlink import ACK, HEADER, NetlinkSocket
+from weftnet.linux import uapi
+from weftnet.linux.netlink import HEADER, NetlinkSocket
 
-SOCK_DIAG: Final = 4
-_BY_FAMILY, _DESTROY = 20, 21
-_LISTEN: Final = 10
 #: A request up to the socket's ID: family, protocol, and all states.
 _REQUEST: Final = struct.Struct("!BB2xi")
 #: A socket's ID: ports, addresses, any interface, and a cookie.
@@ -33,10 +31,10 @@ def abort(kernel: NetlinkSocket, own: bytes, own_port: int, peer: bytes, peer_po
     """
     wanted = _ID.pack(own_port, peer_port, own, peer, _ANY)
     request = _REQUEST.pack(Family.of(own).af, socket.IPPROTO_TCP, _ANY) + wanted
-    response = kernel.request(_BY_FAMILY, request, length=1024)
+    response = kernel.request(uapi.SOCK_DIAG_BY_FAMILY, request, length=1024)
     family, state, found = _FOUND.unpack_from(response, HEADER.size)
     # Without such a connection the lookup finds the listener. The cookie in the found ID keeps the
     # second lookup from doing so.
-    if state != _LISTEN:
+    if state != uapi.TCP_LISTEN:
         request = _REQUEST.pack(family, socket.IPPROTO_TCP, _ANY) + found
-        kernel.request(_DESTROY, request, ACK, length=1024)
+        kernel.request(uapi.SOCK_DESTROY, request, uapi.NLM_F_ACK, length=1024)

@@ -7,22 +7,23 @@ import struct
 from pathlib import Path
 from typing import Final
 
+from weftnet.linux import uapi
 from weftnet.linux.netlink import HEADER, read_attributes
-from weftnet.linux.rtnetlink import GETSTATS, Request, RouteSocket
+from weftnet.linux.rtnetlink import Request, RouteSocket
 
 _COUNTERS: Final = Path("/proc/net/dev")
 #: if_stats_msg: interface index, and the mask of the attributes to return.
 _STATS: Final = struct.Struct("=4xII")
-_LINK_64: Final = 1
+_ONLY_LINK_64: Final = 1 << (uapi.IFLA_STATS_LINK_64 - 1)
 #: rtnl_link_stats64, up to rx_bytes.
 _RECEIVED: Final = struct.Struct("=16xQ")
 
 
 def received_bytes(netlink: RouteSocket, index: int) -> int:
     """Return the bytes that one interface has received, 0 if it is gone. Raises NetlinkError."""
-    request = Request(GETSTATS, _STATS.pack(index, _LINK_64), f"device {index}")
+    request = Request(uapi.RTM_GETSTATS, _STATS.pack(index, _ONLY_LINK_64), f"device {index}")
     for message in netlink.one(request, errno.ENODEV).found:
-        counters = read_attributes(message[HEADER.size + _STATS.size :])[_LINK_64]
+        counters = read_attributes(message[HEADER.size + _STATS.size :])[uapi.IFLA_STATS_LINK_64]
         return int(_RECEIVED.unpack_from(counters)[0])
     return 0
 

@@ -13,6 +13,7 @@ from typing import Final
 from weftnet.base.errors import NetlinkError, PlatformError
 from weftnet.base.ip import Family
 from weftnet.linux import link_requests as req
+from weftnet.linux import uapi
 from weftnet.linux.addresses import LinkAddress, list_addresses
 from weftnet.linux.devices import index_of
 from weftnet.linux.links import Link, find_link_of, read_link
@@ -22,8 +23,9 @@ from weftnet.linux.rtnetlink import RouteSocket
 #: Most addresses of one family.
 ADDRESSES_MAX: Final = 2
 #: IFA_F_TEMPORARY (for IPv4: SECONDARY), DADFAILED, DEPRECATED and TENTATIVE.
-_UNSTABLE: Final = 0x01 | 0x08 | 0x20 | 0x40
-_TEMPORARY: Final = 0x01
+_UNSTABLE: Final = (
+    uapi.IFA_F_TEMPORARY | uapi.IFA_F_DADFAILED | uapi.IFA_F_DEPRECATED | uapi.IFA_F_TENTATIVE
+)
 _LAST_RANK: Final = 4
 #: Kinds of interfaces that mostly have the addresses of containers' gateways, or of Services.
 _INWARD: Final = ("bridge", "dummy")
@@ -97,7 +99,7 @@ def _links(netlink: RouteSocket) -> Iterator[Link]:
 def _is_fit(found: LinkAddress, in_use: Collection[str]) -> bool:
     if str(found.address.ip) not in in_use:
         return not (found.scope or found.flags & _UNSTABLE)
-    return Family.of(found.address) is Family.IPV4 or not found.flags & _TEMPORARY
+    return Family.of(found.address) is Family.IPV4 or not found.flags & uapi.IFA_F_TEMPORARY
 
 
 def _rank(

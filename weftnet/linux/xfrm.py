@@ -25,15 +25,14 @@ from typing import Final
 import msgspec
 
 from weftnet.base.errors import NetlinkError
+from weftnet.linux import uapi
 from weftnet.linux.event_socket import EventSocket
 from weftnet.linux.netlink import (
-    ACK,
-    CREATE,
-    EXCL,
     HEADER,
     STATUS_LEN,
     NetlinkSocket,
     attribute,
+    group_mask,
     read_attributes,
 )
 
@@ -41,13 +40,8 @@ from weftnet.linux.netlink import (
 MARK: Final = 0x20000
 #: In a policy for incoming datagrams: any association of this router.
 ANY_SPI: Final = 0
-NETLINK_XFRM: Final = 6
-IPSEC_GROUPS: Final = 1 << 2 | 1 << 3  # XFRMNLGRP_SA, XFRMNLGRP_POLICY
-_NEWSA, _DELSA, _GETSA, _DELPOLICY, _GETPOLICY, _UPDPOLICY = 0x10, 0x11, 0x12, 0x14, 0x15, 0x19
-_TMPL, _AEAD, _MARK, _ESN, _SET_MARK, _SET_MARK_MASK = 5, 18, 21, 23, 29, 30
-_IN, _OUT = 0, 1
+IPSEC_GROUPS: Final = group_mask(uapi.XFRMNLGRP_SA) | group_mask(uapi.XFRMNLGRP_POLICY)
 _ESP, _UDP = socket.IPPROTO_ESP, socket.IPPROTO_UDP
-_FLAG_ESN: Final = 128
 _WINDOW: Final = 256
 _ALGORITHM: Final = b"rfc4106(gcm(aes))"
 _ICV_BITS: Final = 128
@@ -100,8 +94,8 @@ class Ipsec:
         self._reqid = _REQID | udp_port
         try:
             with ExitStack() as opened:
-                self._netlink = opened.enter_context(NetlinkSocket(NETLINK_XFRM))
-                self._events = EventSocket(NETLINK_XFRM, IPSEC_GROUPS)
+                self._netlink = opened.enter_context(NetlinkSocket(socket.NETLINK_XFRM))
+                self._events = EventSocket(socket.NETLINK_XFRM, IPSEC_GROUPS)
                 opened.pop_all()
         except OSError as err:
             raise _refusal("use", None, err.errno or 0) from err
@@ -147,16 +141,30 @@ class Ipsec:
             + _address(direction.source)
             + _NO_LIMIT
             + bytes(32 + 12)
-            + struct.pack("=IIHBBB7x", 0, self._reqid, socket.AF_INET, 0, 0, _FLAG_ESN)
+            + struct.pack(
+                "=IIHBBB7x",
+                0,
+                self._reqid,
+                socket.AF_INET,
+                uapi.XFRM_MODE_TRANSPORT,
+                0,
+                uapi.XFRM_STATE_ESN,
+            )
         )
         window = struct.pack("=6I", _WINDOW // 32, 0, 0, 0, 0, _WINDOW) + bytes(_WINDOW // 8)
-        body = bytearray(info) + attribute(_ESN, window)
+        body = bytearray(info) + attribute(uapi.XFRMA_REPLAY_ESN_VAL, window)
         if inbound:
             mark = struct.pack("=I", MARK)
-            body += attribute(_SET_MARK, mark) + attribute(_SET_MARK_MASK, mark)
-        body += attribute(_AEAD, aead)
+            body += attribute(uapi.XFRMA_SET_MARK, mark) + attribute(uapi.XFRMA_SET_MARK_MASK, mark)
+        body += attribute(uapi.XFRMA_ALG_AEAD, aead)
         try:
-            self._request("add association", direction, _NEWSA, CREATE | EXCL, body)
+            self._request(
+                "add association",
+                direction,
+                uapi.XFRM_MSG_NEWSA,
+                uapi.NLM_F_CREATE | uapi.NLM_F_EXCL,
+                body,
+            )
         finally:
             aead[:] = bytes(len(aead))
             body[:] = bytes(len(body))
@@ -171,35 +179,47 @@ class Ipsec:
             _selector(direction, self._port, inbound=inbound)
             + _NO_LIMIT
             + bytes(32)
-            + struct.pack("=IIBBBB4x", 0, 0, _IN if inbound else _OUT, 0, 0, 0)
+            + struct.pack(
+                "=IIBBBB4x",
+                0,
+                0,
+                uapi.XFRM_POLICY_IN if inbound else uapi.XFRM_POLICY_OUT,
+                uapi.XFRM_POLICY_ALLOW,
+                0,
+                0,
+            )
         )
         template = (
             _ident(direction.target, spi)
             + struct.pack("=H2x", socket.AF_INET)
             + _address(direction.source)
-            + struct.pack("=IBBBxIII", self._reqid, 0, 0, 0, *[2**32 - 1] * 3)
+            + struct.pack(
+                "=IBBBxIII", self._reqid, uapi.XFRM_MODE_TRANSPORT, 0, 0, *[2**32 - 1] * 3
+            )
         )
-        body = bytearray(info) + attribute(_TMPL, template)
-        self._request("require ESP", direction, _UPDPOLICY, CREATE, body)
+        body = bytearray(info) + attribute(uapi.XFRMA_TMPL, template)
+        self._request("require ESP", direction, uapi.XFRM_MSG_UPDPOLICY, uapi.NLM_F_CREATE, body)
 
     def remove(self, direction: Direction, spi: int) -> None:
         """Remove an association if it exists."""
         with suppress(NetlinkError):
-            self._request("remove association", direction, _DELSA, 0, _sa_id(direction, spi))
+            self._request(
+                "remove association", direction, uapi.XFRM_MSG_DELSA, 0, _sa_id(direction, spi)
+            )
 
     def allow(self, direction: Direction, *, inbound: bool) -> None:
         """Remove the policy that :meth:`require` added: VXLAN datagrams may pass unencrypted."""
         with suppress(NetlinkError):
             ident = self._policy_id(direction, inbound=inbound)
-            self._request("remove policy", direction, _DELPOLICY, 0, ident)
+            self._request("remove policy", direction, uapi.XFRM_MSG_DELPOLICY, 0, ident)
 
     def is_there(self, direction: Direction, spi: int) -> bool:
         """Return whether the kernel still has an association."""
-        return self._has(_GETSA, _sa_id(direction, spi))
+        return self._has(uapi.XFRM_MSG_GETSA, _sa_id(direction, spi))
 
     def is_required(self, direction: Direction, *, inbound: bool) -> bool:
         """Return whether the kernel still has the policy of :meth:`require`."""
-        return self._has(_GETPOLICY, self._policy_id(direction, inbound=inbound))
+        return self._has(uapi.XFRM_MSG_GETPOLICY, self._policy_id(direction, inbound=inbound))
 
     def test_support(self) -> None:
         """Test the kernel's IPsec by adding an unused association and removing it.
@@ -223,32 +243,32 @@ class Ipsec:
     def policies(self) -> dict[Policy, bytes]:
         """List the policies of all programs, each with the encoded ID that deletes it."""
         found = {}
-        for body in map(bytes, self._dump(_GETPOLICY)):
+        for body in map(bytes, self._dump(uapi.XFRM_MSG_GETPOLICY)):
             more = read_attributes(body[_POLICY_LEN:])
-            if _TMPL in more:
-                mark = more.get(_MARK, bytes(8))
+            if uapi.XFRMA_TMPL in more:
+                mark = more.get(uapi.XFRMA_MARK, bytes(8))
                 policy = Policy(
                     Direction(_dotted(body, 16), _dotted(body, 0)),
                     body[_SELECTOR_PROTOCOL_AT],
-                    _number(more[_TMPL], _TMPL_REQID_AT),
+                    _number(more[uapi.XFRMA_TMPL], _TMPL_REQID_AT),
                     (_number(mark, 0), _number(mark, 4)),
                 )
                 ident = body[:_SELECTOR_LEN] + struct.pack("=IB3x", 0, body[_POLICY_DIRECTION_AT])
-                found[policy] = ident + attribute(_MARK, mark)
+                found[policy] = ident + attribute(uapi.XFRMA_MARK, mark)
         return found
 
     def remove_policies(self, chosen: Callable[[Policy], bool]) -> int:
         """Remove some policies, of any program; return their number. Raises NetlinkError."""
         idents = [ident for policy, ident in self.policies().items() if chosen(policy)]
         for ident in idents:
-            self._request("remove policy", None, _DELPOLICY, 0, ident)
+            self._request("remove policy", None, uapi.XFRM_MSG_DELPOLICY, 0, ident)
         return len(idents)
 
     def remove_associations(self, chosen: Callable[[Association], bool]) -> int:
         """Remove some associations, of any program; return their number. Raises NetlinkError."""
         idents = [_sa_id(each.direction, each.spi) for each in self._associations() if chosen(each)]
         for ident in idents:
-            self._request("remove association", None, _DELSA, 0, ident)
+            self._request("remove association", None, uapi.XFRM_MSG_DELSA, 0, ident)
         return len(idents)
 
     def own_associations(self) -> list[Association]:
@@ -257,11 +277,11 @@ class Ipsec:
 
     def _associations(self) -> list[Association]:
         found = []
-        for body in self._dump(_GETSA):
+        for body in self._dump(uapi.XFRM_MSG_GETSA):
             association = Association(
                 Direction(_dotted(body, _SA_SOURCE_AT), _dotted(body, _SA_ID_AT)),
                 _number(body, _SA_REQID_AT),
-                body[_SA_ID_AT + 20] == _ESP and body[_SA_MODE_AT] == 0,
+                body[_SA_ID_AT + 20] == _ESP and body[_SA_MODE_AT] == uapi.XFRM_MODE_TRANSPORT,
                 int.from_bytes(body[_SA_ID_AT + 16 : _SA_ID_AT + 20], "big"),
             )
             found.append(association)
@@ -270,7 +290,9 @@ class Ipsec:
 
     def _policy_id(self, direction: Direction, *, inbound: bool) -> bytes:
         selector = _selector(direction, self._port, inbound=inbound)
-        return selector + struct.pack("=IB3x", 0, _IN if inbound else _OUT)
+        return selector + struct.pack(
+            "=IB3x", 0, uapi.XFRM_POLICY_IN if inbound else uapi.XFRM_POLICY_OUT
+        )
 
     # --- messages --------------------------------------------------------------------------------
 
@@ -278,7 +300,7 @@ class Ipsec:
         self, what: str, direction: Direction | None, kind: int, flags: int, body: bytes | bytearray
     ) -> None:
         try:  # read only the status: an error repeats the request with its key
-            self._netlink.request(kind, body, ACK | flags, length=STATUS_LEN)
+            self._netlink.request(kind, body, uapi.NLM_F_ACK | flags, length=STATUS_LEN)
         except OSError as err:
             raise _refusal(what, direction, err.errno or 0) from err
 

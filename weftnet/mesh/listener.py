@@ -26,8 +26,8 @@ BACKLOG: Final = 65536
 PAUSE_S: Final = 1.0
 #: The packet that every path of a family must pass, without the headers of IP and TCP.
 SEGMENT_LEN: Final = {Family.IPV4: 576 - 40, Family.IPV6: IPV6_MTU_MIN - 60}
-#: IPV6_ADDR_PREFERENCES and IPV6_PREFER_SRC_PUBLIC (RFC 5014).
-_ADDR_PREFERENCES, _PREFER_PUBLIC = 72, 2
+#: The socket option of RFC 5014, and its value for stable source addresses (linux/in6.h).
+_IPV6_ADDR_PREFERENCES, _IPV6_PREFER_SRC_PUBLIC = 72, 2
 
 Address = tuple[str, int]
 
@@ -153,7 +153,7 @@ def new_socket(family: Family) -> socket.socket:
         if family is Family.IPV6:
             raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             # a temporary address would expire under the connection
-            raw.setsockopt(socket.IPPROTO_IPV6, _ADDR_PREFERENCES, _PREFER_PUBLIC)
+            raw.setsockopt(socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _IPV6_PREFER_SRC_PUBLIC)
     except BaseException:
         raw.close()
         raise

@@ -39,6 +39,7 @@ from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall.expressions import match, payload
 from weftnet.host.firewall.ruleset import LOCAL_SET
 from weftnet.linux import netlink as nl
+from weftnet.linux import uapi
 from weftnet.linux.errors import lacks_resources
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import (
@@ -58,14 +59,17 @@ _FAMILY: Final = "ip"
 CHAIN_PREFIX: Final = "WEAVE"
 IPSEC_PREFIX: Final = "WEAVE-IPSEC"
 SET_PREFIX: Final = "weave-"
-#: IPSET_CMD_LIST, with the protocol version 6 and IPSET_FLAG_LIST_SETNAME in network byte order.
+#: The request that lists the names of all ipsets, without their elements.
 _LIST_SETS: Final = Request(
-    6 << 8 | 7,
-    bytes([socket.AF_INET, 0, 0, 0]) + nl.attribute(1, b"\6") + nl.attribute(0x4006, b"\0\0\0\2"),
+    uapi.NFNL_SUBSYS_IPSET << 8 | uapi.IPSET_CMD_LIST,
+    bytes([socket.AF_INET, 0, 0, 0])
+    + nl.attribute(uapi.IPSET_ATTR_PROTOCOL, bytes([uapi.IPSET_PROTOCOL_MIN]))
+    + nl.attribute(
+        uapi.IPSET_ATTR_FLAGS | uapi.NLA_F_NET_BYTEORDER, uapi.IPSET_FLAG_LIST_SETNAME.to_bytes(4)
+    ),
     "ipsets",
-    nl.DUMP,
+    uapi.NLM_F_DUMP,
 )
-_SETNAME: Final = 2
 _PORTS: Final = ("6783", "6784")
 #: Port of weaveDNS, which Weave Net opens for containers of Docker.
 _DNS: Final = 53
@@ -366,9 +370,12 @@ async def _listed(tool: str, table: str) -> str:
 
 
 def _sets() -> list[str]:
-    with RouteSocket(nl.NETFILTER) as netfilter:
+    with RouteSocket(uapi.NETLINK_NETFILTER) as netfilter:
         listed = netfilter.one(_LIST_SETS, errno.EINVAL).found  # a kernel without ipset has none
-    found = (nl.read_attributes(each[nl.HEADER.size + 4 :]).get(_SETNAME, b"") for each in listed)
+    found = (
+        nl.read_attributes(each[nl.HEADER.size + 4 :]).get(uapi.IPSET_ATTR_SETNAME, b"")
+        for each in listed
+    )
     return [name for name in map(nl.text_of, found) if is_set(name)]
 
 

@@ -32,7 +32,7 @@ from weftnet.base.ip import Family, pack, unpack
 from weftnet.base.log import kv
 from weftnet.base.reconciler import Reconciler
 from weftnet.base.threads import run_in_thread
-from weftnet.linux import tcp_abort
+from weftnet.linux import tcp_abort, uapi
 from weftnet.linux.addresses import host_addresses
 from weftnet.linux.netlink import NetlinkSocket
 from weftnet.linux.netns import Netns
@@ -279,7 +279,7 @@ class Revoker:
             if (netns := self._open_netns(unpack(address))) is None:
                 return None
             with netns:
-                return held.enter_context(netns.run(partial(NetlinkSocket, tcp_abort.SOCK_DIAG)))
+                return held.enter_context(netns.run(partial(NetlinkSocket, uapi.NETLINK_SOCK_DIAG)))
         except (OSError, WeftError) as err:
             log.debug("cannot abort a pod's sockets", extra=kv(err=str(err)))
             return None

@@ -13,13 +13,7 @@ import pytest
 from tests.host.firewall.tables import filled_table
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
-from weftnet.host.firewall import (
-    bridge_table,
-    direct_access,
-    multicast,
-    ruleset,
-    third_party,
-)
+from weftnet.host.firewall import bridge_table, direct_access, multicast, ruleset, third_party
 from weftnet.host.firewall.chain_analysis import Chain, Scope, judge, third_party_chains
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.chain_openings import edits, plan
@@ -27,6 +21,7 @@ from weftnet.host.firewall.chain_rules import listed_table
 from weftnet.host.firewall.firewall import desired_tables
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed, HostRules
+from weftnet.linux import uapi
 from weftnet.linux.packet_filter import nft, nft_events
 
 OVERLAY = Exposed(IPv4Interface("10.32.0.1/12"))
@@ -366,7 +361,7 @@ def test_decode_changes() -> None:
         "0800030000000000" "0c00040000000000" "00000002" "0800020000000000"
     )  # fmt: skip
     (change,) = nft_events.decode_changes(datagram)
-    assert change == nft_events.TableChange(nft_events.NEW_TABLE, 2, "foo", generation=3)
+    assert change == nft_events.TableChange(uapi.NFT_MSG_NEWTABLE, 2, "foo", generation=3)
     assert change.structural
     for end in range(len(datagram)):
         assert list(nft_events.decode_changes(datagram[:end])) == []

@@ -15,9 +15,10 @@ from tests.netns.flow_cache.network import HOSTS, PLANS, Network, flush_conntrac
 from tests.netns.stopping import killed, stopped
 from weftnet.base.ip import Family
 from weftnet.lab.vlan import load_program
+from weftnet.linux import uapi
 from weftnet.linux.netlink import attribute
 from weftnet.linux.packet_filter.revoked_flows import MARK
-from weftnet.linux.rtnetlink import NEWLINK, Request, RouteSocket
+from weftnet.linux.rtnetlink import Request, RouteSocket
 
 _POLICIES: Final = "/apis/networking.k8s.io/v1/networkpolicies"
 _XDP_PROGRAM, _IFLA_XDP = 6, 43
@@ -211,7 +212,9 @@ class DropByXdp(Change):
             link = struct.pack("=4xi8x", socket.if_nametoindex("eth0"))
             with RouteSocket() as netlink:
                 netlink.one(
-                    Request(NEWLINK, link + attribute(_IFLA_XDP, attribute(1, program)), "")
+                    Request(
+                        uapi.RTM_NEWLINK, link + attribute(_IFLA_XDP, attribute(1, program)), ""
+                    )
                 )
 
         network.pods[self.pod].call(attach)

@@ -27,9 +27,10 @@ from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
 from weftnet.lab.node import Node
 from weftnet.lab.plan import container_address6
-from weftnet.linux.netlink import ACK, NETFILTER, NetlinkSocket
+from weftnet.linux import uapi
+from weftnet.linux.netlink import NetlinkSocket
+from weftnet.linux.packet_filter.ctnetlink import GET_ENTRY
 from weftnet.linux.packet_filter.nft_counters import list_counters
-from weftnet.linux.rtnetlink import GETFLOW
 from weftnet.native.flows import count_tcx
 
 if TYPE_CHECKING:
@@ -61,7 +62,7 @@ TCP6_OVER_4, UDP6_OVER_4, LOCAL_TCP6, LOCAL_UDP6 = PLANS[10:14]
 TCP4_OVER_6, UDP4_OVER_6, TCP6_OVER_6, UDP6_OVER_6 = PLANS[14:]
 #: For a slow kernel.
 PATIENCE_S: Final = 300.0
-_DELETE_FLOW: Final = GETFLOW + 1
+_DELETE_FLOW: Final = GET_ENTRY + 1
 #: More than the times that a packet is queued on its way from pod to pod.
 _HOPS: Final = 8
 
@@ -199,8 +200,8 @@ class Network:
 
 def flush_conntrack(node: Node) -> None:
     """Do what ``conntrack -F`` does."""
-    with node.call(lambda: NetlinkSocket(NETFILTER)) as kernel:
-        kernel.request(_DELETE_FLOW, bytes(4), ACK)
+    with node.call(lambda: NetlinkSocket(uapi.NETLINK_NETFILTER)) as kernel:
+        kernel.request(_DELETE_FLOW, bytes(4), uapi.NLM_F_ACK)
 
 
 def use_tcx(pod: Container) -> None:

@@ -21,7 +21,8 @@ from tests.waiting import until
 from weftnet.base.errors import NftError
 from weftnet.base.ip import pack
 from weftnet.lab.lab import Lab
-from weftnet.linux.netlink import NETFILTER, NetlinkSocket
+from weftnet.linux import uapi
+from weftnet.linux.netlink import NetlinkSocket
 from weftnet.linux.packet_filter import nft
 
 UNSHARE = ("unshare", "--user", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc")
@@ -74,7 +75,10 @@ async def networks_are_isolated_and_status_names_the_costs() -> None:
 
 async def a_small_buffer_is_named() -> None:
     largest = 2 * int(await anyio.Path("/proc/sys/net/core/wmem_max").read_text())
-    with NetlinkSocket(NETFILTER) as kernel, pytest.raises(OSError, match=r"raise .*wmem_max"):
+    with (
+        NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel,
+        pytest.raises(OSError, match=r"raise .*wmem_max"),
+    ):
         kernel.transact([(0, 0, bytes(largest))])
     where = {"family": "ip", "table": "t"}
     rule = {"add": {"rule": where | {"chain": "c", "comment": "x" * 120, "expr": []}}}

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from weftnet.base.errors import ConfigError, StartRefusedError
+from weftnet.linux import uapi
 from weftnet.linux.syscalls import setns
 
 UNIT: Final = "weft.service"
@@ -22,7 +23,6 @@ UNIT: Final = "weft.service"
 SPLIT_UNITS: Final = ("weft-control.service", "weft-router.service")
 #: Begins a message that is not the reason of a failed start.
 WARNING: Final = "warning: "
-_CLONE_NEWNS: Final = 0x20000
 _POLL_S: Final = 0.1
 #: An older error in the journal may be that of another failure.
 _RECENT_S: Final = 60.0
@@ -189,7 +189,7 @@ def enter_host_mounts() -> None:
         is_same = Path("/proc/1/root").samefile("/") and _shares("net")
         if _BOOTED.is_dir() and is_same and not _shares("mnt"):
             with Path("/proc/1/ns/mnt").open("rb") as namespace:
-                setns(namespace.fileno(), _CLONE_NEWNS)
+                setns(namespace.fileno(), uapi.CLONE_NEWNS)
 
 
 def _shares(namespace: str) -> bool:

@@ -17,11 +17,17 @@ from typing import Final
 
 import anyio
 
-#: IN_CLOSE_WRITE, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE, IN_DELETE_SELF, IN_ONLYDIR.
-_MASK: Final = 0x8 | 0x40 | 0x80 | 0x100 | 0x200 | 0x400 | 0x01000000
-_IN_MOVED_TO: Final = 0x80
-_IN_DELETE: Final = 0x200
-_IN_IGNORED: Final = 0x8000
+from weftnet.linux import uapi
+
+_MASK: Final = (
+    uapi.IN_CLOSE_WRITE
+    | uapi.IN_MOVED_FROM
+    | uapi.IN_MOVED_TO
+    | uapi.IN_CREATE
+    | uapi.IN_DELETE
+    | uapi.IN_DELETE_SELF
+    | uapi.IN_ONLYDIR
+)
 #: struct inotify_event: watch, mask, cookie, length of the name that follows.
 _EVENT: Final = struct.Struct("iIII")
 _READ_LEN: Final = 1 << 16
@@ -58,7 +64,7 @@ class PathWatch:
     def watch_arrivals(self, directory: Path) -> None:
         """Replace the watched paths by all files that are renamed into an existing directory."""
         self.watch(())
-        watch = _libc.inotify_add_watch(self._fd, os.fsencode(directory), _IN_MOVED_TO)
+        watch = _libc.inotify_add_watch(self._fd, os.fsencode(directory), uapi.IN_MOVED_TO)
         self._names, self._blind = {watch: {}}, watch < 0
 
     def _add(self, path: Path) -> None:
@@ -103,11 +109,11 @@ class PathWatch:
             offset += _EVENT.size + length
             name = events[offset - length : offset].rstrip(b"\0")
             names = self._names.get(watch)
-            if names is None and mask & _IN_IGNORED:
+            if names is None and mask & uapi.IN_IGNORED:
                 continue  # the echo of a watch that was removed here
             if not name or (names is not None and (not names or name in names)):
                 changed = True
-            if mask & _IN_DELETE and names and name in names:
+            if mask & uapi.IN_DELETE and names and name in names:
                 self._deleted.add(names[name])
         return changed
 

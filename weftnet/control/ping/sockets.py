@@ -23,18 +23,18 @@ from weftnet.base.names import PeerName
 from weftnet.base.threads import run_in_thread
 from weftnet.control.ping import frames
 from weftnet.control.ping.frames import Reply
-from weftnet.linux import socket_filter
+from weftnet.linux import socket_filter, uapi
 from weftnet.linux.socket_filter import ACCEPT, DROP, Instruction, load_byte, load_half, skip
 
 FRAMES_PER_S: Final = 500
 _KIND: Final = socket.SOCK_RAW | socket.SOCK_NONBLOCK
-_ETH_P_ALL: Final = 3
-_SOL_PACKET: Final = 263
-_IGNORE_OUTGOING: Final = 23
-_SO_TIMESTAMPING: Final = 37
 #: SOF_TIMESTAMPING_: SOFTWARE and RX_SOFTWARE; SOFTWARE, TX_SCHED and OPT_TSONLY.
-_STAMP_RECEIVED: Final = 1 << 4 | 1 << 3
-_STAMP_SENT: Final = 1 << 4 | 1 << 8 | 1 << 11
+_STAMP_RECEIVED: Final = uapi.SOF_TIMESTAMPING_SOFTWARE | uapi.SOF_TIMESTAMPING_RX_SOFTWARE
+_STAMP_SENT: Final = (
+    uapi.SOF_TIMESTAMPING_SOFTWARE
+    | uapi.SOF_TIMESTAMPING_TX_SCHED
+    | uapi.SOF_TIMESTAMPING_OPT_TSONLY
+)
 _TIMESPEC: Final = struct.Struct("@ll")
 _READ_LEN: Final = 512
 _READS_MAX: Final = 64
@@ -45,7 +45,7 @@ _PINGS: Final = (
 )
 #: ARP, and neighbour advertisements.
 _NEIGHBOURS: Final = (
-    *(load_half(12), skip(0x0806, other=1), ACCEPT, skip(0x86DD, equal=1), DROP),
+    *(load_half(12), skip(uapi.ETH_P_ARP, other=1), ACCEPT, skip(uapi.ETH_P_IPV6, equal=1), DROP),
     *(load_byte(20), skip(socket.IPPROTO_ICMPV6, equal=1), DROP),
     *(load_byte(54), skip(frames.ADVERTISEMENT, equal=1), DROP, ACCEPT),
 )
@@ -78,7 +78,7 @@ class SocketProber:
         self._ourself, self._port, self._bridge = ourself, port, bridge
         # a socket of its own, since the event loop takes a waiting timestamp for an error
         self._sender = resources.enter_context(socket.socket(socket.AF_PACKET, _KIND))
-        self._sender.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPING, _STAMP_SENT)
+        self._sender.setsockopt(socket.SOL_SOCKET, uapi.SO_TIMESTAMPING, _STAMP_SENT)
         self.receivers = (
             _receiver(port, _PINGS, resources),
             neighbour_socket(bridge, resources),
@@ -179,9 +179,9 @@ def neighbour_socket(device: str, resources: ExitStack) -> socket.socket:
 def _receiver(device: str, program: Sequence[Instruction], resources: ExitStack) -> socket.socket:
     sock = resources.enter_context(socket.socket(socket.AF_PACKET, _KIND))
     socket_filter.attach(sock, program)
-    sock.setsockopt(_SOL_PACKET, _IGNORE_OUTGOING, 1)
-    sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPING, _STAMP_RECEIVED)
-    sock.bind((device, _ETH_P_ALL))  # for a single type, the bridge would take the frames first
+    sock.setsockopt(uapi.SOL_PACKET, uapi.PACKET_IGNORE_OUTGOING, 1)
+    sock.setsockopt(socket.SOL_SOCKET, uapi.SO_TIMESTAMPING, _STAMP_RECEIVED)
+    sock.bind((device, uapi.ETH_P_ALL))  # for a single type, the bridge would take the frames first
     return sock
 
 
@@ -189,7 +189,7 @@ def _read(sock: socket.socket, flags: int = 0) -> tuple[bytes, int]:
     """Return the beginning of a frame, and its time in ns."""
     frame, extras, _, _ = sock.recvmsg(_READ_LEN, _READ_LEN, flags)
     for level, kind, data in extras:
-        if (level, kind) == (socket.SOL_SOCKET, _SO_TIMESTAMPING):
+        if (level, kind) == (socket.SOL_SOCKET, uapi.SO_TIMESTAMPING):
             seconds, ns = _TIMESPEC.unpack_from(data)
             return frame, seconds * 10**9 + ns
     return frame, time.time_ns()

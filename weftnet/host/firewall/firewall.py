@@ -45,6 +45,7 @@ from weftnet.host.firewall.chain_editors import by_table, read_table
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.chain_openings import plan
 from weftnet.host.firewall.ruleset import Exposed, HostRules
+from weftnet.linux import uapi
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import legacy_in_use
 from weftnet.linux.packet_filter.nft import Command
@@ -65,10 +66,13 @@ _REPAIRS_MAX: Final = 20
 #: Reading so many third-party rules earns a second of rest, in which their changes wait.
 _RULES_PER_S: Final = 2000
 #: The families of the node's tables, with their numbers in notifications.
-TABLE_FAMILIES: Final = {Family.IPV4.nft: 2, bridge_table.FAMILY: 7, Family.IPV6.nft: 10}
+TABLE_FAMILIES: Final = {
+    Family.IPV4.nft: uapi.NFPROTO_IPV4,
+    bridge_table.FAMILY: uapi.NFPROTO_BRIDGE,
+    Family.IPV6.nft: uapi.NFPROTO_IPV6,
+}
 #: So many of the longest elements fit a netlink attribute.
 _ELEMENTS_MAX: Final = 700
-_INET: Final = 1
 
 
 def desired_tables(
@@ -246,7 +250,7 @@ class Firewall:
             # a third-party chain may have begun to drop packets
             or (
                 change.structural
-                and (is_our_family or change.family == _INET)
+                and (is_our_family or change.family == uapi.NFPROTO_INET)
                 and change.table
                 not in (
                     ruleset.POLICY_TABLE,

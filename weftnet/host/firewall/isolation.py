@@ -46,6 +46,7 @@ from weftnet.host.firewall.network_spans import (
 )
 from weftnet.host.firewall.ruleset import LINK_LOCAL, HostRules
 from weftnet.host.joined_bridges import THEIR_END
+from weftnet.linux import uapi
 from weftnet.linux.devices import PORT
 from weftnet.linux.packet_filter.nft import Command
 
@@ -62,10 +63,12 @@ _FROM_CLOSED, _TO_CLOSED = match(_IN, f"@{sets.CLOSED}"), match(_OUT, f"@{sets.C
 _FOR_HOST: Final = meta("pkttype", "host")
 # Kernels look behind one VLAN tag or two, and a receiver strips any number of tags with VLAN 0.
 _ETHER_TYPE: Final = payload("ether", "type")
-_TAGS: Final = {"set": [0x8100, 0x88A8]}
+_TAGS: Final = {"set": [uapi.ETH_P_8021Q, uapi.ETH_P_8021AD]}
 _IS_TAGGED: Final = match(_ETHER_TYPE, _TAGS)
 _HAS_SECOND_TAG: Final = match({"payload": {"base": "ll", "offset": 128, "len": 16}}, _TAGS)
-_IS_OTHER: Final = match(_ETHER_TYPE, {"set": [0x0800, 0x0806, 0x86DD]}, "!=")
+_IS_OTHER: Final = match(
+    _ETHER_TYPE, {"set": [uapi.ETH_P_IP, uapi.ETH_P_ARP, uapi.ETH_P_IPV6]}, "!="
+)
 _ICMPV6: Final = (meta("protocol", "ip6"), meta("l4proto", socket.IPPROTO_ICMPV6))
 _TYPE: Final = transport_bytes(0, 1)
 _SOLICITATION, _ADVERTISEMENT = 135, 136

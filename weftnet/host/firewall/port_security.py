@@ -23,6 +23,7 @@ from weftnet.host.firewall import port_sets
 from weftnet.host.firewall.expressions import address_type, match, payload
 from weftnet.host.firewall.ports import Ports
 from weftnet.host.firewall.ruleset import HostRules
+from weftnet.linux import uapi
 from weftnet.linux.packet_filter.nft import Command
 
 CHAIN: Final = "port-security"
@@ -32,7 +33,7 @@ _UNSPECIFIED: Final = "0.0.0.0"
 _BROADCAST: Final = "255.255.255.255"
 _DHCP_SERVER: Final = 67
 #: The EtherTypes of 802.1Q and 802.1ad.
-_VLAN_TAGS: Final = (0x8100, 0x88A8)
+_VLAN_TAGS: Final = (uapi.ETH_P_8021Q, uapi.ETH_P_8021AD)
 _IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
 
 

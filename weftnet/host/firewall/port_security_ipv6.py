@@ -16,6 +16,7 @@ Ref: RFC 4861 §4 (messages), RFC 6980 (fragments), RFC 7527 §4 (nonce).
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator
 from ipaddress import IPv6Address
 from typing import Any, Final
@@ -36,7 +37,6 @@ ENTRY: Final[_Rule] = ("IPv6", [_IS_IPV6, {"goto": {"target": _PACKETS}}])
 
 _ROUTER_SOLICITATION, _SOLICITATION, _ADVERTISEMENT, _REDIRECT = 133, 135, 136, 137
 _MLD_REPORTS: Final = (131, 132, 143)
-_ICMPV6: Final = 58
 #: Bytes of a router solicitation, and of a neighbour's message, without options; and of one option.
 _ROUTER_LEN, _NEIGHBOUR_LEN, _OPTION_LEN = 8, 24, 8
 _TYPE: Final = transport_bytes(0, 1)
@@ -69,7 +69,7 @@ def chains(ports: Ports) -> dict[str, list[_Rule]]:
 
 
 def _packets() -> Iterator[_Rule]:
-    source, is_icmp = payload("ip6", "saddr"), match(_L4PROTO, _ICMPV6)
+    source, is_icmp = payload("ip6", "saddr"), match(_L4PROTO, socket.IPPROTO_ICMPV6)
     unspecified = [match(source, "::"), is_icmp]
     solicitations = match(_TYPE, {"set": [_ROUTER_SOLICITATION, _SOLICITATION]})
     yield "solicitations from ::", [*unspecified, solicitations, _goto(_DISCOVERY)]
@@ -78,7 +78,7 @@ def _packets() -> Iterator[_Rule]:
     yield "IPv6 of another's address", [is_other, *_DROP]
     offset = {"exthdr": {"name": "frag", "field": "frag-off"}}
     yield "later fragments", [_IS_IPV6, match(offset, 0, "!="), _ACCEPT]
-    yield "other protocols", [match(_L4PROTO, _ICMPV6, "!="), _ACCEPT]
+    yield "other protocols", [match(_L4PROTO, socket.IPPROTO_ICMPV6, "!="), _ACCEPT]
     discovery = {"range": [_ROUTER_SOLICITATION, _REDIRECT]}
     yield "other ICMPv6", [is_icmp, match(_TYPE, discovery, "!="), _ACCEPT]
     yield "discovery, or unreadable", [_goto(_DISCOVERY)]
@@ -86,7 +86,10 @@ def _packets() -> Iterator[_Rule]:
 
 def _discovery() -> Iterator[_Rule]:
     length = payload("ip6", "length")
-    yield "extension headers", [match(payload("ip6", "nexthdr"), _ICMPV6, "!="), *_DROP]
+    yield (
+        "extension headers",
+        [match(payload("ip6", "nexthdr"), socket.IPPROTO_ICMPV6, "!="), *_DROP],
+    )
     to_routers = [match(_TYPE, _ROUTER_SOLICITATION), match(length, _ROUTER_LEN)]
     yield "router solicitations", [*to_routers, _ACCEPT]
     neighbours = match(_TYPE, {"set": [_SOLICITATION, _ADVERTISEMENT]})

@@ -19,14 +19,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from weftnet.host.joined_bridges import (
-    FORWARDING,
-    LISTENING,
-    OUR_END,
-    without_forward_delay,
-)
+from weftnet.host.joined_bridges import FORWARDING, LISTENING, OUR_END, without_forward_delay
 from weftnet.linux import link_requests as req
 from weftnet.linux import rtnetlink as rt
+from weftnet.linux import uapi
 from weftnet.linux.devices import PORT, index_of
 from weftnet.linux.link_events import LinkChange, read_change
 from weftnet.linux.link_requests import BridgeOption, PortOption
@@ -41,10 +37,8 @@ _PAIRED: Final = "veth"
 _TUN: Final = "tun"
 #: ifinfomsg: family, index.
 _LINK: Final = struct.Struct("=B3xi8x")
-_IFLA_AF_SPEC, _IFLA_EXT_MASK, _VLAN_INFO = 26, 29, 2
-_WITH_VLANS: Final = 2
 #: Flag of the VLAN to which untagged frames belong.
-_UNTAGGED: Final = 2
+_UNTAGGED: Final = uapi.BRIDGE_VLAN_INFO_PVID
 
 
 class Role(Enum):
@@ -220,13 +214,19 @@ def _vlans(host: RouteSocket, port: int, bridge: int) -> frozenset[int] | None:
     (device,) = host.listed(req.get_link_of(bridge), read_device)
     if not device.bridge_options.get(BridgeOption.VLAN_FILTERING):
         return None
-    body = _LINK.pack(socket.AF_BRIDGE, 0) + attribute(_IFLA_EXT_MASK, _WITH_VLANS)
+    body = _LINK.pack(socket.AF_BRIDGE, 0) + attribute(uapi.IFLA_EXT_MASK, uapi.RTEXT_FILTER_BRVLAN)
     members = b"".join(
-        read_attributes(each[HEADER.size + _LINK.size :]).get(_IFLA_AF_SPEC, b"")
-        for each in host.one(rt.Request(rt.GETLINK, body, "VLANs of ports", rt.DUMP)).found
+        read_attributes(each[HEADER.size + _LINK.size :]).get(uapi.IFLA_AF_SPEC, b"")
+        for each in host.one(
+            rt.Request(uapi.RTM_GETLINK, body, "VLANs of ports", uapi.NLM_F_DUMP)
+        ).found
         if _LINK.unpack_from(each, HEADER.size)[1] == port
     )
-    vlans = (struct.unpack("=HH", one) for key, one in each_attribute(members) if key == _VLAN_INFO)
+    vlans = (
+        struct.unpack("=HH", one)
+        for key, one in each_attribute(members)
+        if key == uapi.IFLA_BRIDGE_VLAN_INFO
+    )
     return frozenset(0 if flags & _UNTAGGED else vid for flags, vid in vlans)
 
 

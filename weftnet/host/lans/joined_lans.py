@@ -29,7 +29,7 @@ from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.lans.bridge_ports import BridgePort, BridgePorts, Role
 from weftnet.host.lans.loop_guard import LanConnection, LoopGuard
 from weftnet.host.lans.loop_probe import ETHER_TYPE, IDENT_LEN, Phase
-from weftnet.linux import socket_filter
+from weftnet.linux import socket_filter, uapi
 from weftnet.linux.devices import PORT
 from weftnet.linux.link_events import LinkEvents, changes
 from weftnet.linux.socket_filter import Instruction
@@ -45,10 +45,6 @@ _LOCAL_MAC: Final = b"\x06"
 _VLANS_MAX: Final = 32
 #: How long a loop that the node must not break is reported after its last probe.
 _REPORT_S: Final = 10.0
-_ETH_P_ALL: Final = 3
-_SOL_PACKET: Final = 263
-_AUXDATA: Final = 8
-_IGNORE_OUTGOING: Final = 23
 _TYPE_OFFSET: Final = 12
 #: Room for a few frames. In a loop thousands arrive each second, and one of them is enough.
 _BUFFER_LEN: Final = 8192
@@ -58,7 +54,6 @@ _FRAMES_MAX: Final = 32
 _TO_ALL: Final = (0xFF, 0x33)
 #: tpacket_auxdata: status, 12 bytes, tag, 2 bytes. The kernel delivers a frame without its tag.
 _AUX: Final = struct.Struct("=I12xHxx")
-_IS_TAGGED: Final = 1 << 4
 _VLAN_MASK: Final = 0xFFF
 
 
@@ -98,10 +93,10 @@ class ProbeSocket:
         self._socket = socket.socket(socket.AF_PACKET, kind, 0)
         try:
             self.ignore_vlans(known)
-            self._socket.setsockopt(_SOL_PACKET, _IGNORE_OUTGOING, 1)
-            self._socket.setsockopt(_SOL_PACKET, _AUXDATA, 1)
+            self._socket.setsockopt(uapi.SOL_PACKET, uapi.PACKET_IGNORE_OUTGOING, 1)
+            self._socket.setsockopt(uapi.SOL_PACKET, uapi.PACKET_AUXDATA, 1)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_LEN)
-            self._socket.bind((interface, _ETH_P_ALL))
+            self._socket.bind((interface, uapi.ETH_P_ALL))
         except BaseException:
             self._socket.close()
             raise
@@ -140,7 +135,7 @@ class ProbeSocket:
             except OSError:  # the interface went down, which the kernel reports once
                 continue
             status, tag = _AUX.unpack(extra[0][2]) if extra else (0, 0)
-            yield frame, tag & _VLAN_MASK if status & _IS_TAGGED else 0
+            yield frame, tag & _VLAN_MASK if status & uapi.TP_STATUS_VLAN_VALID else 0
 
 
 class JoinedLans:

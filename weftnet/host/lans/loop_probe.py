@@ -25,8 +25,9 @@ from typing import Final, Self
 
 import msgspec
 
+from weftnet.linux import uapi
+
 ETHER_TYPE: Final = 0x88B5
-_VLAN: Final = 0x8100
 IDENT_LEN: Final = 8
 _HEADER_LEN: Final = 14
 _FRAME_LEN: Final = 60
@@ -65,7 +66,7 @@ class Probe(msgspec.Struct, frozen=True):
         body = _BODY.pack(
             *(_MAGIC, _VERSION, self.phase, self.peer, self.joined_ms, self.ident, sent_us)
         )
-        tag = struct.pack("!HH", _VLAN, vlan) if vlan else b""
+        tag = struct.pack("!HH", uapi.ETH_P_8021Q, vlan) if vlan else b""
         head = _TO_ALL + source + tag + ETHER_TYPE.to_bytes(2, "big")
         return (head + body).ljust(_FRAME_LEN, b"\0")
 

@@ -26,34 +26,29 @@ from typing import TYPE_CHECKING, Final
 
 from weftnet.base.ip import Address, Family, pack, unpack
 from weftnet.base.log import kv
-from weftnet.linux.netlink import ACK, NETFILTER, NetlinkSocket, attribute, read_attributes
+from weftnet.linux import uapi
+from weftnet.linux.netlink import NetlinkSocket, attribute, read_attributes
+from weftnet.linux.packet_filter.ctnetlink import ADDRESS_ATTRIBUTES, DELETE_ENTRY, GET_ENTRY
 from weftnet.linux.packet_filter.nft_netlink import nested
-from weftnet.linux.rtnetlink import GETFLOW
 
 if TYPE_CHECKING:
     from weftnet.native.conntrack import DumpSearch
 
 log = logging.getLogger(__name__)
 
-_DELETE: Final = GETFLOW + 1
 _COUNT: Final = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 #: Filtered dumps are faster than a whole one up to this number, with so many entries for each.
 _DUMPS_MAX, _ENTRIES_PER_DUMP = 4, 5000
 #: Offsets of a message's nfgenmsg, which has the family, and of its attributes.
 _FAMILY_AT, _ATTRIBUTES_AT = 16, 20
-#: Attributes of an entry, of its two tuples, and of a tuple's transport part.
-_ORIGINAL, _REPLY, _ZONE, _FILTER = 1, 2, 18, 25
-_ADDRESSES, _TRANSPORT = 1, 2
-_PROTOCOL, _FROM_PORT, _TO_PORT = 1, 2, 3
-_IPV4_SOURCE, _IPV6_SOURCE = 1, 3
 #: For a search that may ignore entries with any usual mark.
 _NO_MARK: Final = 0xFFFFFFFF
-#: The fields of a tuple that a filter compares.
-_BY_SOURCE, _BY_PROTOCOL, _BY_TO_PORT = 0x1, 0x8, 0x20
 #: The source address in a tuple of each family, after the headers of its part and its attribute.
 _SOURCES: Final = [
-    re.compile(re.escape(nested(_ADDRESSES, each * 2)[:8]) + b"(.{%d})" % len(each[4:]), re.DOTALL)
-    for each in (attribute(_IPV4_SOURCE, bytes(4)), attribute(_IPV6_SOURCE, bytes(16)))
+    re.compile(
+        re.escape(nested(uapi.CTA_TUPLE_IP, each * 2)[:8]) + b"(.{%d})" % len(each[4:]), re.DOTALL
+    )
+    for each in (attribute(uapi.CTA_IP_V4_SRC, bytes(4)), attribute(uapi.CTA_IP_V6_SRC, bytes(16)))
 ]
 
 _Attributes = dict[int, bytes]
@@ -67,16 +62,24 @@ def delete_flows(*ports: int, is_destination: Callable[[str], bool] = lambda _: 
     packed = {port.to_bytes(2, "big") for port in ports}
 
     def is_wanted(entry: _Attributes) -> bool:
-        transport = _part(entry[_ORIGINAL], _TRANSPORT)
-        if transport[_PROTOCOL][0] != socket.IPPROTO_UDP or transport[_TO_PORT] not in packed:
+        transport = _part(entry[uapi.CTA_TUPLE_ORIG], uapi.CTA_TUPLE_PROTO)
+        if (
+            transport[uapi.CTA_PROTO_NUM][0] != socket.IPPROTO_UDP
+            or transport[uapi.CTA_PROTO_DST_PORT] not in packed
+        ):
             return False
-        _, destination = _part(entry[_ORIGINAL], _ADDRESSES).values()
+        _, destination = _part(entry[uapi.CTA_TUPLE_ORIG], uapi.CTA_TUPLE_IP).values()
         return is_destination(unpack(destination))
 
-    udp = attribute(_PROTOCOL, bytes([socket.IPPROTO_UDP]))
-    parts = (nested(_TRANSPORT, udp, attribute(_TO_PORT, port)) for port in [*packed][:_DUMPS_MAX])
-    fields = _BY_PROTOCOL | _BY_TO_PORT
-    dumps = [_filter(family, _ORIGINAL, part, fields) for part in parts for family in Family]
+    udp = attribute(uapi.CTA_PROTO_NUM, bytes([socket.IPPROTO_UDP]))
+    parts = (
+        nested(uapi.CTA_TUPLE_PROTO, udp, attribute(uapi.CTA_PROTO_DST_PORT, port))
+        for port in [*packed][:_DUMPS_MAX]
+    )
+    fields = uapi.CTA_FILTER_F_CTA_PROTO_NUM | uapi.CTA_FILTER_F_CTA_PROTO_DST_PORT
+    dumps = [
+        _filter(family, uapi.CTA_TUPLE_ORIG, part, fields) for part in parts for family in Family
+    ]
     return _delete(packed, _cheapest(dumps), is_wanted)
 
 
@@ -88,9 +91,11 @@ def delete_translated_flows(addresses: Iterable[str], port: int) -> int:
     packed = set(map(pack, addresses))
 
     def is_wanted(entry: _Attributes) -> bool:
-        _, destination = _part(entry[_ORIGINAL], _ADDRESSES).values()
-        responder, _ = _part(entry[_REPLY], _ADDRESSES).values()
-        to_port = _part(entry[_ORIGINAL], _TRANSPORT).get(_TO_PORT) == port.to_bytes(2, "big")
+        _, destination = _part(entry[uapi.CTA_TUPLE_ORIG], uapi.CTA_TUPLE_IP).values()
+        responder, _ = _part(entry[uapi.CTA_TUPLE_REPLY], uapi.CTA_TUPLE_IP).values()
+        to_port = _part(entry[uapi.CTA_TUPLE_ORIG], uapi.CTA_TUPLE_PROTO).get(
+            uapi.CTA_PROTO_DST_PORT
+        ) == port.to_bytes(2, "big")
         return to_port and destination in packed and responder != destination
 
     return _delete([port.to_bytes(2, "big")], [_head()] if packed else [], is_wanted)
@@ -111,21 +116,25 @@ def translated_source(source: tuple[Address, int], target: tuple[Address, int]) 
 
     The kernel keeps an entry only once a packet has passed all hooks. Blocks; raises OSError.
     """
-    first = _IPV4_SOURCE if source[0].version == 4 else _IPV6_SOURCE
-    addresses = (attribute(first, source[0].packed), attribute(first + 1, target[0].packed))
+    of_source, of_target = ADDRESS_ATTRIBUTES[Family.of(source[0])]
+    addresses = (attribute(of_source, source[0].packed), attribute(of_target, target[0].packed))
     ports = (
-        attribute(_FROM_PORT, source[1].to_bytes(2)),
-        attribute(_TO_PORT, target[1].to_bytes(2)),
+        attribute(uapi.CTA_PROTO_SRC_PORT, source[1].to_bytes(2)),
+        attribute(uapi.CTA_PROTO_DST_PORT, target[1].to_bytes(2)),
     )
-    udp = attribute(_PROTOCOL, bytes([socket.IPPROTO_UDP]))
-    flow = nested(_ORIGINAL, nested(_ADDRESSES, *addresses), nested(_TRANSPORT, udp, *ports))
+    udp = attribute(uapi.CTA_PROTO_NUM, bytes([socket.IPPROTO_UDP]))
+    flow = nested(
+        uapi.CTA_TUPLE_ORIG,
+        nested(uapi.CTA_TUPLE_IP, *addresses),
+        nested(uapi.CTA_TUPLE_PROTO, udp, *ports),
+    )
     try:
-        with NetlinkSocket(NETFILTER) as kernel:
-            message = kernel.request(GETFLOW, _head(Family.of(source[0]).af) + flow, length=1024)
+        with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
+            message = kernel.request(GET_ENTRY, _head(Family.of(source[0]).af) + flow, length=1024)
     except FileNotFoundError:
         return None
-    reply = read_attributes(message[_ATTRIBUTES_AT:])[_REPLY]
-    return ip_address(_part(reply, _ADDRESSES)[first + 1])
+    reply = read_attributes(message[_ATTRIBUTES_AT:])[uapi.CTA_TUPLE_REPLY]
+    return ip_address(_part(reply, uapi.CTA_TUPLE_IP)[of_target])
 
 
 def flow_addresses() -> set[bytes]:
@@ -137,8 +146,8 @@ def flow_addresses() -> set[bytes]:
         found.update(*(each.findall(datagram) for each in _SOURCES))
         return only_end.select(datagram)
 
-    with NetlinkSocket(NETFILTER) as reader:
-        list(reader.stream(GETFLOW, _head(), select))
+    with NetlinkSocket(uapi.NETLINK_NETFILTER) as reader:
+        list(reader.stream(GET_ENTRY, _head(), select))
     return found
 
 
@@ -149,9 +158,9 @@ def flow_ends(clients: Collection[bytes], servers: Iterable[bytes]) -> set[tuple
         OSError: the kernel refused.
     """
     found, search = set(), search_for(servers, _NO_MARK)
-    with NetlinkSocket(NETFILTER) as kernel:
+    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
         for dump in dumps_for(clients):
-            for _ in kernel.stream(GETFLOW, dump, search.select):
+            for _ in kernel.stream(GET_ENTRY, dump, search.select):
                 found.add(search.ends())
                 search.ignore()
     return found
@@ -163,10 +172,13 @@ def dumps_for(addresses: Collection[bytes]) -> list[bytes]:
     dumps = [
         # behind a Service only the reply has the server's address
         _filter(
-            Family.IPV4, direction, nested(_ADDRESSES, attribute(_IPV4_SOURCE, each)), _BY_SOURCE
+            Family.IPV4,
+            direction,
+            nested(uapi.CTA_TUPLE_IP, attribute(uapi.CTA_IP_V4_SRC, each)),
+            uapi.CTA_FILTER_F_CTA_IP_SRC,
         )
         for each in ipv4[:_DUMPS_MAX]
-        for direction in (_ORIGINAL, _REPLY)
+        for direction in (uapi.CTA_TUPLE_ORIG, uapi.CTA_TUPLE_REPLY)
     ]
     return _cheapest(dumps if len(ipv4) == len(addresses) else [*dumps, _head(socket.AF_INET6)])
 
@@ -180,8 +192,8 @@ def search_for(keys: Iterable[bytes], mark: int = 0) -> DumpSearch:
 
 def identify(family: int, entry: _Attributes) -> bytes:
     """Return the start of a request that changes or deletes an entry."""
-    zone = attribute(_ZONE, entry[_ZONE]) if _ZONE in entry else b""
-    return _head(family) + nested(_ORIGINAL, entry[_ORIGINAL]) + zone
+    zone = attribute(uapi.CTA_ZONE, entry[uapi.CTA_ZONE]) if uapi.CTA_ZONE in entry else b""
+    return _head(family) + nested(uapi.CTA_TUPLE_ORIG, entry[uapi.CTA_TUPLE_ORIG]) + zone
 
 
 def _head(family: int = socket.AF_UNSPEC) -> bytes:
@@ -189,8 +201,15 @@ def _head(family: int = socket.AF_UNSPEC) -> bytes:
 
 
 def _filter(family: Family, direction: int, part: bytes, fields: int) -> bytes:
+    kind = (
+        uapi.CTA_FILTER_ORIG_FLAGS
+        if direction == uapi.CTA_TUPLE_ORIG
+        else uapi.CTA_FILTER_REPLY_FLAGS
+    )
     return (
-        _head(family.af) + nested(direction, part) + nested(_FILTER, attribute(direction, fields))
+        _head(family.af)
+        + nested(direction, part)
+        + nested(uapi.CTA_FILTER, attribute(kind, fields))
     )
 
 
@@ -215,13 +234,16 @@ def _delete(
     """Delete the wanted entries among those that a search for ``keys`` finds in these dumps."""
     count, search = 0, search_for(keys)
     try:
-        with NetlinkSocket(NETFILTER) as reader, NetlinkSocket(NETFILTER) as writer:
+        with (
+            NetlinkSocket(uapi.NETLINK_NETFILTER) as reader,
+            NetlinkSocket(uapi.NETLINK_NETFILTER) as writer,
+        ):
             for dump in dumps:
-                for message in reader.stream(GETFLOW, dump, search.select):
+                for message in reader.stream(GET_ENTRY, dump, search.select):
                     if is_wanted(entry := read_attributes(message[_ATTRIBUTES_AT:])):
                         with suppress(FileNotFoundError):  # it has expired since it was listed
                             body = identify(message[_FAMILY_AT], entry)
-                            writer.request(_DELETE, body, ACK, length=1024)
+                            writer.request(DELETE_ENTRY, body, uapi.NLM_F_ACK, length=1024)
                             count += 1
     except OSError as err:
         log.debug("connection tracking entries not deleted", extra=kv(err=str(err)))

@@ -22,35 +22,32 @@ from typing import Final
 import msgspec
 
 from weftnet.base.ip import Family
-from weftnet.linux.netlink import ACK, HEADER, NETFILTER, NetlinkSocket, attribute, read_attributes
-from weftnet.linux.rtnetlink import GETFLOW
+from weftnet.linux import uapi
+from weftnet.linux.netlink import HEADER, NetlinkSocket, attribute, read_attributes
+from weftnet.linux.packet_filter.ctnetlink import ADDRESS_ATTRIBUTES, GET_ENTRY, UPDATE_ENTRY
 from weftnet.linux.settings import sysctl
 
-_UPDATE: Final = GETFLOW - 1
 _KEY: Final = struct.Struct("!16s16s2s2sHxc")
 _MAPPED: Final = bytes(10) + b"\xff\xff"
 _FAMILIES: Final = {each.ethertype: each for each in Family}
 _NFGENMSG_LEN: Final = 4
-_NESTED: Final = 0x8000
-#: Attributes of an entry, of a tuple, of its transport part, and of TCP's state.
-_ORIGINAL, _REPLY, _STATUS, _PROTOINFO, _TIMEOUT = 1, 2, 3, 4, 7
-_ADDRESSES, _TRANSPORT = 1, 2
-_ENDS: Final = {Family.IPV4: (1, 2), Family.IPV6: (3, 4)}
-_PROTOCOL, _SOURCE_PORT, _DESTINATION_PORT = 1, 2, 3
-_TCP, _STATE, _FLAGS_ORIGINAL, _FLAGS_REPLY = 1, 1, 4, 5
 #: CTA_HELP, counters, and adjustments of sequence numbers: the kernel has to see each packet.
-_PER_PACKET: Final = frozenset({5, 9, 15, 16})
-_SEEN_REPLY, _FIXED_TIMEOUT = 0x2, 0x400
-_LIBERAL, _UNACKNOWLEDGED, _MAXACK_SET = 0x08, 0x10, 0x20
+_PER_PACKET: Final = frozenset(
+    {uapi.CTA_HELP, uapi.CTA_COUNTERS_ORIG, uapi.CTA_SEQ_ADJ_ORIG, uapi.CTA_SEQ_ADJ_REPLY}
+)
 _SETTINGS: Final = Path("/proc/sys/net/netfilter")
-_CHANGED_FLAGS: Final = _LIBERAL | _UNACKNOWLEDGED | _MAXACK_SET
+_CHANGED_FLAGS: Final = (
+    uapi.IP_CT_TCP_FLAG_BE_LIBERAL
+    | uapi.IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED
+    | uapi.IP_CT_TCP_FLAG_MAXACK_SET
+)
 
 
 class TcpState(enum.IntEnum):
     """Those of conntrack's states that depend on sequence numbers."""
 
-    ESTABLISHED = 3
-    CLOSE = 8
+    ESTABLISHED = uapi.TCP_CONNTRACK_ESTABLISHED
+    CLOSE = uapi.TCP_CONNTRACK_CLOSE
 
 
 def is_tcp(key: bytes) -> bool:
@@ -83,7 +80,7 @@ class Entry(msgspec.Struct, frozen=True):
     @property
     def is_liberal(self) -> bool:
         """True if the entry accepts packets outside of its window."""
-        return all(each & _LIBERAL for each in self.flags)
+        return all(each & uapi.IP_CT_TCP_FLAG_BE_LIBERAL for each in self.flags)
 
 
 class EstablishedFlows(NetlinkSocket):
@@ -94,22 +91,32 @@ class EstablishedFlows(NetlinkSocket):
     """
 
     def __init__(self) -> None:
-        super().__init__(NETFILTER)
+        super().__init__(uapi.NETLINK_NETFILTER)
 
     def find(self, key: bytes) -> Entry | None:
         """Return the entry for either direction's key; None if its flow must not be cached."""
-        response = self.request(GETFLOW, _select(key))
+        response = self.request(GET_ENTRY, _select(key))
         found = read_attributes(response[HEADER.size + _NFGENMSG_LEN :])
-        status = _number(found[_STATUS]) & (_SEEN_REPLY | _FIXED_TIMEOUT)
-        if status != _SEEN_REPLY or not _PER_PACKET.isdisjoint(found):
+        status = _number(found[uapi.CTA_STATUS]) & (uapi.IPS_SEEN_REPLY | uapi.IPS_FIXED_TIMEOUT)
+        if status != uapi.IPS_SEEN_REPLY or not _PER_PACKET.isdisjoint(found):
             return None
-        tcp = read_attributes(read_attributes(found.get(_PROTOINFO, b"")).get(_TCP, b""))
+        tcp = read_attributes(
+            read_attributes(found.get(uapi.CTA_PROTOINFO, b"")).get(uapi.CTA_PROTOINFO_TCP, b"")
+        )
         return Entry(
-            _key(found[_ORIGINAL]),
-            _key(found[_REPLY]),
-            _number(found.get(_TIMEOUT, b"")),
-            _number(tcp.get(_STATE, b"")) if is_tcp(key) else TcpState.ESTABLISHED,
-            b"".join(tcp.get(each, b"")[:1] for each in (_FLAGS_ORIGINAL, _FLAGS_REPLY)),
+            _key(found[uapi.CTA_TUPLE_ORIG]),
+            _key(found[uapi.CTA_TUPLE_REPLY]),
+            _number(found.get(uapi.CTA_TIMEOUT, b"")),
+            _number(tcp.get(uapi.CTA_PROTOINFO_TCP_STATE, b""))
+            if is_tcp(key)
+            else TcpState.ESTABLISHED,
+            b"".join(
+                tcp.get(each, b"")[:1]
+                for each in (
+                    uapi.CTA_PROTOINFO_TCP_FLAGS_ORIGINAL,
+                    uapi.CTA_PROTOINFO_TCP_FLAGS_REPLY,
+                )
+            ),
         )
 
     def loosen(self, entry: Entry, wanted: Entry) -> None:
@@ -117,17 +124,24 @@ class EstablishedFlows(NetlinkSocket):
 
         Only what differs is written, since a packet may have changed the rest meanwhile.
         """
-        if wanted == entry and all(each & _CHANGED_FLAGS == _LIBERAL for each in entry.flags):
+        if wanted == entry and all(
+            each & _CHANGED_FLAGS == uapi.IP_CT_TCP_FLAG_BE_LIBERAL for each in entry.flags
+        ):
             return
-        flags = bytes((_LIBERAL, _CHANGED_FLAGS))
-        tcp = attribute(_FLAGS_ORIGINAL, flags) + attribute(_FLAGS_REPLY, flags)
+        flags = bytes((uapi.IP_CT_TCP_FLAG_BE_LIBERAL, _CHANGED_FLAGS))
+        tcp = attribute(uapi.CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, flags) + attribute(
+            uapi.CTA_PROTOINFO_TCP_FLAGS_REPLY, flags
+        )
         if wanted.state != entry.state:
-            tcp += attribute(_STATE, bytes((wanted.state,)))
+            tcp += attribute(uapi.CTA_PROTOINFO_TCP_STATE, bytes((wanted.state,)))
         body = _select(entry.original)
-        body += attribute(_PROTOINFO | _NESTED, attribute(_TCP | _NESTED, tcp))
+        body += attribute(
+            uapi.CTA_PROTOINFO | uapi.NLA_F_NESTED,
+            attribute(uapi.CTA_PROTOINFO_TCP | uapi.NLA_F_NESTED, tcp),
+        )
         if wanted.timeout_s != entry.timeout_s:
-            body += attribute(_TIMEOUT, wanted.timeout_s.to_bytes(4, "big"))
-        self.request(_UPDATE, body, ACK)
+            body += attribute(uapi.CTA_TIMEOUT, wanted.timeout_s.to_bytes(4, "big"))
+        self.request(UPDATE_ENTRY, body, uapi.NLM_F_ACK)
 
 
 def tcp_timeout_s(name: str) -> int:
@@ -149,17 +163,23 @@ def _select(key: bytes) -> bytes:
     *ends, source_port, port, ethertype, protocol = _KEY.unpack(key)
     family = _FAMILIES[ethertype]
     packed = (each[-family.bits // 8 :] for each in ends)
-    addresses = b"".join(map(attribute, _ENDS[family], packed))
-    transport = attribute(_PROTOCOL, protocol)
-    transport += attribute(_SOURCE_PORT, source_port) + attribute(_DESTINATION_PORT, port)
-    parts = attribute(_ADDRESSES | _NESTED, addresses) + attribute(_TRANSPORT | _NESTED, transport)
-    return bytes((family.af, 0, 0, 0)) + attribute(_ORIGINAL | _NESTED, parts)
+    addresses = b"".join(map(attribute, ADDRESS_ATTRIBUTES[family], packed))
+    transport = attribute(uapi.CTA_PROTO_NUM, protocol)
+    transport += attribute(uapi.CTA_PROTO_SRC_PORT, source_port) + attribute(
+        uapi.CTA_PROTO_DST_PORT, port
+    )
+    parts = attribute(uapi.CTA_TUPLE_IP | uapi.NLA_F_NESTED, addresses) + attribute(
+        uapi.CTA_TUPLE_PROTO | uapi.NLA_F_NESTED, transport
+    )
+    return bytes((family.af, 0, 0, 0)) + attribute(uapi.CTA_TUPLE_ORIG | uapi.NLA_F_NESTED, parts)
 
 
 def _key(encoded: bytes) -> bytes:
     parts = read_attributes(encoded)
-    addresses, transport = (read_attributes(parts[each]) for each in (_ADDRESSES, _TRANSPORT))
+    addresses, transport = (
+        read_attributes(parts[each]) for each in (uapi.CTA_TUPLE_IP, uapi.CTA_TUPLE_PROTO)
+    )
     family = Family.of(next(iter(addresses.values())))
-    ends = ((_MAPPED + addresses[each])[-16:] for each in _ENDS[family])
-    ports = transport[_SOURCE_PORT], transport[_DESTINATION_PORT]
-    return _KEY.pack(*ends, *ports, family.ethertype, transport[_PROTOCOL])
+    ends = ((_MAPPED + addresses[each])[-16:] for each in ADDRESS_ATTRIBUTES[family])
+    ports = transport[uapi.CTA_PROTO_SRC_PORT], transport[uapi.CTA_PROTO_DST_PORT]
+    return _KEY.pack(*ends, *ports, family.ethertype, transport[uapi.CTA_PROTO_NUM])

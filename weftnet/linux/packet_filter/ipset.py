@@ -10,17 +10,17 @@ from collections.abc import Iterable
 from typing import Final
 
 from weftnet.base.ip import Family
-from weftnet.linux.netlink import ACK, NETFILTER, NetlinkSocket, attribute
+from weftnet.linux import uapi
+from weftnet.linux.netlink import NetlinkSocket, attribute
 from weftnet.linux.packet_filter.nft_netlink import nested
 
-_TEST: Final = 6 << 8 | 11
-_PROTOCOL, _NAME, _DATA = 1, 2, 7
-_OLDEST_PROTOCOL: Final = b"\6"
-_IP: Final = 1
+_TEST: Final = uapi.NFNL_SUBSYS_IPSET << 8 | uapi.IPSET_CMD_TEST
+_OLDEST_PROTOCOL: Final = bytes([uapi.IPSET_PROTOCOL_MIN])
 #: The attributes for an address, with the flag for network byte order.
-_ADDRESS: Final = {Family.IPV4: 0x4001, Family.IPV6: 0x4002}
-#: IPSET_ERR_EXIST, which is the response to a test if the set lacks the element.
-_ABSENT: Final = 4103
+_ADDRESS: Final = {
+    Family.IPV4: uapi.IPSET_ATTR_IPADDR_IPV4 | uapi.NLA_F_NET_BYTEORDER,
+    Family.IPV6: uapi.IPSET_ATTR_IPADDR_IPV6 | uapi.NLA_F_NET_BYTEORDER,
+}
 
 
 def find_addresses(name: str, addresses: Iterable[bytes]) -> set[bytes]:
@@ -30,15 +30,22 @@ def find_addresses(name: str, addresses: Iterable[bytes]) -> set[bytes]:
         OSError: the kernel refused, as it does if the set's elements are more than addresses.
     """
     head = bytes([socket.AF_INET, 0, 0, 0])
-    head += attribute(_PROTOCOL, _OLDEST_PROTOCOL) + attribute(_NAME, name)
+    head += attribute(uapi.IPSET_ATTR_PROTOCOL, _OLDEST_PROTOCOL) + attribute(
+        uapi.IPSET_ATTR_SETNAME, name
+    )
     found: set[bytes] = set()
-    with NetlinkSocket(NETFILTER) as kernel:
+    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
         for each in addresses:
-            element = nested(_DATA, nested(_IP, attribute(_ADDRESS[Family.of(each)], each)))
+            element = nested(
+                uapi.IPSET_ATTR_DATA,
+                nested(uapi.IPSET_ATTR_IP, attribute(_ADDRESS[Family.of(each)], each)),
+            )
             try:
-                kernel.transact([(_TEST, ACK, head + element)])
+                kernel.transact([(_TEST, uapi.NLM_F_ACK, head + element)])
             except OSError as err:
-                if err.errno != _ABSENT:
+                if (
+                    err.errno != uapi.IPSET_ERR_EXIST
+                ):  # This error means that the set lacks the element.
                     raise
             else:
                 found.add(each)

@@ -12,29 +12,32 @@ from typing import Final
 
 import msgspec
 
+from weftnet.linux import uapi
 from weftnet.linux.netlink import (
     HEADER,
-    NETFILTER,
     NetlinkSocket,
     attribute,
     each_attribute,
     read_attributes,
     text_of,
 )
-from weftnet.linux.packet_filter.nft_events import FAMILIES, SUBSYSTEM, request_generation
+from weftnet.linux.packet_filter.nft_events import FAMILIES, request_generation
 
-_GET_TABLE, _GET_CHAINS, _GET_RULES = (SUBSYSTEM << 8 | each for each in (1, 4, 7))
-_FLAGS, _TABLE_HANDLE = 2, 4
-_DORMANT, _OWNER = 1, 2
-_CHAIN, _HANDLE, _EXPRESSIONS = 2, 3, 4
+_GET_TABLE: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETTABLE
+_GET_CHAINS: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETCHAIN
+_GET_RULES: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETRULE
 #: Expressions at which the evaluation of a rule never stops. nft always lists "objref".
 _UNCONDITIONAL: Final = ("comment", "counter", "immediate", "log", "objref", "reject", "target")
-_TABLE, _NAME, _HOOK, _TYPE = 1, 3, 4, 7
-_HOOK_NUMBER, _DEVICES = 1, 4
 _ATTRIBUTES_AT: Final = HEADER.size + 4
 _FAMILY_NAMES: Final = {number: name for name, number in FAMILIES.items()}
-_HOOKS: Final = dict(enumerate(("prerouting", "input", "forward", "output", "postrouting")))
-_DEVICE_HOOKS: Final = dict(enumerate(("ingress", "egress")))
+_HOOKS: Final = {
+    uapi.NF_INET_PRE_ROUTING: "prerouting",
+    uapi.NF_INET_LOCAL_IN: "input",
+    uapi.NF_INET_FORWARD: "forward",
+    uapi.NF_INET_LOCAL_OUT: "output",
+    uapi.NF_INET_POST_ROUTING: "postrouting",
+}
+_DEVICE_HOOKS: Final = {uapi.NF_NETDEV_INGRESS: "ingress", uapi.NF_NETDEV_EGRESS: "egress"}
 _DUMPS_MAX: Final = 3
 
 
@@ -47,7 +50,7 @@ def dump_chains(of_type: str) -> list[dict[str, str]]:
         OSError: the kernel has no nftables, or this process lacks the privilege.
     """
     wanted = of_type.encode()
-    with NetlinkSocket(NETFILTER) as kernel:
+    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
         for _ in range(_DUMPS_MAX):  # a dump skips chains if others are deleted meanwhile
             generation = request_generation(kernel)
             # the search spares the decoding of kube-proxy's thousands of chains
@@ -62,16 +65,21 @@ def _decode(message: bytes) -> dict[str, str]:
     found = read_attributes(message[_ATTRIBUTES_AT:])
     chain = {
         "family": _FAMILY_NAMES[message[HEADER.size]],
-        "table": text_of(found[_TABLE]),
-        "name": text_of(found[_NAME]),
+        "table": text_of(found[uapi.NFTA_CHAIN_TABLE]),
+        "name": text_of(found[uapi.NFTA_CHAIN_NAME]),
     }
-    if _HOOK in found:
-        hook = read_attributes(found[_HOOK])
+    if uapi.NFTA_CHAIN_HOOK in found:
+        hook = read_attributes(found[uapi.NFTA_CHAIN_HOOK])
         names = _DEVICE_HOOKS if chain["family"] == "netdev" else _HOOKS
-        number = int.from_bytes(hook[_HOOK_NUMBER])
-        chain |= {"type": text_of(found[_TYPE]), "hook": names.get(number, "ingress")}
-        if _DEVICES in hook:
-            chain["dev"] = " ".join(text_of(each) for _, each in each_attribute(hook[_DEVICES]))
+        number = int.from_bytes(hook[uapi.NFTA_HOOK_HOOKNUM])
+        chain |= {
+            "type": text_of(found[uapi.NFTA_CHAIN_TYPE]),
+            "hook": names.get(number, "ingress"),
+        }
+        if uapi.NFTA_HOOK_DEVS in hook:
+            chain["dev"] = " ".join(
+                text_of(each) for _, each in each_attribute(hook[uapi.NFTA_HOOK_DEVS])
+            )
     return chain
 
 
@@ -94,21 +102,25 @@ class KernelRule(msgspec.Struct, frozen=True, gc=False):
         """Yield the name of each expression; for a match of iptables, its own name and data."""
         for _, each in each_attribute(self.expressions):
             found = read_attributes(each)
-            if text_of(found[1]) == "match":
-                found = read_attributes(found[2])
-            yield text_of(found[1]), found.get(3, b"")
+            if (name := text_of(found[uapi.NFTA_EXPR_NAME])) == "match":
+                match = read_attributes(found[uapi.NFTA_EXPR_DATA])
+                yield text_of(match[uapi.NFTA_MATCH_NAME]), match.get(uapi.NFTA_MATCH_INFO, b"")
+            else:
+                yield name, b""
 
 
 def dump_rules(family: str, table: str, chain: str = "") -> list[KernelRule]:
     """List the rules of a table, or of one chain, in their order. Blocks; raises OSError."""
-    request = _address(family, table) + (attribute(_CHAIN, chain) if chain else b"")
-    with NetlinkSocket(NETFILTER) as kernel:
+    request = _address(family, table) + (attribute(uapi.NFTA_RULE_CHAIN, chain) if chain else b"")
+    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
         rules = (
             read_attributes(one[_ATTRIBUTES_AT:]) for one in kernel.stream(_GET_RULES, request)
         )
         return [
             KernelRule(
-                text_of(one[_CHAIN]), int.from_bytes(one[_HANDLE]), one.get(_EXPRESSIONS, b"")
+                text_of(one[uapi.NFTA_RULE_CHAIN]),
+                int.from_bytes(one[uapi.NFTA_RULE_HANDLE]),
+                one.get(uapi.NFTA_RULE_EXPRESSIONS, b""),
             )
             for one in rules
         ]
@@ -116,9 +128,11 @@ def dump_rules(family: str, table: str, chain: str = "") -> list[KernelRule]:
 
 def has_chain(family: str, table: str, chain: str) -> bool:
     """Return whether a chain exists. Blocks; raises OSError."""
-    with NetlinkSocket(NETFILTER) as kernel:
+    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
         try:
-            kernel.request(_GET_CHAINS, _address(family, table) + attribute(_NAME, chain))
+            kernel.request(
+                _GET_CHAINS, _address(family, table) + attribute(uapi.NFTA_CHAIN_NAME, chain)
+            )
         except FileNotFoundError:
             return False
     return True
@@ -126,12 +140,18 @@ def has_chain(family: str, table: str, chain: str) -> bool:
 
 def has_owner(family: str, table: str) -> bool:
     """Return whether only one program can change a table. Blocks; raises OSError."""
-    return bool(int.from_bytes(_read_table(family, table).get(_FLAGS, b"")) & _OWNER)
+    return bool(
+        int.from_bytes(_read_table(family, table).get(uapi.NFTA_TABLE_FLAGS, b""))
+        & uapi.NFT_TABLE_F_OWNER
+    )
 
 
 def is_dormant(family: str, table: str) -> bool:
     """Return whether a table's chains are taken off their hooks. Blocks; raises OSError."""
-    return bool(int.from_bytes(_read_table(family, table).get(_FLAGS, b"")) & _DORMANT)
+    return bool(
+        int.from_bytes(_read_table(family, table).get(uapi.NFTA_TABLE_FLAGS, b""))
+        & uapi.NFT_TABLE_F_DORMANT
+    )
 
 
 def read_handles(family: str, table: str, chains: Iterable[str] = ("",)) -> list[int]:
@@ -142,13 +162,13 @@ def read_handles(family: str, table: str, chains: Iterable[str] = ("",)) -> list
     if not (found := _read_table(family, table)):
         return []
     return [
-        int.from_bytes(found[_TABLE_HANDLE]),
+        int.from_bytes(found[uapi.NFTA_TABLE_HANDLE]),
         *(one.handle for each in chains for one in dump_rules(family, table, each)),
     ]
 
 
 def _read_table(family: str, table: str) -> dict[int, bytes]:
-    with NetlinkSocket(NETFILTER) as kernel:
+    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
         try:
             message = kernel.request(_GET_TABLE, _address(family, table))
         except FileNotFoundError:
@@ -157,4 +177,4 @@ def _read_table(family: str, table: str) -> dict[int, bytes]:
 
 
 def _address(family: str, table: str) -> bytes:
-    return bytes([FAMILIES[family], 0, 0, 0]) + attribute(_TABLE, table)
+    return bytes([FAMILIES[family], 0, 0, 0]) + attribute(uapi.NFTA_TABLE_NAME, table)

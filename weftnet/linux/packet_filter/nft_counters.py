@@ -12,20 +12,12 @@ from typing import Final
 
 from weftnet.base.errors import NftError
 from weftnet.base.threads import run_in_thread
-from weftnet.linux.netlink import (
-    HEADER,
-    NETFILTER,
-    NetlinkSocket,
-    attribute,
-    read_attributes,
-    text_of,
-)
-from weftnet.linux.packet_filter.nft_events import FAMILIES, SUBSYSTEM
+from weftnet.linux import uapi
+from weftnet.linux.netlink import HEADER, NetlinkSocket, attribute, read_attributes, text_of
+from weftnet.linux.packet_filter.nft_events import FAMILIES
 
-_GET_OBJECTS: Final = SUBSYSTEM << 8 | 19
-_TABLE, _NAME, _TYPE, _DATA = 1, 2, 3, 4
-_COUNTER: Final = (1).to_bytes(4, "big")
-_PACKETS: Final = 2
+_GET_OBJECTS: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETOBJ
+_COUNTER: Final = uapi.NFT_OBJECT_COUNTER.to_bytes(4, "big")
 _ATTRIBUTES_AT: Final = HEADER.size + 4
 
 
@@ -43,11 +35,15 @@ async def read_counters(family: str, table: str) -> dict[str, int]:
 
 def list_counters(family: str, table: str) -> dict[str, int]:
     """Return what :func:`read_counters` does. Blocks, and raises OSError."""
-    request = bytes((FAMILIES[family], 0, 0, 0)) + attribute(_TABLE, table)
-    with NetlinkSocket(NETFILTER) as kernel:
-        messages = list(kernel.stream(_GET_OBJECTS, request + attribute(_TYPE, _COUNTER)))
+    request = bytes((FAMILIES[family], 0, 0, 0)) + attribute(uapi.NFTA_OBJ_TABLE, table)
+    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
+        messages = list(
+            kernel.stream(_GET_OBJECTS, request + attribute(uapi.NFTA_OBJ_TYPE, _COUNTER))
+        )
     objects = (read_attributes(each[_ATTRIBUTES_AT:]) for each in messages)
     return {
-        text_of(each[_NAME]): int.from_bytes(read_attributes(each[_DATA])[_PACKETS], "big")
+        text_of(each[uapi.NFTA_OBJ_NAME]): int.from_bytes(
+            read_attributes(each[uapi.NFTA_OBJ_DATA])[uapi.NFTA_COUNTER_PACKETS], "big"
+        )
         for each in objects
     }

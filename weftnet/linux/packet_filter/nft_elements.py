@@ -18,29 +18,14 @@ from typing import Final
 
 import msgspec
 
-from weftnet.linux.netlink import (
-    ACK,
-    CREATE,
-    HEADER,
-    NETFILTER,
-    NetlinkSocket,
-    attribute,
-    each_attribute,
-    read_attributes,
-)
-from weftnet.linux.packet_filter.nft_events import FAMILIES, SUBSYSTEM, request_generation
+from weftnet.linux import uapi
+from weftnet.linux.netlink import HEADER, NetlinkSocket, attribute, each_attribute, read_attributes
+from weftnet.linux.packet_filter.nft_events import FAMILIES, request_generation
 
 #: Most elements of one transaction, so that it fits the default send buffer of a socket.
 ELEMENTS_MAX: Final = 1000
 
-_BATCH_BEGIN, _BATCH_END = 0x10, 0x11
-_NEW_ELEMENTS, _GET_ELEMENTS, _DELETE_ELEMENTS = 12, 13, 14
-_TABLE, _SET, _ELEMENTS = 1, 2, 3
-#: NFTA_LIST_ELEM, NFTA_SET_ELEM_KEY and NFTA_DATA_VALUE have the same number.
-_FIRST: Final = 1
-_FLAGS, _KEY_END = 3, 10
-_INTERVAL_END: Final = (1).to_bytes(4)
-_NESTED: Final = 0x8000
+_INTERVAL_END: Final = uapi.NFT_SET_ELEM_INTERVAL_END.to_bytes(4)
 _GENERIC: Final = struct.Struct("!BBH")
 
 
@@ -76,14 +61,18 @@ def encode(changes: Iterable[ElementChange]) -> Iterator[tuple[int, int, bytes]]
     for change in changes:
         head = _head(change.family, change.table, change.name)
         if change.flushes:
-            yield SUBSYSTEM << 8 | _DELETE_ELEMENTS, 0, head
+            yield uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_DELSETELEM, 0, head
         for kind, flags, keys in (
-            (_DELETE_ELEMENTS, 0, change.deleted),
-            (_NEW_ELEMENTS, CREATE, change.added),
+            (uapi.NFT_MSG_DELSETELEM, 0, change.deleted),
+            (uapi.NFT_MSG_NEWSETELEM, uapi.NLM_F_CREATE, change.added),
         ):
             if keys:
                 elements = b"".join(map(_elements, keys))
-                yield SUBSYSTEM << 8 | kind, flags, head + _nest(elements, _ELEMENTS)
+                yield (
+                    uapi.NFNL_SUBSYS_NFTABLES << 8 | kind,
+                    flags,
+                    head + _nest(elements, uapi.NFTA_SET_ELEM_LIST_ELEMENTS),
+                )
 
 
 def read_keys(family: str, table: str, name: str) -> list[Key]:
@@ -108,39 +97,48 @@ def find_keys(family: str, table: str, name: str, keys: Iterable[bytes]) -> set[
         OSError: the kernel refused, as it does if the set has keys of another length.
     """
     head, found = _head(family, table, name), set[bytes]()
-    with NetlinkSocket(NETFILTER) as kernel:
+    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
         for key in keys:
             with suppress(FileNotFoundError):
                 kernel.request(
-                    SUBSYSTEM << 8 | _GET_ELEMENTS, head + _nest(_elements(key), _ELEMENTS)
+                    uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETSETELEM,
+                    head + _nest(_elements(key), uapi.NFTA_SET_ELEM_LIST_ELEMENTS),
                 )
                 found.add(key)
     return found
 
 
 def _read_elements(head: bytes) -> Iterator[tuple[bytes, bool, bytes]]:
-    with NetlinkSocket(NETFILTER) as kernel:
-        for message in kernel.stream(SUBSYSTEM << 8 | _GET_ELEMENTS, head):
-            listed = read_attributes(message[HEADER.size + _GENERIC.size :]).get(_ELEMENTS, b"")
+    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
+        for message in kernel.stream(
+            uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETSETELEM, head
+        ):
+            listed = read_attributes(message[HEADER.size + _GENERIC.size :]).get(
+                uapi.NFTA_SET_ELEM_LIST_ELEMENTS, b""
+            )
             for _, element in each_attribute(listed):
                 parts = read_attributes(element)
                 first, last = (
-                    bytes(read_attributes(parts.get(each, b"")).get(_FIRST, b""))
-                    for each in (_FIRST, _KEY_END)
+                    bytes(read_attributes(parts.get(each, b"")).get(uapi.NFTA_DATA_VALUE, b""))
+                    for each in (uapi.NFTA_SET_ELEM_KEY, uapi.NFTA_SET_ELEM_KEY_END)
                 )
-                yield first, parts.get(_FLAGS) != _INTERVAL_END, last
+                yield first, parts.get(uapi.NFTA_SET_ELEM_FLAGS) != _INTERVAL_END, last
 
 
 def _head(family: str, table: str, name: str) -> bytes:
-    return _GENERIC.pack(FAMILIES[family], 0, 0) + attribute(_TABLE, table) + attribute(_SET, name)
+    return (
+        _GENERIC.pack(FAMILIES[family], 0, 0)
+        + attribute(uapi.NFTA_SET_ELEM_LIST_TABLE, table)
+        + attribute(uapi.NFTA_SET_ELEM_LIST_SET, name)
+    )
 
 
 def _elements(key: Key) -> bytes:
     if isinstance(key, bytes):
         return _nest(_value(key))
     if key.is_concatenated:
-        return _nest(_value(key.first) + _value(key.last, _KEY_END))
-    end = _value(_shifted(key.last, 1)) + attribute(_FLAGS, _INTERVAL_END)
+        return _nest(_value(key.first) + _value(key.last, uapi.NFTA_SET_ELEM_KEY_END))
+    end = _value(_shifted(key.last, 1)) + attribute(uapi.NFTA_SET_ELEM_FLAGS, _INTERVAL_END)
     return _elements(key.first) + _nest(end)
 
 
@@ -148,12 +146,12 @@ def _shifted(key: bytes, by: int) -> bytes:
     return (int.from_bytes(key) + by).to_bytes(len(key))
 
 
-def _value(key: bytes, kind: int = _FIRST) -> bytes:
-    return _nest(attribute(_FIRST, key), kind)
+def _value(key: bytes, kind: int = uapi.NFTA_SET_ELEM_KEY) -> bytes:
+    return _nest(attribute(uapi.NFTA_DATA_VALUE, key), kind)
 
 
-def _nest(content: bytes, kind: int = _FIRST) -> bytes:
-    return attribute(kind | _NESTED, content)
+def _nest(content: bytes, kind: int = uapi.NFTA_LIST_ELEM) -> bytes:
+    return attribute(kind | uapi.NLA_F_NESTED, content)
 
 
 class ElementWriter(NetlinkSocket):
@@ -166,7 +164,7 @@ class ElementWriter(NetlinkSocket):
     """
 
     def __init__(self) -> None:
-        super().__init__(NETFILTER)
+        super().__init__(uapi.NETLINK_NETFILTER)
 
     def write(self, changes: Iterable[ElementChange]) -> tuple[int, int]:
         """Make all changes or none; return the generations before and after. Blocks.
@@ -175,8 +173,10 @@ class ElementWriter(NetlinkSocket):
             OSError: the kernel refused.
         """
         *messages, (kind, flags, body) = encode(changes)
-        messages.append((kind, flags | ACK, body))
-        batch = _GENERIC.pack(0, 0, SUBSYSTEM)
+        messages.append((kind, flags | uapi.NLM_F_ACK, body))
+        batch = _GENERIC.pack(0, 0, uapi.NFNL_SUBSYS_NFTABLES)
         before = request_generation(self)  # which also skips the responses to a refused batch
-        self.transact([(_BATCH_BEGIN, 0, batch), *messages, (_BATCH_END, 0, batch)])
+        self.transact(
+            [(uapi.NFNL_MSG_BATCH_BEGIN, 0, batch), *messages, (uapi.NFNL_MSG_BATCH_END, 0, batch)]
+        )
         return before, request_generation(self)

@@ -16,32 +16,22 @@ from typing import Final
 
 import msgspec
 
+from weftnet.linux import uapi
 from weftnet.linux.event_socket import EventSocket
-from weftnet.linux.netlink import (
-    HEADER,
-    NETFILTER,
-    NetlinkSocket,
-    read_attributes,
-    split,
-    text_of,
-)
+from weftnet.linux.netlink import HEADER, NetlinkSocket, group_mask, read_attributes, split, text_of
 
 #: The numbers of the families, by their names in nft.
-FAMILIES: Final = {"inet": 1, "ip": 2, "netdev": 5, "bridge": 7, "ip6": 10}
-#: NFNLGRP_NFTABLES, the seventh group, as a mask.
-_GROUP_NFTABLES: Final = 1 << 6
-SUBSYSTEM: Final = 10
+FAMILIES: Final = {
+    "inet": uapi.NFPROTO_INET,
+    "ip": uapi.NFPROTO_IPV4,
+    "netdev": uapi.NFPROTO_NETDEV,
+    "bridge": uapi.NFPROTO_BRIDGE,
+    "ip6": uapi.NFPROTO_IPV6,
+}
 _GENERIC_LEN: Final = 4
 _ATTRIBUTES_AT: Final = HEADER.size + _GENERIC_LEN
-_TABLE_ATTRIBUTE: Final = 1
-_CHAIN_ATTRIBUTE: Final = 2
-_GENERATION_ATTRIBUTE: Final = 1
 #: Enough for a burst, for example when another program loads a big rule set.
 _BUFFER_LEN: Final = 1 << 20
-_GET_GENERATION: Final = 16
-
-NEW_TABLE, DELETE_TABLE, NEW_CHAIN, DELETE_CHAIN, NEW_GENERATION = 0, 2, 3, 5, 15
-NEW_RULE, DELETE_RULE = 6, 8
 
 
 class TableChange(msgspec.Struct, frozen=True):
@@ -61,18 +51,27 @@ class TableChange(msgspec.Struct, frozen=True):
     @property
     def structural(self) -> bool:
         """True if a table or chain was created or deleted, or a chain's policy changed."""
-        return self.message in (NEW_TABLE, DELETE_TABLE, NEW_CHAIN, DELETE_CHAIN)
+        return self.message in (
+            uapi.NFT_MSG_NEWTABLE,
+            uapi.NFT_MSG_DELTABLE,
+            uapi.NFT_MSG_NEWCHAIN,
+            uapi.NFT_MSG_DELCHAIN,
+        )
 
 
 def decode_changes(data: bytes) -> Iterator[TableChange]:
     """Yield the changes in one datagram; skip truncated messages and those of other subsystems."""
     for kind, _, _, raw in split(data):
         subsystem, message = divmod(kind, 256)
-        if subsystem == SUBSYSTEM and message != NEW_GENERATION and len(raw) >= _ATTRIBUTES_AT:
+        if (
+            subsystem == uapi.NFNL_SUBSYS_NFTABLES
+            and message != uapi.NFT_MSG_NEWGEN
+            and len(raw) >= _ATTRIBUTES_AT
+        ):
             found = read_attributes(raw[_ATTRIBUTES_AT:])
-            is_rule = message in (NEW_RULE, DELETE_RULE)
-            chain = text_of(found.get(_CHAIN_ATTRIBUTE, b"")) if is_rule else ""
-            table = text_of(found.get(_TABLE_ATTRIBUTE, b""))
+            is_rule = message in (uapi.NFT_MSG_NEWRULE, uapi.NFT_MSG_DELRULE)
+            chain = text_of(found.get(uapi.NFTA_RULE_CHAIN, b"")) if is_rule else ""
+            table = text_of(found.get(uapi.NFTA_TABLE_NAME, b""))
             generation = int.from_bytes(raw[_ATTRIBUTES_AT - 2 : _ATTRIBUTES_AT], "big")
             yield TableChange(message, raw[HEADER.size], table, chain, generation)
 
@@ -83,14 +82,16 @@ def read_generation() -> int:
     Raises:
         OSError: the kernel has no nftables, or this process lacks the privilege.
     """
-    with NetlinkSocket(NETFILTER) as kernel:
+    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
         return request_generation(kernel)
 
 
 def request_generation(kernel: NetlinkSocket) -> int:
     """Return the generation, from a socket that is open already. Raises OSError."""
-    response = kernel.request(SUBSYSTEM << 8 | _GET_GENERATION, bytes(_GENERIC_LEN))
-    generation = read_attributes(response[_ATTRIBUTES_AT:]).get(_GENERATION_ATTRIBUTE)
+    response = kernel.request(
+        uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETGEN, bytes(_GENERIC_LEN)
+    )
+    generation = read_attributes(response[_ATTRIBUTES_AT:]).get(uapi.NFTA_GEN_ID)
     if generation is None:
         raise OSError(errno.EPROTO, "nftables does not report its generation")
     return int.from_bytes(generation, "big")
@@ -104,7 +105,9 @@ class NftEvents(EventSocket):
     """
 
     def __init__(self) -> None:
-        super().__init__(NETFILTER, _GROUP_NFTABLES, buffer_bytes=_BUFFER_LEN)
+        super().__init__(
+            uapi.NETLINK_NETFILTER, group_mask(uapi.NFNLGRP_NFTABLES), buffer_bytes=_BUFFER_LEN
+        )
 
     async def wait(self) -> tuple[list[TableChange], bool]:
         """Wait for changes; return them, and True if some were lost."""

@@ -14,28 +14,23 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from weftnet.base.ip import Family
-from weftnet.linux.netlink import ACK, CREATE, EXCL, NETFILTER, NetlinkSocket, attribute
-from weftnet.linux.packet_filter.nft_events import NEW_CHAIN, NEW_RULE, NEW_TABLE
+from weftnet.linux import uapi
+from weftnet.linux.netlink import NetlinkSocket, attribute
 
 #: Type, flags and attributes of a message, without the attribute for the table.
 Message = tuple[int, int, bytes]
 
-HOOK_PREROUTING, HOOK_INPUT, HOOK_FORWARD, HOOK_OUTPUT = range(4)
-NETWORK_HEADER, TRANSPORT_HEADER = 1, 2
-EQUAL, NOT_EQUAL = 0, 1
-DROP, ACCEPT, GOTO = 0, 1, -4
-META_PROTOCOL, META_MARK, META_OIF, META_L4PROTO = 1, 3, 5, 16
-NEW_SET, NEW_ELEMENTS, DELETE_ELEMENTS = 9, 12, 14
+#: Data types of set keys. The kernel only stores these numbers; ``nft`` needs them to print a set.
+#: Ref: include/datatype.h of the nftables program.
+TYPE_INTEGER, TYPE_IPADDR, TYPE_IP6ADDR, TYPE_ETHERTYPE, TYPE_INET_SERVICE = 4, 7, 8, 10, 13
+#: The width of each field's type in the data type of a concatenation.
+TYPE_BITS: Final = 6
 #: The type of an address as a set's key, by which nft lists it, and its length.
-ADDRESS_KEY: Final = {Family.IPV4: (7, 4), Family.IPV6: (8, 16)}
+ADDRESS_KEY: Final = {Family.IPV4: (TYPE_IPADDR, 4), Family.IPV6: (TYPE_IP6ADDR, 16)}
 #: The elements in one message; an attribute holds 64 KiB.
 _ELEMENTS_MAX: Final = 1024
-_SUBSYSTEM: Final = 10
-_BATCH_BEGIN, _BATCH_END = 16, 17
 #: nfgenmsg: family, version, resource.
 _GENERIC: Final = struct.Struct("!BxH")
-_NESTED: Final = 0x8000
-_OWNER: Final = 2
 
 
 def owned_table(
@@ -46,11 +41,11 @@ def owned_table(
     Raises:
         OSError: the kernel refused, or the table exists.
     """
-    kernel = NetlinkSocket(NETFILTER)
+    kernel = NetlinkSocket(uapi.NETLINK_NETFILTER)
+    is_owned = number(uapi.NFTA_TABLE_FLAGS, uapi.NFT_TABLE_F_OWNER)
+    create = (uapi.NFT_MSG_NEWTABLE, uapi.NLM_F_CREATE | uapi.NLM_F_EXCL, is_owned)
     try:
-        change_table(
-            kernel, table, [(NEW_TABLE, CREATE | EXCL, number(2, _OWNER)), *messages], family
-        )
+        change_table(kernel, table, [create, *messages], family)
     except BaseException:
         kernel.close()
         raise
@@ -65,68 +60,110 @@ def change_table(
     Raises:
         OSError: the kernel refused; nothing has changed.
     """
-    head = _GENERIC.pack(family.af, 0) + attribute(1, table)
-    batch = _GENERIC.pack(socket.AF_UNSPEC, _SUBSYSTEM)
-    requests = [(_SUBSYSTEM << 8 | kind, flags, head + body) for kind, flags, body in messages]
+    head = _GENERIC.pack(family.af, 0) + attribute(uapi.NFTA_TABLE_NAME, table)
+    batch = _GENERIC.pack(socket.AF_UNSPEC, uapi.NFNL_SUBSYS_NFTABLES)
+    requests = [
+        (uapi.NFNL_SUBSYS_NFTABLES << 8 | kind, flags, head + body)
+        for kind, flags, body in messages
+    ]
     # errors are reported unasked, and hundreds of acknowledgements would overflow the socket
-    requests[-1:] = [(kind, flags | ACK, body) for kind, flags, body in requests[-1:]]
-    kernel.transact([(_BATCH_BEGIN, 0, batch), *requests, (_BATCH_END, 0, batch)])
+    requests[-1:] = [(kind, flags | uapi.NLM_F_ACK, body) for kind, flags, body in requests[-1:]]
+    kernel.transact(
+        [(uapi.NFNL_MSG_BATCH_BEGIN, 0, batch), *requests, (uapi.NFNL_MSG_BATCH_END, 0, batch)]
+    )
 
 
 def chain(name: str) -> Message:
     """Return the message that adds a chain without a hook."""
-    return NEW_CHAIN, CREATE, attribute(3, name)
+    return uapi.NFT_MSG_NEWCHAIN, uapi.NLM_F_CREATE, attribute(uapi.NFTA_CHAIN_NAME, name)
 
 
 def base_chain(name: str, kind: str, hook: int, priority: int) -> Message:
     """Return the message that adds a chain of the type "filter" or "nat" to a hook."""
-    where = nested(4, number(1, hook), number(2, priority))
-    return NEW_CHAIN, CREATE, attribute(3, name) + where + attribute(7, kind)
+    where = nested(
+        uapi.NFTA_CHAIN_HOOK,
+        number(uapi.NFTA_HOOK_HOOKNUM, hook),
+        number(uapi.NFTA_HOOK_PRIORITY, priority),
+    )
+    return (
+        uapi.NFT_MSG_NEWCHAIN,
+        uapi.NLM_F_CREATE,
+        attribute(uapi.NFTA_CHAIN_NAME, name) + where + attribute(uapi.NFTA_CHAIN_TYPE, kind),
+    )
 
 
 def rule(chain_name: str, *expressions: bytes) -> Message:
     """Return the message that appends a rule to a chain."""
-    append = 0x800
-    return NEW_RULE, CREATE | append, attribute(2, chain_name) + nested(4, *expressions)
+    body = attribute(uapi.NFTA_RULE_CHAIN, chain_name)
+    body += nested(uapi.NFTA_RULE_EXPRESSIONS, *expressions)
+    return uapi.NFT_MSG_NEWRULE, uapi.NLM_F_CREATE | uapi.NLM_F_APPEND, body
 
 
 def add_elements(set_name: str, keys: Sequence[bytes]) -> Iterator[Message]:
     """Yield the messages that add keys to a set."""
     for at in range(0, len(keys), _ELEMENTS_MAX):
         elements = element_list(keys[at : at + _ELEMENTS_MAX])
-        yield NEW_ELEMENTS, CREATE, attribute(2, set_name) + elements
+        yield (
+            uapi.NFT_MSG_NEWSETELEM,
+            uapi.NLM_F_CREATE,
+            attribute(uapi.NFTA_SET_ELEM_LIST_SET, set_name) + elements,
+        )
 
 
 def element_list(keys: Iterable[bytes]) -> bytes:
     """Return the attribute with these keys of a set."""
-    return nested(3, *(nested(1, data(1, key)) for key in keys))
+    return nested(
+        uapi.NFTA_SET_ELEM_LIST_ELEMENTS,
+        *(nested(uapi.NFTA_LIST_ELEM, data(uapi.NFTA_SET_ELEM_KEY, key)) for key in keys),
+    )
 
 
 def meta(key: int) -> bytes:
     """Return the expression that loads a property of the packet into register 1."""
-    return expression("meta", number(1, 1), number(2, key))
+    return expression(
+        "meta", number(uapi.NFTA_META_DREG, uapi.NFT_REG_1), number(uapi.NFTA_META_KEY, key)
+    )
 
 
 def lookup(set_name: str, *, inverted: bool = False) -> bytes:
     """Return the expression that looks register 1 up in a set."""
-    return expression("lookup", attribute(1, set_name), number(2, 1), number(5, int(inverted)))
+    return expression(
+        "lookup",
+        attribute(uapi.NFTA_LOOKUP_SET, set_name),
+        number(uapi.NFTA_LOOKUP_SREG, uapi.NFT_REG_1),
+        number(uapi.NFTA_LOOKUP_FLAGS, uapi.NFT_LOOKUP_F_INV if inverted else 0),
+    )
 
 
 def verdict(code: int, chain_name: str = "") -> bytes:
     """Return the expression that drops or accepts a packet, or goes to a chain."""
-    target = attribute(2, chain_name) if chain_name else b""
-    return expression("immediate", number(1, 0), nested(2, nested(2, number(1, code), target)))
+    target = attribute(uapi.NFTA_VERDICT_CHAIN, chain_name) if chain_name else b""
+    value = nested(uapi.NFTA_DATA_VERDICT, number(uapi.NFTA_VERDICT_CODE, code), target)
+    return expression(
+        "immediate",
+        number(uapi.NFTA_IMMEDIATE_DREG, uapi.NFT_REG_VERDICT),
+        nested(uapi.NFTA_IMMEDIATE_DATA, value),
+    )
 
 
-def load(header: int, offset: int, length: int, register: int = 1) -> bytes:
+def load(header: int, offset: int, length: int, register: int = uapi.NFT_REG_1) -> bytes:
     """Return the expression that loads a field of the packet into a register."""
-    field = (number(2, header), number(3, offset), number(4, length))
-    return expression("payload", number(1, register), *field)
+    field = (
+        number(uapi.NFTA_PAYLOAD_BASE, header),
+        number(uapi.NFTA_PAYLOAD_OFFSET, offset),
+        number(uapi.NFTA_PAYLOAD_LEN, length),
+    )
+    return expression("payload", number(uapi.NFTA_PAYLOAD_DREG, register), *field)
 
 
 def compare(operator: int, value: bytes) -> bytes:
     """Return the expression that compares register 1."""
-    return expression("cmp", number(1, 1), number(2, operator), data(3, value))
+    return expression(
+        "cmp",
+        number(uapi.NFTA_CMP_SREG, uapi.NFT_REG_1),
+        number(uapi.NFTA_CMP_OP, operator),
+        data(uapi.NFTA_CMP_DATA, value),
+    )
 
 
 def match(header: int, offset: int, operator: int, value: bytes) -> bytes:
@@ -134,19 +171,21 @@ def match(header: int, offset: int, operator: int, value: bytes) -> bytes:
     return load(header, offset, len(value)) + compare(operator, value)
 
 
-def expression(name: str, *attributes: bytes, kind: int = 1) -> bytes:
+def expression(name: str, *attributes: bytes, kind: int = uapi.NFTA_LIST_ELEM) -> bytes:
     """Return an expression, as an element of a list or as the attribute ``kind``."""
-    return nested(kind, attribute(1, name), nested(2, *attributes))
+    return nested(
+        kind, attribute(uapi.NFTA_EXPR_NAME, name), nested(uapi.NFTA_EXPR_DATA, *attributes)
+    )
 
 
 def data(kind: int, value: bytes) -> bytes:
     """Return an attribute with a constant."""
-    return nested(kind, attribute(1, value))
+    return nested(kind, attribute(uapi.NFTA_DATA_VALUE, value))
 
 
 def nested(kind: int, *attributes: bytes) -> bytes:
     """Return an attribute that holds others."""
-    return attribute(kind | _NESTED, b"".join(attributes))
+    return attribute(kind | uapi.NLA_F_NESTED, b"".join(attributes))
 
 
 def number(kind: int, value: int, length: int = 4) -> bytes:

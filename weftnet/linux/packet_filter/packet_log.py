@@ -12,32 +12,28 @@ Ref: linux/netfilter/nfnetlink_log.h.
 
 from __future__ import annotations
 
+import socket
 import struct
 from collections.abc import Iterator, Mapping
 from typing import Final
 
 import msgspec
 
+from weftnet.linux import uapi
 from weftnet.linux.event_socket import EventSocket
-from weftnet.linux.netlink import (
-    ACK,
-    HEADER,
-    NETFILTER,
-    attribute,
-    read_attributes,
-    split,
-    text_of,
-)
+from weftnet.linux.netlink import HEADER, attribute, read_attributes, split, text_of
 from weftnet.linux.packet_filter.ip_header import decode_header
 
-_SUBSYSTEM: Final = 4
-_PACKET, _CONFIG = 0, 1
 _ATTRIBUTES_AT: Final = HEADER.size + 4
-_INDEV, _OUTDEV, _PHYSINDEV, _PHYSOUTDEV = 4, 5, 6, 7
-_PAYLOAD, _PREFIX = 9, 10
 #: Bytes of each packet to copy: the ports fit in, also behind usual options and extension headers.
 _COPY_LEN: Final = 256
-_PROTOCOLS: Final = {1: "ICMP", 6: "TCP", 17: "UDP", 58: "ICMPv6", 132: "SCTP"}
+_PROTOCOLS: Final = {
+    socket.IPPROTO_ICMP: "ICMP",
+    socket.IPPROTO_TCP: "TCP",
+    socket.IPPROTO_UDP: "UDP",
+    socket.IPPROTO_ICMPV6: "ICMPv6",
+    socket.IPPROTO_SCTP: "SCTP",
+}
 _WITH_PORTS: Final = ("TCP", "UDP", "SCTP")
 
 
@@ -60,14 +56,14 @@ class LoggedPacket(msgspec.Struct, frozen=True):
 def decode_packets(data: bytes) -> Iterator[LoggedPacket]:
     """Yield the IP packets in one datagram; skip everything else."""
     for kind, _, _, message in split(data):
-        if kind == _SUBSYSTEM << 8 | _PACKET:
+        if kind == uapi.NFNL_SUBSYS_ULOG << 8 | uapi.NFULNL_MSG_PACKET:
             packet = _packet(read_attributes(message[_ATTRIBUTES_AT:]))
             if packet is not None:
                 yield packet
 
 
 def _packet(found: Mapping[int, bytes]) -> LoggedPacket | None:
-    data = found.get(_PAYLOAD, b"")
+    data = found.get(uapi.NFULA_PAYLOAD, b"")
     if (header := decode_header(data)) is None:
         return None
     protocol = _PROTOCOLS.get(header.protocol, str(header.protocol))
@@ -76,9 +72,12 @@ def _packet(found: Mapping[int, bytes]) -> LoggedPacket | None:
         ports = struct.unpack_from(">HH", data, header.start)
     came, goes = (
         int.from_bytes((found.get(port) or found.get(device, b""))[:4], "big")
-        for port, device in ((_PHYSINDEV, _INDEV), (_PHYSOUTDEV, _OUTDEV))
+        for port, device in (
+            (uapi.NFULA_IFINDEX_PHYSINDEV, uapi.NFULA_IFINDEX_INDEV),
+            (uapi.NFULA_IFINDEX_PHYSOUTDEV, uapi.NFULA_IFINDEX_OUTDEV),
+        )
     )
-    prefix = text_of(found.get(_PREFIX, b""))
+    prefix = text_of(found.get(uapi.NFULA_PREFIX, b""))
     return LoggedPacket(prefix, header.source, header.destination, protocol, *ports, came, goes)
 
 
@@ -90,18 +89,19 @@ class NflogSocket(EventSocket):
     """
 
     def __init__(self, group: int) -> None:
-        super().__init__(NETFILTER)
+        super().__init__(uapi.NETLINK_NETFILTER)
         try:
-            self._configure(group, 1, b"\1")  # bind
-            self._configure(group, 2, struct.pack(">IBB", _COPY_LEN, 2, 0))  # copy packets
-            self._configure(group, 5, struct.pack(">I", 1))  # do not wait for more
+            self._configure(group, uapi.NFULA_CFG_CMD, bytes([uapi.NFULNL_CFG_CMD_BIND]))
+            mode = struct.pack(">IBB", _COPY_LEN, uapi.NFULNL_COPY_PACKET, 0)
+            self._configure(group, uapi.NFULA_CFG_MODE, mode)
+            self._configure(group, uapi.NFULA_CFG_QTHRESH, struct.pack(">I", 1))  # no batching
         except BaseException:
             self.close()
             raise
 
     def _configure(self, group: int, kind: int, content: bytes) -> None:
         body = struct.pack(">BBH", 0, 0, group) + attribute(kind, content)
-        self.request(_SUBSYSTEM << 8 | _CONFIG, body, ACK)
+        self.request(uapi.NFNL_SUBSYS_ULOG << 8 | uapi.NFULNL_MSG_CONFIG, body, uapi.NLM_F_ACK)
 
     async def wait(self) -> list[LoggedPacket]:
         """Wait for packets; return those that have arrived."""

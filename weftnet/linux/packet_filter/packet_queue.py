@@ -16,18 +16,21 @@ from typing import Final
 
 import msgspec
 
+from weftnet.linux import uapi
 from weftnet.linux.event_socket import EventSocket
-from weftnet.linux.netlink import ACK, HEADER, NETFILTER, attribute, read_attributes, split
-from weftnet.linux.packet_filter.nft_netlink import HOOK_OUTPUT, expression, number
+from weftnet.linux.netlink import HEADER, attribute, read_attributes, split
+from weftnet.linux.packet_filter.nft_netlink import expression, number
 
-_SUBSYSTEM: Final = 3
-_PACKET, _VERDICT, _CONFIG = (_SUBSYSTEM << 8 | message for message in range(3))
+_PACKET: Final = uapi.NFNL_SUBSYS_QUEUE << 8 | uapi.NFQNL_MSG_PACKET
+_VERDICT: Final = uapi.NFNL_SUBSYS_QUEUE << 8 | uapi.NFQNL_MSG_VERDICT
+_CONFIG: Final = uapi.NFNL_SUBSYS_QUEUE << 8 | uapi.NFQNL_MSG_CONFIG
 _ATTRIBUTES_AT: Final = HEADER.size + 4
-_PACKET_HEADER, _PAYLOAD = 1, 10
 #: ID, EtherType, hook.
 _ID_AND_HOOK: Final = struct.Struct("!I2xB")
 #: GSO packets are not segmented for the queue.
-_FLAGS: Final = 4
+_FLAGS: Final = uapi.NFQA_CFG_F_GSO
+#: The revision of the target NFQUEUE whose data is a struct xt_NFQ_info_v3.
+_TARGET_REVISION: Final = 3
 _VERDICTS_PER_DATAGRAM: Final = 1024
 
 
@@ -49,22 +52,31 @@ class Verdict(msgspec.Struct, frozen=True):
 
 def queue_statement(queue: int) -> bytes:
     """Return the nftables expression that queues a packet, or drops it if nobody reads."""
-    return expression("queue", number(1, queue, 2), number(2, 1, 2))
+    return expression(
+        "queue", number(uapi.NFTA_QUEUE_NUM, queue, 2), number(uapi.NFTA_QUEUE_TOTAL, 1, 2)
+    )
 
 
 def queue_target(queue: int) -> bytes:
     """Return the same as a target of iptables, for kernels without ``nft_queue``."""
     info = struct.pack("=HH4x", queue, 1)
-    return expression("target", attribute(1, "NFQUEUE"), number(2, 3), attribute(3, info))
+    return expression(
+        "target",
+        attribute(uapi.NFTA_TARGET_NAME, "NFQUEUE"),
+        number(uapi.NFTA_TARGET_REV, _TARGET_REVISION),
+        attribute(uapi.NFTA_TARGET_INFO, info),
+    )
 
 
 def decode_queued(data: bytes) -> Iterator[QueuedPacket]:
     """Yield the packets in one datagram; skip everything else."""
     for kind, _, _, message in split(data):
         found = read_attributes(message[_ATTRIBUTES_AT:]) if kind == _PACKET else {}
-        if len(header := found.get(_PACKET_HEADER, b"")) >= _ID_AND_HOOK.size:
+        if len(header := found.get(uapi.NFQA_PACKET_HDR, b"")) >= _ID_AND_HOOK.size:
             packet_id, hook = _ID_AND_HOOK.unpack_from(header)
-            yield QueuedPacket(packet_id, hook == HOOK_OUTPUT, found.get(_PAYLOAD, b""))
+            yield QueuedPacket(
+                packet_id, hook == uapi.NF_INET_LOCAL_OUT, found.get(uapi.NFQA_PAYLOAD, b"")
+            )
 
 
 class NfqueueSocket(EventSocket):
@@ -77,12 +89,19 @@ class NfqueueSocket(EventSocket):
     """
 
     def __init__(self, queue: int, packets_max: int, buffer_bytes: int) -> None:
-        super().__init__(NETFILTER, buffer_bytes=buffer_bytes)
+        super().__init__(uapi.NETLINK_NETFILTER, buffer_bytes=buffer_bytes)
         self._head = struct.pack("!2xH", queue)
-        bind, copy_all = attribute(1, b"\1\0\0\0"), attribute(2, struct.pack("!IB", 0xFFFF, 2))
-        limits = number(3, packets_max) + number(4, _FLAGS) + number(5, _FLAGS)
+        bind = attribute(uapi.NFQA_CFG_CMD, struct.pack("B3x", uapi.NFQNL_CFG_CMD_BIND))
+        copy_all = attribute(
+            uapi.NFQA_CFG_PARAMS, struct.pack("!IB", 0xFFFF, uapi.NFQNL_COPY_PACKET)
+        )
+        limits = (
+            number(uapi.NFQA_CFG_QUEUE_MAXLEN, packets_max)
+            + number(uapi.NFQA_CFG_MASK, _FLAGS)
+            + number(uapi.NFQA_CFG_FLAGS, _FLAGS)
+        )
         try:
-            self.request(_CONFIG, self._head + bind + copy_all + limits, ACK)
+            self.request(_CONFIG, self._head + bind + copy_all + limits, uapi.NLM_F_ACK)
         except BaseException:
             self.close()
             raise
@@ -96,8 +115,9 @@ class NfqueueSocket(EventSocket):
         """Let packets pass or drop them, in this order."""
         verdicts = []
         for each in decided:
-            body = self._head + attribute(2, struct.pack("!II", each.passes, each.id))
-            payload = attribute(_PAYLOAD, each.replacement) if each.replacement else b""
+            code = uapi.NF_ACCEPT if each.passes else uapi.NF_DROP
+            body = self._head + attribute(uapi.NFQA_VERDICT_HDR, struct.pack("!II", code, each.id))
+            payload = attribute(uapi.NFQA_PAYLOAD, each.replacement) if each.replacement else b""
             verdicts.append((_VERDICT, 0, body + payload))
         for at in range(0, len(verdicts), _VERDICTS_PER_DATAGRAM):
             self.transact(verdicts[at : at + _VERDICTS_PER_DATAGRAM])

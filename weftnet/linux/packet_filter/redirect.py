@@ -11,23 +11,11 @@ from typing import Final
 import msgspec
 
 from weftnet.base.ip import Family, pack
-from weftnet.linux.netlink import CREATE, NETFILTER, NetlinkSocket, attribute
+from weftnet.linux import uapi
+from weftnet.linux.netlink import NetlinkSocket, attribute
 from weftnet.linux.packet_filter.nft_chains import read_handles
-from weftnet.linux.packet_filter.nft_events import DELETE_TABLE, NEW_TABLE
 from weftnet.linux.packet_filter.nft_netlink import (
-    ACCEPT,
     ADDRESS_KEY,
-    DROP,
-    EQUAL,
-    HOOK_INPUT,
-    HOOK_OUTPUT,
-    HOOK_PREROUTING,
-    META_L4PROTO,
-    META_MARK,
-    NETWORK_HEADER,
-    NEW_SET,
-    NOT_EQUAL,
-    TRANSPORT_HEADER,
     Message,
     add_elements,
     base_chain,
@@ -52,7 +40,6 @@ ALIAS_PORT: Final = 65053
 #: Before the published ports of runtimes (-100) and of the node: the first translation wins.
 _BEFORE_DNAT: Final = -102
 _BEFORE_CONNTRACK, _AFTER_FILTERS = -500, 10_000
-_DNAT: Final = 1
 #: Offsets of source and destination.
 _SOURCE: Final = {Family.IPV4: 12, Family.IPV6: 8}
 _DESTINATION: Final = {Family.IPV4: 16, Family.IPV6: 24}
@@ -83,24 +70,26 @@ def redirect_output(table: str, wanted: Redirect) -> NetlinkSocket:
     mark = EXEMPT_MARK.to_bytes(4, sys.byteorder)
     rules = []
     for address in wanted.addresses:
-        to_address = match(NETWORK_HEADER, _DESTINATION[family], EQUAL, pack(address))
+        to_address = match(
+            uapi.NFT_PAYLOAD_NETWORK_HEADER, _DESTINATION[family], uapi.NFT_CMP_EQ, pack(address)
+        )
         for protocol, port in zip(_CHECKSUM, wanted.ports, strict=True):
             rules += [
                 rule(
                     "output",
                     _port_is(protocol, _DESTINATION_PORT, wanted.port) + to_address,
-                    meta(META_MARK) + compare(NOT_EQUAL, mark),
-                    _constant(2, pack(wanted.target)),
-                    _dnat(family, port, number(3, 2)),
+                    meta(uapi.NFT_META_MARK) + compare(uapi.NFT_CMP_NEQ, mark),
+                    _constant(uapi.NFT_REG_2, pack(wanted.target)),
+                    _dnat(family, port, number(uapi.NFTA_NAT_REG_ADDR_MIN, uapi.NFT_REG_2)),
                 ),
                 rule(
                     "output",
                     _port_is(protocol, _DESTINATION_PORT, ALIAS_PORT) + to_address,
-                    meta(META_MARK) + compare(EQUAL, mark),
+                    meta(uapi.NFT_META_MARK) + compare(uapi.NFT_CMP_EQ, mark),
                     _dnat(family, wanted.port),
                 ),
             ]
-    chain = base_chain("output", "nat", HOOK_OUTPUT, _BEFORE_DNAT)
+    chain = base_chain("output", "nat", uapi.NF_INET_LOCAL_OUT, _BEFORE_DNAT)
     return owned_table(table, [chain, *rules], family)
 
 
@@ -122,10 +111,12 @@ class RewriteTables:
             found = read_handles(family.nft, self.name)
             if self._applied.get(family, ([], [])) == (wanted, found) and (found or not wanted):
                 continue
-            create = (NEW_TABLE, CREATE, b"")
+            create = (uapi.NFT_MSG_NEWTABLE, uapi.NLM_F_CREATE, b"")
             content = [create, *_port_rewrites(family, wanted)] if wanted else []
-            with NetlinkSocket(NETFILTER) as kernel:
-                change_table(kernel, self.name, [create, (DELETE_TABLE, 0, b""), *content], family)
+            with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
+                change_table(
+                    kernel, self.name, [create, (uapi.NFT_MSG_DELTABLE, 0, b""), *content], family
+                )
             self._applied[family] = wanted, read_handles(family.nft, self.name)
             changed = True
         return changed
@@ -143,10 +134,10 @@ def _port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Me
     So firewalls see the original port, and no conntrack entry has the server's. A translation of
     the port to itself pre-empts the DNAT of a runtime that publishes it on all addresses.
     """
-    yield base_chain("keep_in", "nat", HOOK_PREROUTING, _BEFORE_DNAT)
-    yield base_chain("keep_out", "nat", HOOK_OUTPUT, _BEFORE_DNAT)
-    yield base_chain("input", "filter", HOOK_INPUT, _AFTER_FILTERS)
-    yield base_chain("output", "filter", HOOK_OUTPUT, _BEFORE_CONNTRACK)
+    yield base_chain("keep_in", "nat", uapi.NF_INET_PRE_ROUTING, _BEFORE_DNAT)
+    yield base_chain("keep_out", "nat", uapi.NF_INET_LOCAL_OUT, _BEFORE_DNAT)
+    yield base_chain("input", "filter", uapi.NF_INET_LOCAL_IN, _AFTER_FILTERS)
+    yield base_chain("output", "filter", uapi.NF_INET_LOCAL_OUT, _BEFORE_CONNTRACK)
     # every packet of the host passes these chains, so one rule ends them for other ports
     asked = {each.port for each in redirects}
     hidden = {port for one in redirects if one.target not in one.addresses for port in one.ports}
@@ -158,19 +149,23 @@ def _port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Me
         name = f"served{index}"
         yield from _address_set(name, index, family, each.addresses)
         to_served, from_served = (
-            load(NETWORK_HEADER, offsets[family], family.bits // 8) + lookup(name)
+            load(uapi.NFT_PAYLOAD_NETWORK_HEADER, offsets[family], family.bits // 8) + lookup(name)
             for offsets in (_DESTINATION, _SOURCE)
         )
         for protocol, port in zip(_CHECKSUM, each.ports, strict=True):
             if each.target not in each.addresses:  # the server would be open on the uplink too
-                yield rule("input", _port_is(protocol, _DESTINATION_PORT, port), verdict(DROP))
+                yield rule(
+                    "input", _port_is(protocol, _DESTINATION_PORT, port), verdict(uapi.NF_DROP)
+                )
             query = _port_is(protocol, _DESTINATION_PORT, each.port) + to_served
             response = _port_is(protocol, _SOURCE_PORT, port) + from_served
             yield rule("keep_in", query, _dnat(family, each.port))
             yield rule("keep_out", query, _dnat(family, each.port))
             checksum = _CHECKSUM[protocol]
             if protocol == socket.IPPROTO_UDP:  # a checksum of 0 means none, and has to stay 0
-                has_none = match(TRANSPORT_HEADER, checksum, EQUAL, bytes(2))
+                has_none = match(
+                    uapi.NFT_PAYLOAD_TRANSPORT_HEADER, checksum, uapi.NFT_CMP_EQ, bytes(2)
+                )
                 yield rule("input", query, has_none, _set_port(_DESTINATION_PORT, port, 0))
             yield rule("input", query, _set_port(_DESTINATION_PORT, port, checksum))
             yield rule("output", response, _set_port(_SOURCE_PORT, each.port, checksum))
@@ -178,34 +173,58 @@ def _port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Me
 
 def _accept_others(chain: str, offset: int, ports: set[int]) -> Message:
     others = (
-        match(TRANSPORT_HEADER, offset, NOT_EQUAL, each.to_bytes(2)) for each in sorted(ports)
+        match(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, offset, uapi.NFT_CMP_NEQ, each.to_bytes(2))
+        for each in sorted(ports)
     )
-    return rule(chain, *others, verdict(ACCEPT))
+    return rule(chain, *others, verdict(uapi.NF_ACCEPT))
 
 
 def _address_set(name: str, ident: int, family: Family, hosts: Sequence[str]) -> Iterator[Message]:
     kind, length = ADDRESS_KEY[family]
-    key = number(4, kind) + number(5, length)
-    yield NEW_SET, CREATE, attribute(2, name) + key + number(10, ident)
+    key = number(uapi.NFTA_SET_KEY_TYPE, kind) + number(uapi.NFTA_SET_KEY_LEN, length)
+    body = attribute(uapi.NFTA_SET_NAME, name) + key + number(uapi.NFTA_SET_ID, ident)
+    yield uapi.NFT_MSG_NEWSET, uapi.NLM_F_CREATE, body
     yield from add_elements(name, [pack(each) for each in hosts])
 
 
 def _constant(register: int, value: bytes) -> bytes:
-    return expression("immediate", number(1, register), data(2, value))
+    return expression(
+        "immediate",
+        number(uapi.NFTA_IMMEDIATE_DREG, register),
+        data(uapi.NFTA_IMMEDIATE_DATA, value),
+    )
 
 
 def _port_is(protocol: int, offset: int, port: int) -> bytes:
-    is_protocol = meta(META_L4PROTO) + compare(EQUAL, bytes([protocol]))
-    return is_protocol + match(TRANSPORT_HEADER, offset, EQUAL, port.to_bytes(2))
+    is_protocol = meta(uapi.NFT_META_L4PROTO) + compare(uapi.NFT_CMP_EQ, bytes([protocol]))
+    return is_protocol + match(
+        uapi.NFT_PAYLOAD_TRANSPORT_HEADER, offset, uapi.NFT_CMP_EQ, port.to_bytes(2)
+    )
 
 
 def _dnat(family: Family, port: int, address_register: bytes = b"") -> bytes:
-    kind = number(1, _DNAT) + number(2, family.af)
-    return _constant(1, port.to_bytes(2)) + expression("nat", kind, address_register, number(5, 1))
+    kind = number(uapi.NFTA_NAT_TYPE, uapi.NFT_NAT_DNAT) + number(uapi.NFTA_NAT_FAMILY, family.af)
+    return _constant(uapi.NFT_REG_1, port.to_bytes(2)) + expression(
+        "nat", kind, address_register, number(uapi.NFTA_NAT_REG_PROTO_MIN, uapi.NFT_REG_1)
+    )
 
 
 def _set_port(offset: int, port: int, checksum: int) -> bytes:
     """Return the expressions that write a port, update the checksum at an offset, and accept."""
-    field = number(5, 1) + number(2, TRANSPORT_HEADER) + number(3, offset) + number(4, 2)
-    update = number(6, 1) + number(7, checksum) if checksum else b""
-    return _constant(1, port.to_bytes(2)) + expression("payload", field, update) + verdict(ACCEPT)
+    field = (
+        number(uapi.NFTA_PAYLOAD_SREG, uapi.NFT_REG_1)
+        + number(uapi.NFTA_PAYLOAD_BASE, uapi.NFT_PAYLOAD_TRANSPORT_HEADER)
+        + number(uapi.NFTA_PAYLOAD_OFFSET, offset)
+        + number(uapi.NFTA_PAYLOAD_LEN, 2)
+    )
+    update = (
+        number(uapi.NFTA_PAYLOAD_CSUM_TYPE, uapi.NFT_PAYLOAD_CSUM_INET)
+        + number(uapi.NFTA_PAYLOAD_CSUM_OFFSET, checksum)
+        if checksum
+        else b""
+    )
+    return (
+        _constant(uapi.NFT_REG_1, port.to_bytes(2))
+        + expression("payload", field, update)
+        + verdict(uapi.NF_ACCEPT)
+    )

@@ -30,23 +30,19 @@ import msgspec
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Family
-from weftnet.linux.netlink import ACK, NETFILTER, NetlinkSocket, attribute, read_attributes
+from weftnet.linux import uapi
+from weftnet.linux.netlink import NetlinkSocket, attribute, read_attributes
 from weftnet.linux.packet_filter.conntrack import dumps_for, identify, search_for
-from weftnet.linux.rtnetlink import GETFLOW
+from weftnet.linux.packet_filter.ctnetlink import GET_ENTRY, UPDATE_ENTRY
 
 #: "weft" in ASCII.
 MARK: Final = 0x77656674
 #: How long a revoked flow without a handshake stays blocked; conntrack's timeout for UDP streams.
 BLOCKED_S: Final = 120
 
-_UPDATE: Final = GETFLOW - 1
 _FAMILY_AT, _HEAD_LEN = 16, 20
-#: Attributes of an entry.
-_ORIGINAL, _REPLY, _STATUS, _TIMEOUT, _MARK = 1, 2, 3, 7, 8
-#: Bits of an entry's status.
-_EXPECTED, _SEEN_REPLY, _ASSURED, _FIXED_TIMEOUT = 0x1, 0x2, 0x4, 0x400
 _WITH_HANDSHAKE: Final = (socket.IPPROTO_TCP, socket.IPPROTO_SCTP)
-_MARKED: Final = attribute(_MARK, MARK.to_bytes(4, "big"))
+_MARKED: Final = attribute(uapi.CTA_MARK, MARK.to_bytes(4, "big"))
 #: Of a tuple with its header: length and source; source, protocol and source port; both ends.
 _FIELDS: Final[dict[int, tuple[struct.Struct, ...]]] = {
     family.af: tuple(
@@ -92,8 +88,11 @@ def mark_flows(
         return search.select(datagram)
 
     try:
-        with NetlinkSocket(NETFILTER) as reader, NetlinkSocket(NETFILTER) as writer:
-            dumps = (reader.stream(GETFLOW, each, select) for each in dumps_for(addresses))
+        with (
+            NetlinkSocket(uapi.NETLINK_NETFILTER) as reader,
+            NetlinkSocket(uapi.NETLINK_NETFILTER) as writer,
+        ):
+            dumps = (reader.stream(GET_ENTRY, each, select) for each in dumps_for(addresses))
             for message in chain.from_iterable(dumps):
                 start, sender, ends = _FIELDS[family := message[_FAMILY_AT]]
                 length, client = start.unpack_from(message, _HEAD_LEN)
@@ -108,7 +107,7 @@ def mark_flows(
                 changes.revoked += revoke
                 changes.restored += not revoke
                 if revoke and protocol == socket.IPPROTO_TCP:
-                    for direction in (_ORIGINAL, _REPLY):
+                    for direction in (uapi.CTA_TUPLE_ORIG, uapi.CTA_TUPLE_REPLY):
                         own, peer, own_port, peer_port = ends.unpack_from(entry[direction])
                         on_tcp_revoked((own, own_port, peer, peer_port))
     except OSError as err:
@@ -121,19 +120,27 @@ def _update(
     kernel: NetlinkSocket, family: int, entry: dict[int, bytes], protocol: int, *, revoke: bool
 ) -> bool:
     """Set or clear the mark of an entry; return whether that changed it."""
-    status = int.from_bytes(entry[_STATUS], "big")
+    status = int.from_bytes(entry[uapi.CTA_STATUS], "big")
     # the rules let a helper's expected connection pass as related, whatever its port
-    if status & _EXPECTED or revoke == (int.from_bytes(entry.get(_MARK, b""), "big") == MARK):
+    if status & uapi.IPS_EXPECTED or revoke == (
+        int.from_bytes(entry.get(uapi.CTA_MARK, b""), "big") == MARK
+    ):
         return False
-    numbers = {_MARK: MARK if revoke else 0}
+    numbers = {uapi.CTA_MARK: MARK if revoke else 0}
     # a flow that was revoked before has a fixed timeout, which the kernel refuses to change
-    if revoke and protocol not in _WITH_HANDSHAKE and not status & _FIXED_TIMEOUT:
+    if revoke and protocol not in _WITH_HANDSHAKE and not status & uapi.IPS_FIXED_TIMEOUT:
         # the kernel refuses to clear two bits that a packet may have set since the dump
-        numbers |= {_TIMEOUT: BLOCKED_S, _STATUS: status | _FIXED_TIMEOUT | _SEEN_REPLY | _ASSURED}
+        numbers |= {
+            uapi.CTA_TIMEOUT: BLOCKED_S,
+            uapi.CTA_STATUS: status
+            | uapi.IPS_FIXED_TIMEOUT
+            | uapi.IPS_SEEN_REPLY
+            | uapi.IPS_ASSURED,
+        }
     body = identify(family, entry)
     body += b"".join(attribute(kind, each.to_bytes(4, "big")) for kind, each in numbers.items())
     try:
-        kernel.request(_UPDATE, body, ACK, length=1024)
+        kernel.request(UPDATE_ENTRY, body, uapi.NLM_F_ACK, length=1024)
     except OSError as err:
         if err.errno not in (errno.ENOENT, errno.EBUSY):  # it has expired, or is being deleted
             raise

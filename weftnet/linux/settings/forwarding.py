@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from weftnet.base.ip import Family
+from weftnet.linux import uapi
 from weftnet.linux.settings.ipv6 import setting_name
 from weftnet.linux.settings.sysctl import NET, read
 
@@ -24,7 +25,6 @@ FORWARDING: Final = {
 }
 PROC: Final = Path("/proc/thread-self/net")
 _SEPARATORS: Final = str.maketrans("./", "/.")
-_RTF_ADDRCONF: Final = 0x40000
 
 
 def path_of(setting: str, settings: Path = NET) -> Path:
@@ -99,5 +99,5 @@ def _ipv6_uplinks(proc: Path) -> Iterator[str]:
     """Yield the interfaces of default routes, and of routes from advertisements."""
     for row in _rows(proc / "ipv6_route"):
         _, length, *_, flags, name = row
-        if name != "lo" and (length == "00" or int(flags, 16) & _RTF_ADDRCONF):
+        if name != "lo" and (length == "00" or int(flags, 16) & uapi.RTF_ADDRCONF):
             yield name

@@ -12,16 +12,11 @@ from contextlib import suppress
 from ipaddress import IPv6Interface, IPv6Network
 from typing import Any, Final
 
+from weftnet.linux import uapi
 from weftnet.linux.links import Link
 from weftnet.linux.settings import sysctl
 
 _SETTINGS: Final = ("accept_ra", "accept_redirects")
-_PROTO_KERNEL: Final = 2
-_PROTO_RA: Final = 9
-#: Flags of addresses (linux/if_addr.h).
-_TEMPORARY: Final = 0x01
-_PERMANENT: Final = 0x80
-_MANAGES_TEMPORARY: Final = 0x100
 
 
 def refuse_advertisements(link: Link) -> list[str]:
@@ -59,15 +54,20 @@ def _undo_advertisements(ip: Any, index: int, name: str) -> None:
     for each in ip.get_addr(index=index, family=socket.AF_INET6):
         address = IPv6Interface((each.get_attr("IFA_ADDRESS"), each["prefixlen"]))
         flags = each.get_attr("IFA_FLAGS")
-        if flags & (_TEMPORARY | _MANAGES_TEMPORARY) and not flags & _PERMANENT:
+        if (
+            flags & (uapi.IFA_F_TEMPORARY | uapi.IFA_F_MANAGETEMPADDR)
+            and not flags & uapi.IFA_F_PERMANENT
+        ):
             with suppress(KernelRefusal):  # the address may have expired by now
                 ip.addr("del", index=index, address=str(address.ip), prefixlen=each["prefixlen"])
         else:
             kept.add(address.network)
     for route in list(ip.get_routes(family=socket.AF_INET6, oif=index)):
         network = IPv6Network((route.get_attr("RTA_DST") or "::", route["dst_len"]))
-        expires = route["proto"] == _PROTO_KERNEL and route.get_attr("RTA_CACHEINFO")["rta_expires"]
-        if route["proto"] == _PROTO_RA or (expires and network not in kept):
+        expires = (
+            route["proto"] == uapi.RTPROT_KERNEL and route.get_attr("RTA_CACHEINFO")["rta_expires"]
+        )
+        if route["proto"] == uapi.RTPROT_RA or (expires and network not in kept):
             gateway = {"gateway": found} if (found := route.get_attr("RTA_GATEWAY")) else {}
             with suppress(KernelRefusal):
                 ip.route("del", dst=str(network), oif=index, proto=route["proto"], **gateway)

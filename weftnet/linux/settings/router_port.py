@@ -11,10 +11,9 @@ from typing import Final
 
 import msgspec
 
+from weftnet.linux import uapi
 from weftnet.linux.link_requests import PortOption
 from weftnet.linux.links import Device
-
-_FORWARDING: Final = 3
 
 
 class PortSetting(msgspec.Struct, frozen=True):
@@ -42,7 +41,7 @@ _WANTED: Final = (
     PortSetting(PortOption.PROTECT, 0, "root_block off"),
     PortSetting(PortOption.VLAN_TUNNEL, 0, "vlan_tunnel off"),
 )
-_STATE: Final = PortSetting(PortOption.STATE, _FORWARDING, "state 3")
+_STATE: Final = PortSetting(PortOption.STATE, uapi.BR_STATE_FORWARDING, "state 3")
 
 
 def settings_to_change(port: Device, *, spanning_tree: bool) -> list[PortSetting]:

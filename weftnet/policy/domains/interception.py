@@ -38,26 +38,15 @@ import msgspec
 
 from weftnet.base.ip import Family, pack
 from weftnet.host.firewall.ruleset import DIVERSION_TABLE
-from weftnet.linux.netlink import CREATE, NETFILTER, NetlinkSocket, attribute
+from weftnet.linux import uapi
+from weftnet.linux.netlink import NetlinkSocket, attribute
 from weftnet.linux.packet_filter.nft_chains import read_handles
-from weftnet.linux.packet_filter.nft_events import DELETE_RULE, DELETE_TABLE, NEW_TABLE
 from weftnet.linux.packet_filter.nft_netlink import (
-    ACCEPT,
     ADDRESS_KEY,
-    DELETE_ELEMENTS,
-    DROP,
-    EQUAL,
-    GOTO,
-    HOOK_FORWARD,
-    HOOK_OUTPUT,
-    META_L4PROTO,
-    META_OIF,
-    META_PROTOCOL,
-    NETWORK_HEADER,
-    NEW_ELEMENTS,
-    NEW_SET,
-    NOT_EQUAL,
-    TRANSPORT_HEADER,
+    TYPE_BITS,
+    TYPE_ETHERTYPE,
+    TYPE_INET_SERVICE,
+    TYPE_INTEGER,
     Message,
     add_elements,
     base_chain,
@@ -99,13 +88,12 @@ _QUEUE_PACKETS, _QUEUE_BYTES = 32768, 64 << 20
 _PRIORITY: Final = 52
 #: The chains that show a flush or a reload; "names" is too long to be read with each heartbeat.
 _CHECKED: Final = ("forward", "output", "responses", "hold")
-_PROTOCOL: Final = {Family.IPV4: b"\x08\0", Family.IPV6: b"\x86\xdd"}
-_CT_DADDR: Final = {Family.IPV4: 20, Family.IPV6: 22}
+_CT_DADDR: Final = {Family.IPV4: uapi.NFT_CT_DST_IP, Family.IPV6: uapi.NFT_CT_DST_IP6}
 _PODS_MAX: Final = 4096
-_NEW_OBJECT: Final = 18
+#: The name of each anonymous set; the kernel fills in a number.
+_ANONYMOUS: Final = "__set%d"
 #: The types of keys as nft lists them, with their lengths.
-_PORT, _ETHER_TYPE = (13, 2), (10, 2)
-_FIRST_REGISTER: Final = 8
+_PORT, _ETHER_TYPE = (TYPE_INET_SERVICE, 2), (TYPE_ETHERTYPE, 2)
 _LOOPBACK: Final = {Family.IPV4: "127.0.0.1", Family.IPV6: "::1"}
 #: Applied to each byte, this ignores the case of letters.
 MASK: Final = 0xDF
@@ -257,7 +245,7 @@ def delete_tables(families: Iterable[Family] = Family) -> None:
     for family in families:
         with suppress(OSError):  # without a heartbeat they soon divert nothing
             if _handles(family):
-                _change(family, [(DELETE_TABLE, 0, b"")])
+                _change(family, [(uapi.NFT_MSG_DELTABLE, 0, b"")])
 
 
 def _handles(family: Family) -> list[int]:
@@ -266,54 +254,78 @@ def _handles(family: Family) -> list[int]:
 
 def _change(family: Family, messages: Iterable[Message]) -> None:
     # if the table is missing, each message gets an error
-    with NetlinkSocket(NETFILTER, buffer_bytes=4 << 20) as kernel:
+    with NetlinkSocket(uapi.NETLINK_NETFILTER, buffer_bytes=4 << 20) as kernel:
         change_table(kernel, DIVERSION_TABLE, messages, family)
 
 
 def _content(family: Family, heartbeat_port: int, to_queue: bytes) -> Iterator[Message]:
     """Yield the messages that replace a table."""
-    yield from ((NEW_TABLE, CREATE, b""), (DELETE_TABLE, 0, b""), (NEW_TABLE, CREATE, b""))
+    yield from (
+        (uapi.NFT_MSG_NEWTABLE, uapi.NLM_F_CREATE, b""),
+        (uapi.NFT_MSG_DELTABLE, 0, b""),
+        (uapi.NFT_MSG_NEWTABLE, uapi.NLM_F_CREATE, b""),
+    )
     address = kind, length = ADDRESS_KEY[family]
     # the two addresses end the header
-    saddr, daddr = (load(NETWORK_HEADER, family.header_len - at * length, length) for at in (2, 1))
+    saddr, daddr = (
+        load(uapi.NFT_PAYLOAD_NETWORK_HEADER, family.header_len - at * length, length)
+        for at in (2, 1)
+    )
     yield _set("pods", address)
-    yield _set("resolvers", (kind << 6 | _PORT[0], length + 4))  # with padding
+    yield _set("resolvers", (kind << TYPE_BITS | _PORT[0], length + 4))  # with padding
     yield _set("alive", _ETHER_TYPE, ALIVE_S)
     yield _set("packet-rate", address, 10)
     yield _set("byte-rate", address, 10)
     yield _set("ports", _PORT)
-    yield from _fill("alive", [_PROTOCOL[family]])
-    yield _NEW_OBJECT, CREATE, attribute(2, UNREAD) + number(3, 1) + nested(4)
-    yield base_chain("forward", "filter", HOOK_FORWARD, _PRIORITY)
-    yield base_chain("output", "filter", HOOK_OUTPUT, _PRIORITY)
+    yield from _fill("alive", [family.ethertype.to_bytes(2)])
+    yield (
+        uapi.NFT_MSG_NEWOBJ,
+        uapi.NLM_F_CREATE,
+        attribute(uapi.NFTA_OBJ_NAME, UNREAD)
+        + number(uapi.NFTA_OBJ_TYPE, uapi.NFT_OBJECT_COUNTER)
+        + nested(uapi.NFTA_OBJ_DATA),
+    )
+    yield base_chain("forward", "filter", uapi.NF_INET_FORWARD, _PRIORITY)
+    yield base_chain("output", "filter", uapi.NF_INET_LOCAL_OUT, _PRIORITY)
     yield from map(chain, ("responses", "names", "hold"))
 
     to_pod = daddr + lookup("pods")
-    is_reply = expression("ct", number(1, 1), number(2, 1)) + compare(EQUAL, b"\1")
-    asked = expression("ct", number(1, 1), number(2, _CT_DADDR[family]), number(3, 0, 1))
-    with_port = load(TRANSPORT_HEADER, 0, 2, register=_FIRST_REGISTER + length // 4)
+    is_reply = _ct(uapi.NFT_CT_DIRECTION) + compare(uapi.NFT_CMP_EQ, bytes([uapi.IP_CT_DIR_REPLY]))
+    asked = _ct(_CT_DADDR[family], number(uapi.NFTA_CT_DIRECTION, uapi.IP_CT_DIR_ORIGINAL, 1))
+    with_port = load(
+        uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2, register=uapi.NFT_REG32_00 + length // 4
+    )
     resolver, service = (each + with_port + lookup("resolvers") for each in (saddr, asked))
-    anybody = load(TRANSPORT_HEADER, 0, 2) + lookup("ports")
-    udp, tcp = (meta(META_L4PROTO) + compare(EQUAL, bytes([each])) for each in (17, 6))
+    anybody = load(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2) + lookup("ports")
+    udp, tcp = (
+        meta(uapi.NFT_META_L4PROTO) + compare(uapi.NFT_CMP_EQ, bytes([each]))
+        for each in (socket.IPPROTO_UDP, socket.IPPROTO_TCP)
+    )
     for source in (resolver, service, anybody):
-        yield rule("forward", to_pod, is_reply, source, verdict(GOTO, "responses"))
+        yield rule("forward", to_pod, is_reply, source, verdict(uapi.NFT_GOTO, "responses"))
     for source in (resolver, anybody):
-        yield rule("output", to_pod, source, verdict(GOTO, "responses"))
-    loopback = meta(META_OIF) + compare(EQUAL, (1).to_bytes(4, sys.byteorder))
-    heartbeat = udp + match(TRANSPORT_HEADER, 2, EQUAL, heartbeat_port.to_bytes(2, "big"))
-    yield rule("output", loopback, heartbeat, meta(META_PROTOCOL), _update("alive"))
+        yield rule("output", to_pod, source, verdict(uapi.NFT_GOTO, "responses"))
+    loopback = meta(uapi.NFT_META_OIF) + compare(uapi.NFT_CMP_EQ, (1).to_bytes(4, sys.byteorder))
+    heartbeat = udp + match(
+        uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 2, uapi.NFT_CMP_EQ, heartbeat_port.to_bytes(2, "big")
+    )
+    yield rule("output", loopback, heartbeat, meta(uapi.NFT_META_PROTOCOL), _update("alive"))
 
-    is_abandoned = meta(META_PROTOCOL) + lookup("alive", inverted=True)
-    yield rule("responses", is_abandoned, verdict(ACCEPT))
+    is_abandoned = meta(uapi.NFT_META_PROTOCOL) + lookup("alive", inverted=True)
+    yield rule("responses", is_abandoned, verdict(uapi.NF_ACCEPT))
     # most responses have no answer: those for the search path, and for a missing family
-    has_answers = match(TRANSPORT_HEADER, 8 + 6, NOT_EQUAL, bytes(2))
-    yield rule("responses", udp, has_answers, verdict(GOTO, "names"))
-    yield rule("responses", tcp, verdict(GOTO, "hold"))
+    has_answers = match(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 8 + 6, uapi.NFT_CMP_NEQ, bytes(2))
+    yield rule("responses", udp, has_answers, verdict(uapi.NFT_GOTO, "names"))
+    yield rule("responses", tcp, verdict(uapi.NFT_GOTO, "hold"))
 
     packets = _update("packet-rate", _limit(PACKETS_PER_S, PACKETS_BURST, of_bytes=False))
     volume = _update("byte-rate", _limit(BYTES_PER_S, BYTES_BURST - BYTES_PER_S, of_bytes=True))
     yield rule("hold", daddr, packets, daddr, volume, to_queue)
-    yield rule("hold", expression("objref", number(1, 1), attribute(2, UNREAD)), verdict(DROP))
+    counter = (
+        number(uapi.NFTA_OBJREF_IMM_TYPE, uapi.NFT_OBJECT_COUNTER),
+        attribute(uapi.NFTA_OBJREF_IMM_NAME, UNREAD),
+    )
+    yield rule("hold", expression("objref", *counter), verdict(uapi.NF_DROP))
 
 
 def _elements(family: Family, wanted: Diverted) -> Iterator[Message]:
@@ -330,51 +342,115 @@ def _elements(family: Family, wanted: Diverted) -> Iterator[Message]:
 
 def _names(patterns: Collection[str]) -> Iterator[Message]:
     """Yield the messages that replace the rules of the chain "names"."""
-    yield DELETE_RULE, 0, attribute(2, "names")
+    yield uapi.NFT_MSG_DELRULE, 0, attribute(uapi.NFTA_RULE_CHAIN, "names")
     groups = [(keys, element_list(keys), _fold_case(len(keys[0]))) for keys in keys_of(patterns)]
-    set_ids, anonymous = count(1), "__set%d"
+    set_ids = count(1)
     for at in range(_QUESTION_AT, _QUESTION_AT + NAME_LEN_MAX):
         for keys, elements, folded in groups:
-            length, is_key = len(keys[0]), compare(EQUAL, keys[0])
+            length, is_key = len(keys[0]), compare(uapi.NFT_CMP_EQ, keys[0])
             if len(keys) > 1:
-                set_id, name = next(set_ids), attribute(2, anonymous)
-                # anonymous and constant, with integers as keys
-                kind = number(3, 3) + number(4, 4) + number(5, length)
-                size = nested(9, number(1, len(keys)))
-                yield NEW_SET, CREATE, name + kind + size + number(10, set_id)
-                yield NEW_ELEMENTS, CREATE, name + elements + number(4, set_id)
-                which = attribute(1, anonymous) + number(4, set_id)
-                is_key = expression("lookup", which, number(2, 1))
+                set_id = next(set_ids)
+                yield from _anonymous_set(set_id, keys, elements)
+                is_key = expression(
+                    "lookup",
+                    attribute(uapi.NFTA_LOOKUP_SET, _ANONYMOUS),
+                    number(uapi.NFTA_LOOKUP_SET_ID, set_id),
+                    number(uapi.NFTA_LOOKUP_SREG, uapi.NFT_REG_1),
+                )
             yield rule(
-                "names", load(TRANSPORT_HEADER, at, length), folded, is_key, verdict(GOTO, "hold")
+                "names",
+                load(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, at, length),
+                folded,
+                is_key,
+                verdict(uapi.NFT_GOTO, "hold"),
             )
-        yield rule("names", match(TRANSPORT_HEADER, at, EQUAL, b"\0"), verdict(ACCEPT))
-    yield rule("names", verdict(GOTO, "hold"))
+        yield rule(
+            "names",
+            match(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, at, uapi.NFT_CMP_EQ, b"\0"),
+            verdict(uapi.NF_ACCEPT),
+        )
+    yield rule("names", verdict(uapi.NFT_GOTO, "hold"))
+
+
+def _anonymous_set(set_id: int, keys: list[bytes], elements: bytes) -> Iterator[Message]:
+    """Yield the messages that add a constant set; ``elements`` is the encoding of ``keys``."""
+    definition = (
+        attribute(uapi.NFTA_SET_NAME, _ANONYMOUS)
+        + number(uapi.NFTA_SET_FLAGS, uapi.NFT_SET_ANONYMOUS | uapi.NFT_SET_CONSTANT)
+        + number(uapi.NFTA_SET_KEY_TYPE, TYPE_INTEGER)
+        + number(uapi.NFTA_SET_KEY_LEN, len(keys[0]))
+        + nested(uapi.NFTA_SET_DESC, number(uapi.NFTA_SET_DESC_SIZE, len(keys)))
+        + number(uapi.NFTA_SET_ID, set_id)
+    )
+    yield uapi.NFT_MSG_NEWSET, uapi.NLM_F_CREATE, definition
+    content = attribute(uapi.NFTA_SET_ELEM_LIST_SET, _ANONYMOUS) + elements
+    yield (
+        uapi.NFT_MSG_NEWSETELEM,
+        uapi.NLM_F_CREATE,
+        content + number(uapi.NFTA_SET_ELEM_LIST_SET_ID, set_id),
+    )
+
+
+def _ct(key: int, *more: bytes) -> bytes:
+    """Return the expression that loads a field of the packet's conntrack entry into register 1."""
+    return expression(
+        "ct", number(uapi.NFTA_CT_DREG, uapi.NFT_REG_1), number(uapi.NFTA_CT_KEY, key), *more
+    )
 
 
 def _fold_case(length: int) -> bytes:
-    operands = data(4, bytes([MASK]) * length), data(5, bytes(length))
-    return expression("bitwise", number(1, 1), number(2, 1), number(3, length), *operands)
+    operands = (
+        data(uapi.NFTA_BITWISE_MASK, bytes([MASK]) * length),
+        data(uapi.NFTA_BITWISE_XOR, bytes(length)),
+    )
+    return expression(
+        "bitwise",
+        number(uapi.NFTA_BITWISE_SREG, uapi.NFT_REG_1),
+        number(uapi.NFTA_BITWISE_DREG, uapi.NFT_REG_1),
+        number(uapi.NFTA_BITWISE_LEN, length),
+        *operands,
+    )
 
 
 def _set(name: str, key: tuple[int, int], timeout_s: int = 0) -> Message:
     """Return the message that adds a set; one with a timeout is filled by rules."""
-    body = attribute(2, name) + number(4, key[0]) + number(5, key[1]) + number(10, 0)
+    body = (
+        attribute(uapi.NFTA_SET_NAME, name)
+        + number(uapi.NFTA_SET_KEY_TYPE, key[0])
+        + number(uapi.NFTA_SET_KEY_LEN, key[1])
+        + number(uapi.NFTA_SET_ID, 0)
+    )
     if timeout_s:
-        is_dynamic = number(3, 0x10 | 0x20)
-        body += is_dynamic + number(11, timeout_s * 1000, 8) + nested(9, number(1, _PODS_MAX))
-    return NEW_SET, CREATE, body
+        is_dynamic = number(uapi.NFTA_SET_FLAGS, uapi.NFT_SET_TIMEOUT | uapi.NFT_SET_EVAL)
+        body += (
+            is_dynamic
+            + number(uapi.NFTA_SET_TIMEOUT, timeout_s * 1000, 8)
+            + nested(uapi.NFTA_SET_DESC, number(uapi.NFTA_SET_DESC_SIZE, _PODS_MAX))
+        )
+    return uapi.NFT_MSG_NEWSET, uapi.NLM_F_CREATE, body
 
 
 def _fill(name: str, keys: Iterable[bytes]) -> Iterator[Message]:
-    yield DELETE_ELEMENTS, 0, attribute(2, name)
+    yield uapi.NFT_MSG_DELSETELEM, 0, attribute(uapi.NFTA_SET_ELEM_LIST_SET, name)
     yield from add_elements(name, list(keys))
 
 
 def _update(name: str, state: bytes = b"") -> bytes:
-    return expression("dynset", attribute(1, name), number(3, 1), number(4, 1), state)
+    return expression(
+        "dynset",
+        attribute(uapi.NFTA_DYNSET_SET_NAME, name),
+        number(uapi.NFTA_DYNSET_OP, uapi.NFT_DYNSET_OP_UPDATE),
+        number(uapi.NFTA_DYNSET_SREG_KEY, uapi.NFT_REG_1),
+        state,
+    )
 
 
 def _limit(per_s: int, burst: int, *, of_bytes: bool) -> bytes:
-    rate = number(1, per_s, 8) + number(2, 1, 8)
-    return expression("limit", rate, number(3, burst), number(4, int(of_bytes)), kind=7)
+    rate = number(uapi.NFTA_LIMIT_RATE, per_s, 8) + number(uapi.NFTA_LIMIT_UNIT, 1, 8)
+    return expression(
+        "limit",
+        rate,
+        number(uapi.NFTA_LIMIT_BURST, burst),
+        number(uapi.NFTA_LIMIT_TYPE, uapi.NFT_LIMIT_PKT_BYTES if of_bytes else uapi.NFT_LIMIT_PKTS),
+        kind=uapi.NFTA_DYNSET_EXPR,
+    )

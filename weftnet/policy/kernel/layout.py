@@ -26,6 +26,7 @@ Both tables keep working when no Weftnet process runs.
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from ipaddress import IPv6Network, ip_address, ip_network
 from typing import Final
@@ -87,9 +88,8 @@ _MULTICAST: Final = prefix(IPv6Network("ff00::/8"))
 #: The unspecified, loopback and IPv4-mapped addresses.
 _SPECIAL: Final = prefix(IPv6Network("::/80"))
 _DISCOVERY: Final = "discovery"
-_ICMPV6: Final = 58
 _TO_DISCOVERY: Final[list[Command]] = [
-    match({"meta": {"key": "l4proto"}}, _ICMPV6),
+    match({"meta": {"key": "l4proto"}}, socket.IPPROTO_ICMPV6),
     {"jump": {"target": _DISCOVERY}},
 ]
 #: Accept IGMP, by which the router learns a pod's multicast groups. Like MLD, it is never routed.

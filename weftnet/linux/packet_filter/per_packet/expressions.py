@@ -15,62 +15,86 @@ from typing import Final, Protocol
 import msgspec
 
 from weftnet.base.ip import Family
+from weftnet.linux import uapi
 from weftnet.linux.netlink import each_attribute, read_attributes, text_of
 from weftnet.linux.packet_filter.per_packet.extensions import add_match, add_target
 from weftnet.linux.packet_filter.per_packet.rules import Field, Rule, RuleBuilder, Traffic, Verdict
 
 Attributes = dict[int, bytes]
 
-_LINK, _NETWORK, _TRANSPORT = range(3)
 _ANY_PAYLOAD: Final = {
-    (_LINK, 12, 2): Field.ETHERTYPE,
-    (_TRANSPORT, 2, 2): Field.DESTINATION_PORT,
-    (_TRANSPORT, 13, 1): Field.TCP_FLAGS,
+    (uapi.NFT_PAYLOAD_LL_HEADER, 12, 2): Field.ETHERTYPE,
+    (uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2): Field.DESTINATION_PORT,
+    (uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 13, 1): Field.TCP_FLAGS,
 }
 #: Family → header, offset and length → the field.
 _PAYLOAD: Final = {
     Family.IPV4: _ANY_PAYLOAD
-    | {(_NETWORK, 6, 2): Field.FRAGMENT, (_NETWORK, 9, 1): Field.PROTOCOL},
-    Family.IPV6: _ANY_PAYLOAD | {(_NETWORK, 6, 1): Field.PROTOCOL},
+    | {
+        (uapi.NFT_PAYLOAD_NETWORK_HEADER, 6, 2): Field.FRAGMENT,
+        (uapi.NFT_PAYLOAD_NETWORK_HEADER, 9, 1): Field.PROTOCOL,
+    },
+    Family.IPV6: _ANY_PAYLOAD | {(uapi.NFT_PAYLOAD_NETWORK_HEADER, 6, 1): Field.PROTOCOL},
 }
-_ANY_CONSTANT: Final = {_LINK: frozenset(range(18)), _TRANSPORT: frozenset(range(4))}
+_ANY_CONSTANT: Final = {
+    uapi.NFT_PAYLOAD_LL_HEADER: frozenset(range(18)),
+    uapi.NFT_PAYLOAD_TRANSPORT_HEADER: frozenset(range(4)),
+}
 #: Family → header → its bytes that are the same in all packets of a flow.
 _CONSTANT: Final = {
-    Family.IPV4: _ANY_CONSTANT | {_NETWORK: frozenset({0, 1, 6, 7, 8, 9, *range(12, 20)})},
-    Family.IPV6: _ANY_CONSTANT | {_NETWORK: frozenset({*range(4), *range(6, 40)})},
+    Family.IPV4: _ANY_CONSTANT
+    | {uapi.NFT_PAYLOAD_NETWORK_HEADER: frozenset({0, 1, 6, 7, 8, 9, *range(12, 20)})},
+    Family.IPV6: _ANY_CONSTANT
+    | {uapi.NFT_PAYLOAD_NETWORK_HEADER: frozenset({*range(4), *range(6, 40)})},
 }
 _META: Final = {
-    1: Field.ETHERTYPE,
-    6: Field.IN,
-    7: Field.OUT,
-    15: Field.FAMILY,
-    16: Field.PROTOCOL,
-    19: Field.PACKET_TYPE,
+    uapi.NFT_META_PROTOCOL: Field.ETHERTYPE,
+    uapi.NFT_META_IIFNAME: Field.IN,
+    uapi.NFT_META_OIFNAME: Field.OUT,
+    uapi.NFT_META_NFPROTO: Field.FAMILY,
+    uapi.NFT_META_L4PROTO: Field.PROTOCOL,
+    uapi.NFT_META_PKTTYPE: Field.PACKET_TYPE,
 }
-_META_VARYING: Final = {0: "meta length", 20: "meta cpu", 24: "meta random"}
-_META_TRACE: Final = 12
-_CT_STATE: Final = 0
-_CT_VARYING: Final = {5: "ct expiration", 14: "ct packets", 15: "ct bytes", 16: "ct avgpkt"}
-_EXTENSION_HEADER, _TCP_OPTION = 0, 1
-_IS_PRESENT: Final = 1
+_META_VARYING: Final = {
+    uapi.NFT_META_LEN: "meta length",
+    uapi.NFT_META_CPU: "meta cpu",
+    uapi.NFT_META_PRANDOM: "meta random",
+}
+_CT_VARYING: Final = {
+    uapi.NFT_CT_EXPIRATION: "ct expiration",
+    uapi.NFT_CT_PKTS: "ct packets",
+    uapi.NFT_CT_BYTES: "ct bytes",
+    uapi.NFT_CT_AVGPKT: "ct avgpkt",
+}
 #: Type of a named object → the expression that it stands for.
-_OBJECTS: Final = {1: "counter", 2: "quota", 4: "limit", 5: "connlimit", 10: "synproxy"}
+_OBJECTS: Final = {
+    uapi.NFT_OBJECT_COUNTER: "counter",
+    uapi.NFT_OBJECT_QUOTA: "quota",
+    uapi.NFT_OBJECT_LIMIT: "limit",
+    uapi.NFT_OBJECT_CONNLIMIT: "connlimit",
+    uapi.NFT_OBJECT_SYNPROXY: "synproxy",
+}
 _INERT: Final = frozenset({"counter", "last"})
 _PER_FLOW: Final = frozenset(
     {"byteorder", "connlimit", "fib", "hash", "osf", "rt", "socket", "tunnel", "xfrm"}
 )
 _MODIFYING: Final = frozenset({"flow_offload", "notrack", "tproxy", "object"})
-_COMPARISONS: Final = (operator.eq, operator.ne, operator.lt, operator.le, operator.gt, operator.ge)
-_VERDICTS: Final = {
-    0: Verdict.DROP,
-    1: Verdict.ACCEPT,
-    -3: Verdict.JUMP,
-    -4: Verdict.GOTO,
-    -5: Verdict.RETURN,
+_COMPARISONS: Final = {
+    uapi.NFT_CMP_EQ: operator.eq,
+    uapi.NFT_CMP_NEQ: operator.ne,
+    uapi.NFT_CMP_LT: operator.lt,
+    uapi.NFT_CMP_LTE: operator.le,
+    uapi.NFT_CMP_GT: operator.gt,
+    uapi.NFT_CMP_GTE: operator.ge,
 }
-_VERDICT_REGISTER: Final = bytes(4)
-_SET_INTERVAL, _SET_TIMEOUT, _SET_DYNAMIC = 0x4, 0x10, 0x20
-_INTERVAL_END, _CATCH_ALL = 1, 2
+_VERDICTS: Final = {
+    uapi.NF_DROP: Verdict.DROP,
+    uapi.NF_ACCEPT: Verdict.ACCEPT,
+    uapi.NFT_JUMP: Verdict.JUMP,
+    uapi.NFT_GOTO: Verdict.GOTO,
+    uapi.NFT_RETURN: Verdict.RETURN,
+}
+_VERDICT_REGISTER: Final = uapi.NFT_REG_VERDICT.to_bytes(4)
 
 
 class Sets(Protocol):
@@ -109,16 +133,19 @@ def decode_rule(expressions: bytes, traffic: Traffic, sets: Sets) -> list[Rule]:
 
 def _split(expression: bytes) -> tuple[str, Attributes]:
     parts = read_attributes(expression)
-    return text_of(parts.get(1, b"")), read_attributes(parts.get(2, b""))
+    return text_of(parts.get(uapi.NFTA_EXPR_NAME, b"")), read_attributes(
+        parts.get(uapi.NFTA_EXPR_DATA, b"")
+    )
 
 
 def _constant(attributes: Attributes, kind: int) -> bytes:
-    return read_attributes(attributes.get(kind, b"")).get(1, b"")
+    return read_attributes(attributes.get(kind, b"")).get(uapi.NFTA_DATA_VALUE, b"")
 
 
 def _verdict(data: bytes) -> tuple[Verdict, str]:
-    parts = read_attributes(read_attributes(data).get(2, b""))
-    return _VERDICTS.get(number(parts, 1), Verdict.CONTINUE), text_of(parts.get(2, b""))
+    parts = read_attributes(read_attributes(data).get(uapi.NFTA_DATA_VERDICT, b""))
+    verdict = _VERDICTS.get(number(parts, uapi.NFTA_VERDICT_CODE), Verdict.CONTINUE)
+    return verdict, text_of(parts.get(uapi.NFTA_VERDICT_CHAIN, b""))
 
 
 def _stateful(attributes: Attributes, one: int, several: int) -> Iterator[str]:
@@ -170,43 +197,60 @@ class _Decoder:
             self.rule.vary(varying)
 
     def payload(self, attributes: Attributes) -> None:
-        header, offset, length = (number(attributes, kind) for kind in (2, 3, 4))
+        header, offset, length = (
+            number(attributes, kind)
+            for kind in (uapi.NFTA_PAYLOAD_BASE, uapi.NFTA_PAYLOAD_OFFSET, uapi.NFTA_PAYLOAD_LEN)
+        )
         family = self.rule.traffic.family
-        field = _PAYLOAD[family].get((header, offset, length)) if 1 in attributes else None
+        field = (
+            _PAYLOAD[family].get((header, offset, length))
+            if uapi.NFTA_PAYLOAD_DREG in attributes
+            else None
+        )
         constant = _CONSTANT[family].get(header, frozenset())
         is_constant = constant.issuperset(range(offset, offset + length))
-        self._loaded(attributes.get(1), field, "" if field or is_constant else "payload")
+        self._loaded(
+            attributes.get(uapi.NFTA_PAYLOAD_DREG), field, "" if field or is_constant else "payload"
+        )
 
     def meta(self, attributes: Attributes) -> None:
-        key = number(attributes, 2)
-        if key == _META_TRACE and 1 not in attributes:
+        key = number(attributes, uapi.NFTA_META_KEY)
+        if key == uapi.NFT_META_NFTRACE and uapi.NFTA_META_DREG not in attributes:
             self.rule.logs = "nftrace"
         else:
-            self._loaded(attributes.get(1), _META.get(key), _META_VARYING.get(key, ""))
+            self._loaded(
+                attributes.get(uapi.NFTA_META_DREG), _META.get(key), _META_VARYING.get(key, "")
+            )
 
     def ct(self, attributes: Attributes) -> None:
-        key = number(attributes, 2)
-        field = Field.STATE if key == _CT_STATE else None
-        self._loaded(attributes.get(1), field, _CT_VARYING.get(key, ""))
+        key = number(attributes, uapi.NFTA_CT_KEY)
+        field = Field.STATE if key == uapi.NFT_CT_STATE else None
+        self._loaded(attributes.get(uapi.NFTA_CT_DREG), field, _CT_VARYING.get(key, ""))
 
     def exthdr(self, attributes: Attributes) -> None:
-        if number(attributes, 6) == _EXTENSION_HEADER and not number(attributes, 5) & _IS_PRESENT:
+        operation = number(attributes, uapi.NFTA_EXTHDR_OP)
+        tests_presence = number(attributes, uapi.NFTA_EXTHDR_FLAGS) & uapi.NFT_EXTHDR_F_PRESENT
+        if operation == uapi.NFT_EXTHDR_OP_IPV6 and not tests_presence:
             self.rule.exclude()  # packets with an extension header are not cached
         maximum_segment_size = b"\x02"  # only in SYN
-        varies = number(attributes, 6) == _TCP_OPTION and attributes[2] != maximum_segment_size
+        varies = (
+            operation == uapi.NFT_EXTHDR_OP_TCPOPT
+            and attributes[uapi.NFTA_EXTHDR_TYPE] != maximum_segment_size
+        )
         self.rule.require_unknown()
-        self._loaded(attributes.get(1), None, "tcp option" if varies else "")
+        self._loaded(attributes.get(uapi.NFTA_EXTHDR_DREG), None, "tcp option" if varies else "")
 
     def bitwise(self, attributes: Attributes) -> None:
         load, self._load = self._load, None
-        mask, xor = _constant(attributes, 4), _constant(attributes, 5)
-        if load and load.register == attributes[1] and mask:
+        mask = _constant(attributes, uapi.NFTA_BITWISE_MASK)
+        xor = _constant(attributes, uapi.NFTA_BITWISE_XOR)
+        if load and load.register == attributes[uapi.NFTA_BITWISE_SREG] and mask:
 
             def convert(value: bytes) -> bytes:
                 parts = zip(load.convert(value), mask, xor, strict=False)
                 return bytes(each & keep ^ flip for each, keep, flip in parts)
 
-            self._load = _Load(attributes[2], load.field, convert)
+            self._load = _Load(attributes[uapi.NFTA_BITWISE_DREG], load.field, convert)
 
     def _require(self, rule: RuleBuilder, register: bytes, holds: Callable[[bytes], bool]) -> None:
         load = self._load
@@ -216,32 +260,43 @@ class _Decoder:
             rule.require_unknown()
 
     def cmp(self, attributes: Attributes) -> None:
-        compare, other = _COMPARISONS[number(attributes, 2)], _constant(attributes, 3)
-        self._require(self.rule, attributes[1], lambda value: compare(value[: len(other)], other))
+        compare = _COMPARISONS[number(attributes, uapi.NFTA_CMP_OP)]
+        other = _constant(attributes, uapi.NFTA_CMP_DATA)
+        self._require(
+            self.rule,
+            attributes[uapi.NFTA_CMP_SREG],
+            lambda value: compare(value[: len(other)], other),
+        )
 
     def range(self, attributes: Attributes) -> None:
-        low, high = _constant(attributes, 3), _constant(attributes, 4)
-        inverted = bool(number(attributes, 2))
+        low = _constant(attributes, uapi.NFTA_RANGE_FROM_DATA)
+        high = _constant(attributes, uapi.NFTA_RANGE_TO_DATA)
+        inverted = number(attributes, uapi.NFTA_RANGE_OP) != uapi.NFT_RANGE_EQ
         self._require(
-            self.rule, attributes[1], lambda value: (low <= value[: len(low)] <= high) != inverted
+            self.rule,
+            attributes[uapi.NFTA_RANGE_SREG],
+            lambda value: (low <= value[: len(low)] <= high) != inverted,
         )
 
     def lookup(self, attributes: Attributes) -> None:
-        name, register = text_of(attributes[1]), attributes[2]
+        name = text_of(attributes[uapi.NFTA_LOOKUP_SET])
+        register = attributes[uapi.NFTA_LOOKUP_SREG]
         definition = self._sets.definition(name)
-        for each in _stateful(definition, 17, 18):
+        for each in _stateful(definition, uapi.NFTA_SET_EXPR, uapi.NFTA_SET_EXPRESSIONS):
             self._add_by_name(each)
-        flags = number(definition, 3)
-        is_verdict_map = attributes.get(3) == _VERDICT_REGISTER
+        flags = number(definition, uapi.NFTA_SET_FLAGS)
+        is_verdict_map = attributes.get(uapi.NFTA_LOOKUP_DREG) == _VERDICT_REGISTER
         # packets and timeouts change a set without a notification
-        if flags & (_SET_TIMEOUT | _SET_DYNAMIC) or (
+        if flags & (uapi.NFT_SET_TIMEOUT | uapi.NFT_SET_EVAL) or (
             self._load and self._load.register != register
         ):
             self._load = None
         if self._load is None and not is_verdict_map:  # such sets can be huge
             self.rule.require_unknown()
             return
-        elements = _Elements(self._sets.elements(name), intervals=bool(flags & _SET_INTERVAL))
+        elements = _Elements(
+            self._sets.elements(name), intervals=bool(flags & uapi.NFT_SET_INTERVAL)
+        )
         for each in elements.stateful:
             self.rule.vary(each)
         if is_verdict_map:
@@ -249,11 +304,11 @@ class _Decoder:
                 self._branch(register, elements, data)
             self.rule.finish()
         else:
-            inverted = bool(number(attributes, 5) & 1)
+            inverted = bool(number(attributes, uapi.NFTA_LOOKUP_FLAGS) & uapi.NFT_LOOKUP_F_INV)
             self._require(
                 self.rule, register, lambda value: (elements.find(value) is None) == inverted
             )
-            if 3 in attributes:
+            if uapi.NFTA_LOOKUP_DREG in attributes:
                 self._load = None
 
     def _branch(self, register: bytes, elements: _Elements, data: bytes) -> None:
@@ -263,28 +318,37 @@ class _Decoder:
 
     def dynset(self, attributes: Attributes) -> None:
         self.rule.require_unknown()
-        definition = self._sets.definition(text_of(attributes[1]))
-        names = {*_stateful(attributes, 7, 10), *_stateful(definition, 17, 18)}
+        definition = self._sets.definition(text_of(attributes[uapi.NFTA_DYNSET_SET_NAME]))
+        names = {
+            *_stateful(attributes, uapi.NFTA_DYNSET_EXPR, uapi.NFTA_DYNSET_EXPRESSIONS),
+            *_stateful(definition, uapi.NFTA_SET_EXPR, uapi.NFTA_SET_EXPRESSIONS),
+        }
         if names - _INERT - _PER_FLOW:
             self.rule.vary("meter")
 
     def objref(self, attributes: Attributes) -> None:
-        kind = number(attributes, 1)
-        if 4 in attributes:  # a map of objects
+        kind = number(attributes, uapi.NFTA_OBJREF_IMM_TYPE)
+        if uapi.NFTA_OBJREF_SET_NAME in attributes:  # a map of objects
             self.rule.require_unknown()
-            kind = number(self._sets.definition(text_of(attributes[4])), 15)
+            definition = self._sets.definition(text_of(attributes[uapi.NFTA_OBJREF_SET_NAME]))
+            kind = number(definition, uapi.NFTA_SET_OBJ_TYPE)
         self._add_by_name(_OBJECTS.get(kind, "object"))
 
     def immediate(self, attributes: Attributes) -> None:
         self._load = None
-        if attributes[1] == _VERDICT_REGISTER:
-            self.rule.finish(*_verdict(attributes[2]))
+        if attributes[uapi.NFTA_IMMEDIATE_DREG] == _VERDICT_REGISTER:
+            self.rule.finish(*_verdict(attributes[uapi.NFTA_IMMEDIATE_DATA]))
 
     def match(self, attributes: Attributes) -> None:
-        add_match(self.rule, text_of(attributes[1]), number(attributes, 2), attributes[3])
+        add_match(
+            self.rule,
+            text_of(attributes[uapi.NFTA_MATCH_NAME]),
+            number(attributes, uapi.NFTA_MATCH_REV),
+            attributes[uapi.NFTA_MATCH_INFO],
+        )
 
     def target(self, attributes: Attributes) -> None:
-        add_target(self.rule, text_of(attributes[1]))
+        add_target(self.rule, text_of(attributes[uapi.NFTA_TARGET_NAME]))
 
 
 _METHODS: Final[dict[str, Callable[[_Decoder, Attributes], None]]] = {
@@ -302,14 +366,17 @@ class _Elements:
         self._default: bytes | None = None
         self.stateful: set[str] = set()
         for each in elements:
-            flags, key = number(each, 3), _constant(each, 1)
-            self.stateful.update(_stateful(each, 7, 11))
-            if flags & _CATCH_ALL:
-                self._default = each.get(2, b"")
-            elif flags & _INTERVAL_END:
+            flags = number(each, uapi.NFTA_SET_ELEM_FLAGS)
+            key = _constant(each, uapi.NFTA_SET_ELEM_KEY)
+            self.stateful.update(
+                _stateful(each, uapi.NFTA_SET_ELEM_EXPR, uapi.NFTA_SET_ELEM_EXPRESSIONS)
+            )
+            if flags & uapi.NFT_SET_ELEM_CATCHALL:
+                self._default = each.get(uapi.NFTA_SET_ELEM_DATA, b"")
+            elif flags & uapi.NFT_SET_ELEM_INTERVAL_END:
                 self._data.setdefault(key, None)  # the next interval may start here
             else:
-                self._data[key] = each.get(2, b"")
+                self._data[key] = each.get(uapi.NFTA_SET_ELEM_DATA, b"")
         self.stateful -= _INERT | _PER_FLOW
 
     def values(self) -> list[bytes]:

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from weftnet.linux import uapi
 from weftnet.linux.packet_filter.per_packet.rules import UNTRACKED, Field, RuleBuilder, Verdict
 
 #: Matches with the same result for all packets of a flow, or one that changes slowly.
@@ -36,10 +37,8 @@ _MODIFYING: Final = frozenset(
 _MODIFYING_LAST: Final = frozenset({"TPROXY", "arpreply", "dnat", "mark", "redirect", "snat"})
 
 _CONNTRACK_FLAGS_AT: Final = 146
-_CONNTRACK_STATE, _CONNTRACK_ALIAS = 1, 1 << 13
-_CONNTRACK_NAT, _CONNTRACK_UNTRACKED = 0xC0, 0x100
+_CONNTRACK_NAT: Final = uapi.XT_CONNTRACK_STATE_SNAT | uapi.XT_CONNTRACK_STATE_DNAT
 _MULTIPORT: Final = struct.Struct("=BB15H15BB")
-_MULTIPORT_DESTINATION: Final = 1
 _PORT_MAX: Final = 0xFFFF
 
 
@@ -92,15 +91,18 @@ def _require_port(rule: RuleBuilder, ranges: list[tuple[int, int]], *, inverted:
 
 def _ports(rule: RuleBuilder, data: bytes, inversions: int) -> None:
     source_low, source_high, low, high = struct.unpack_from("=4H", data)
-    if (source_low, source_high) != (0, _PORT_MAX) or inversions & 1:
+    if (source_low, source_high) != (0, _PORT_MAX) or inversions & uapi.XT_TCP_INV_SRCPT:
         rule.require_unknown()
-    _require_port(rule, [(low, high)], inverted=bool(inversions & 2))
+    _require_port(rule, [(low, high)], inverted=bool(inversions & uapi.XT_TCP_INV_DSTPT))
 
 
 def _tcp(rule: RuleBuilder, _: int, data: bytes) -> None:
     option, mask, flags, inversions = struct.unpack_from("=4B", data, 8)
     _ports(rule, data, inversions)
-    rule.require(Field.TCP_FLAGS, lambda value: (value[0] & mask == flags) != bool(inversions & 4))
+    rule.require(
+        Field.TCP_FLAGS,
+        lambda value: (value[0] & mask == flags) != bool(inversions & uapi.XT_TCP_INV_FLAGS),
+    )
     if option:
         rule.vary("tcp option")
 
@@ -110,7 +112,7 @@ def _udp(rule: RuleBuilder, _: int, data: bytes) -> None:
 
 
 def _multiport(rule: RuleBuilder, revision: int, data: bytes) -> None:
-    if revision != 1 or data[0] != _MULTIPORT_DESTINATION:
+    if revision != 1 or data[0] != uapi.XT_MULTIPORT_DESTINATION:
         rule.require_unknown()
         return
     _, count, *rest, inverted = _MULTIPORT.unpack_from(data)
@@ -132,11 +134,14 @@ def _state(rule: RuleBuilder, _: int, data: bytes) -> None:
 def _conntrack(rule: RuleBuilder, revision: int, data: bytes) -> None:
     layout = "=HHB" if revision == 1 else "=HHH"
     flags, inversions, states = struct.unpack_from(layout, data, _CONNTRACK_FLAGS_AT)
-    if flags & ~(_CONNTRACK_STATE | _CONNTRACK_ALIAS) or states & _CONNTRACK_NAT:
+    if (
+        flags & ~(uapi.XT_CONNTRACK_STATE | uapi.XT_CONNTRACK_STATE_ALIAS)
+        or states & _CONNTRACK_NAT
+    ):
         rule.require_unknown()
-    if flags & _CONNTRACK_STATE and not states & _CONNTRACK_NAT:
-        states |= UNTRACKED if states & _CONNTRACK_UNTRACKED else 0
-        _require_state(rule, states, inverted=bool(inversions & _CONNTRACK_STATE))
+    if flags & uapi.XT_CONNTRACK_STATE and not states & _CONNTRACK_NAT:
+        states |= UNTRACKED if states & uapi.XT_CONNTRACK_STATE_UNTRACKED else 0
+        _require_state(rule, states, inverted=bool(inversions & uapi.XT_CONNTRACK_STATE))
 
 
 def _packet_type(rule: RuleBuilder, _: int, data: bytes) -> None:
@@ -147,10 +152,9 @@ def _packet_type(rule: RuleBuilder, _: int, data: bytes) -> None:
 
 def _bridged_ip(protocol_at: int, rule: RuleBuilder, _: int, data: bytes) -> None:
     protocol, given, inversions = struct.unpack_from("=3B", data, protocol_at)
-    has_protocol = 0x08
-    if given & has_protocol:
-        require_protocol(rule, protocol, inverted=bool(inversions & has_protocol))
-    if given & ~has_protocol:
+    if given & uapi.EBT_IP_PROTO:
+        require_protocol(rule, protocol, inverted=bool(inversions & uapi.EBT_IP_PROTO))
+    if given & ~uapi.EBT_IP_PROTO:
         rule.require_unknown()
 
 

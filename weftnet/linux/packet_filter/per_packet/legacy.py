@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from weftnet.base.ip import Family
+from weftnet.linux import uapi
 from weftnet.linux.packet_filter.iptables import TOOLS, legacy_tables
 from weftnet.linux.packet_filter.per_packet.legacy_tables import (
     IP_INFO,
@@ -27,7 +28,6 @@ from weftnet.linux.packet_filter.per_packet.legacy_tables import (
 )
 from weftnet.linux.packet_filter.per_packet.rules import Traffic
 
-_IP_GET_INFO, _IP_GET_ENTRIES, _BRIDGE_GET_INFO, _BRIDGE_GET_ENTRIES = 64, 65, 128, 129
 #: ipt_get_entries: name, size.
 _IP_ENTRIES: Final = struct.Struct("@32sI0Q")
 #: ebt_replace: name, mask of hooks, number and size of entries, where to write them.
@@ -118,14 +118,14 @@ def table_size(family: str, name: str) -> bytes:
 def _info(kernel: socket.socket, family: str, name: str) -> bytes:
     is_ip = family != "bridge"
     request = bytearray(name.encode().ljust((IP_INFO if is_ip else _BRIDGE_INFO).size, b"\0"))
-    return bytes(_get(kernel, _IP_GET_INFO if is_ip else _BRIDGE_GET_INFO, request))
+    return bytes(_get(kernel, uapi.IPT_SO_GET_INFO if is_ip else uapi.EBT_SO_GET_INFO, request))
 
 
 def _ip_entries(kernel: socket.socket, info: bytes, family: Family) -> bytes:
     name, *_, size = IP_INFO.unpack(info)
     buffer = bytearray(_IP_ENTRIES.size + size)
     _IP_ENTRIES.pack_into(buffer, 0, name, size)
-    del _get(kernel, _IP_GET_ENTRIES, buffer)[: _IP_ENTRIES.size]
+    del _get(kernel, uapi.IPT_SO_GET_ENTRIES, buffer)[: _IP_ENTRIES.size]
     clear_counters(buffer, family)
     return bytes(buffer)
 
@@ -135,7 +135,7 @@ def _bridge_entries(kernel: socket.socket, info: bytes) -> bytes:
     entries = ctypes.create_string_buffer(size)
     request = bytearray(_BRIDGE_INFO.pack(name, hooks, count, size, ctypes.addressof(entries)))
     # the kernel wants the length of both, but reads only the request
-    _get(kernel, _BRIDGE_GET_ENTRIES, request, len(request) + size)
+    _get(kernel, uapi.EBT_SO_GET_ENTRIES, request, len(request) + size)
     return entries.raw
 
 

@@ -14,6 +14,7 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from weftnet.base.ip import Family
+from weftnet.linux import uapi
 from weftnet.linux.netlink import text_of
 from weftnet.linux.packet_filter.per_packet.extensions import (
     add_match,
@@ -53,16 +54,24 @@ class _Layout(NamedTuple):
 
 
 _LAYOUTS: Final = {
-    Family.IPV4: _Layout(struct.Struct("=8x8s16s16s16s16sHBB28x"), struct.Struct("=88xHH"), 1, 2),
+    Family.IPV4: _Layout(
+        struct.Struct("=8x8s16s16s16s16sHBB28x"),
+        struct.Struct("=88xHH"),
+        uapi.IPT_F_FRAG,
+        uapi.IPT_F_GOTO,
+    ),
     Family.IPV6: _Layout(
-        struct.Struct("=32x32s16s16s16s16sHxBB35x"), struct.Struct("=140xHH"), 0, 4
+        struct.Struct("=32x32s16s16s16s16sHxBB35x"), struct.Struct("=140xHH"), 0, uapi.IP6T_F_GOTO
     ),
 }
 _COUNTERS_LEN: Final = 16
 #: xt_entry_match and xt_entry_target: size, name, revision.
 _IP_EXTENSION: Final = struct.Struct("=H29sB")
-_IP_VERDICTS: Final = {-1: Verdict.DROP, -2: Verdict.ACCEPT, -5: Verdict.RETURN}
-_NOT_IN, _NOT_OUT, _NOT_ADDRESS, _NOT_FRAGMENTS, _NOT_PROTOCOL = 0x01, 0x02, 0x18, 0x20, 0x40
+_IP_VERDICTS: Final = {
+    -uapi.NF_DROP - 1: Verdict.DROP,
+    -uapi.NF_ACCEPT - 1: Verdict.ACCEPT,
+    uapi.XT_RETURN: Verdict.RETURN,
+}
 
 #: ebt_entries, the head of a chain: 0, name, policy, number of entries.
 _BRIDGE_CHAIN: Final = struct.Struct("=4x32s4xiI")
@@ -70,8 +79,11 @@ _BRIDGE_CHAIN: Final = struct.Struct("=4x32s4xiI")
 _BRIDGE_ENTRY: Final = struct.Struct("=II2s64s26xIII")
 #: ebt_entry_match, ebt_entry_watcher and ebt_entry_target: name, revision, size of the data.
 _BRIDGE_EXTENSION: Final = struct.Struct("@31sBI0P")
-_BRIDGE_VERDICTS: Final = {-1: Verdict.ACCEPT, -2: Verdict.DROP, -4: Verdict.RETURN}
-_ANY_ETHERTYPE, _IEEE_802_3, _FRAME_CONDITIONS, _NOT_ETHERTYPE = 0x02, 0x04, 0x1C, 0x01
+_BRIDGE_VERDICTS: Final = {
+    uapi.EBT_ACCEPT: Verdict.ACCEPT,
+    uapi.EBT_DROP: Verdict.DROP,
+    uapi.EBT_RETURN: Verdict.RETURN,
+}
 
 
 def clear_counters(entries: bytearray, family: Family) -> None:
@@ -127,14 +139,18 @@ def _decode_ip_entry(rule: RuleBuilder, entry: bytes, target: int, names: dict[i
     layout = _LAYOUTS[rule.traffic.family]
     masks, *interfaces, protocol, flags, inversions = layout.entry.unpack_from(entry)
     into, out, in_mask, out_mask = interfaces
-    if flags & layout.fragments and not inversions & _NOT_FRAGMENTS:
+    if flags & layout.fragments and not inversions & uapi.IPT_INV_FRAG:
         return
-    if any(masks) or inversions & _NOT_ADDRESS:
+    if any(masks) or inversions & (uapi.IPT_INV_SRCIP | uapi.IPT_INV_DSTIP):
         rule.require_unknown()
     if protocol:
-        require_protocol(rule, protocol, inverted=bool(inversions & _NOT_PROTOCOL))
-    _require_interface(rule, Field.IN, into, in_mask, inverted=bool(inversions & _NOT_IN))
-    _require_interface(rule, Field.OUT, out, out_mask, inverted=bool(inversions & _NOT_OUT))
+        require_protocol(rule, protocol, inverted=bool(inversions & uapi.IPT_INV_PROTO))
+    _require_interface(
+        rule, Field.IN, into, in_mask, inverted=bool(inversions & uapi.IPT_INV_VIA_IN)
+    )
+    _require_interface(
+        rule, Field.OUT, out, out_mask, inverted=bool(inversions & uapi.IPT_INV_VIA_OUT)
+    )
     at = layout.entry.size
     while at < target and rule.may:
         size, name, revision = _IP_EXTENSION.unpack_from(entry, at)
@@ -192,10 +208,10 @@ def search_ebtables(entries: bytes, traffic: Traffic) -> Finding | None:
 def _decode_bridge_entry(rule: RuleBuilder, entry: bytes, names: dict[int, str]) -> None:
     flags, inversions, ethertype, interfaces, watchers, *_ = _BRIDGE_ENTRY.unpack_from(entry)
     # only the first byte of each name: ebtables leaves arbitrary ones after the end
-    if flags & _FRAME_CONDITIONS or any(interfaces[::16]):
+    if flags & (uapi.EBT_802_3 | uapi.EBT_SOURCEMAC | uapi.EBT_DESTMAC) or any(interfaces[::16]):
         rule.require_unknown()
-    if not flags & (_ANY_ETHERTYPE | _IEEE_802_3):
-        inverted = bool(inversions & _NOT_ETHERTYPE)
+    if not flags & (uapi.EBT_NOPROTO | uapi.EBT_802_3):
+        inverted = bool(inversions & uapi.EBT_IPROTO)
         rule.require(Field.ETHERTYPE, lambda value: (value == ethertype) != inverted)
     at = _BRIDGE_ENTRY.size
     while at < len(entry):

@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from weftnet.linux import uapi
 from weftnet.linux.netlink import (
     HEADER,
-    NETFILTER,
     NetlinkSocket,
     attribute,
     each_attribute,
@@ -41,23 +41,22 @@ from weftnet.linux.packet_filter.per_packet.rules import (
 )
 
 #: The families of tables that see both IPv4 and IPv6, and those of them that lie below IP.
-_LINK_LAYER: Final = {5: "netdev", 7: "bridge"}
-_SHARED: Final = {1: "inet", **_LINK_LAYER}
+_LINK_LAYER: Final = {uapi.NFPROTO_NETDEV: "netdev", uapi.NFPROTO_BRIDGE: "bridge"}
+_SHARED: Final = {uapi.NFPROTO_INET: "inet", **_LINK_LAYER}
 _OWN_TABLE: Final = re.compile(r"weave([-_].*)?")
-_GET_TABLE, _GET_CHAIN, _GET_RULE, _GET_SET, _NEW_ELEMENT, _GET_ELEMENT = 1, 4, 7, 10, 12, 13
-_DELETE_ELEMENT: Final = 14
 #: Since Linux 6.3, "nft destroy" has notifications of its own.
 _DESTROYED: Final = {
-    26: nft.DELETE_TABLE,
-    27: nft.DELETE_CHAIN,
-    28: nft.DELETE_RULE,
-    30: _DELETE_ELEMENT,
+    uapi.NFT_MSG_DESTROYTABLE: uapi.NFT_MSG_DELTABLE,
+    uapi.NFT_MSG_DESTROYCHAIN: uapi.NFT_MSG_DELCHAIN,
+    uapi.NFT_MSG_DESTROYRULE: uapi.NFT_MSG_DELRULE,
+    uapi.NFT_MSG_DESTROYSETELEM: uapi.NFT_MSG_DELSETELEM,
 }
 _ATTRIBUTES_AT: Final = HEADER.size + 4
-_DORMANT: Final = 1
-_CONNTRACK_PRIORITY: Final = -200
 #: The attribute of base chains that see each packet, unlike those of the type "nat".
-_TYPES: Final = (attribute(7, "filter"), attribute(7, "route"))
+_TYPES: Final = (
+    attribute(uapi.NFTA_CHAIN_TYPE, "filter"),
+    attribute(uapi.NFTA_CHAIN_TYPE, "route"),
+)
 _LISTINGS_MAX: Final = 3
 
 
@@ -94,7 +93,7 @@ class Nftables:
         self._reason: str | None = None
         with ExitStack() as stack:
             self._events = stack.enter_context(nft.NftEvents())
-            self._kernel = stack.enter_context(NetlinkSocket(NETFILTER))
+            self._kernel = stack.enter_context(NetlinkSocket(uapi.NETLINK_NETFILTER))
             self._list_chains()
             self._sockets = stack.pop_all()
 
@@ -131,56 +130,78 @@ class Nftables:
         # A listing skips chains if others are deleted meanwhile, though hardly the same one twice.
         for _ in range(_LISTINGS_MAX):
             generation = nft.request_generation(self._kernel)
-            for message in self._kernel.stream(nft.SUBSYSTEM << 8 | _GET_TABLE, bytes(4)):
-                self._apply(nft.NEW_TABLE, message)
-            for message in self._kernel.stream(nft.SUBSYSTEM << 8 | _GET_CHAIN, bytes(4)):
+            for message in self._kernel.stream(
+                uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETTABLE, bytes(4)
+            ):
+                self._apply(uapi.NFT_MSG_NEWTABLE, message)
+            for message in self._kernel.stream(
+                uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETCHAIN, bytes(4)
+            ):
                 if _TYPES[0] in message or _TYPES[1] in message:
-                    self._apply(nft.NEW_CHAIN, message)
+                    self._apply(uapi.NFT_MSG_NEWCHAIN, message)
             if nft.request_generation(self._kernel) == generation:
                 return
 
     def _apply(self, kind: int, message: bytes) -> None:
         """Update what is known by a notification, or by a message of a listing."""
         family, kind = message[HEADER.size], _DESTROYED.get(kind, kind)
-        if family not in self._families or kind == nft.NEW_GENERATION:
+        if family not in self._families or kind == uapi.NFT_MSG_NEWGEN:
             return
         attributes = read_attributes(message[_ATTRIBUTES_AT:])
-        name = attributes.get(1, b"")
+        name = attributes.get(uapi.NFTA_TABLE_NAME, b"")
         if _OWN_TABLE.fullmatch(text_of(name)):
             return
         table = self._tables[family, name]
-        if kind in (nft.NEW_RULE, nft.DELETE_RULE):
-            table.chains.pop(text_of(attributes[2]), None)
-        elif kind in (_NEW_ELEMENT, _DELETE_ELEMENT):
-            for chain in table.readers.pop(text_of(attributes[2]), ()):
+        if kind in (uapi.NFT_MSG_NEWRULE, uapi.NFT_MSG_DELRULE):
+            table.chains.pop(text_of(attributes[uapi.NFTA_RULE_CHAIN]), None)
+        elif kind in (uapi.NFT_MSG_NEWSETELEM, uapi.NFT_MSG_DELSETELEM):
+            for chain in table.readers.pop(text_of(attributes[uapi.NFTA_SET_ELEM_LIST_SET]), ()):
                 table.chains.pop(chain, None)
-        elif kind in (nft.NEW_CHAIN, nft.DELETE_CHAIN):
-            self._apply_chain(family, name, attributes, is_new=kind == nft.NEW_CHAIN)
-        elif kind == nft.NEW_TABLE:
-            table.is_dormant = bool(number(attributes, 2) & _DORMANT)
+        elif kind in (uapi.NFT_MSG_NEWCHAIN, uapi.NFT_MSG_DELCHAIN):
+            self._apply_chain(family, name, attributes, is_new=kind == uapi.NFT_MSG_NEWCHAIN)
+        elif kind == uapi.NFT_MSG_NEWTABLE:
+            table.is_dormant = bool(
+                number(attributes, uapi.NFTA_TABLE_FLAGS) & uapi.NFT_TABLE_F_DORMANT
+            )
             table.forget_rules()
-        elif kind == nft.DELETE_TABLE:
+        elif kind == uapi.NFT_MSG_DELTABLE:
             del self._tables[family, name]
 
     def _apply_chain(self, family: int, name: bytes, chain: Attributes, *, is_new: bool) -> None:
-        table, handle = self._tables[family, name], chain[2]
+        table, handle = self._tables[family, name], chain[uapi.NFTA_CHAIN_HANDLE]
         if handle in table.handles:  # if it was renamed, the jumps to it have changed too
             table.forget_rules()
         # a chain of devices is also reported as deleted when it loses one of them
         is_deleted_base = not is_new and handle in table.bases
-        if is_deleted_base and self._chain(family, name, chain[3]).get(2) == handle:
+        if (
+            is_deleted_base
+            and self._chain(family, name, chain[uapi.NFTA_CHAIN_NAME]).get(uapi.NFTA_CHAIN_HANDLE)
+            == handle
+        ):
             return
         table.bases.pop(handle, None)
-        if is_new and 4 in chain and text_of(chain[7]) != "nat":
-            hook = read_attributes(chain[4])
+        if (
+            is_new
+            and uapi.NFTA_CHAIN_HOOK in chain
+            and text_of(chain[uapi.NFTA_CHAIN_TYPE]) != "nat"
+        ):
+            hook = read_attributes(chain[uapi.NFTA_CHAIN_HOOK])
             classes = AT_LINK_LAYER
             if family not in _LINK_LAYER:
-                early = number(hook, 2) <= _CONNTRACK_PRIORITY
-                classes = at_ip_hook(number(hook, 1), before_conntrack=early)
-            table.bases[handle] = BaseChain(text_of(chain[3]), classes, bool(number(chain, 5)))
+                early = number(hook, uapi.NFTA_HOOK_PRIORITY) <= uapi.NF_IP_PRI_CONNTRACK
+                classes = at_ip_hook(number(hook, uapi.NFTA_HOOK_HOOKNUM), before_conntrack=early)
+            table.bases[handle] = BaseChain(
+                text_of(chain[uapi.NFTA_CHAIN_NAME]),
+                classes,
+                bool(number(chain, uapi.NFTA_CHAIN_POLICY)),
+            )
 
     def _chain(self, family: int, table: bytes, name: bytes | str) -> Attributes:
-        return _get(self._kernel, _GET_CHAIN, _address(family, table) + attribute(3, name))
+        return _get(
+            self._kernel,
+            uapi.NFT_MSG_GETCHAIN,
+            _address(family, table) + attribute(uapi.NFTA_CHAIN_NAME, name),
+        )
 
     def _rules(self, family: int, name: bytes, table: _Table, chain: str) -> Sequence[Rule]:
         if chain not in table.chains:
@@ -188,14 +209,22 @@ class Nftables:
                 if "\ufffd" in chain:  # it has not just been deleted; we cannot spell its name
                     raise OSError(errno.EILSEQ, "the name of a chain is not UTF-8")
                 return ()
-            table.handles.add(found[2])
+            table.handles.add(found[uapi.NFTA_CHAIN_HANDLE])
             address = _address(family, name)
-            with NetlinkSocket(NETFILTER) as other:  # for sets, while the listing goes on
+            with NetlinkSocket(
+                uapi.NETLINK_NETFILTER
+            ) as other:  # for sets, while the listing goes on
                 sets = _Sets(other, address)
                 table.chains[chain] = condense(
                     rule
-                    for each in _list(self._kernel, _GET_RULE, address + attribute(2, chain))
-                    for rule in decode_rule(each.get(4, b""), self._traffic, sets)
+                    for each in _list(
+                        self._kernel,
+                        uapi.NFT_MSG_GETRULE,
+                        address + attribute(uapi.NFTA_RULE_CHAIN, chain),
+                    )
+                    for rule in decode_rule(
+                        each.get(uapi.NFTA_RULE_EXPRESSIONS, b""), self._traffic, sets
+                    )
                 )
             for each_set in sets.listed:
                 table.readers[each_set].add(chain)
@@ -211,23 +240,31 @@ class _Sets:
         self.listed: set[str] = set()
 
     def definition(self, name: str) -> Attributes:
-        return _get(self._kernel, _GET_SET, self._address + attribute(2, name))
+        return _get(
+            self._kernel, uapi.NFT_MSG_GETSET, self._address + attribute(uapi.NFTA_SET_NAME, name)
+        )
 
     def elements(self, name: str) -> Iterator[Attributes]:
         self.listed.add(name)
-        for each in _list(self._kernel, _GET_ELEMENT, self._address + attribute(2, name)):
-            for _, element in each_attribute(each.get(3, b"")):
+        for each in _list(
+            self._kernel,
+            uapi.NFT_MSG_GETSETELEM,
+            self._address + attribute(uapi.NFTA_SET_ELEM_LIST_SET, name),
+        ):
+            for _, element in each_attribute(each.get(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, b"")):
                 yield read_attributes(element)
 
 
 def _address(family: int, table: bytes) -> bytes:
-    return bytes([family, 0, 0, 0]) + attribute(1, table)
+    return bytes([family, 0, 0, 0]) + attribute(uapi.NFTA_TABLE_NAME, table)
 
 
 def _get(kernel: NetlinkSocket, kind: int, body: bytes) -> Attributes:
     """Return the attributes of an object; none if it has just been deleted."""
     try:
-        return read_attributes(kernel.request(nft.SUBSYSTEM << 8 | kind, body)[_ATTRIBUTES_AT:])
+        return read_attributes(
+            kernel.request(uapi.NFNL_SUBSYS_NFTABLES << 8 | kind, body)[_ATTRIBUTES_AT:]
+        )
     except FileNotFoundError:
         return {}
 
@@ -235,7 +272,7 @@ def _get(kernel: NetlinkSocket, kind: int, body: bytes) -> Attributes:
 def _list(kernel: NetlinkSocket, kind: int, body: bytes) -> Iterator[Attributes]:
     """Yield the attributes of a listing's messages; none if its subject has just been deleted."""
     try:
-        for message in kernel.stream(nft.SUBSYSTEM << 8 | kind, body):
+        for message in kernel.stream(uapi.NFNL_SUBSYS_NFTABLES << 8 | kind, body):
             yield read_attributes(message[_ATTRIBUTES_AT:])
     except FileNotFoundError:
         return

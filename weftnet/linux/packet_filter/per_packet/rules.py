@@ -17,11 +17,13 @@ from typing import Final
 import msgspec
 
 from weftnet.base.ip import Family
+from weftnet.linux import uapi
 
 #: Conntrack states, as in nftables.
-ESTABLISHED, NEW, UNTRACKED = 2, 8, 64
+ESTABLISHED: Final = 1 << (uapi.IP_CT_ESTABLISHED + 1)
+NEW: Final = 1 << (uapi.IP_CT_NEW + 1)
+UNTRACKED: Final = uapi.NF_CT_STATE_UNTRACKED_BIT
 _ACK, _PSH = 0x10, 0x08
-_INTERFACE_LEN: Final = 16
 
 
 class Stage(IntEnum):
@@ -46,19 +48,22 @@ _VXLAN: Final = _EARLY_VXLAN << 1
 _ALL: Final = (_VXLAN << 1) - 1
 #: The classes that chains of bridges and devices see.
 AT_LINK_LAYER: Final = _flows(Stage.LINK_LAYER) | _EARLY_VXLAN
-_PREROUTING, _INPUT, _FORWARD, _OUTPUT, _POSTROUTING = range(5)
 
 
 def at_ip_hook(hook: int, *, before_conntrack: bool) -> int:
     """Return the classes that pass a hook of IP, given by the kernel's number."""
-    vxlan = _EARLY_VXLAN if before_conntrack and hook in (_PREROUTING, _OUTPUT) else _VXLAN
+    vxlan = (
+        _EARLY_VXLAN
+        if before_conntrack and hook in (uapi.NF_INET_PRE_ROUTING, uapi.NF_INET_LOCAL_OUT)
+        else _VXLAN
+    )
     prerouting = Stage.BEFORE_CONNTRACK if before_conntrack else Stage.PREROUTING
     return {
-        _PREROUTING: _flows(prerouting) | vxlan,
-        _INPUT: vxlan,
-        _FORWARD: _flows(Stage.FORWARD),
-        _OUTPUT: vxlan,
-        _POSTROUTING: _flows(Stage.POSTROUTING) | vxlan,
+        uapi.NF_INET_PRE_ROUTING: _flows(prerouting) | vxlan,
+        uapi.NF_INET_LOCAL_IN: vxlan,
+        uapi.NF_INET_FORWARD: _flows(Stage.FORWARD),
+        uapi.NF_INET_LOCAL_OUT: vxlan,
+        uapi.NF_INET_POST_ROUTING: _flows(Stage.POSTROUTING) | vxlan,
     }.get(hook, AT_LINK_LAYER)  # ingress
 
 
@@ -89,7 +94,7 @@ def cached_traffic(bridge: str, vxlan_port: int, family: Family) -> Traffic:
     vxlan = _VXLAN | _EARLY_VXLAN
     tracked = _flows(Stage.PREROUTING) | _flows(Stage.FORWARD) | _flows(Stage.POSTROUTING)
     entering = _flows(Stage.BEFORE_CONNTRACK) | _flows(Stage.PREROUTING) | _flows(Stage.FORWARD)
-    name = bridge.encode().ljust(_INTERFACE_LEN, b"\0")
+    name = bridge.encode().ljust(uapi.IFNAMSIZ, b"\0")
     unicast = (socket.PACKET_HOST, socket.PACKET_OTHERHOST)
     state = struct.Struct("=I").pack
     fields = {
