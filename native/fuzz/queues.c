@@ -45,7 +45,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
                 added += wn_batch_put_captured(batch, NULL, frame, len) == WN_OK;
             wn_run *runs = wn_runs_copy(queues, batch);
             if (now_ns / 10000u % 2)
-                wn_runs_suspect(runs);
+                wn_runs_mark_gaps(runs);
             wn_queues_add(queues, runs, now_ns);
             CHECK(wn_queues_bytes(queues) <= LIMIT);
         } else if (kind % 4 == 1) {

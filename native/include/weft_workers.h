@@ -29,7 +29,7 @@ wn_run *wn_runs_copy(wn_queues *queues, const wn_batch *batch);
 /* Replace the contents of a batch by either the received or the captured frames of a job. Return their number. */
 int wn_runs_load(wn_run *job, wn_batch *batch, int received);
 /* Mark runs whose source was overloaded, so that the kernel may have dropped frames between their frames. */
-void wn_runs_suspect(wn_run *runs);
+void wn_runs_mark_gaps(wn_run *runs);
 /* Set the link (1 or higher) by which the runs of a job were sent. This is for tests and fuzzing. */
 void wn_runs_set_link(wn_run *job, uint16_t link);
 void wn_queues_add(wn_queues *queues, wn_run *runs, uint64_t now_ns);

@@ -1,8 +1,8 @@
 /* setup.c - creates, configures and frees batches, the datapath and its forwarders.
  *
- * These objects hold state of several directories, so this file is above all of them. A directory uses only those
- * before it in this order: packets, base, fast_path, tables, floods, crypto, echoes, encapsulation, io,
- * queues. Only the directory workers uses this file.
+ * These objects hold state that belongs to several directories, so this file depends on all of those. The directories
+ * form layers, and each uses only those before it in this list: packets, base, fast_path, tables, floods, crypto,
+ * echoes, encapsulation, io, queues. The only directory that uses this file is workers.
  */
 #include <stdlib.h>
 #include <sys/mman.h>
@@ -14,7 +14,7 @@
 #include "io/sockets.h"
 #include "tables/tables.h"
 
-/* Map memory without initialising it: pages that no traffic has used cost nothing. */
+/* Map anonymous memory. The pages are not touched, so those that traffic never uses cost nothing. */
 static void *map(size_t bytes)
 {
     void *p = mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
@@ -188,7 +188,7 @@ int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const u
         memset(f, 0, sizeof *f);
         wn_forwarder_size(f, WN_MTU_INITIAL, WN_OVERHEAD_PLAIN);
     }
-    if (!wn_addr_equal(&f->addr, addr)) { /* another path may accept GSO batches, and may be fast */
+    if (!wn_addr_equal(&f->addr, addr)) { /* the new path may accept UDP GSO, and may need no per-peer sockets */
         wn_offload_backoff_reset(&f->gso_backoff);
         __atomic_store_n(&f->own_pair, 0, __ATOMIC_RELAXED);
     }
@@ -240,11 +240,11 @@ int wn_forwarder_set_mtu(wn_datapath *dp, uint16_t forwarder, uint32_t mtu, uint
 
 uint32_t wn_datapath_refused_gso_types(const wn_datapath *dp)
 {
-    uint32_t kinds = 0;
+    uint32_t gso_types = 0;
     for (uint32_t i = 0; i < WN_COALESCE_TYPES; i++)
         if (__atomic_load_n(&dp->coalesce_backoff[i].err, __ATOMIC_RELAXED))
-            kinds |= 1u << i;
-    return kinds;
+            gso_types |= 1u << i;
+    return gso_types;
 }
 
 void wn_datapath_set_port_mtu(wn_datapath *dp, uint32_t mtu)

@@ -1,12 +1,16 @@
-/* coalesce.c - frames for the bridge, coalesced into super-frames without loss of information.
+/* coalesce.c - coalesces frames for the bridge into super-frames, without losing information.
  *
- * The rules are those of the kernel's own GRO: one flow, consecutive TCP sequence numbers, equal
- * acknowledgement, window and options, flags ACK only (PSH ends the group), equal segment length except
- * for a shorter last one, at most 65535 bytes of IP packet. UDP: equal datagram length, at most 64
- * datagrams (USO). Every checksum in a group is verified; the group then has NEEDS_CSUM with the
- * pseudo-header sum. A single frame goes unchanged: the kernel verifies it like any other.
- * The order within a flow is kept: a frame that cannot join closes the flow's group.
- * Only those kinds of super-frames are made that the port accepts. Behind VLAN tags only TCP is joined.
+ * The frames that form one super-frame are a group. The rules for a group are those of the kernel's GRO:
+ *
+ *   - The frames belong to one flow, and have equal lengths except for a shorter last one.
+ *   - The resulting IP packet has at most 65535 bytes.
+ *   - TCP: the sequence numbers are consecutive; acknowledgement, window and options are equal; and the only flag is
+ *     ACK, except that PSH ends a group.
+ *   - UDP: there are at most 64 datagrams (USO), and no VLAN tags.
+ *
+ * Every checksum in a group is verified. The super-frame then gets NEEDS_CSUM with the sum of the pseudo header. A
+ * single frame is written unchanged, and the kernel verifies it as usual. A frame that cannot be appended closes its
+ * flow's group, so the order within a flow is kept. Only GSO types that the port accepts are made.
  */
 #include "inject.h"
 #include "prediction.h"
@@ -15,7 +19,7 @@
 #define FLOWS 64u
 #define IP_MAX 65535u
 #define UDP_GROUP_MAX 64u
-#define TCP_GROUP_MAX (WN_IOV_PER_MSG - 2u) /* one writev: the virtio header, and a piece for each frame */
+#define TCP_GROUP_MAX (WN_IOV_PER_MSG - 2u) /* one writev has an iovec for the virtio header and for each frame */
 
 typedef struct group {
     wn_frame *first;
@@ -37,11 +41,11 @@ static bool verify(wn_frame *frame, const wn_view *view)
 
 static uint32_t payload_of(const wn_view *view) { return view->ip_len - (view->payload_off - view->l3_off); }
 
-/* Return the WN_COALESCE_ kind of the super-frames that a TCP or UDP packet may be part of. */
-static uint32_t kind_of(const wn_view *view)
+/* Return the WN_COALESCE_ bit of the super-frames that a TCP or UDP packet may be part of. */
+static uint32_t gso_type_of(const wn_view *view)
 {
-    const uint32_t kind = view->l4_proto == IPPROTO_UDP ? WN_COALESCE_UDP4 : WN_COALESCE_TCP4;
-    return view->ip_version == 6 ? kind << 1 : kind;
+    const uint32_t gso_type = view->l4_proto == IPPROTO_UDP ? WN_COALESCE_UDP4 : WN_COALESCE_TCP4;
+    return view->ip_version == 6 ? gso_type << 1 : gso_type;
 }
 
 bool wn_can_coalesce(const wn_frame *frame, const wn_view *view)
@@ -49,7 +53,7 @@ bool wn_can_coalesce(const wn_frame *frame, const wn_view *view)
     if (!(view->flags & WN_VIEW_L4) || (view->flags & (WN_VIEW_FRAGMENT | WN_VIEW_EXT)) || frame->flood ||
         frame->relay || frame->fragment || payload_of(view) == 0)
         return false;
-    /* bytes after the packet (Ethernet padding) would end up inside the group */
+    /* Bytes after the IP packet (Ethernet padding) would end up inside the super-frame. */
     if (view->l3_off + view->ip_len != frame->len)
         return false;
     const uint8_t *l4 = frame->data + view->l4_off;
@@ -59,7 +63,7 @@ bool wn_can_coalesce(const wn_frame *frame, const wn_view *view)
            wn_get16(l4 + 4) == 8 + payload_of(view);
 }
 
-/* Return the number of frames that a group may still take. */
+/* Return the number of frames that may still be added to a group. */
 static uint32_t frames_left(const group *g)
 {
     return g->closed ? 0 : (g->view.l4_proto == IPPROTO_UDP ? UDP_GROUP_MAX : TCP_GROUP_MAX) - g->count;
@@ -121,7 +125,7 @@ static void open_group(group *g, wn_frame *frame, const wn_view *view)
     advance(g, frame, view);
 }
 
-/* Add `count` frames in a row, which have the same view, to a group. */
+/* Add `count` consecutive frames, which all have the same view, to a group. */
 static void append(wn_batch *batch, group *g, wn_frame *frames, uint32_t count, const wn_view *view)
 {
     int16_t index = (int16_t)(frames - batch->frames);
@@ -135,14 +139,14 @@ static void append(wn_batch *batch, group *g, wn_frame *frames, uint32_t count, 
     advance(g, g->last, view);
 }
 
-/* Return true if the checksums of a group's first frame are right; else close the group. */
+/* Return true if a group is open and the checksums of its first frame are correct. Otherwise, close the group. */
 static bool verify_first(group *g)
 {
     g->closed = g->closed || !verify(g->first, &g->view);
     return !g->closed;
 }
 
-/* Add a joinable frame to a group if it may follow; return false otherwise. */
+/* Add a frame that wn_can_coalesce has accepted to a group. Return false if the frame does not continue the group. */
 static bool try_append(wn_batch *batch, group *g, wn_frame *frame, const wn_view *view)
 {
     if (!follows(g, frame, view) || !verify_first(g) || !verify(frame, view))
@@ -151,7 +155,7 @@ static bool try_append(wn_batch *batch, group *g, wn_frame *frame, const wn_view
     return true;
 }
 
-/* Add the predicted frames after a group's last one, as far as it has room; return their number. */
+/* Add the predicted frames that follow a group's last frame, as many as fit. Return their number. */
 static uint32_t append_predicted(wn_batch *batch, group *g)
 {
     uint32_t count = wn_predicted_after(g->last, batch->frames + batch->n_frames, frames_left(g));
@@ -193,7 +197,6 @@ static void write_headers(const group *g, wn_vnet *vnet)
     vnet->csum_offset = tcp ? 16 : 6;
 }
 
-/* Return the number of the WN_COALESCE_ bit for a super-frame's kind. */
 int wn_gso_type_index(const wn_vnet *vnet)
 {
     switch (vnet->gso_type) {
@@ -201,12 +204,12 @@ int wn_gso_type_index(const wn_vnet *vnet)
         return 0;
     case WN_GSO_TCPV6:
         return 1;
-    default: /* UDP: the length of the IP header, which has no options, gives the version */
+    default: /* UDP: the IP header has no options, so its length shows the IP version */
         return vnet->csum_start == WN_ETH_LEN + 20 ? 2 : 3;
     }
 }
 
-void wn_split(wn_frame *first, const wn_vnet *vnet)
+void wn_uncoalesce(wn_frame *first, const wn_vnet *vnet)
 {
     bool ip4 = wn_gso_type_index(vnet) % 2 == 0;
     uint8_t *l4 = first->data + vnet->csum_start;
@@ -231,11 +234,11 @@ void wn_split(wn_frame *first, const wn_vnet *vnet)
     wn_put16(l4 + vnet->csum_offset, udp && csum == 0 ? 0xffff : csum);
 }
 
-/* Make the injects for a group; `others` is the number of groups that follow. */
-static void emit(wn_datapath *dp, wn_batch *batch, const group *g, uint32_t others)
+/* Make the injects for a group. `n_reserved` is the number of groups that follow, and need an inject each. */
+static void emit(wn_datapath *dp, wn_batch *batch, const group *g, uint32_t n_reserved)
 {
     if (g->first->fragment) {
-        wn_inject_fragments(dp, batch, g->first, others);
+        wn_inject_fragments(dp, batch, g->first, n_reserved);
         return;
     }
     if (g->count == 1) {
@@ -260,12 +263,13 @@ static void emit(wn_datapath *dp, wn_batch *batch, const group *g, uint32_t othe
 static uint32_t flow_of(const wn_frame *frame, const wn_view *view)
 {
     uint32_t ports = wn_get32(frame->data + view->l4_off);
-    const uint8_t *last_word = frame->data + view->l4_off - 4; /* of the destination, which follows the source */
+    /* the end of the destination address, which follows the source */
+    const uint8_t *last_word = frame->data + view->l4_off - 4;
     uint32_t addrs = wn_get32(last_word) ^ wn_get32(last_word - (view->ip_version == 6 ? 16 : 4));
     return ((ports ^ addrs) * 0x9e3779b1u) >> 26; /* 0..FLOWS-1 */
 }
 
-int wn_coalesce(wn_datapath *dp, wn_batch *batch, uint32_t kinds)
+int wn_coalesce(wn_datapath *dp, wn_batch *batch, uint32_t gso_types)
 {
     static const uint16_t none = 0xffff;
     uint16_t flows[FLOWS];
@@ -274,7 +278,7 @@ int wn_coalesce(wn_datapath *dp, wn_batch *batch, uint32_t kinds)
     memset(flows, 0xff, sizeof flows);
     for (uint32_t i = 0; i < WN_COALESCE_TYPES; i++)
         if (!wn_offload_backoff_expired(&dp->coalesce_backoff[i]))
-            kinds &= ~(1u << i);
+            gso_types &= ~(1u << i);
     batch->n_injects = 0;
     batch->n_iovs = 0;
     batch->hdr_used = 0;
@@ -285,21 +289,22 @@ int wn_coalesce(wn_datapath *dp, wn_batch *batch, uint32_t kinds)
             continue;
         group *open = NULL;
         uint32_t flow = FLOWS;
-        if (kinds && (view.flags & WN_VIEW_L4) && !(view.flags & WN_VIEW_EXT)) {
+        if (gso_types && (view.flags & WN_VIEW_L4) && !(view.flags & WN_VIEW_EXT)) {
             flow = flow_of(frame, &view);
             if (flows[flow] != none)
                 open = &groups[flows[flow]];
-        } else if (kinds && view.ip_version) {
-            memset(flows, 0xff, sizeof flows); /* fragments and packets with options may be of any flow */
+        } else if (gso_types && view.ip_version) {
+            /* close all groups: fragments and packets with options may be of any flow */
+            memset(flows, 0xff, sizeof flows);
         }
-        const bool can = flow < FLOWS && (kinds & kind_of(&view)) && wn_can_coalesce(frame, &view);
-        if (!can || !open || !try_append(batch, open, frame, &view)) {
+        const bool can_coalesce = flow < FLOWS && (gso_types & gso_type_of(&view)) && wn_can_coalesce(frame, &view);
+        if (!can_coalesce || !open || !try_append(batch, open, frame, &view)) {
             if (flow < FLOWS)
-                flows[flow] = can ? (uint16_t)n_groups : none;
+                flows[flow] = can_coalesce ? (uint16_t)n_groups : none;
             open = &groups[n_groups++];
             open_group(open, frame, &view);
         }
-        if (can)
+        if (can_coalesce)
             i += append_predicted(batch, open);
     }
     for (uint32_t i = 0; i < n_groups; i++)

@@ -1,11 +1,11 @@
-/* decap.c - splits received datagrams into frames; resolve.c then finds the destination of each.
+/* decap.c - splits received datagrams into frames. resolve.c then finds the destination of each frame.
  *
- * Ref: docs/protocol/sleeve.md#received-frames, docs/protocol/sleeve.md#received-datagrams,
- * docs/protocol/sleeve.md#special-frames.
+ * Frames stay in the memory where they were received. The kernel may coalesce datagrams of equal length into one
+ * receive slot (UDP GRO); each of these datagrams has its own sender name. If a datagram is damaged, the records before
+ * the damage are still used.
  *
- * Frames stay in the memory where they were received. The kernel may coalesce datagrams of equal length into one buffer
- * (UDP GRO); each of them has its own sender name. If a datagram is damaged, the records before the damage are
- * still used.
+ * Ref: docs/protocol/sleeve.md#received-frames,
+ * docs/protocol/sleeve.md#received-datagrams, docs/protocol/sleeve.md#special-frames.
  */
 #include "echoes/echoes.h"
 #include "packets/bytes.h"
@@ -16,21 +16,22 @@
 
 #include <sys/param.h>
 
-#define STRANGERS_PER_SECOND 1000
-/* Enough for the heartbeats of a path to every peer. */
+#define UNKNOWN_SPECIALS_PER_SECOND 1000
+/* Rate limit for special frames from neighbours. It is enough for the heartbeats of a direct path to every peer. */
 #define SPECIALS_PER_SECOND 8000
 #define RESPONSES_MAX (2 * WN_DGRAMS)
 #define PATH_MESSAGE_LEN 26u
-#define BODY_AT 22u /* in a special frame: after zeros and UID */
+#define BODY_AT 22u /* offset of the body of a special frame, after the zeros and the UID */
 
-typedef struct names {
+typedef struct name_cache {
     const wn_tables *tables;
     const uint8_t *name;
     uint16_t peer;
-} names;
+} name_cache;
 
-/* Return the peer with a name; the table is searched only if the last call had another name. */
-static uint16_t find(names *cache, const uint8_t *name)
+/* Return the index of the peer with a name. Search the table only if the name differs from that of
+ * the previous call. */
+static uint16_t find_peer(name_cache *cache, const uint8_t *name)
 {
     if (!cache->name || memcmp(cache->name, name, WN_NAME_LEN) != 0) {
         cache->peer = wn_tables_find(cache->tables, name);
@@ -39,7 +40,7 @@ static uint16_t find(names *cache, const uint8_t *name)
     return cache->peer;
 }
 
-/* An echo request that has become its response. */
+/* An echo request that has been turned into its response, in place. */
 typedef struct response {
     uint8_t *data;
     uint16_t forwarder;
@@ -49,16 +50,16 @@ typedef struct decoder {
     wn_datapath *dp;
     wn_batch *batch;
     const wn_tables *tables;
-    names senders, sources, destinations;
-    uint16_t forwarder; /* the present datagram's */
+    name_cache senders, sources, destinations;
+    uint16_t forwarder; /* the forwarder of the current datagram's sender */
     uint16_t sender;
-    bool proven; /* it is authentic, or from the sender's address or stream */
+    bool is_sender_verified; /* the current datagram is authenticated, or came from the sender's address or stream */
     uint32_t now_s;
     struct {
         uint16_t forwarder;
         uint32_t first_frame;
         uint64_t bytes, datagrams;
-    } uncounted; /* for the last forwarder, whose counters all workers share */
+    } uncounted; /* totals for one forwarder, which are added in one go because all workers share its counters */
     response *responses;
     uint32_t n_responses;
 } decoder;
@@ -71,19 +72,20 @@ static bool starts_with_14_zeros(const uint8_t *frame, uint32_t len)
     return len >= WN_ETH_LEN && memcmp(frame, zeros, WN_ETH_LEN) == 0;
 }
 
-/* Limit the special frames per second: Python handles each one, and any host can forge them. Real peers repeat
- * theirs, so none is lost for good. Those from `known` addresses have a budget that strangers cannot use up. */
+/* Special frames are rate-limited, because Python handles each one and any host can forge them. Real peers repeat
+ * their special frames, so a drop is never final. Frames from `known` addresses have a separate budget, which unknown
+ * hosts cannot exhaust. */
 bool wn_special_allowed(wn_datapath *dp, bool known, uint32_t now_s)
 {
     if (__atomic_exchange_n(&dp->special_epoch_s[known], now_s, __ATOMIC_RELAXED) != now_s)
-        __atomic_store_n(&dp->special_budget[known], known ? SPECIALS_PER_SECOND : STRANGERS_PER_SECOND,
+        __atomic_store_n(&dp->special_budget[known], known ? SPECIALS_PER_SECOND : UNKNOWN_SPECIALS_PER_SECOND,
                          __ATOMIC_RELAXED);
     return __atomic_fetch_sub(&dp->special_budget[known], 1, __ATOMIC_RELAXED) > 0;
 }
 
-/* Of a run of requests from one sender, the first and the last are answered: they show its longest and its present
- * delay, and leave room for other senders. */
-static void take_echo(decoder *d, uint8_t *frame)
+/* Handle an echo. Of consecutive requests from one sender, only the first and the last get a response. These two show
+ * the sender its longest and its current delay, and the room that is saved remains for other senders. */
+static void handle_echo(decoder *d, uint8_t *frame)
 {
     if (!wn_echo_take(d->dp, d->forwarder, frame))
         return;
@@ -94,10 +96,11 @@ static void take_echo(decoder *d, uint8_t *frame)
         d->responses[d->n_responses++] = (response){frame, d->forwarder};
 }
 
-/* Responses keep their room in the frame table, or one peer's flood would make us silent for all others. */
+/* Return the free room in the frame table, less the room reserved for echo responses. Without that reservation, heavy
+ * traffic from one peer would make us appear silent to all others. */
 static uint32_t frames_left(const decoder *d) { return WN_FRAMES - d->batch->n_frames - d->n_responses; }
 
-/* Add the responses after the received frames, so that they do not count as such. */
+/* Add the echo responses to the batch. This is done last, so that they are not counted as received frames. */
 static void add_responses(const decoder *d)
 {
     for (uint32_t i = 0; i < d->n_responses; i++) {
@@ -111,14 +114,14 @@ static void add_responses(const decoder *d)
     }
 }
 
-static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *record, uint16_t src, uint16_t dst)
+static void handle_special(decoder *d, const wn_dgram *dgram, const wn_record *record, uint16_t src, uint16_t dst)
 {
     if (src != d->sender || dst != d->tables->ourself) {
         count_drop(d, WN_C_DROP_STRAY_SPECIAL);
         return;
     }
     if (wn_is_echo(record->frame, record->frame_len)) {
-        take_echo(d, (uint8_t *)(uintptr_t)record->frame);
+        handle_echo(d, (uint8_t *)(uintptr_t)record->frame);
         return;
     }
     int all_zero = 0;
@@ -130,16 +133,16 @@ static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *rec
                       .frame_len = record->frame_len};
     event.special = (uint8_t)wn_sleeve_special(record->frame, record->frame_len, &all_zero);
     event.all_zero = all_zero != 0;
-    const bool of_path = wn_is_path(d->forwarder) && record->frame_len >= PATH_MESSAGE_LEN;
-    const bool of_renewal =
+    const bool is_path_message = wn_is_path(d->forwarder) && record->frame_len >= PATH_MESSAGE_LEN;
+    const bool is_renewal =
         record->frame_len == BODY_AT + sizeof event.renewal && record->frame[BODY_AT] >= WN_RENEWAL_KIND_MIN;
-    if (of_renewal)
+    if (is_renewal)
         memcpy(event.renewal, record->frame + BODY_AT, sizeof event.renewal);
-    if (of_path || of_renewal || event.special == WN_SPECIAL_HEARTBEAT)
+    if (is_path_message || is_renewal || event.special == WN_SPECIAL_HEARTBEAT)
         event.uid = wn_get64(record->frame + 14);
-    if (of_path)
+    if (is_path_message)
         event.body = wn_get32(record->frame + BODY_AT);
-    if (!wn_special_allowed(d->dp, d->proven, d->now_s)) {
+    if (!wn_special_allowed(d->dp, d->is_sender_verified, d->now_s)) {
         count_drop(d, WN_C_DROP_SPECIAL_FLOOD);
         return;
     }
@@ -153,10 +156,11 @@ static bool is_heartbeat(const decoder *d, const wn_record *record)
     return record->frame_len == len && starts_with_14_zeros(record->frame, record->frame_len);
 }
 
-static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *record)
+static void handle_record(decoder *d, const wn_dgram *dgram, const wn_record *record)
 {
-    /* A neighbour that has moved proves it by the UID in a heartbeat, which Python checks. */
-    if (!d->proven && !is_heartbeat(d, record)) {
+    /* From a wrong address, accept only heartbeats. A neighbour that has moved proves its identity by the UID in a
+     * heartbeat, which Python checks. */
+    if (!d->is_sender_verified && !is_heartbeat(d, record)) {
         wn_forwarder *named = &d->dp->forwarders[d->forwarder];
         pthread_mutex_lock(&d->dp->fdb_lock);
         named->wrong_addr = dgram->addr;
@@ -165,14 +169,14 @@ static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *reco
         count_drop(d, WN_C_DROP_WRONG_ADDRESS);
         return;
     }
-    uint16_t src = find(&d->sources, record->src);
-    uint16_t dst = find(&d->destinations, record->dst);
+    uint16_t src = find_peer(&d->sources, record->src);
+    uint16_t dst = find_peer(&d->destinations, record->dst);
     if (src == WN_PEER_NONE || dst == WN_PEER_NONE) {
         count_drop(d, WN_C_DROP_UNKNOWN_PEER);
         return;
     }
     if (starts_with_14_zeros(record->frame, record->frame_len)) {
-        take_special(d, dgram, record, src, dst);
+        handle_special(d, dgram, record, src, dst);
         return;
     }
     if (src == d->tables->ourself && (dst == src || !d->tables->peers[dst].has_u_turn)) {
@@ -184,7 +188,7 @@ static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *reco
         return;
     }
     if (wn_is_path(d->forwarder)) {
-        if (src != d->sender || dst != d->tables->ourself) { /* a path is only for its two ends */
+        if (src != d->sender || dst != d->tables->ourself) { /* a direct path never relays frames */
             count_drop(d, WN_C_DROP_NO_ROUTE);
             return;
         }
@@ -205,7 +209,7 @@ static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *reco
         return;
     }
     frame->deliver = 1;
-    /* a peer that sends unicast by a relay has given up its link to us, if there is one */
+    /* A peer that sends us unicast through a relay has given up its link to us, if it has such a link. */
     if (src != d->sender && !(frame->data[0] & 1)) {
         const uint16_t own = wn_forwarder_of(d->dp, src);
         wn_link_suspect(d->dp, own);
@@ -213,8 +217,8 @@ static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *reco
     }
 }
 
-/* Add to the counters of the last forwarder, and go on with the present one. */
-static void count_received(decoder *d)
+/* Add the accumulated totals to the counters of their forwarder, and start new totals for the current forwarder. */
+static void flush_counts(decoder *d)
 {
     const uint32_t frames = d->batch->n_frames - d->uncounted.first_frame;
     if (frames || d->uncounted.datagrams) {
@@ -228,17 +232,18 @@ static void count_received(decoder *d)
     d->uncounted.first_frame = d->batch->n_frames;
 }
 
-/* Find the sender of the datagram at `data`; false if we accept nothing from it. */
-static bool open_sender(decoder *d, const wn_dgram *dgram, const uint8_t *data, uint32_t len, uint8_t state)
+/* Look up the sender of the datagram at `data`, and make it the current sender. Return false to drop the datagram. */
+static bool accept_sender(decoder *d, const wn_dgram *dgram, const uint8_t *data, uint32_t len, uint8_t state)
 {
     if (len < WN_NAME_LEN) {
         count_drop(d, WN_C_DROP_SHORT_DATAGRAM);
         return false;
     }
-    d->sender = find(&d->senders, data);
+    d->sender = find_peer(&d->senders, data);
     d->forwarder = wn_forwarder_of(d->dp, d->sender);
     if (d->forwarder == WN_FORWARDER_NONE) {
-        if (d->sender != WN_PEER_NONE) /* it may have a path to the router that ran before this one */
+        /* the peer may still have a direct path to the router that ran before this one */
+        if (d->sender != WN_PEER_NONE)
             wn_path_want(d->dp, d->sender, d->now_s);
         count_drop(d, WN_C_DROP_UNKNOWN_SENDER);
         return false;
@@ -250,28 +255,29 @@ static bool open_sender(decoder *d, const wn_dgram *dgram, const uint8_t *data, 
         count_drop(d, WN_C_DROP_PLAIN_ON_ENCRYPTED);
         return false;
     }
-    d->proven = from->session || wn_is_address_of(from, &dgram->addr) ||
-                (dgram->by_stream && from->stream_use != WN_STREAM_UNUSED);
+    d->is_sender_verified = from->session || wn_is_address_of(from, &dgram->addr) ||
+                            (dgram->by_stream && from->stream_use != WN_STREAM_UNUSED);
     if (d->uncounted.forwarder != d->forwarder)
-        count_received(d);
+        flush_counts(d);
     return true;
 }
 
-/* Take the first records of the present sender for as long as they are predicted; return their number. */
+/* Add frames for the leading `records` of the current sender, as long as they are predicted. Return their number. */
 static uint32_t take_predicted(decoder *d, wn_records records)
 {
     const wn_batch *batch = d->batch;
     records.count = MIN(records.count, frames_left(d));
-    if (!records.count || !batch->n_frames || batch->frames[batch->n_frames - 1].from != d->forwarder || !d->proven)
+    if (!records.count || !batch->n_frames || batch->frames[batch->n_frames - 1].from != d->forwarder ||
+        !d->is_sender_verified)
         return 0;
     return wn_take_predicted(d->batch, &records);
 }
 
-/* Take the records of one datagram of the present sender from offset *off on. False: the frame table is full, and *off
- * is the offset at which to continue. */
-static bool take_datagram(decoder *d, const wn_dgram *dgram, uint8_t *data, uint32_t len, uint32_t *off)
+/* Parse the records of one datagram of the current sender, from offset *off on. If the frame table becomes full, return
+ * false and set *off to the offset at which to continue. */
+static bool parse_datagram(decoder *d, const wn_dgram *dgram, uint8_t *data, uint32_t len, uint32_t *off)
 {
-    if (*off == 0 && d->proven) {
+    if (*off == 0 && d->is_sender_verified) {
         d->uncounted.datagrams++;
         d->uncounted.bytes += len;
     }
@@ -286,7 +292,7 @@ static bool take_datagram(decoder *d, const wn_dgram *dgram, uint8_t *data, uint
             count_drop(d, got == WN_ERR_TRUNCATED ? WN_C_DROP_TRUNCATED_RECORD : WN_C_DROP_TRAILING_BYTES);
             break;
         }
-        take_record(d, dgram, &record);
+        handle_record(d, dgram, &record);
         at += record.next;
         const wn_records remaining = {data + at, record.next, record.next, (len - at) / record.next, dgram->buffer};
         at += take_predicted(d, remaining) * record.next;
@@ -294,9 +300,9 @@ static bool take_datagram(decoder *d, const wn_dgram *dgram, uint8_t *data, uint
     return true;
 }
 
-/* Return the index after the datagrams of a slot that have the length, the state and the sender of datagram `first`,
- * whose sender's name is at `name`. */
-static uint32_t end_of_alike(const wn_batch *batch, const wn_dgram *dgram, uint32_t first, const uint8_t *name)
+/* Return the index of the first datagram after `first` in a receive slot that differs from `first` in length, WN_OPEN_
+ * state or sender. `name` points at the sender name of `first`. */
+static uint32_t end_of_uniform(const wn_batch *batch, const wn_dgram *dgram, uint32_t first, const uint8_t *name)
 {
     const uint32_t whole = dgram->gso_size ? dgram->len / dgram->gso_size : 0;
     const uint8_t state = wn_open_state(batch, batch->decap_dgram, first);
@@ -307,15 +313,15 @@ static uint32_t end_of_alike(const wn_batch *batch, const wn_dgram *dgram, uint3
     return end;
 }
 
-/* Take all datagrams of one receive slot; false when the frame table is full. */
-static bool take_gro_batch(decoder *d, const wn_dgram *dgram)
+/* Parse all datagrams of one receive slot. Return false if the frame table becomes full. */
+static bool parse_receive_slot(decoder *d, const wn_dgram *dgram)
 {
     wn_batch *batch = d->batch;
     const uint32_t step = dgram->gso_size ? dgram->gso_size : dgram->len;
-    /* decap_off: the high 16 bits count complete datagrams, the low ones are an offset in the next */
+    /* The high 16 bits of decap_off count the finished datagrams, and the low 16 bits are an offset in the next one. */
     uint32_t done = batch->decap_off >> 16;
     uint32_t within = batch->decap_off & 0xffffu;
-    uint32_t accepted = 0; /* the datagrams before this one are of the present sender, and equally long */
+    uint32_t accepted = 0; /* the datagrams below this index are from the current sender, and equally long */
     for (uint32_t taken; done == 0 || (step && done * step < dgram->len); done += taken, within = 0) {
         const uint8_t state = wn_open_state(batch, batch->decap_dgram, done);
         const uint32_t skip = state == WN_OPEN_DONE ? WN_SEAL_LEN : 0;
@@ -323,18 +329,19 @@ static bool take_gro_batch(decoder *d, const wn_dgram *dgram)
         uint8_t *data = dgram->data + done * step + skip;
         taken = 1;
         if (done >= accepted) {
-            if (state == WN_OPEN_DROPPED || !open_sender(d, dgram, data, len, state))
+            if (state == WN_OPEN_DROPPED || !accept_sender(d, dgram, data, len, state))
                 continue;
-            accepted = end_of_alike(batch, dgram, done, data);
+            accepted = end_of_uniform(batch, dgram, done, data);
         }
-        /* the segments of a super-frame fill a datagram each */
-        const wn_records alone = {data + WN_NAME_LEN, len - WN_NAME_LEN, step, accepted - done, dgram->buffer};
-        const uint32_t predicted = within ? 0 : take_predicted(d, alone);
+        /* Try to predict a series of datagrams with one record each, as the segments of a super-frame arrive. */
+        const wn_records one_per_datagram = {data + WN_NAME_LEN, len - WN_NAME_LEN, step, accepted - done,
+                                             dgram->buffer};
+        const uint32_t predicted = within ? 0 : take_predicted(d, one_per_datagram);
         if (predicted) {
             d->uncounted.datagrams += predicted;
             d->uncounted.bytes += predicted * len;
             taken = predicted;
-        } else if (!take_datagram(d, dgram, data, len, &within)) {
+        } else if (!parse_datagram(d, dgram, data, len, &within)) {
             batch->decap_off = (done << 16) | within;
             return false;
         }
@@ -381,12 +388,12 @@ int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
                  .destinations = {.tables = dp->tables},
                  .now_s = now_s};
     for (; batch->decap_dgram < batch->n_dgrams; batch->decap_dgram++) {
-        if (!take_gro_batch(&d, &batch->dgrams[batch->decap_dgram])) {
+        if (!parse_receive_slot(&d, &batch->dgrams[batch->decap_dgram])) {
             more = WN_MORE;
             break;
         }
     }
-    count_received(&d);
+    flush_counts(&d);
     wn_count(dp, WN_C_RECEIVED_FRAMES, batch->n_frames);
     add_responses(&d);
     wn_resolve(dp, batch, now_s);

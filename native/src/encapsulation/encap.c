@@ -1,23 +1,25 @@
-/* encap.c - puts frames for other peers into records, by the size rules of
- * docs/protocol/sleeve.md#frames-that-are-too-long.
+/* encap.c - chooses the next hop of each frame for another peer, and puts the frame into records that fit the path.
  *
- * Frames that fit the neighbour's path go unchanged: untagged IPv4 on the DF channel (1), all others on the other.
- * Longer frames are treated by their contents:
+ * A frame that fits the path to the neighbour is sent unchanged: untagged IPv4 on the DF channel (1), and everything
+ * else on the non-DF channel. What happens to a longer frame depends on its contents:
  *
  *   unicast packet with DF (2)               dropped, with an ICMP error to its sender
  *   the same with VLAN tags                  sent whole without DF; also an ICMP error, as fragments are slow or lost
  *   any other IP packet                      sent whole without DF if (3), else fragmented here
  *   anything else                            sent whole without DF: the underlay may fragment it
  *
- *   (1) without DF in the packet and with (3) on the other channel
+ *   (1) but on the non-DF channel if the packet has no DF and (3) holds
  *   (2) IPv6 has no DF bit but the same rule, down to its minimum MTU of 1280; Weave Net leaves it to the underlay
  *   (3) the underlay is known to pass fragments
  *
- * No ICMP error may be sent for a flooded frame. So flooded packets with DF are fragmented too, or they would never
- * reach a peer whose path MTU is lower than the others'. The same goes for directed frames, also at a relay.
+ * No ICMP error may be sent for a flooded frame. So flooded packets with DF are fragmented too; otherwise they would
+ * never reach a peer with a lower path MTU than the others. The same applies to directed frames (weft_floods.h), even
+ * when we only relay them.
  *
- * A unit of work is one frame to one neighbour. When the batch has no room for the next unit, the call ends with
- * WN_MORE, and the next call continues there.
+ * A unit of work is one frame to one neighbour. When the batch has no room for the next unit, wn_encap returns WN_MORE,
+ * and the next call continues with that unit.
+ *
+ * Ref: docs/protocol/sleeve.md#frames-that-are-too-long.
  */
 #include "floods/floods.h"
 #include "inject.h"
@@ -28,7 +30,7 @@
 #include "tables/tables.h"
 
 #define ICMP_PER_SECOND 1000
-#define FRAME_LONGEST (WN_PAYLOAD_MAX - WN_NAME_LEN - WN_RECORD_LEN)
+#define FRAME_LEN_MAX (WN_PAYLOAD_MAX - WN_NAME_LEN - WN_RECORD_LEN)
 
 typedef struct unit {
     wn_datapath *dp;
@@ -40,10 +42,10 @@ typedef struct unit {
     const uint8_t *src;
     const uint8_t *dst;
     uint16_t forwarder;
-    bool flooded; /* for the rules of size, this includes directed frames */
+    bool flooded; /* the frame is flooded or directed; both follow the same size rules */
     uint32_t now_s;
     uint64_t relayed;
-    uint64_t copies; /* of flooded frames */
+    uint64_t copies; /* number of copies sent of flooded frames */
     uint64_t directed;
 } unit;
 
@@ -57,14 +59,14 @@ static int drop(const unit *u, int reason)
     return UNIT_DROPPED;
 }
 
-/* Return the length of the longest frame that fits the neighbour's path without fragments. */
-static uint32_t fitting(const wn_forwarder *to)
+/* Return the length of the longest frame that fits the path to a neighbour without fragmentation. */
+static uint32_t max_frame_len(const wn_forwarder *to)
 {
     uint32_t len = to->mtu + WN_ETH_LEN;
-    return len < FRAME_LONGEST ? len : FRAME_LONGEST;
+    return len < FRAME_LEN_MAX ? len : FRAME_LEN_MAX;
 }
 
-/* Rate-limit ICMP "too big" errors, since it is easy to provoke them. */
+/* ICMP "too big" errors are rate-limited, because they are easy to provoke. */
 bool wn_icmp_allowed(wn_datapath *dp, uint32_t now_s)
 {
     if (__atomic_exchange_n(&dp->icmp_epoch_s, now_s, __ATOMIC_RELAXED) != now_s)
@@ -87,7 +89,7 @@ static void route_icmp(const unit *u, uint8_t *error, uint32_t len)
     if (frame.dst_peer == u->tables->ourself) {
         pthread_mutex_lock(&u->dp->fdb_lock);
         if (wn_is_ping(error))
-            wn_ping_arrived(u->dp, &frame, u->now_s); /* it may pass the error on to another peer */
+            wn_ping_arrived(u->dp, &frame, u->now_s); /* may redirect the error to another peer */
         else
             wn_fdb_learn_remote(u->dp->fdb, error + WN_MAC_LEN, frame.src_peer, u->now_s);
         pthread_mutex_unlock(&u->dp->fdb_lock);
@@ -105,7 +107,8 @@ static void route_icmp(const unit *u, uint8_t *error, uint32_t len)
     wn_count(u->dp, WN_C_TOO_BIG_ANSWERS, 1);
 }
 
-/* Report the MTU to the frame's sender. Return false if no ICMP error is allowed for this frame. */
+/* Report the MTU to the frame's sender. Return false if the RFCs forbid an ICMP error for this frame. An error that the
+ * rate limit suppresses counts as sent. */
 static bool send_too_big(const unit *u, uint32_t mtu)
 {
     wn_batch *batch = u->batch;
@@ -115,34 +118,34 @@ static bool send_too_big(const unit *u, uint32_t mtu)
         return true;
     size_t len = wn_icmp_too_big(u->frame->data, u->frame->len, mtu, out, cap);
     if (len == 0)
-        return cap < 2048; /* no room for the error: treat it as sent */
+        return cap < 2048; /* if the batch had no room for the error, treat it as sent */
     batch->icmp_used += (uint32_t)((len + 63u) & ~63u);
     route_icmp(u, out, (uint32_t)len);
     return true;
 }
 
-enum { REFUSED, WHOLE, IN_FRAGMENTS };
+enum { DROP_TOO_BIG, WHOLE, IN_FRAGMENTS };
 
-/* Decide how to send a frame that is too long for the path, or a super-frame whose pieces of `longest` bytes are,
- * and send an ICMP error if this helps. REFUSED: drop it. */
-static int beyond_path(const unit *u, uint32_t longest)
+/* Decide how to send a frame that is too long for the path, and send an ICMP error where that helps. `longest` is the
+ * length of the frame or, for a super-frame, of its longest segment. */
+static int handle_too_long(const unit *u, uint32_t longest)
 {
     const wn_view *view = u->view;
-    uint32_t mtu = fitting(u->to) - view->l3_off;
+    uint32_t mtu = max_frame_len(u->to) - view->l3_off;
     bool tagged = view->vlan_tags != 0;
-    bool whole =
+    bool dont_fragment =
         !u->flooded && wn_dont_fragment(u->frame->data, view) && (view->ip_version == 4 || mtu >= WN_IP6_MTU_MIN);
-    if (whole) {
+    if (dont_fragment) {
         bool reported = send_too_big(u, mtu);
         if (!tagged && (reported || view->ip_version == 4))
-            return REFUSED;
+            return DROP_TOO_BIG;
     }
-    if (whole || view->ip_version == 0 || (u->to->stack_frag && longest <= FRAME_LONGEST))
+    if (dont_fragment || view->ip_version == 0 || (u->to->stack_frag && longest <= FRAME_LEN_MAX))
         return WHOLE;
     return IN_FRAGMENTS;
 }
 
-/* Return the channel of a frame that fits the path; 1: DF. */
+/* Return the channel for a frame that fits the path: 1 for DF, 0 for non-DF. */
 static uint8_t channel(const unit *u)
 {
     return (u->view->flags & WN_VIEW_IPV4) && ((u->view->flags & WN_VIEW_DF) || !u->to->stack_frag);
@@ -154,7 +157,7 @@ static void put_whole(const unit *u, uint8_t df)
     wn_slot *slot = wn_pack_slot(u->batch, u->forwarder, df);
     if (frame->headroom) {
         uint8_t *record = frame->data - WN_RECORD_LEN;
-        frame->headroom = 0; /* the bytes before the frame now have the record header for this neighbour */
+        frame->headroom = 0; /* the headroom now holds this neighbour's record header, so it cannot be reused */
         wn_sleeve_put_record(record, u->src, u->dst, (uint16_t)frame->len);
         wn_pack_add(u->batch, slot, record, WN_RECORD_LEN + frame->len, NULL, 0);
         return;
@@ -166,25 +169,28 @@ static void put_whole(const unit *u, uint8_t df)
 
 static int send_whole(const unit *u, uint8_t df)
 {
-    if (u->frame->len > FRAME_LONGEST)
+    if (u->frame->len > FRAME_LEN_MAX)
         return drop(u, WN_C_DROP_FRAME_TOO_LONG);
-    if (!wn_pack_room(u->batch, 1, 64))
+    if (!wn_pack_has_room(u->batch, 1, 64))
         return UNIT_NO_ROOM;
     put_whole(u, df);
     return UNIT_SENT;
 }
 
-/* Send a frame in fragments, which are copies: this is rare, and slow in any case. */
+/* Send a frame in IP fragments. The payload is copied, which is acceptable since fragmentation is rare
+ * and slow anyway. */
 static int send_fragments(const unit *u, const uint8_t *frame, const wn_view *view)
 {
     wn_fragments plan;
-    uint32_t longest = fitting(u->to);
+    uint32_t longest = max_frame_len(u->to);
     uint32_t number = (uint32_t)__atomic_load_n(&u->dp->counters[WN_C_FRAGMENTED_FRAMES], __ATOMIC_RELAXED);
-    if (u->frame->flood && u->tables->overlaps) /* the fragments of two copies must be duplicates too */
+    /* Derive the fragment ID from the contents, so that the fragments of two copies of a flood
+     * are duplicates too. */
+    if (u->frame->flood && u->tables->overlaps)
         number = (uint32_t)wn_frame_hash(frame, view->l3_off + view->ip_len, longest);
     if (wn_fragments_plan(&plan, frame, view, longest - view->l3_off, number) != WN_OK)
         return drop(u, u->flooded ? WN_C_DROP_TOO_BIG_FLOODED : WN_C_DROP_BAD_FRAGMENT);
-    if (!wn_pack_room(u->batch, plan.pieces, plan.pieces * (longest + 112u)))
+    if (!wn_pack_has_room(u->batch, plan.pieces, plan.pieces * (longest + 112u)))
         return UNIT_NO_ROOM;
     wn_slot *slot = wn_pack_slot(u->batch, u->forwarder, (view->flags & WN_VIEW_IPV4) != 0);
     for (uint32_t i = 0; i < plan.pieces; i++) {
@@ -198,34 +204,34 @@ static int send_fragments(const unit *u, const uint8_t *frame, const wn_view *vi
     return UNIT_SENT;
 }
 
-/* Send the pieces of a super-frame. Each has its own headers; the payload is not copied. */
-static int send_pieces(const unit *u, const wn_segments *plan, uint8_t df)
+/* Send the segments of a super-frame. Each segment gets its own headers, and the payload is not copied. */
+static int send_segments(const unit *u, const wn_segments *plan, uint8_t df)
 {
-    uint32_t each = (WN_NAME_LEN + WN_RECORD_LEN + plan->header_len + 31u) & ~15u;
-    uint32_t longest = plan->pieces > 1 ? plan->header_len + plan->gso_size : u->frame->len;
-    if (longest > FRAME_LONGEST)
+    uint32_t header_bytes = (WN_NAME_LEN + WN_RECORD_LEN + plan->header_len + 31u) & ~15u;
+    uint32_t longest = plan->n_segments > 1 ? plan->header_len + plan->gso_size : u->frame->len;
+    if (longest > FRAME_LEN_MAX)
         return drop(u, WN_C_DROP_FRAME_TOO_LONG);
-    if (!wn_pack_room(u->batch, plan->pieces, plan->pieces * each))
+    if (!wn_pack_has_room(u->batch, plan->n_segments, plan->n_segments * header_bytes))
         return UNIT_NO_ROOM;
     wn_segments_pack(plan, u->batch, wn_pack_slot(u->batch, u->forwarder, df), u->src, u->dst);
     return UNIT_SENT;
 }
 
-/* Send a super-frame whose pieces are too long for the path: build each piece, then fragment it. */
-static int fragment_pieces(const unit *u, const wn_segments *plan, uint32_t longest)
+/* Send a super-frame whose segments are too long for the path: build each segment, and then fragment it. */
+static int fragment_segments(const unit *u, const wn_segments *plan, uint32_t longest)
 {
-    uint32_t fits = fitting(u->to);
-    uint32_t headers = plan->view.l4_off + 8u; /* with the fragment header of IPv6 */
-    if (fits < headers + 8u)
+    uint32_t max_len = max_frame_len(u->to);
+    uint32_t headers = plan->view.l4_off + 8u; /* including the IPv6 fragment header */
+    if (max_len < headers + 8u)
         return drop(u, WN_C_DROP_BAD_FRAGMENT);
-    uint32_t recs = plan->pieces * (longest / ((fits - headers) & ~7u) + 1u);
-    if (!wn_pack_room(u->batch, recs, recs * (fits + 112u) + longest + 64u))
+    uint32_t recs = plan->n_segments * (longest / ((max_len - headers) & ~7u) + 1u);
+    if (!wn_pack_has_room(u->batch, recs, recs * (max_len + 112u) + longest + 64u))
         return UNIT_NO_ROOM;
-    uint8_t *whole = wn_pack_header(u->batch, longest); /* temporary memory, used for each piece */
-    for (uint32_t i = 0; i < plan->pieces; i++) {
+    uint8_t *segment = wn_pack_header(u->batch, longest); /* scratch memory, reused for each segment */
+    for (uint32_t i = 0; i < plan->n_segments; i++) {
         wn_view view = plan->view;
-        view.ip_len = wn_segments_build(plan, i, whole) - view.l3_off;
-        if (send_fragments(u, whole, &view) == UNIT_NO_ROOM)
+        view.ip_len = wn_segments_build(plan, i, segment) - view.l3_off;
+        if (send_fragments(u, segment, &view) == UNIT_NO_ROOM)
             return drop(u, WN_C_DROP_BATCH_FULL);
     }
     return UNIT_SENT;
@@ -236,27 +242,28 @@ static int send_gso(const unit *u)
     wn_segments plan;
     if (wn_segments_plan(&plan, u->frame, u->view) != WN_OK)
         return drop(u, WN_C_DROP_BAD_OFFLOAD);
-    uint32_t longest = plan.pieces > 1 ? plan.header_len + plan.gso_size : u->frame->len;
-    uint32_t fits = fitting(u->to);
-    if (longest <= fits)
-        return send_pieces(u, &plan, channel(u));
-    int how = beyond_path(u, longest);
-    if (how == REFUSED)
+    uint32_t longest = plan.n_segments > 1 ? plan.header_len + plan.gso_size : u->frame->len;
+    uint32_t max_len = max_frame_len(u->to);
+    if (longest <= max_len)
+        return send_segments(u, &plan, channel(u));
+    int how = handle_too_long(u, longest);
+    if (how == DROP_TOO_BIG)
         return drop(u, u->flooded ? WN_C_DROP_TOO_BIG_FLOODED : WN_C_DROP_TOO_BIG);
-    if (fits > plan.header_len)
-        wn_segments_limit(&plan, fits - plan.header_len); /* makes TCP segments shorter, and leaves UDP as it is */
-    if (plan.header_len + plan.gso_size <= fits)
-        return send_pieces(u, &plan, channel(u));
-    return how == IN_FRAGMENTS ? fragment_pieces(u, &plan, longest) : send_pieces(u, &plan, 0);
+    if (max_len > plan.header_len)
+        wn_segments_limit(&plan,
+                          max_len - plan.header_len); /* shortens TCP segments; UDP datagrams keep their length */
+    if (plan.header_len + plan.gso_size <= max_len)
+        return send_segments(u, &plan, channel(u));
+    return how == IN_FRAGMENTS ? fragment_segments(u, &plan, longest) : send_segments(u, &plan, 0);
 }
 
 static int send_plain(const unit *u)
 {
     uint32_t len = u->frame->len;
-    if (len <= fitting(u->to))
+    if (len <= max_frame_len(u->to))
         return send_whole(u, channel(u));
-    int how = beyond_path(u, len);
-    if (how == REFUSED)
+    int how = handle_too_long(u, len);
+    if (how == DROP_TOO_BIG)
         return drop(u, u->flooded ? WN_C_DROP_TOO_BIG_FLOODED : WN_C_DROP_TOO_BIG);
     return how == IN_FRAGMENTS ? send_fragments(u, u->frame->data, u->view) : send_whole(u, 0);
 }
@@ -273,7 +280,7 @@ static int send_unit(unit *u)
     wn_link_note_sent(&u->dp->forwarders[u->forwarder].liveness, u->frame->len);
     u->frame->to = u->forwarder;
     if (u->frame->flood)
-        u->dst = u->to->name; /* in flooded frames the destination is the next hop */
+        u->dst = u->to->name; /* the record of a flooded frame names the next hop as destination */
     int done = u->frame->vnet.gso_type == WN_GSO_NONE ? send_plain(u) : send_gso(u);
     if (done == UNIT_SENT && u->frame->flood)
         u->copies++;
@@ -284,8 +291,8 @@ static int send_unit(unit *u)
     return done;
 }
 
-/* Send a frame that has several receivers to one of them, or defer a copy for it. A flood goes to the next hop, and
- * any known `peer` will do. */
+/* Send a frame with several receivers to one of them, or defer a copy for that receiver (wn_batch.copies). `peer`
+ * becomes the copy's destination. A flood is addressed to its next hop anyway, so any known peer will do for it. */
 static int send_or_defer(unit *u, uint16_t peer)
 {
     wn_batch *batch = u->batch;
@@ -309,7 +316,7 @@ static int send_or_defer(unit *u, uint16_t peer)
     return UNIT_SENT;
 }
 
-/* Send a frame to each of its targets. Only multicast data is worth opening a direct path. */
+/* Send a group frame to each of its targets. Only multicast data may cause a direct path to be opened. */
 static int send_to_targets(unit *u)
 {
     const uint16_t *targets = wn_targets_of(u->batch, u->frame);
@@ -318,7 +325,7 @@ static int send_to_targets(unit *u)
     for (; u->batch->encap_hop < u->frame->n_targets; u->batch->encap_hop++) {
         const uint16_t peer = targets[u->batch->encap_hop];
         if (peer >= u->tables->n_peers || !u->tables->peers[peer].known)
-            continue; /* it has left since the lookup */
+            continue; /* the peer has left since wn_lookup */
         u->dst = u->tables->peers[peer].name;
         u->forwarder = wants_path ? wn_first_hop(u->dp, peer, u->frame->len, u->now_s) : u->tables->peers[peer].via;
         if (send_or_defer(u, peer) == UNIT_NO_ROOM)
@@ -327,8 +334,8 @@ static int send_to_targets(unit *u)
     return UNIT_DROPPED;
 }
 
-/* Return the next hop of a relayed frame. One that comes from there, or is our own, has met routes that differ from
- * ours, and takes the other of our two. */
+/* Return the next hop of a relayed frame. If the frame comes back from its next hop, or is our own, that neighbour's
+ * routes differ from ours. In that case, use the alternate next hop. */
 static uint16_t next_hop(const wn_tables *tables, const wn_frame *frame)
 {
     const wn_peer *to = &tables->peers[frame->dst_peer];
@@ -352,7 +359,8 @@ static int send_unicast(unit *u)
     return send_unit(u);
 }
 
-/* Send all units of one frame from batch->encap_hop on. Only UNIT_NO_ROOM has a meaning as the result. */
+/* Send all units of one frame, from batch->encap_hop on. Return UNIT_NO_ROOM if the batch is full; the caller treats
+ * all other results alike. */
 static int send_frame(unit *u)
 {
     wn_frame *frame = u->frame;
@@ -371,7 +379,7 @@ static int send_frame(unit *u)
     for (; u->batch->encap_hop < source->n_hops; u->batch->encap_hop++) {
         u->forwarder = u->tables->hops[source->hops + u->batch->encap_hop];
         if (u->forwarder == frame->from)
-            continue; /* never back to the sender, even while routes are changing */
+            continue; /* never send a flood back to its sender, even while routes are changing */
         if (send_or_defer(u, frame->src_peer) == UNIT_NO_ROOM)
             return UNIT_NO_ROOM;
     }
@@ -406,7 +414,7 @@ int wn_encap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
                     more = WN_MORE;
                     break;
                 }
-                wn_count(dp, WN_C_DROP_BATCH_FULL, 1); /* does not even fit in an empty batch */
+                wn_count(dp, WN_C_DROP_BATCH_FULL, 1); /* the unit does not even fit in an empty batch */
                 batch->encap_hop++;
                 if (batch->encap_hop < (frame->flood ? dp->tables->peers[frame->src_peer].n_hops : frame->n_targets))
                     continue;

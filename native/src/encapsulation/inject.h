@@ -1,5 +1,4 @@
-/* inject.h - queues frames of a batch for the bridge. An inject is one write to the port: a virtio header and a frame.
- */
+/* inject.h - adds injects to a batch. An inject is one write to the bridge port: a virtio header and a frame. */
 #ifndef WN_INJECT_H
 #define WN_INJECT_H
 
@@ -18,7 +17,7 @@ static inline wn_inject *wn_inject_new(wn_batch *batch, uint32_t frames)
     return inject;
 }
 
-/* Add an inject for one frame, unchanged. False: no room. */
+/* Add an inject for one unchanged frame. Return false if the batch has no room. */
 static inline bool wn_inject_frame(wn_batch *batch, const wn_frame *frame)
 {
     if (batch->n_injects == WN_FRAMES || batch->n_iovs + 2 > WN_IOVS)
@@ -30,7 +29,7 @@ static inline bool wn_inject_frame(wn_batch *batch, const wn_frame *frame)
     return true;
 }
 
-/* Add an inject for a frame in two parts; the caller has checked that there is room. */
+/* Add an inject for a frame in two parts. The caller has checked that the batch has room. */
 static inline void wn_inject_parts(wn_batch *batch, uint8_t *head, uint32_t head_len, const uint8_t *tail,
                                    uint32_t tail_len)
 {

@@ -1,17 +1,16 @@
 /* lookup.c - finds the destination of captured frames (docs/protocol/sleeve.md#captured-frames).
  *
- * Bulk traffic has many frames in a row between the same two MACs. They need only one FDB lookup per
- * batch.
+ * Bulk traffic has many consecutive frames between the same two MAC addresses. Such frames share one FDB lookup.
  */
 #include "floods/floods.h"
 #include "packets/bytes.h"
 #include "ping.h"
 #include "tables/tables.h"
 
-/* 01:80:c2:00:00:00, spanning tree: never leaves the host. */
+/* The group address of spanning tree, 01:80:c2:00:00:00. Frames for it never leave the host. */
 static const uint8_t stp_mac[WN_MAC_LEN] = {0x01, 0x80, 0xc2, 0, 0, 0};
 
-/* Complete the partial checksum of an ordinary frame. False: the virtio header is wrong. */
+/* Complete the partial checksum of a frame that is not a super-frame. Return false if its virtio header is invalid. */
 static bool finish_checksum(wn_frame *frame)
 {
     uint32_t start = frame->vnet.csum_start;
@@ -30,7 +29,7 @@ static bool finish_checksum(wn_frame *frame)
 static void decide(wn_datapath *dp, const wn_tables *tables, wn_frame *frame, uint32_t now_s)
 {
     static const uint8_t zeros[WN_ETH_LEN];
-    if (memcmp(frame->data, zeros, WN_ETH_LEN) == 0) { /* a VXLAN heartbeat that the kernel did not take */
+    if (memcmp(frame->data, zeros, WN_ETH_LEN) == 0) { /* a VXLAN heartbeat that the fast path did not forward */
         frame->drop = WN_C_DROP_STRAY_SPECIAL;
         return;
     }
@@ -64,7 +63,7 @@ static void decide(wn_datapath *dp, const wn_tables *tables, wn_frame *frame, ui
 
 int wn_lookup(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
 {
-    uint32_t going = 0;
+    uint32_t n_forwarded = 0;
     uint64_t bytes = 0;
     const wn_frame *last = NULL;
     wn_rdlock(&dp->lock);
@@ -99,23 +98,23 @@ int wn_lookup(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
             frame->drop = WN_C_DROP_BAD_OFFLOAD;
             frame->relay = frame->flood = 0;
             if (last == frame)
-                last = NULL; /* the fault is this frame's alone, so the next one must not copy its result */
+                last = NULL; /* the fault is only in this frame, so the next frame must not copy its result */
         }
         if (frame->flood && (frame->data[0] & 1)) {
             wn_steer(dp, batch, frame, now_s);
             if (!frame->flood)
-                last = NULL; /* that depends on more than the MAC addresses */
+                last = NULL; /* the result of wn_steer depends on more than the MAC addresses */
         }
         if (frame->drop == WN_C_DROP_REMOTE_SOURCE)
             wn_moves_refused(&dp->moves, frame, now_s);
         if (frame->drop != WN_DROP_NONE)
             wn_count(dp, frame->drop, 1);
         else
-            going++;
+            n_forwarded++;
     }
     pthread_mutex_unlock(&dp->fdb_lock);
     wn_rdunlock(&dp->lock);
     wn_count(dp, WN_C_CAPTURED_FRAMES, batch->n_frames);
     wn_count(dp, WN_C_CAPTURED_BYTES, bytes);
-    return (int)going;
+    return (int)n_forwarded;
 }

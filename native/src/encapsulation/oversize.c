@@ -1,13 +1,13 @@
-/* oversize.c - received frames that are longer than our bridge takes.
+/* oversize.c - handles received frames that exceed the MTU of our bridge.
  *
- * The bridge silently drops them, and neighbours do send them: a Weave bridge has an MTU of 65535 unless it is set
- * otherwise, whatever the MTU of the paths to others. So we do the same as a router whose next link has a smaller MTU:
+ * The bridge would drop such frames silently. Neighbours do send them: by default a Weave Net bridge has an MTU of
+ * 65535, whatever the MTU of the paths to other peers. So we act like an IP router whose next link has a smaller MTU:
  *
  *   IPv4 without DF                   fragment it
  *   IPv4 with DF, IPv6; flooded       fragment it, since no ICMP error is allowed (see encap.c)
  *   IPv4 with DF, IPv6; for us        drop it, and send an ICMP error in the destination's name
  *                                     (docs/protocol/sleeve.md#icmp-errors)
- *   anything else                     deliver it unchanged: it may be for a port that takes more
+ *   anything else                     deliver it unchanged, since it may be for a port with a larger MTU
  */
 #include "inject.h"
 #include "packets/bytes.h"
@@ -55,7 +55,7 @@ void wn_oversize(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint16_t our
         send_too_big(dp, batch, ourself, frame->src_peer, frame, mtu);
 }
 
-void wn_inject_fragments(wn_datapath *dp, wn_batch *batch, const wn_frame *frame, uint32_t others)
+void wn_inject_fragments(wn_datapath *dp, wn_batch *batch, const wn_frame *frame, uint32_t n_reserved)
 {
     uint32_t mtu = __atomic_load_n(&dp->port_mtu, __ATOMIC_RELAXED);
     wn_view view;
@@ -65,7 +65,7 @@ void wn_inject_fragments(wn_datapath *dp, wn_batch *batch, const wn_frame *frame
         wn_count(dp, WN_C_DROP_BAD_FRAGMENT, 1); /* the MTU has changed since wn_oversize */
         return;
     }
-    if (batch->n_injects + plan.pieces + others > WN_FRAMES ||
+    if (batch->n_injects + plan.pieces + n_reserved > WN_FRAMES ||
         batch->hdr_used + plan.pieces * WN_FRAGMENT_HEADERS_MAX > WN_HDR_BYTES) {
         wn_count(dp, WN_C_DROP_BATCH_FULL, 1);
         return;

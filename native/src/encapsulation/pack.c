@@ -1,20 +1,23 @@
 /* pack.c - packs records into datagrams, and datagrams into messages for sendmmsg.
  *
- * Ref: docs/protocol/sleeve.md#several-frames-in-one-datagram.
+ * While wn_encap runs, the records for each neighbour are queued, in order, in a send slot (wn_slot). A change between
+ * the DF and the non-DF channel begins a new slot. This keeps the order of a flow that uses both channels, since its
+ * fragments have no DF and its other packets have.
  *
- * While a batch is encapsulated, records queue in a slot for each neighbour, in order. A change of the channel
- * begins a new slot, since one flow may use both: its fragments have no DF, and its other packets have. At the
- * end each slot is packed: small records share a datagram up to the path's payload limit and
- * WN_AGGREGATE_MAX, and datagrams of equal length share a message (UDP GSO). No record waits for later
- * ones to fill a datagram.
+ * At the end, each slot is packed. Small records share a datagram, up to the path's payload limit and up to
+ * WN_AGGREGATE_MAX records. Datagrams of equal length share a message (UDP GSO). A record never waits for later records
+ * to fill its datagram.
+ *
+ * Ref: docs/protocol/sleeve.md#several-frames-in-one-datagram.
  */
 #include "crypto/session.h"
 #include "stages.h"
 
-/* A stream takes datagrams of any length, but the first frame of one is delivered only when the last has arrived. */
+/* Size up to which records share a datagram on a TCP stream. A stream accepts any length, but the receiver delivers the
+ * first frame of a datagram only when the last frame has arrived. */
 #define STREAM_AGGREGATE_BYTES 8192u
 
-bool wn_pack_room(const wn_batch *batch, uint32_t recs, uint32_t hdr_bytes)
+bool wn_pack_has_room(const wn_batch *batch, uint32_t recs, uint32_t hdr_bytes)
 {
     return batch->n_recs + recs <= WN_RECS && batch->hdr_used + hdr_bytes <= WN_HDR_BYTES &&
            batch->n_slots < WN_SLOTS && batch->packed_bytes <= WN_SEAL_BYTES - WN_SEAL_RESERVE;
@@ -22,8 +25,8 @@ bool wn_pack_room(const wn_batch *batch, uint32_t recs, uint32_t hdr_bytes)
 
 static uint32_t header_bytes(uint32_t len) { return (WN_NAME_LEN + WN_RECORD_LEN + len + 15u) & ~15u; }
 
-/* Allocate memory for a record header and len bytes after it, with 6 writable bytes before; return a pointer to
- * the record header. The caller has asked wn_pack_room for len + 48 bytes. */
+/* Allocate memory for a record header and `len` bytes after it, preceded by 6 writable bytes for the sender's name.
+ * Return a pointer to the record header. The caller has checked with wn_pack_has_room for len + 48 bytes. */
 uint8_t *wn_pack_header(wn_batch *batch, uint32_t len)
 {
     uint8_t *at = batch->hdr + batch->hdr_used + WN_NAME_LEN;
@@ -44,7 +47,8 @@ wn_slot *wn_pack_slot(wn_batch *batch, uint16_t forwarder, uint8_t df)
     return slot;
 }
 
-/* Append the batch's next `count` records, which have `len` bytes each and are linked already, to a slot. */
+/* Append the batch's next `count` records to a slot. They have `len` bytes each, and are already linked
+ * to each other. */
 static void append(wn_batch *batch, wn_slot *slot, uint32_t count, uint32_t len)
 {
     *(slot->last < 0 ? &slot->first : &batch->recs[slot->last].next) = (int32_t)batch->n_recs;
@@ -60,10 +64,10 @@ void wn_pack_add(wn_batch *batch, wn_slot *slot, uint8_t *p1, uint32_t len1, con
     append(batch, slot, 1, len1 + len2);
 }
 
-/* Add records whose payloads follow each other in memory, and return the first. Each has memory at p1 for its record
- * header and header_len more bytes, which the caller fills. */
-const wn_out_rec *wn_pack_add_alike(wn_batch *batch, wn_slot *slot, uint32_t count, uint32_t header_len,
-                                    const uint8_t *payload, uint32_t payload_len)
+/* Add `count` records of equal length whose payloads are contiguous in memory, and return the first record. At p1, each
+ * record has room for its record header and `header_len` more bytes, which the caller fills in. */
+const wn_out_rec *wn_pack_add_uniform(wn_batch *batch, wn_slot *slot, uint32_t count, uint32_t header_len,
+                                      const uint8_t *payload, uint32_t payload_len)
 {
     wn_out_rec *const recs = batch->recs + batch->n_recs;
     uint8_t *header = batch->hdr + batch->hdr_used + WN_NAME_LEN;
@@ -75,21 +79,21 @@ const wn_out_rec *wn_pack_add_alike(wn_batch *batch, wn_slot *slot, uint32_t cou
     return recs;
 }
 
-/* What a datagram or a message has. */
-typedef struct contents {
+/* The totals of a datagram or a message. */
+typedef struct totals {
     uint32_t len;
     uint32_t n_iov;
     uint32_t frames;
     uint32_t datagrams;
-} contents;
+} totals;
 
-/* Make one datagram of at most `longest` bytes at `iov` from the records at *at, and advance *at. The first record may
- * exceed that length. */
-static inline contents put_datagram(const wn_out_rec *recs, int32_t *at, uint32_t longest, const uint8_t *sender,
-                                    struct iovec *restrict iov)
+/* Make one datagram of at most `longest` bytes from the records at *at, store its iovecs at `iov`, and advance *at. The
+ * first record is always included, even if it is longer. */
+static inline totals put_datagram(const wn_out_rec *recs, int32_t *at, uint32_t longest, const uint8_t *sender,
+                                  struct iovec *restrict iov)
 {
     const wn_out_rec *rec = &recs[*at];
-    contents made = {.len = WN_NAME_LEN + rec->len1 + rec->len2, .n_iov = 1, .frames = 1, .datagrams = 1};
+    totals made = {.len = WN_NAME_LEN + rec->len1 + rec->len2, .n_iov = 1, .frames = 1, .datagrams = 1};
     iov[0] = (struct iovec){memcpy(rec->p1 - WN_NAME_LEN, sender, WN_NAME_LEN), WN_NAME_LEN + rec->len1};
     for (;;) {
         if (rec->len2)
@@ -105,17 +109,17 @@ static inline contents put_datagram(const wn_out_rec *recs, int32_t *at, uint32_
     }
 }
 
-/* Return true if a GSO batch whose datagrams have `each` bytes has room for another. Sealing makes each datagram
- * `growth` bytes longer. */
-static bool fits_gso_batch(contents all, uint32_t each, contents next, uint32_t growth)
+/* Return true if the datagram `next` may be added to the GSO batch `all`, whose datagrams have `gso_size` bytes.
+ * Sealing makes each datagram `growth` bytes longer. */
+static bool fits_gso_batch(totals all, uint32_t gso_size, totals next, uint32_t growth)
 {
-    return all.datagrams < WN_GSO_SEGMENTS && next.len <= each &&
+    return all.datagrams < WN_GSO_SEGMENTS && next.len <= gso_size &&
            all.len + next.len + (all.datagrams + 1u) * growth <= WN_PAYLOAD_MAX &&
            all.n_iov + next.n_iov <= WN_IOV_PER_MSG;
 }
 
-/* Make a message of the records from *first on, and advance *first. All its datagrams except the last have the same
- * length. */
+/* Make one message from the records at *first, and advance *first. All datagrams of the message except the last have
+ * the same length. */
 static void put_message(wn_batch *batch, const wn_slot *slot, int32_t *first, const wn_forwarder *to,
                         const uint8_t *sender)
 {
@@ -125,22 +129,22 @@ static void put_message(wn_batch *batch, const wn_slot *slot, int32_t *first, co
     const wn_out_rec *const recs = batch->recs;
     struct iovec *const iovs = batch->iovs + batch->n_iovs;
     int32_t at = *first;
-    contents all = put_datagram(recs, &at, aggregate, sender, iovs);
-    const uint32_t each = all.len;
-    for (bool is_open = each <= max_payload; is_open && at >= 0;) {
+    totals all = put_datagram(recs, &at, aggregate, sender, iovs);
+    const uint32_t gso_size = all.len;
+    for (bool is_open = gso_size <= max_payload; is_open && at >= 0;) {
         int32_t after = at;
-        const contents next = put_datagram(recs, &after, aggregate, sender, iovs + all.n_iov);
-        if (!fits_gso_batch(all, each, next, growth))
-            break; /* the next message makes it again */
-        all = (contents){all.len + next.len, all.n_iov + next.n_iov, all.frames + next.frames, all.datagrams + 1};
-        is_open = next.len == each;
+        const totals next = put_datagram(recs, &after, aggregate, sender, iovs + all.n_iov);
+        if (!fits_gso_batch(all, gso_size, next, growth))
+            break; /* this datagram is built again for the next message */
+        all = (totals){all.len + next.len, all.n_iov + next.n_iov, all.frames + next.frames, all.datagrams + 1};
+        is_open = next.len == gso_size;
         at = after;
     }
     wn_msg *msg = &batch->msgs[batch->n_msgs++];
     *msg = (wn_msg){.iov = batch->n_iovs,
                     .n_iov = all.n_iov,
                     .len = all.len,
-                    .gso_size = (uint16_t)each,
+                    .gso_size = (uint16_t)gso_size,
                     .datagrams = (uint16_t)all.datagrams,
                     .frames = (uint16_t)all.frames,
                     .forwarder = slot->forwarder,
@@ -151,7 +155,7 @@ static void put_message(wn_batch *batch, const wn_slot *slot, int32_t *first, co
     *first = at;
 }
 
-/* Pack all slots. Called with the datapath's read lock. */
+/* Pack all slots into messages. The caller holds the datapath's read lock. */
 void wn_pack_finish(wn_datapath *dp, wn_batch *batch)
 {
     const uint8_t *sender = dp->tables->peers[dp->tables->ourself].name;

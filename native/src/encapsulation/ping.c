@@ -1,8 +1,9 @@
-/* ping.c - sends, traces and answers the frames of `weft ping` (docs/protocol/echoes.md#pings).
+/* ping.c - sends and traces the frames of `weft ping`, and replies to them (docs/protocol/echoes.md#pings).
  *
- * A ping is a unicast IPv4 packet with DF, so relays of any release apply the same size rules as to a container's. Its
- * source MAC is 0, which no bridge forwards: containers can neither send one nor receive one. Control sends requests on
- * the router's port and sees the replies there. Between VXLAN neighbours, native/bpf/fast.bpf.c does this work.
+ * A ping is a unicast IPv4 packet with DF, so relays of any release apply the same size rules to it as to a container's
+ * packet. Its source MAC address is zero, and no bridge forwards such a frame. So containers can neither send nor
+ * receive a ping. Control sends requests on the router's port, and reads the replies there. Between VXLAN neighbours,
+ * native/bpf/fast.bpf.c does the work of this file.
  */
 #include "ping.h"
 
@@ -12,25 +13,25 @@
 #include "tables/tables.h"
 
 #define PROTOCOL_AT 23u
-/* In an ICMP error: the kind of the ping that it quotes, after the ICMP header and the quoted IP header. */
+/* Offset of the quoted ping's kind in an ICMP error. It follows the ICMP header and the quoted IP header. */
 #define QUOTED_KIND_AT (WN_PING_AT + 8u + 20u)
 
-static bool is_whole(const uint8_t *frame, uint32_t len)
+static bool has_ping_header(const uint8_t *frame, uint32_t len)
 {
     return len >= WN_PING_LEN && frame[0] && frame[PROTOCOL_AT] == WN_PING_PROTOCOL;
 }
 
-/* Return the header of a request or a reply; NULL for anything else. */
+/* Return the ping header of a request or a reply; NULL for any other frame. */
 static struct wn_ping *header_of(const wn_frame *frame)
 {
-    return is_whole(frame->data, frame->len) ? (struct wn_ping *)(frame->data + WN_PING_AT) : NULL;
+    return has_ping_header(frame->data, frame->len) ? (struct wn_ping *)(frame->data + WN_PING_AT) : NULL;
 }
 
 static const uint8_t *own_name(const wn_datapath *dp) { return dp->tables->peers[dp->tables->ourself].name; }
 
 bool wn_ping_is_passive(const uint8_t *frame, uint32_t len)
 {
-    return !is_whole(frame, len) || (frame[WN_PING_AT + offsetof(struct wn_ping, flags)] & WN_PING_PASSIVE);
+    return !has_ping_header(frame, len) || (frame[WN_PING_AT + offsetof(struct wn_ping, flags)] & WN_PING_PASSIVE);
 }
 
 void wn_ping_captured(const wn_tables *tables, wn_frame *frame)
@@ -44,7 +45,8 @@ void wn_ping_captured(const wn_tables *tables, wn_frame *frame)
         frame->relay = 1;
 }
 
-/* Both ends of a hop record it, since either may be an older peer. The receiver's entry replaces the sender's. */
+/* Add a hop to a ping's trace. Both ends of a hop record it, because either end may be a legacy peer that does not. The
+ * receiver's entry replaces the sender's. */
 static void record_hop(wn_frame *frame, const uint8_t *from, const uint8_t *to, int flags)
 {
     struct wn_ping *ping = header_of(frame);
@@ -77,7 +79,7 @@ void wn_ping_enters(const wn_datapath *dp, wn_frame *frame, const wn_dgram *dgra
     record_hop(frame, dp->forwarders[frame->from].name, own_name(dp), flags_of(dp, frame->from) | overlay);
 }
 
-/* Send a frame back to its source peer, within that peer's own rate limit. */
+/* Send a frame back to its source peer, subject to a rate limit for each peer. */
 static void send_back(wn_datapath *dp, wn_frame *frame, uint32_t now_s)
 {
     wn_budget *budget = &dp->ping_budgets[frame->src_peer];
@@ -94,9 +96,10 @@ static void send_back(wn_datapath *dp, wn_frame *frame, uint32_t now_s)
     frame->relay = 1;
 }
 
-/* An error about our reply goes on to the requester, which would else take a lower MTU of the return route for a
- * black hole. It then quotes a request, so it is passed on only once. */
-static void take_error(wn_datapath *dp, wn_frame *frame, uint32_t now_s)
+/* Handle an ICMP error about a ping. An error about our reply is forwarded to the requester, which would otherwise
+ * mistake a lower MTU on the return route for a black hole. The quoted ping is changed to a request, so that the error
+ * is forwarded only once. */
+static void handle_icmp_error(wn_datapath *dp, wn_frame *frame, uint32_t now_s)
 {
     static const uint8_t macs[2 * WN_MAC_LEN] = WN_PING_MAC;
     memcpy(frame->data, macs, sizeof macs);
@@ -110,10 +113,11 @@ void wn_ping_arrived(wn_datapath *dp, wn_frame *frame, uint32_t now_s)
 {
     struct wn_ping *ping = header_of(frame);
     const uint32_t mtu = __atomic_load_n(&dp->port_mtu, __ATOMIC_RELAXED);
-    frame->here = 1; /* for wn_oversize, which reports the bridge's MTU to the sender of a longer ping */
+    frame->here = 1; /* makes wn_oversize report the bridge's MTU to the sender of a longer ping */
     if (frame->len > QUOTED_KIND_AT && frame->data[PROTOCOL_AT] == IPPROTO_ICMP) {
-        take_error(dp, frame, now_s);
-    } else if (!ping || memcmp(ping->to, own_name(dp), WN_NAME_LEN) != 0) { /* an older peer floods pings for itself */
+        handle_icmp_error(dp, frame, now_s);
+    } else if (!ping || memcmp(ping->to, own_name(dp), WN_NAME_LEN) != 0) {
+        /* The ping is malformed, or is for another peer. An older peer floods the pings that are addressed to it. */
         frame->deliver = 0;
         wn_count(dp, WN_C_DROP_PING, 1);
     } else if (ping->kind == WN_PING_REQUEST && (!mtu || frame->len <= mtu + WN_ETH_LEN)) {

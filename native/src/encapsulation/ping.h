@@ -1,11 +1,12 @@
-/* ping.h - the hooks by which the stages handle the frames of `weft ping`; all need the read lock. */
+/* ping.h - the functions by which the stages handle the frames of `weft ping`. All need the datapath's read lock. */
 #ifndef WN_PING_H
 #define WN_PING_H
 
 #include "base/datapath.h"
 #include "fast_path/fast_maps.h"
 
-/* Return true for the Ethernet header of a ping, or of an ICMP error about one, which has the MACs swapped. */
+/* Return true if a frame has the MAC addresses of a ping, or of an ICMP error about a ping, in which
+ * they are swapped. */
 static inline bool wn_is_ping(const uint8_t *frame)
 {
     static const uint8_t macs[3][WN_MAC_LEN] = {WN_PING_MAC, {0}, WN_PING_MAC};
@@ -17,10 +18,10 @@ static inline bool wn_is_ping(const uint8_t *frame)
 bool wn_ping_is_passive(const uint8_t *frame, uint32_t len);
 /* Address a captured ping to the peer that it names. */
 void wn_ping_captured(const wn_tables *tables, wn_frame *frame);
-/* Record in a ping the hop by which it leaves, or by which it has come. */
+/* Record in a ping the hop by which it leaves this router, or by which it has arrived. */
 void wn_ping_leaves(const wn_datapath *dp, wn_frame *frame, uint16_t forwarder);
 void wn_ping_enters(const wn_datapath *dp, wn_frame *frame, const wn_dgram *dgram);
-/* Deliver, return or drop a ping that is addressed to us; with the FDB's lock too. */
+/* Deliver, reply to, or drop a ping that is addressed to us. The caller also holds the FDB's lock. */
 void wn_ping_arrived(wn_datapath *dp, wn_frame *frame, uint32_t now_s);
 
 #endif

@@ -13,18 +13,19 @@ typedef struct resolver {
     wn_datapath *dp;
     wn_batch *batch;
     const wn_tables *tables;
-    const wn_frame *last; /* last frame whose MAC addresses were looked up */
+    const wn_frame *last; /* the last frame whose MAC addresses were looked up */
     uint64_t now_ms;
     uint32_t now_s;
 } resolver;
 
-/* Frames have no hop count. So while peers disagree about the tree, the check of the parent prevents a loop. */
-static bool floods_on(const wn_peer *source, uint16_t from)
+/* Return true if we forward a flood of `source` that arrived from `from`. Frames have no hop count, so only the check
+ * of the parent prevents a loop while peers disagree about the broadcast tree. */
+static bool forwards_flood(const wn_peer *source, uint16_t from)
 {
     return source->n_hops > 0 && !wn_is_path(from) && (source->parent == WN_FORWARDER_NONE || source->parent == from);
 }
 
-/* Learn the source of a frame that is addressed to us, and find out whether its destination is here. */
+/* Learn the source of a frame that is addressed to us, and find out whether its destination is on our bridge. */
 static void look_up(resolver *r, wn_frame *frame)
 {
     if (r->last && r->last->src_peer == frame->src_peer && memcmp(r->last->data, frame->data, 2 * WN_MAC_LEN) == 0) {
@@ -45,13 +46,15 @@ static void look_up(resolver *r, wn_frame *frame)
         wn_notify_sender(r->dp, r->batch, frame, r->now_s);
 }
 
-/* Unicast for our bridge does not show whether it was flooded, so it is suspected only after a change. */
+/* Return true if a frame has to be checked for being a duplicate. A unicast frame for our bridge does not show whether
+ * it was flooded, so it is checked only for a while after its source's broadcast tree has changed. */
 static bool may_be_duplicate(const resolver *r, const wn_frame *frame)
 {
     return r->tables->overlaps && (!frame->here || r->now_ms < r->tables->peers[frame->src_peer].overlap_until_ms);
 }
 
-/* Pass a frame that is addressed to us on, unless it is directed, a duplicate, or its destination is here. */
+/* Resolve a frame that is addressed to us. It is flooded further unless it is directed, a duplicate, or
+ * for our bridge. */
 static void resolve(resolver *r, wn_frame *frame)
 {
     const wn_peer *source = &r->tables->peers[frame->src_peer];
@@ -59,7 +62,7 @@ static void resolve(resolver *r, wn_frame *frame)
     if (directed)
         wn_restore(r->dp, frame);
     look_up(r, frame);
-    frame->flood = !frame->here && !directed && floods_on(source, frame->from);
+    frame->flood = !frame->here && !directed && forwards_flood(source, frame->from);
     if (!directed && may_be_duplicate(r, frame))
         wn_suppress_duplicate(r->dp, frame, r->now_ms);
     if (frame->data[0] & 1) {
@@ -68,8 +71,8 @@ static void resolve(resolver *r, wn_frame *frame)
     }
 }
 
-/* Decide for a frame that is addressed to us. Return true if it is for our bridge alone, as its headers have decided.
- */
+/* Decide where a frame that is addressed to us goes. Return true if its headers alone show that it is only for our
+ * bridge, so that the same decision holds for the predicted frames after it. */
 static bool decide(resolver *r, wn_frame *frame, uint32_t mtu)
 {
     if (wn_is_ping(frame->data))
@@ -85,7 +88,7 @@ static bool decide(resolver *r, wn_frame *frame, uint32_t mtu)
 void wn_resolve(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
 {
     wn_frame *const frames = batch->frames;
-    const uint32_t count = batch->n_frames; /* without ICMP errors and reverse ARP, which are added to the end */
+    const uint32_t count = batch->n_frames; /* excludes the ICMP errors and reverse ARP that the loop appends */
     const uint32_t mtu = __atomic_load_n(&dp->port_mtu, __ATOMIC_RELAXED);
     pthread_mutex_lock(&dp->fdb_lock);
     wn_datapath_sweep(dp, now_s);
@@ -94,7 +97,7 @@ void wn_resolve(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
         for (prefetched = MAX(prefetched, i); prefetched < count && prefetched <= i + WN_FDB_AHEAD; prefetched++)
             if (!frames[prefetched].is_predicted)
                 wn_fdb_prefetch_frame(dp->fdb, &frames[prefetched]);
-        frames[i].is_predicted = 0; /* if it was, the decision for the frame before does not hold for it */
+        frames[i].is_predicted = 0; /* a predicted frame gets here only if it needs its own decision */
         if (frames[i].deliver && decide(&r, &frames[i], mtu))
             while (i + 1 < count && frames[i + 1].is_predicted)
                 frames[++i].here = 1;

@@ -1,12 +1,14 @@
-/* peer_sockets.c - per-peer sockets for neighbours whose datagrams wait in the kernel.
+/* peer_sockets.c - gives separate send sockets to neighbours whose datagrams queue up in the kernel.
  *
- * All neighbours share the sleeve sockets and thus one send buffer. Datagrams for a slow link wait in the queue of
- * its interface and fill this buffer, and then no neighbour gets any. The kernel does not report whose datagrams wait,
- * but it counts them for each socket. So a neighbour for which the common socket is full gets another socket with
- * the same port. A neighbour with a fast link finds it empty; one with a slow link fills its own socket, and only its
- * datagrams are dropped. A neighbour keeps its pair of sockets until another one needs it.
+ * All neighbours share the sleeve sockets, and thus their send buffers. Datagrams for a slow link wait in the queue of
+ * its interface and fill such a buffer, which then blocks the datagrams for all other neighbours too. The kernel does
+ * not report whose datagrams are waiting, but it counts them per socket.
  *
- * Per-peer sockets only send. They join the port's group after the socket that receives (udp.c).
+ * So a neighbour that finds the shared socket full gets a pair of per-peer sockets (non-DF and DF) on the same port. If
+ * its link is fast, these sockets stay empty. If its link is slow, they fill up, and only this neighbour's datagrams
+ * are dropped. A neighbour keeps its pair until another neighbour needs it.
+ *
+ * Per-peer sockets only send. They join the port's SO_REUSEPORT group after the socket that receives (udp.c).
  */
 #define _GNU_SOURCE 1
 #include <errno.h>
@@ -16,7 +18,7 @@
 
 #include "sockets.h"
 
-/* The common socket's buffer is this many times as large as a per-peer socket's. */
+/* The send buffer of a shared socket is this many times as large as that of a per-peer socket. */
 #define BUFFER_SHARE 4
 
 static uint32_t waiting(const wn_peer_sockets *sockets, uint32_t i)
@@ -53,7 +55,7 @@ static void set_family(wn_peer_sockets *sockets, uint32_t i, int family)
     __atomic_store_n(&sockets->pair[i].family, family, __ATOMIC_RELAXED);
 }
 
-/* Open a pair of sockets on the port of fd_frag, under the pair's old descriptors if it has any. */
+/* Open pair `i` on the address and port of `fd_frag`. If the pair was open before, keep its descriptor numbers. */
 static bool open_pair(wn_peer_sockets *sockets, uint32_t i, int fd_frag)
 {
     wn_endpoint at = {0};
@@ -82,8 +84,8 @@ static bool open_pair(wn_peer_sockets *sockets, uint32_t i, int fd_frag)
     return true;
 }
 
-/* Return a pair without an owner, or whose owner has no datagrams waiting; WN_PEER_SOCKETS: there is none. Called with
- * the lock. */
+/* Return the index of a pair that has no owner, or take a pair from an owner without waiting datagrams. Return
+ * WN_PEER_SOCKETS if there is no such pair. The caller holds wn_peer_sockets.lock. */
 static uint32_t free_pair(wn_datapath *dp)
 {
     wn_peer_sockets *sockets = &dp->peer_sockets;
@@ -105,7 +107,7 @@ static uint32_t free_pair(wn_datapath *dp)
     return WN_PEER_SOCKETS;
 }
 
-int wn_peer_socket_give(wn_datapath *dp, uint16_t forwarder, int family, const wn_sockets *shared)
+int wn_peer_socket_assign(wn_datapath *dp, uint16_t forwarder, int family, const wn_sockets *shared)
 {
     wn_peer_sockets *sockets = &dp->peer_sockets;
     int result = WN_PEER_SOCKET_FULL;
@@ -115,8 +117,8 @@ int wn_peer_socket_give(wn_datapath *dp, uint16_t forwarder, int family, const w
         if (i < WN_PEER_SOCKETS) {
             sockets->pair[i].forwarder = forwarder;
             bool open = sockets->pair[i].family == family || open_pair(sockets, i, shared->frag[family]);
-            result = open ? WN_PEER_SOCKET_GIVEN : WN_PEER_SOCKET_NONE;
-            if (result == WN_PEER_SOCKET_GIVEN)
+            result = open ? WN_PEER_SOCKET_ASSIGNED : WN_PEER_SOCKET_NONE;
+            if (result == WN_PEER_SOCKET_ASSIGNED)
                 __atomic_store_n(&dp->forwarders[forwarder].own_pair, (uint16_t)(i + 1), __ATOMIC_RELEASE);
         }
     }
@@ -124,7 +126,7 @@ int wn_peer_socket_give(wn_datapath *dp, uint16_t forwarder, int family, const w
     return result;
 }
 
-void wn_peer_sockets_vacate(wn_datapath *dp, bool (*vacate)(int fd))
+void wn_peer_sockets_unbind(wn_datapath *dp, bool (*unbind)(int fd))
 {
     wn_peer_sockets *sockets = &dp->peer_sockets;
     pthread_mutex_lock(&sockets->lock);
@@ -134,7 +136,7 @@ void wn_peer_sockets_vacate(wn_datapath *dp, bool (*vacate)(int fd))
             __atomic_store_n(owned, 0, __ATOMIC_RELAXED);
         for (int df = 0; df < 2; df++)
             if (sockets->pair[i].fd[df] >= 0)
-                vacate(sockets->pair[i].fd[df]);
+                unbind(sockets->pair[i].fd[df]);
         set_family(sockets, i, -1);
     }
     pthread_mutex_unlock(&sockets->lock);

@@ -1,6 +1,6 @@
-/* port.c - reads and writes frames at the bridge port: a TAP, or a packet socket, with virtio headers.
+/* port.c - reads and writes frames with virtio headers at the bridge port, which is a TAP or a packet socket.
  *
- * A TAP gives one frame per read, a packet socket many per recvmmsg. The packet socket delivers VLAN tags
+ * A TAP returns one frame per read, and a packet socket returns many per recvmmsg. The packet socket delivers VLAN tags
  * separately (PACKET_AUXDATA), and this file puts them back into the frames.
  */
 #define _GNU_SOURCE 1
@@ -13,18 +13,18 @@
 #include "sockets.h"
 
 #define PACKET_BURST 16u
-/* Number of errors in one call after which the call gives up. */
+/* Maximum number of receive errors that one call of read_packet skips. */
 #define PACKET_ERRORS_MAX 1024u
 #define VLAN_LEN 4u
 
-/* A super-frame with all headers; the kernel never delivers more. */
+/* Length of the largest super-frame with all its headers. The kernel never delivers more in one read. */
 #define READ_MAX (WN_FRAME_MAX + 64u)
 
 _Static_assert(WN_HEADROOM + READ_MAX <= WN_DGRAM_SLOT, "a lent buffer takes any frame");
 
 static uint8_t *next_slot(const wn_batch *batch, uint32_t used) { return batch->arena + used + WN_HEADROOM; }
 
-static uint32_t after(uint32_t used, uint32_t len) { return (used + WN_HEADROOM + len + 63u) & ~63u; }
+static uint32_t used_after(uint32_t used, uint32_t len) { return (used + WN_HEADROOM + len + 63u) & ~63u; }
 
 static bool room_for(const wn_batch *batch, uint32_t used)
 {
@@ -55,12 +55,12 @@ static int read_tap(wn_batch *batch, int fd, uint32_t max_frames)
         to->buffer = is_lent ? (uint8_t)batch->n_frames : 0;
         memcpy(&to->vnet, frame - WN_VNET_LEN, WN_VNET_LEN);
         if (!is_lent)
-            batch->arena_used = after(batch->arena_used, to->len);
+            batch->arena_used = used_after(batch->arena_used, to->len);
     }
     return (int)batch->n_frames;
 }
 
-/* Put the 802.1Q tag back that the kernel removed on reception; the frame grows into its headroom. */
+/* Restore the 802.1Q tag that the kernel removed on reception. The frame grows into its headroom. */
 static void restore_tag(wn_frame *frame, struct msghdr *msg)
 {
     for (struct cmsghdr *c = CMSG_FIRSTHDR(msg); c; c = CMSG_NXTHDR(msg, c)) {
@@ -82,9 +82,9 @@ static void restore_tag(wn_frame *frame, struct msghdr *msg)
     }
 }
 
-/* Return true if the interface is gone or down. Any other error means that the kernel dropped one frame, since a
- * virtio header cannot describe it. */
-static bool port_lost(int err)
+/* Return true if an error means that the interface is gone or down. Any other error means that the kernel dropped one
+ * frame, because a virtio header cannot describe it. */
+static bool is_port_lost(int err)
 {
     return err == ENETDOWN || err == ENODEV || err == ENXIO || err == EBADF || err == ENOTSOCK;
 }
@@ -102,7 +102,7 @@ static int read_packet(wn_datapath *dp, wn_batch *batch, int fd)
             iovs[n] = (struct iovec){next_slot(batch, used) - WN_VNET_LEN, WN_VNET_LEN + READ_MAX};
             msgs[n].msg_hdr = (struct msghdr){
                 .msg_iov = &iovs[n], .msg_iovlen = 1, .msg_control = control[n], .msg_controllen = sizeof control[n]};
-            used = after(used, READ_MAX);
+            used = used_after(used, READ_MAX);
         }
         int got = recvmmsg(fd, msgs, n, MSG_DONTWAIT, NULL);
         if (got < 0 && errno == EINTR)
@@ -110,7 +110,7 @@ static int read_packet(wn_datapath *dp, wn_batch *batch, int fd)
         batch->is_drained = got < 0 && (errno == EAGAIN || errno == EWOULDBLOCK);
         if (batch->is_drained)
             break;
-        if (got < 0 && !port_lost(errno) && errors < PACKET_ERRORS_MAX) {
+        if (got < 0 && !is_port_lost(errno) && errors < PACKET_ERRORS_MAX) {
             errors++;
             wn_count(dp, WN_C_DROP_BAD_OFFLOAD, 1);
             continue;
@@ -129,7 +129,7 @@ static int read_packet(wn_datapath *dp, wn_batch *batch, int fd)
             to->headroom = 1;
             memcpy(&to->vnet, start, WN_VNET_LEN);
             restore_tag(to, &msgs[i].msg_hdr);
-            batch->arena_used = after((uint32_t)(start - batch->arena), WN_VNET_LEN + to->len);
+            batch->arena_used = used_after((uint32_t)(start - batch->arena), WN_VNET_LEN + to->len);
         }
         if ((uint32_t)got < n)
             break;
@@ -137,14 +137,14 @@ static int read_packet(wn_datapath *dp, wn_batch *batch, int fd)
     return (int)batch->n_frames;
 }
 
-/* `max_frames` is for the TAP only: a packet socket delivers many frames in one call. */
+/* `max_frames` applies only to a TAP, since a packet socket delivers many frames in one system call. */
 int wn_port_read(wn_datapath *dp, wn_batch *batch, int fd, int kind, uint32_t max_frames)
 {
     wn_batch_reset(batch);
     return kind == WN_PORT_PACKET ? read_packet(dp, batch, fd) : read_tap(batch, fd, max_frames);
 }
 
-static ssize_t put(int fd, const struct iovec *iov, uint32_t n_iov)
+static ssize_t write_iov(int fd, const struct iovec *iov, uint32_t n_iov)
 {
     ssize_t written = 0;
     do
@@ -153,7 +153,7 @@ static ssize_t put(int fd, const struct iovec *iov, uint32_t n_iov)
     return written;
 }
 
-static int reason_of(int err)
+static int drop_reason_of(int err)
 {
     if (err == EAGAIN || err == ENOBUFS || err == ENOMEM)
         return WN_C_DROP_PORT_BUSY;
@@ -162,45 +162,45 @@ static int reason_of(int err)
     return err == EINVAL ? WN_C_DROP_PORT_REFUSED : WN_C_DROP_PORT_DOWN;
 }
 
-typedef struct tally {
+typedef struct write_totals {
     uint64_t frames;
     uint64_t bytes;
-} tally;
+} write_totals;
 
-/* Write the frames of a refused super-frame one by one. If the kernel accepts them, no super-frames of this kind are
- * made for a while. */
-static bool write_singly(wn_datapath *dp, wn_batch *batch, const wn_inject *inject, int fd, tally *done)
+/* Write the frames of a refused super-frame one by one, and return true if the kernel accepts any. In that case, start
+ * the back-off for this GSO type. */
+static bool write_uncoalesced(wn_datapath *dp, wn_batch *batch, const wn_inject *inject, int fd, write_totals *done)
 {
     wn_vnet plain = {0};
-    int refused = errno;
-    int kind = wn_gso_type_index(&inject->vnet);
+    int err = errno;
+    int gso_type = wn_gso_type_index(&inject->vnet);
     uint64_t before = done->frames;
-    wn_split(&batch->frames[inject->first], &inject->vnet);
+    wn_uncoalesce(&batch->frames[inject->first], &inject->vnet);
     for (int32_t at = inject->first; at >= 0; at = batch->frames[at].next) {
         const wn_frame *frame = &batch->frames[at];
         struct iovec iov[2] = {{&plain, WN_VNET_LEN}, {frame->data, frame->len}};
-        if (put(fd, iov, 2) >= 0) {
+        if (write_iov(fd, iov, 2) >= 0) {
             done->frames++;
             done->bytes += frame->len;
         } else {
             batch->err = errno;
-            wn_count(dp, reason_of(errno), 1);
+            wn_count(dp, drop_reason_of(errno), 1);
         }
     }
     if (done->frames == before)
         return false;
     wn_count(dp, WN_C_REFUSED_JOINS, 1);
-    wn_offload_backoff_start(&dp->coalesce_backoff[kind], refused);
+    wn_offload_backoff_start(&dp->coalesce_backoff[gso_type], err);
     return true;
 }
 
 int wn_port_write(wn_datapath *dp, wn_batch *batch, int fd)
 {
-    tally done = {0};
+    write_totals done = {0};
     int written = 0;
     for (uint32_t i = 0; i < batch->n_injects; i++) {
         const wn_inject *inject = &batch->injects[i];
-        if (put(fd, batch->iovs + inject->iov, inject->n_iov) >= 0) {
+        if (write_iov(fd, batch->iovs + inject->iov, inject->n_iov) >= 0) {
             written++;
             done.frames += inject->frames;
             done.bytes += inject->len;
@@ -209,9 +209,9 @@ int wn_port_write(wn_datapath *dp, wn_batch *batch, int fd)
             continue;
         }
         batch->err = errno;
-        int reason = reason_of(errno);
+        int reason = drop_reason_of(errno);
         if (inject->first >= 0 && reason != WN_C_DROP_PORT_BUSY && reason != WN_C_DROP_PORT_DOWN)
-            written += write_singly(dp, batch, inject, fd, &done);
+            written += write_uncoalesced(dp, batch, inject, fd, &done);
         else
             wn_count(dp, reason, inject->frames);
     }

@@ -1,11 +1,11 @@
-/* stream.c - sends and receives a neighbour's datagrams over TCP, each after a two-byte length.
+/* stream.c - sends and receives a neighbour's datagrams over a TCP stream, each with a two-byte length prefix.
  *
- * No call blocks, since a stalled stream must delay no other neighbour. What the socket does not take waits in a
- * buffer, as datagrams do in a per-peer socket. The workers keep both short, and the backlog in their flow queues
- * (workers/send_limits.c).
+ * No call blocks, because a stalled stream must not delay other neighbours. Bytes that the socket does not accept wait
+ * in the stream's buffer, as datagrams do in a per-peer socket. The workers keep both of these queues short, and leave
+ * the backlog in their flow queues (workers/send_limits.c).
  *
- * All streams are in one epoll set, which is a source like a UDP socket. Its one reader also writes the rest of the
- * buffer. A stream exists while the datapath's read lock is held.
+ * All streams are in one epoll set, which is read like a UDP socket, by one thread at a time. That thread also flushes
+ * the buffers of the streams that have become writable. A stream is not freed while the datapath's read lock is held.
  *
  * Ref: docs/protocol/paths.md#frames-over-tcp.
  */
@@ -23,7 +23,7 @@
 
 #define PREFIX_LEN 2u
 #define FRAMED_MAX (PREFIX_LEN + WN_FRAME_MAX)
-/* Special frames have room of their own, or a full stream would lose its probes and count as dead. */
+/* The buffer has extra room for special frames. Otherwise a full stream would lose its probes and be declared dead. */
 #define QUEUE_BYTES (WN_STREAM_QUEUE_BYTES + 256u * 1024u)
 #define STREAMS_PER_BATCH 8
 #define READ_BYTES (256u * 1024u)
@@ -35,13 +35,13 @@ struct wn_stream {
     int fd;
     int epoll;
     uint16_t forwarder;
-    int err;              /* atomic; why the stream has ended, 0: it has not */
-    pthread_mutex_t lock; /* the fields for sending, down to `queue` */
-    bool awaits_room;
+    int err;              /* atomic; the errno with which the stream has ended; 0: it is open */
+    pthread_mutex_t lock; /* protects the fields for sending, from here down to `queue` */
+    bool wants_epollout;
     uint32_t first; /* the offset in `queue` of the next byte to write */
     uint32_t queued;
     uint8_t queue[QUEUE_BYTES];
-    uint32_t partial_len; /* the beginning of the next datagram, with its prefix */
+    uint32_t partial_len; /* bytes received so far of an incomplete datagram, including its prefix */
     uint8_t partial[FRAMED_MAX];
 };
 
@@ -60,7 +60,7 @@ static void end_stream(const wn_datapath *dp, wn_stream *stream, int err)
 
 /* ---- sending ---------------------------------------------------------------------------------- */
 
-/* Write as much of the queue as the kernel takes; with the stream's lock. */
+/* Write as much of the queue as the kernel accepts. The caller holds the stream's lock. */
 static void flush(const wn_datapath *dp, wn_stream *stream)
 {
     if (stream->queued == 0)
@@ -74,9 +74,9 @@ static void flush(const wn_datapath *dp, wn_stream *stream)
         stream->queued -= (uint32_t)sent;
         stream->first = stream->queued ? stream->first + (uint32_t)sent : 0;
     }
-    if (stream->awaits_room != (stream->queued > 0)) {
-        stream->awaits_room = stream->queued > 0;
-        struct epoll_event event = {.events = stream->awaits_room ? EPOLLIN | EPOLLOUT : EPOLLIN,
+    if (stream->wants_epollout != (stream->queued > 0)) {
+        stream->wants_epollout = stream->queued > 0;
+        struct epoll_event event = {.events = stream->wants_epollout ? EPOLLIN | EPOLLOUT : EPOLLIN,
                                     .data.u32 = stream->forwarder};
         epoll_ctl(stream->epoll, EPOLL_CTL_MOD, stream->fd, &event);
     }
@@ -84,11 +84,12 @@ static void flush(const wn_datapath *dp, wn_stream *stream)
 
 static uint32_t framed_len(const wn_msg *msg) { return msg->len + msg->datagrams * PREFIX_LEN; }
 
-/* Append the datagrams of a message to the queue, which has room for them. */
+/* Append the datagrams of a message to the queue. The caller has checked that they fit. */
 static void enqueue(wn_stream *stream, const wn_batch *batch, const wn_msg *msg)
 {
     const struct iovec *iov = batch->iovs + msg->iov;
-    /* moving no more than was written keeps the cost linear, and a short backlog in the first pages */
+    /* Move the backlog to the start of the buffer if the message needs the room, or if the backlog is no longer than
+     * the bytes already sent. This keeps the cost of moving linear, and keeps a short backlog in the first pages. */
     if (stream->first >= stream->queued || stream->first + stream->queued + framed_len(msg) > QUEUE_BYTES) {
         memmove(stream->queue, stream->queue + stream->first, stream->queued);
         stream->first = 0;
@@ -101,11 +102,11 @@ static void enqueue(wn_stream *stream, const wn_batch *batch, const wn_msg *msg)
         wn_put16(to, (uint16_t)len);
         to += PREFIX_LEN;
         while (len > 0) {
-            const size_t here = iov->iov_len - off < len ? iov->iov_len - off : len;
-            memcpy(to, (const uint8_t *)iov->iov_base + off, here);
-            to += here;
-            len -= here;
-            off += here;
+            const size_t chunk = iov->iov_len - off < len ? iov->iov_len - off : len;
+            memcpy(to, (const uint8_t *)iov->iov_base + off, chunk);
+            to += chunk;
+            len -= chunk;
+            off += chunk;
             if (off == iov->iov_len) {
                 iov++;
                 off = 0;
@@ -121,7 +122,7 @@ int wn_stream_send(wn_datapath *dp, const wn_batch *batch, const wn_msg *msg)
     wn_rdlock(&dp->lock);
     const wn_forwarder *to = &dp->forwarders[msg->forwarder];
     wn_stream *stream = to->stream;
-    /* the forwarder may have become another neighbour's while the batch waited */
+    /* The forwarder may have been reassigned to another neighbour while the batch was waiting. */
     if (stream && to->stream_number == msg->stream && !error_of(stream)) {
         pthread_mutex_lock(&stream->lock);
         drop = WN_C_DROP_PEER_BUSY;
@@ -148,8 +149,8 @@ uint32_t wn_stream_waiting(wn_stream *stream)
 
 /* ---- receiving -------------------------------------------------------------------------------- */
 
-/* Add up to `max_datagrams` datagrams from these bytes to the batch, and keep an incomplete one at their end. Return
- * the number of bytes taken; WN_ERR_RANGE at a datagram that is not the neighbour's. */
+/* Add up to `max_datagrams` datagrams from `data` to the batch, and save an incomplete datagram at the end for the next
+ * call. Return the number of bytes consumed, or WN_ERR_RANGE if a datagram does not name the neighbour as sender. */
 static int split(const wn_forwarder *from, wn_batch *batch, uint8_t *data, uint32_t len, uint32_t max_datagrams)
 {
     wn_stream *stream = from->stream;
@@ -171,22 +172,23 @@ static int split(const wn_forwarder *from, wn_batch *batch, uint8_t *data, uint3
     return (int)at;
 }
 
-/* The bytes may hold more datagrams than the batch takes. So they are peeked at, and those that are not taken stay in
- * the socket, which epoll then reports again. With MSG_TRUNC, TCP discards bytes without a second copy. */
+/* Receive datagrams from one stream. The socket may have more datagrams than fit in the batch. So peek at the bytes
+ * first, and then consume only those that were used; epoll reports the remainder again. With MSG_TRUNC, TCP discards
+ * the bytes without copying them a second time. */
 static void receive(const wn_datapath *dp, const wn_forwarder *from, wn_batch *batch, uint8_t *into,
                     uint32_t max_datagrams)
 {
     wn_stream *stream = from->stream;
-    const uint32_t had = stream->partial_len;
-    const ssize_t got = recv(stream->fd, into + had, READ_BYTES, MSG_DONTWAIT | MSG_PEEK);
+    const uint32_t saved_len = stream->partial_len;
+    const ssize_t got = recv(stream->fd, into + saved_len, READ_BYTES, MSG_DONTWAIT | MSG_PEEK);
     if (got <= 0) {
         if (got == 0 || !would_block())
             end_stream(dp, stream, got == 0 ? ECONNRESET : errno);
         return;
     }
-    memcpy(into, stream->partial, had);
-    const int taken = split(from, batch, into, had + (uint32_t)got, max_datagrams) - (int)had;
-    if (taken <= 0 || recv(stream->fd, into + had, (size_t)taken, MSG_DONTWAIT | MSG_TRUNC) != taken)
+    memcpy(into, stream->partial, saved_len);
+    const int taken = split(from, batch, into, saved_len + (uint32_t)got, max_datagrams) - (int)saved_len;
+    if (taken <= 0 || recv(stream->fd, into + saved_len, (size_t)taken, MSG_DONTWAIT | MSG_TRUNC) != taken)
         end_stream(dp, stream, EPROTO);
 }
 
@@ -226,17 +228,17 @@ void wn_streams_watch(wn_datapath *dp, int fd)
     wn_wrunlock(&dp->lock);
 }
 
-void wn_stream_free(wn_forwarder *of)
+void wn_stream_free(wn_forwarder *owner)
 {
-    if (!of->stream)
+    if (!owner->stream)
         return;
-    /* closing alone would leave the socket in the set while control still has its descriptor */
-    epoll_ctl(of->stream->epoll, EPOLL_CTL_DEL, of->stream->fd, NULL);
-    close(of->stream->fd);
-    pthread_mutex_destroy(&of->stream->lock);
-    free(of->stream);
-    of->stream = NULL;
-    of->stream_use = WN_STREAM_UNUSED;
+    /* Closing alone would leave the socket in the epoll set for as long as control has a descriptor of it. */
+    epoll_ctl(owner->stream->epoll, EPOLL_CTL_DEL, owner->stream->fd, NULL);
+    close(owner->stream->fd);
+    pthread_mutex_destroy(&owner->stream->lock);
+    free(owner->stream);
+    owner->stream = NULL;
+    owner->stream_use = WN_STREAM_UNUSED;
 }
 
 int wn_stream_open(wn_datapath *dp, uint16_t forwarder, int fd)
@@ -250,15 +252,15 @@ int wn_stream_open(wn_datapath *dp, uint16_t forwarder, int fd)
     } else if (!stream || epoll_ctl(wn_streams_fd(dp), EPOLL_CTL_ADD, fd, &readable) != 0) {
         result = WN_ERR_SYSCALL;
     } else {
-        wn_forwarder *of = &dp->forwarders[forwarder];
+        wn_forwarder *owner = &dp->forwarders[forwarder];
         stream->fd = fd;
         stream->epoll = dp->streams.epoll;
         stream->forwarder = forwarder;
         pthread_mutex_init(&stream->lock, NULL);
-        wn_stream_free(of);
-        of->stream = stream;
-        of->stream_use = WN_STREAM_RECEIVES;
-        of->stream_number = dp->streams.last_number = dp->streams.last_number % UINT32_MAX + 1;
+        wn_stream_free(owner);
+        owner->stream = stream;
+        owner->stream_use = WN_STREAM_RECEIVES;
+        owner->stream_number = dp->streams.last_number = dp->streams.last_number % UINT32_MAX + 1;
     }
     wn_wrunlock(&dp->lock);
     if (result != WN_OK) {

@@ -1,10 +1,11 @@
-/* udp.c - opens the sleeve sockets, and receives datagrams, many per system call.
+/* udp.c - opens the sleeve's UDP sockets, and receives many datagrams per system call. udp_send.c sends the datagrams.
  *
- * In each family two sockets share the sleeve port (docs/protocol/sleeve.md#two-channels): one sends with DF and never
- * fragments, the other without. They form a SO_REUSEPORT group whose classic-BPF program selects member 0
- * for every datagram, so that the first socket, the one without DF, receives everything and the second nothing.
- * Unlike a raw socket, this allows UDP GSO on both channels. Unlike a single socket whose IP_MTU_DISCOVER
- * changes with each send, it needs no lock between the two channels. udp_send.c sends the datagrams.
+ * In each address family, two sockets share the sleeve port (docs/protocol/sleeve.md#two-channels). One sends with DF
+ * and never fragments; the other sends without DF. They form a SO_REUSEPORT group, whose classic BPF program selects
+ * member 0 for every datagram. So the first socket, which is the one without DF, receives everything.
+ *
+ * Unlike a raw socket, this design allows UDP GSO on both channels. Unlike a single socket that changes IP_MTU_DISCOVER
+ * for each send, it needs no lock between the two channels.
  */
 #define _GNU_SOURCE 1
 #include <errno.h>
@@ -23,7 +24,8 @@
 #define SO_MEMINFO 55
 #endif
 #define BURST 64u
-/* Above this average length fewer datagrams are read at once, to keep them in the cache: 64 GRO batches are 4 MiB. */
+/* If the slots of a full read average more than BULK_BYTES, the next reads use only BULK_VLEN slots. The data then stay
+ * in the CPU cache, whereas 64 GRO batches would be 4 MiB. */
 #define BULK_BYTES 8192u
 #define BULK_VLEN 16u
 
@@ -50,7 +52,7 @@ int wn_udp_open(wn_sockets *sockets, int family, const wn_addr *addr, uint16_t p
     return WN_ERR_SYSCALL;
 }
 
-/* Replace descriptor fd by `with`, at once for all threads, and close `with`. */
+/* Make descriptor `fd` refer to the socket of `with`, atomically for all threads, and close `with`. */
 static bool replace(int fd, int with)
 {
     bool done = dup3(with, fd, O_CLOEXEC) >= 0;
@@ -60,14 +62,14 @@ static bool replace(int fd, int with)
     return done;
 }
 
-/* Take a descriptor off the port: it stays open, but refers to a socket without a port. */
-static bool vacate(int fd)
+/* Release the port of a descriptor: the descriptor stays open, but now refers to an unbound socket. */
+static bool unbind(int fd)
 {
     int idle = socket(AF_INET, SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
     return idle >= 0 && replace(fd, idle);
 }
 
-/* A call of another thread on an old socket keeps the port busy until it returns. */
+/* Binding is retried, because an old socket keeps the port until another thread's system call on it has returned. */
 #define REOPEN_TRIES 100
 #define REOPEN_WAIT_US 1000
 
@@ -75,7 +77,7 @@ static bool reopen_pair(const wn_sockets *sockets, int family, const wn_addr *ad
                         int *err)
 {
     wn_sockets fresh;
-    if (!vacate(sockets->df[family]) || !vacate(sockets->frag[family])) {
+    if (!unbind(sockets->df[family]) || !unbind(sockets->frag[family])) {
         *err = errno;
         return false;
     }
@@ -93,7 +95,7 @@ static bool reopen_pair(const wn_sockets *sockets, int family, const wn_addr *ad
 int wn_udp_reopen(wn_datapath *dp, const wn_sockets *sockets, const wn_addr *addr, uint16_t port, int buffer_bytes,
                   int *err)
 {
-    wn_peer_sockets_vacate(dp, vacate);
+    wn_peer_sockets_unbind(dp, unbind);
     for (int family = 0; family < WN_FAMILIES; family++) {
         if (sockets->df[family] < 0)
             continue;
@@ -134,7 +136,8 @@ static uint32_t gro_size_of(struct msghdr *msg)
     return 0;
 }
 
-/* Receive into `vlen` slots. The kernel copies at most `longest` bytes into each, and what is longer is dropped. */
+/* Receive into `vlen` slots. A datagram or GRO batch of more than `longest` bytes is dropped, and the kernel copies
+ * only `longest` bytes of it. */
 static int receive(wn_datapath *dp, wn_batch *batch, int fd, uint32_t vlen, uint32_t longest)
 {
     struct mmsghdr msgs[BURST];
@@ -170,7 +173,8 @@ static int receive(wn_datapath *dp, wn_batch *batch, int fd, uint32_t vlen, uint
             wn_count(dp, WN_C_DROP_OVERLOAD, 1);
             continue;
         }
-        /* Linux lets an IPv6 packet with a mapped source in, which would pass for one from an IPv4 neighbour. */
+        /* Linux accepts IPv6 packets with an IPv4-mapped source, which we would mistake for those of
+         * an IPv4 neighbour. */
         if (wn_endpoint_family(&from[i]) == WN_IPV6 && wn_addr_family(&addr) == WN_IPV4) {
             wn_count(dp, WN_C_DROP_WRONG_ADDRESS, 1);
             continue;

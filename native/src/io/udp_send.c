@@ -1,8 +1,9 @@
-/* udp_send.c - sends messages, many per system call; each is a datagram or a GSO batch of equally long ones.
+/* udp_send.c - sends a batch's messages, many per system call. A message is one datagram, or a UDP GSO batch of
+ * equally long datagrams.
  *
- * The kernel may refuse a GSO batch (UDP_SEGMENT) although it accepts the single datagrams: there is IPsec on the path,
- * the interface has no checksum offload, the kernel is too old, or the path's MTU has changed. Then the datagrams are
- * sent one by one, and so are those of further GSO batches for this neighbour for a while (offload_backoff.c).
+ * The kernel may refuse a GSO batch (UDP_SEGMENT) although it accepts the single datagrams. The possible causes are
+ * IPsec on the path, an interface without checksum offload, an old kernel, and a change of the path MTU. The datagrams
+ * are then sent one by one, and GSO stays off for this neighbour during a back-off (base/offload_backoff.c).
  */
 #define _GNU_SOURCE 1
 #include <errno.h>
@@ -15,22 +16,22 @@
 #endif
 #define BURST 64u
 
-/* Count refused frames of a message, and add an event unless there is one already (`reported`). */
-static void refused(wn_datapath *dp, wn_batch *batch, const wn_msg *msg, int err, uint16_t frames, bool reported)
+/* Count `frames` frames of a refused message as dropped, and add an event unless the error was `reported` already. */
+static void drop_refused(wn_datapath *dp, wn_batch *batch, const wn_msg *msg, int err, uint16_t frames, bool reported)
 {
-    bool size = err == EMSGSIZE;
-    wn_event event = {.kind = size ? WN_EVENT_PATH_MTU : WN_EVENT_SEND_ERROR,
+    bool is_too_long = err == EMSGSIZE;
+    wn_event event = {.kind = is_too_long ? WN_EVENT_PATH_MTU : WN_EVENT_SEND_ERROR,
                       .forwarder = msg->forwarder,
                       .addr = wn_endpoint_addr(&msg->to),
                       .port = wn_endpoint_port(&msg->to),
                       .frame_len = msg->gso_size,
                       .err = err};
-    wn_count(dp, size ? WN_C_DROP_PATH_MTU : WN_C_DROP_SEND_ERROR, frames);
+    wn_count(dp, is_too_long ? WN_C_DROP_PATH_MTU : WN_C_DROP_SEND_ERROR, frames);
     if (!reported)
         wn_batch_add_event(batch, &event);
 }
 
-static void account(wn_datapath *dp, const wn_msg *msgs, uint32_t n)
+static void count_sent(wn_datapath *dp, const wn_msg *msgs, uint32_t n)
 {
     uint64_t datagrams = 0;
     uint64_t frames = 0;
@@ -58,7 +59,7 @@ static int send_all(int fd, struct mmsghdr *out, uint32_t n)
     return sent;
 }
 
-/* The control data of a message: its source address, and its TTL or the length of a GSO batch's datagrams. */
+/* Room for the cmsgs of a message: its source address, and either its TTL or its GSO size. */
 typedef struct ancillary {
     _Alignas(struct cmsghdr) uint8_t bytes[CMSG_SPACE(sizeof(struct in6_pktinfo)) + CMSG_SPACE(sizeof(int))];
 } ancillary;
@@ -74,8 +75,8 @@ static void add_cmsg(struct msghdr *msg, ancillary *control, int level, int type
     msg->msg_controllen += (socklen_t)CMSG_SPACE(len);
 }
 
-/* Set the source address. A neighbour that dialled one of our addresses has to get its datagrams from there, since
- * firewalls and NAT on the path may let nothing else through. */
+/* Add the cmsg for the source address. A neighbour that dialled one of our addresses must get its datagrams from that
+ * address, because firewalls and NAT on the path may block any other. */
 static void add_source(const wn_msg *msg, struct msghdr *to, ancillary *control)
 {
     if (!wn_addr_is_set(&msg->from))
@@ -99,7 +100,8 @@ static void add_ttl(const wn_msg *msg, struct msghdr *to, ancillary *control)
         add_cmsg(to, control, IPPROTO_IPV6, IPV6_HOPLIMIT, &ttl, sizeof ttl);
 }
 
-/* Return true if the host seems to have lost the source address: the message is to be sent again, from any other. */
+/* If `err` suggests that the host has lost the message's source address, unset that address and return true. The caller
+ * then sends the message again, and the kernel chooses the source. */
 static bool retry_without_source(wn_msg *msg, int err)
 {
     if (!wn_addr_is_set(&msg->from) || msg->from_only || (err != EINVAL && err != ENETUNREACH && err != EADDRNOTAVAIL))
@@ -108,8 +110,8 @@ static bool retry_without_source(wn_msg *msg, int err)
     return true;
 }
 
-/* Send msgs[0..n) by one socket. Return the number sent before an error; -1: the first one failed. */
-static int send_run(const wn_batch *batch, wn_msg *msgs, uint32_t n, int fd)
+/* Send msgs[0..n) on one socket. Return the number of messages sent before an error; -1 if the first one failed. */
+static int send_messages(const wn_batch *batch, wn_msg *msgs, uint32_t n, int fd)
 {
     struct mmsghdr out[BURST];
     ancillary control[BURST];
@@ -132,13 +134,13 @@ static int send_run(const wn_batch *batch, wn_msg *msgs, uint32_t n, int fd)
 
 static uint32_t first_len(const wn_msg *msg) { return msg->len < msg->gso_size ? msg->len : msg->gso_size; }
 
-/* Estimate the frames in the first datagram of a GSO batch, since the message has only the total number. */
+/* Estimate the number of frames in the first datagram of a GSO batch. The message records only the total. */
 static uint16_t first_frames(const wn_msg *msg) { return (uint16_t)(msg->frames / msg->datagrams); }
 
-/* Prepare up to BURST datagrams of a GSO batch as separate messages. Sealed datagrams are all in one iovec, which
- * `pieces` divides; other datagrams begin and end with an iovec. */
-static uint32_t lay_out(const wn_batch *batch, wn_msg *msg, struct mmsghdr *out, struct iovec *pieces,
-                        ancillary *control)
+/* Prepare up to BURST datagrams of a GSO batch as separate messages in `out`, and return their number. Sealed datagrams
+ * all lie in one iovec, which is split into `pieces`. Unencrypted datagrams begin and end at iovec boundaries. */
+static uint32_t split_gso_batch(const wn_batch *batch, wn_msg *msg, struct mmsghdr *out, struct iovec *pieces,
+                                ancillary *control)
 {
     struct iovec *iov = batch->iovs + msg->iov;
     size_t off = 0;
@@ -177,10 +179,10 @@ static void pop_datagram(const wn_batch *batch, wn_msg *msg)
     msg->datagrams--;
     while (len > 0) {
         struct iovec *iov = batch->iovs + msg->iov;
-        size_t here = iov->iov_len < len ? iov->iov_len : len;
-        iov->iov_base = (uint8_t *)iov->iov_base + here;
-        iov->iov_len -= here;
-        len -= here;
+        size_t chunk = iov->iov_len < len ? iov->iov_len : len;
+        iov->iov_base = (uint8_t *)iov->iov_base + chunk;
+        iov->iov_len -= chunk;
+        len -= chunk;
         if (iov->iov_len == 0) {
             msg->iov++;
             msg->n_iov--;
@@ -188,15 +190,16 @@ static void pop_datagram(const wn_batch *batch, wn_msg *msg)
     }
 }
 
-/* Send a GSO batch's datagrams one by one, until one blocks (WN_ERR_AGAIN), is refused (WN_ERR_SYSCALL), or none is
- * left. Sent datagrams are removed from the GSO batch, and added to *went. */
-static int send_singly(wn_datapath *dp, wn_batch *batch, wn_msg *msg, int fd, uint32_t *went)
+/* Send the datagrams of a GSO batch one by one, until none is left (WN_OK), the socket would block
+ * (WN_ERR_AGAIN), or the kernel refuses one (WN_ERR_SYSCALL). Remove the sent datagrams from the message, and add
+ * their number to *n_sent. */
+static int send_without_gso(wn_datapath *dp, wn_batch *batch, wn_msg *msg, int fd, uint32_t *n_sent)
 {
     struct mmsghdr out[BURST];
     struct iovec pieces[BURST];
     ancillary control[BURST];
     while (msg->datagrams > 0) {
-        int sent = send_all(fd, out, lay_out(batch, msg, out, pieces, control));
+        int sent = send_all(fd, out, split_gso_batch(batch, msg, out, pieces, control));
         if (sent < 0)
             return errno == EAGAIN || errno == EWOULDBLOCK ? WN_ERR_AGAIN : WN_ERR_SYSCALL;
         wn_msg part = *msg;
@@ -205,15 +208,15 @@ static int send_singly(wn_datapath *dp, wn_batch *batch, wn_msg *msg, int fd, ui
         part.len -= msg->len;
         part.frames = (uint16_t)(part.frames - msg->frames);
         part.datagrams = (uint16_t)(part.datagrams - msg->datagrams);
-        account(dp, &part, 1);
-        *went += (uint32_t)sent;
+        count_sent(dp, &part, 1);
+        *n_sent += (uint32_t)sent;
     }
     return WN_OK;
 }
 
 /* ---- the batch -------------------------------------------------------------------------------- */
 
-/* Return true for a message to an encrypted neighbour that was not sealed: a caller has skipped the sealing stage. */
+/* Return true if a message for an encrypted neighbour has not been sealed, because the caller skipped wn_seal. */
 static bool unsealed(const wn_msg *msg) { return msg->key && !msg->sealed; }
 
 static wn_offload_backoff *backoff_of(wn_datapath *dp, const wn_msg *msg)
@@ -221,50 +224,50 @@ static wn_offload_backoff *backoff_of(wn_datapath *dp, const wn_msg *msg)
     return &dp->forwarders[msg->forwarder].gso_backoff;
 }
 
-static bool goes_singly(wn_datapath *dp, const wn_msg *msg)
+static bool must_avoid_gso(wn_datapath *dp, const wn_msg *msg)
 {
     return msg->datagrams > 1 && !wn_offload_backoff_expired(backoff_of(dp, msg));
 }
 
-/* Return how many messages, from the next one on, can be sent in one call. */
-static uint32_t run_length(wn_datapath *dp, const wn_batch *batch, int fd, const wn_sockets *sockets)
+/* Return the number of messages, from the next one on, that one sendmmsg on `fd` can send. */
+static uint32_t count_sendable(wn_datapath *dp, const wn_batch *batch, int fd, const wn_sockets *sockets)
 {
     const wn_msg *first = &batch->msgs[batch->next_msg];
     uint32_t n = 1;
-    while (n < BURST && batch->next_msg + n < batch->n_msgs && !unsealed(&first[n]) && !goes_singly(dp, &first[n]) &&
+    while (n < BURST && batch->next_msg + n < batch->n_msgs && !unsealed(&first[n]) && !must_avoid_gso(dp, &first[n]) &&
            !first[n].stream && wn_send_fd(dp, &first[n], sockets) == fd)
         n++;
     return n;
 }
 
-static void note_sent(wn_datapath *dp, const wn_msg *msgs, uint32_t n)
+static void record_sent(wn_datapath *dp, const wn_msg *msgs, uint32_t n)
 {
-    account(dp, msgs, n);
+    count_sent(dp, msgs, n);
     for (uint32_t i = 0; i < n; i++)
         if (msgs[i].datagrams > 1)
             wn_offload_backoff_reset(backoff_of(dp, &msgs[i]));
 }
 
-/* Return true for errors with which the kernel refuses GSO batches whose datagrams are too long. */
+/* Return true for the errors with which the kernel refuses a GSO batch whose datagrams are too long. */
 static bool too_long(int err) { return err == EMSGSIZE || err == EINVAL; }
 
-/* Send the datagrams of a message that was refused with err, as far as the kernel accepts them. WN_ERR_AGAIN: some are
- * left. */
+/* Handle a message that the kernel refused with `err`, or that must go without GSO during a back-off (`err` is 0). Send
+ * its datagrams one by one where that can help, and drop the others. Return WN_ERR_AGAIN if the socket would block. */
 static int send_refused(wn_datapath *dp, wn_batch *batch, wn_msg *msg, int fd, int err)
 {
     const int reason = err;
-    uint32_t went = 0;
+    uint32_t n_sent = 0;
     bool gso = msg->datagrams > 1;
-    bool known = err == 0;
+    bool is_backoff_started = err == 0;
     bool reported = false;
     while (gso || err == ECONNABORTED) {
-        /* ECONNABORTED was pending on the socket and has nothing to do with the message */
-        int done = send_singly(dp, batch, msg, fd, &went);
-        int why = done == WN_ERR_SYSCALL ? errno : 0;
-        if (retry_without_source(msg, why))
+        /* ECONNABORTED was pending on the socket and is unrelated to the message, so the message is retried. */
+        int done = send_without_gso(dp, batch, msg, fd, &n_sent);
+        int send_err = done == WN_ERR_SYSCALL ? errno : 0;
+        if (retry_without_source(msg, send_err))
             continue;
-        if (went > 0 && gso && !known && !(reported && too_long(reason))) {
-            known = true;
+        if (n_sent > 0 && gso && !is_backoff_started && !(reported && too_long(reason))) {
+            is_backoff_started = true;
             wn_count(dp, WN_C_REFUSED_SEGMENTS, 1);
             wn_event event = {.kind = WN_EVENT_SEGMENTS,
                               .forwarder = msg->forwarder,
@@ -277,25 +280,25 @@ static int send_refused(wn_datapath *dp, wn_batch *batch, wn_msg *msg, int fd, i
         }
         if (done == WN_OK || done == WN_ERR_AGAIN)
             return done;
-        err = why;
-        if (why != EMSGSIZE)
+        err = send_err;
+        if (send_err != EMSGSIZE)
             break;
-        /* later datagrams may be shorter */
-        refused(dp, batch, msg, why, first_frames(msg), reported);
+        /* Drop only this datagram, since a later one may be shorter. */
+        drop_refused(dp, batch, msg, send_err, first_frames(msg), reported);
         reported = true;
         pop_datagram(batch, msg);
     }
     if (msg->datagrams > 0)
-        refused(dp, batch, msg, err, msg->frames, reported);
+        drop_refused(dp, batch, msg, err, msg->frames, reported);
     return WN_OK;
 }
 
-/* Handle a full socket: give the neighbour its own sockets, or drop the message. True: continue; false: wait for the
- * socket. */
+/* Handle a full socket: assign per-peer sockets to the neighbour, or drop the message. Return true if sending can
+ * continue, and false if the caller has to wait for the socket. */
 static bool handle_full_socket(wn_datapath *dp, wn_batch *batch, const wn_msg *msg, const wn_sockets *sockets)
 {
-    switch (wn_peer_socket_give(dp, msg->forwarder, wn_endpoint_family(&msg->to), sockets)) {
-    case WN_PEER_SOCKET_GIVEN:
+    switch (wn_peer_socket_assign(dp, msg->forwarder, wn_endpoint_family(&msg->to), sockets)) {
+    case WN_PEER_SOCKET_ASSIGNED:
         return true;
     case WN_PEER_SOCKET_FULL:
         wn_count(dp, WN_C_DROP_PEER_BUSY, msg->frames);
@@ -320,21 +323,21 @@ int wn_udp_send(wn_datapath *dp, wn_batch *batch, const wn_sockets *sockets)
         if (first->stream) {
             const int drop = wn_stream_send(dp, batch, first);
             if (drop == WN_DROP_NONE)
-                account(dp, first, 1);
+                count_sent(dp, first, 1);
             else
                 wn_count(dp, drop, first->frames);
             batch->next_msg++;
             continue;
         }
         if (fd < 0) {
-            refused(dp, batch, first, EAFNOSUPPORT, first->frames, false);
+            drop_refused(dp, batch, first, EAFNOSUPPORT, first->frames, false);
             batch->next_msg++;
             continue;
         }
-        if (!goes_singly(dp, first)) {
-            int sent = send_run(batch, first, run_length(dp, batch, fd, sockets), fd);
+        if (!must_avoid_gso(dp, first)) {
+            int sent = send_messages(batch, first, count_sendable(dp, batch, fd, sockets), fd);
             if (sent >= 0) {
-                note_sent(dp, first, (uint32_t)sent);
+                record_sent(dp, first, (uint32_t)sent);
                 batch->next_msg += (uint32_t)sent;
                 continue;
             }

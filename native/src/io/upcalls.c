@@ -1,8 +1,8 @@
-/* upcalls.c - reads the frames and heartbeats that the fast path's programs pass up from the kernel.
+/* upcalls.c - reads upcalls: the frames and heartbeats that the fast path's BPF programs pass up to the router.
  *
- * The VNI of a VXLAN datagram has the frame's source and destination as short IDs, where a sleeve record has their
- * names; on a direct path it stands for both ends. So each frame becomes a sleeve datagram with one record, and the
- * pipeline treats both alike.
+ * The VNI of a VXLAN datagram holds the short IDs of the frame's source and destination peers, whereas a sleeve record
+ * holds their names. On a direct path, the VNI identifies the path, and thus both peers. So this file converts each
+ * frame to a sleeve datagram with one record, and the pipeline treats VXLAN and sleeve alike.
  */
 #include <errno.h>
 #include <stddef.h>
@@ -21,7 +21,7 @@
 _Static_assert(UPCALL <= HEADER, "the sleeve's headers take the place of the upcall's");
 _Static_assert(offsetof(struct wn_fast_upcall, vni) == WN_FAST_TAG_AT, "a VLAN tag comes before the VNI");
 
-/* What the programs have passed up. */
+/* A parsed upcall. */
 typedef struct {
     uint8_t *frame;
     uint32_t len;
@@ -30,9 +30,10 @@ typedef struct {
     bool by_esp;
 } upcall_t;
 
-/* Find the neighbour that sent a frame of the peer `source` from `addr`: the peer itself if it is a
- * neighbour at this address, else another one there, which relays the frame. If no neighbour has the address, it is
- * the peer all the same, for decap to drop the frame. `source` is NULL if the owner of its short ID is not known. */
+/* Find the neighbour that sent us a frame of the peer `source` from `addr`. That is the peer itself if it is a
+ * neighbour at this address. Otherwise it is another neighbour at this address, which relays the frame. If no neighbour
+ * has the address, return the peer's own forwarder, if any, so that wn_decap drops the frame for its wrong address.
+ * `source` is NULL if the owner of the short ID is unknown. */
 static const wn_forwarder *find_sender(const wn_datapath *dp, const uint8_t *source, const wn_addr *addr)
 {
     uint16_t peer = source ? wn_tables_find(dp->tables, source) : (uint16_t)WN_PEER_NONE;
@@ -47,9 +48,9 @@ static const wn_forwarder *find_sender(const wn_datapath *dp, const uint8_t *sou
     return named;
 }
 
-/* Read the header in `len` bytes, and restore the frame after it to the form in which it was sent. Return false for
- * anything but an upcall, such as the host's own neighbour discovery. */
-static bool open_upcall(uint8_t *data, size_t len, upcall_t *out)
+/* Parse the header of an upcall of `len` bytes, and restore the frame after it to the form in which it was sent. Return
+ * false if the packet is not an upcall, such as the host's own neighbour discovery. */
+static bool parse_upcall(uint8_t *data, size_t len, upcall_t *out)
 {
     struct wn_fast_upcall head;
     if (len < UPCALL)
@@ -76,7 +77,7 @@ static bool open_upcall(uint8_t *data, size_t len, upcall_t *out)
     return true;
 }
 
-static void heartbeat(wn_datapath *dp, wn_batch *batch, const upcall_t *upcall, uint32_t now_s)
+static void add_heartbeat_event(wn_datapath *dp, wn_batch *batch, const upcall_t *upcall, uint32_t now_s)
 {
     const uint8_t *frame = upcall->frame;
     const uint32_t len = upcall->len;
@@ -97,8 +98,8 @@ static void heartbeat(wn_datapath *dp, wn_batch *batch, const upcall_t *upcall, 
     wn_batch_add_event(batch, &event);
 }
 
-/* Make a sleeve datagram from an upcall; false if its sender or its destination is not known. */
-static bool translate(const wn_datapath *dp, const wn_fast *fast, const upcall_t *upcall)
+/* Turn an upcall into a sleeve datagram, in place. Return false if its sender or its destination is unknown. */
+static bool convert_to_datagram(const wn_datapath *dp, const wn_fast *fast, const upcall_t *upcall)
 {
     uint8_t *datagram = upcall->frame - HEADER;
     const wn_forwarder *path = wn_path_by_vni(dp, &upcall->from, upcall->vni);
@@ -116,7 +117,7 @@ static bool translate(const wn_datapath *dp, const wn_fast *fast, const upcall_t
     const wn_forwarder *sender = find_sender(dp, source, &upcall->from);
     if (!sender)
         return false;
-    /* a short ID that gossip has not reported yet is most likely the neighbour's own */
+    /* A short ID that gossip has not reported yet is most likely the neighbour's own. */
     if (!source)
         source = sender->name;
     memcpy(datagram, sender->name, WN_NAME_LEN);
@@ -140,11 +141,11 @@ int wn_fast_read(wn_datapath *dp, wn_fast *fast, wn_batch *batch, int fd, uint32
         if (got < 0)
             break;
         upcall_t upcall;
-        if (!open_upcall(data, (size_t)got, &upcall))
+        if (!parse_upcall(data, (size_t)got, &upcall))
             continue;
         if (memcmp(upcall.frame, zeros, WN_ETH_LEN) == 0)
-            heartbeat(dp, batch, &upcall, now_s);
-        else if (translate(dp, fast, &upcall))
+            add_heartbeat_event(dp, batch, &upcall, now_s);
+        else if (convert_to_datagram(dp, fast, &upcall))
             batch->dgrams[batch->n_dgrams++] = (wn_dgram){.data = upcall.frame - HEADER,
                                                           .len = HEADER + upcall.len,
                                                           .addr = upcall.from,

@@ -1,15 +1,16 @@
-/* fragments.c - keeps the fragments of an IP datagram together: in one flow queue, and in one fate.
+/* fragments.c - puts all fragments of an IP datagram into the same flow queue, and drops either all of them or none.
  *
- * A host keeps the fragments of an incomplete datagram for 30 s. With 4 MB of them it reassembles nothing else, so a
- * router that drops single fragments harms all who use that host.
+ * A host keeps the fragments of an incomplete datagram for 30 s, and with 4 MB of such fragments it stops reassembling.
+ * So a router that drops single fragments harms all users of the receiving host.
  *
- * The queues drop a datagram by its first fragment, and the others follow. What the kernel drops before a read is not
- * chosen by datagram. So the fragments of an overloaded source are held until their datagram is complete. Others are
- * never held: the rest of their datagram may take the kernel's path, or come in another order.
+ * When the flow queues drop the first fragment of a datagram, they also drop the later ones. But when a source is
+ * overloaded, the kernel drops arbitrary fragments before we read them. So the fragments from an overloaded source are
+ * held back until their datagram is complete. Other fragments are never held back, because the rest of their datagram
+ * may take the kernel's fast path, or may arrive in another order.
  */
 #include "queues.h"
 
-/* Twice the longest datagram, since each frame costs more than its bytes. */
+/* Maximum cost of a held datagram: twice the longest IP datagram, since each frame costs more than its length. */
 #define HELD_COST_MAX (128u * 1024u)
 
 static wn_datagram *entry_of(wn_queues *queues, const wn_run *run)
@@ -36,7 +37,7 @@ void wn_run_drop(wn_queues *queues, wn_run *run, uint16_t counter)
     wn_run_free(queues, run);
 }
 
-uint16_t wn_fragments_fate(wn_queues *queues, const wn_run *run)
+uint16_t wn_fragments_drop_reason(wn_queues *queues, const wn_run *run)
 {
     const wn_datagram *entry = find(queues, run);
     return entry ? entry->drop : WN_DROP_NONE;
@@ -71,7 +72,7 @@ static wn_held *find_held(wn_queues *queues, const wn_run *run)
     return NULL;
 }
 
-/* Add a run to a held datagram; return all runs of the datagram once it is complete. */
+/* Add a run to a held datagram. Return all runs of the datagram once it is complete. Drop them if there is a gap. */
 static wn_run *hold(wn_queues *queues, wn_held *held, wn_run *run)
 {
     const bool follows = !held->head || held->tail->fragment.end == run->fragment.offset;

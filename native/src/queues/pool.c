@@ -1,7 +1,7 @@
-/* pool.c - blocks in a few sizes, with a count of their owners.
+/* pool.c - a pool of reference-counted blocks in a few size classes.
  *
- * malloc would give the pages of each burst back to the kernel, and fault them in for the next. Here the block that was
- * released last is used first, while it is still in the cache.
+ * malloc would return the pages of each burst to the kernel, and fault them in again for the next burst. The pool
+ * instead reuses the most recently released block first, which is still in the CPU cache.
  */
 #include "pool.h"
 
@@ -11,7 +11,7 @@
 
 struct wn_block {
     wn_block *next;
-    uint32_t owners;
+    uint32_t refs;
     uint32_t size_class;
     _Alignas(16) uint8_t memory[];
 };
@@ -30,7 +30,7 @@ uint32_t wn_pool_allocate_many(wn_pool *pool, size_t bytes, uint8_t **memory, ui
         return 0;
     while (size_of(size_class) < bytes)
         size_class++;
-    const wn_block fresh = {.owners = 1, .size_class = size_class};
+    const wn_block fresh = {.refs = 1, .size_class = size_class};
     wn_block *block = NULL;
     pthread_mutex_lock(&pool->lock);
     for (; got < count && (block = pool->free[size_class]); got++) {
@@ -54,7 +54,7 @@ void *wn_pool_allocate(wn_pool *pool, size_t bytes)
     return memory;
 }
 
-void wn_pool_share(void *memory) { block_of(memory)->owners++; }
+void wn_pool_ref(void *memory) { block_of(memory)->refs++; }
 
 void wn_pool_release_many(wn_pool *pool, uint8_t *const *memory, uint32_t count)
 {
@@ -63,9 +63,9 @@ void wn_pool_release_many(wn_pool *pool, uint8_t *const *memory, uint32_t count)
         return;
     pthread_mutex_lock(&pool->lock);
     size_t bytes = pool->bytes;
-    while (count > 0) { /* from the end, so that the next allocation gets them in the same order */
+    while (count > 0) { /* in reverse, so that the next allocation gets the blocks in the same order */
         wn_block *block = block_of(memory[--count]);
-        if (--block->owners > 0)
+        if (--block->refs > 0)
             continue;
         const bool is_kept = bytes < pool->limit;
         wn_block **list = is_kept ? &pool->free[block->size_class] : &surplus;

@@ -1,18 +1,22 @@
-/* queues.c - a queue for each flow, a fair share for each queue, and CoDel on each: FQ-CoDel (RFC 8290).
+/* queues.c - the flow queues, which implement FQ-CoDel (RFC 8290): a queue for each flow, with a fair share and CoDel.
  *
- * It differs from the RFC where several workers and super-frames need that:
- *   - A flow is in one job at a time. So flows are forwarded in parallel, and each stays in order.
- *   - A bulk flow's quantum is a whole job. Its receiver then gets several super-frames at once, and wakes up and
- *     acknowledges less often. But a round takes milliseconds, so flows that use less than their share must not wait
- *     for it. Each has an allowance, which grows by the share that it leaves unused. It is sparse while it lacks less
- *     than SPARSE_BYTES of that, and light until it has used it up.
- *   - Jobs are short while some flow is interactive: it sends only short messages, which may have to wait for a job.
- *   - While CoDel drops and the sender goes on, a run that has waited for a whole interval is dropped as well. This
- *     bounds the queue of a sender that ignores loss.
- *   - Only TCP is known to repair a drop. Another flow loses nothing until it overloads its link: its queue reaches a
- *     new peak when it has not been empty for a second. A burst peaks at once, and delays only itself while it drains.
+ * queues.h defines the terms run, job and link. Parallel workers and super-frames need these deviations from the RFC:
  *
- * No function here reads a clock or makes a system call.
+ *   - A flow is in only one job at a time. So different flows are forwarded in parallel, and each flow stays in order.
+ *   - The quantum of a bulk flow is a whole job. Its receiver thus gets several super-frames at once, and wakes up and
+ *     acknowledges less often. But a round of all bulk flows takes milliseconds, and flows below their fair share must
+ *     not wait for it. So each flow saves the unused part of its share as an allowance, up to ALLOWANCE bytes. While it
+ *     spends the top SPARSE_BYTES of a full allowance, the flow is sparse and goes first. While it spends the
+ *     remainder, the flow is light; light and bulk flows get alternate jobs. Without an allowance, it is a bulk flow.
+ *   - Jobs are small while any flow is interactive, that is, sends only short messages. Such a message may have to wait
+ *     for one job.
+ *   - While CoDel is dropping and the sender keeps sending, every run that has waited for a whole interval is dropped
+ *     too. This bounds the queue of a sender that ignores loss.
+ *   - Only TCP is known to retransmit. So CoDel drops from another flow only if that flow overloads its link, which
+ *     means that its queue reaches a new peak after it has not been empty for a second. A burst peaks at once, and
+ *     delays only its own flow while it drains.
+ *
+ * No function in this file reads a clock or makes a system call.
  */
 #include <stdlib.h>
 
@@ -24,7 +28,7 @@
 #define INTERVAL_NS 100000000u
 #define INTERACTIVE_NS 300000000u
 #define BURST_NS 1000000000u
-/* Leaves room in the batch for the ICMP errors that the frames cause. */
+/* Maximum number of frames in a job. This leaves room in the batch for the ICMP errors that the frames cause. */
 #define JOB_FRAMES_MAX (WN_FRAMES / 2)
 
 static void push(wn_flow_list *list, wn_flow_queue *flow)
@@ -63,7 +67,7 @@ static void end_turn(wn_queues *queues, wn_flow_queue *flow)
         deactivate(queues, flow);
 }
 
-/* Remove the run to which `at` points. If it was the last of several, the caller sets the tail. */
+/* Unlink and return the run at *at. If it was the last of several runs, the caller must update the flow's tail. */
 static wn_run *remove_run(wn_queues *queues, wn_flow_queue *flow, wn_run **at)
 {
     wn_run *run = *at;
@@ -81,13 +85,13 @@ static uint32_t job_bytes(const wn_queues *queues, const wn_flow_queue *flow)
     return queues->links[flow->link].is_limited && limit < max_bytes ? limit : max_bytes;
 }
 
-/* Give a flow its list and its credit for the next turn. */
+/* Classify a flow as sparse, light or bulk, and give it the credit for its next turn. */
 static void grant_turn(wn_queues *queues, wn_flow_queue *flow)
 {
-    const int32_t cost = (int32_t)flow->head->cost, as_sparse = flow->allowance - (ALLOWANCE - SPARSE_BYTES);
-    set_list(queues, flow, as_sparse >= cost ? WN_SPARSE : flow->allowance >= cost ? WN_LIGHT : WN_BULK);
+    const int32_t cost = (int32_t)flow->head->cost, sparse_allowance = flow->allowance - (ALLOWANCE - SPARSE_BYTES);
+    set_list(queues, flow, sparse_allowance >= cost ? WN_SPARSE : flow->allowance >= cost ? WN_LIGHT : WN_BULK);
     if (flow->list != WN_BULK) {
-        flow->credit = flow->list == WN_SPARSE ? as_sparse : flow->allowance;
+        flow->credit = flow->list == WN_SPARSE ? sparse_allowance : flow->allowance;
     } else {
         const uint32_t quantum = job_bytes(queues, flow);
         flow->credit += quantum > SPARSE_BYTES ? (int32_t)quantum : SPARSE_BYTES;
@@ -103,7 +107,7 @@ wn_queues *wn_queues_new(wn_datapath *dp, size_t limit, uint64_t seed)
     queues->limit = queues->pool.limit = limit;
     queues->seed = seed;
     queues->job_bytes = WN_JOB_MIN;
-    queues->served = (uint64_t)WN_FLOWS * ALLOWANCE; /* so every flow begins with its allowance */
+    queues->served = (uint64_t)WN_FLOWS * ALLOWANCE; /* so that every flow begins with a full allowance */
     pthread_mutex_init(&queues->pool.lock, NULL);
     return queues;
 }
@@ -125,49 +129,52 @@ size_t wn_queues_bytes(const wn_queues *queues) { return queues->bytes; }
 
 /* ---- adding --------------------------------------------------------------------------------------------------- */
 
-/* Give a flow whose queue was empty the share that it has missed, and its place in a list. */
+/* Activate a flow whose queue was empty: add the share that it has not used to its allowance, and put it in a list. */
 static void activate(wn_queues *queues, wn_flow_queue *flow, const wn_run *run)
 {
     if (flow->hash != run->hash) {
         flow->hash = run->hash;
         flow->link = 0;
     }
-    /* a window of TCP moves as a burst, so a queue that is empty for a moment has drained only if all have */
+    /* Reset CoDel only if the flow has been idle for an interval, or if all queues have been empty. TCP sends its
+     * window as a burst, so a single queue may be empty for a moment although the congestion continues. */
     if (run->queued_ns > flow->served_ns + INTERVAL_NS || queues->emptied_ns >= flow->served_ns)
         flow->codel = (wn_codel){0};
-    const uint64_t missed = queues->n_bulk ? (queues->served - flow->allowed_at) / queues->n_bulk : UINT32_MAX;
+    const uint64_t missed =
+        queues->n_bulk ? (queues->served - flow->allowance_updated_at) / queues->n_bulk : UINT32_MAX;
     flow->allowance = missed < (uint64_t)(ALLOWANCE - flow->allowance) ? flow->allowance + (int32_t)missed : ALLOWANCE;
-    flow->allowed_at = queues->served;
+    flow->allowance_updated_at = queues->served;
     flow->credit = 0;
     flow->is_active = true;
     grant_turn(queues, flow);
     schedule(queues, flow);
 }
 
-/* Drop the oldest eighth of a queue. With `spares`, the rest of a datagram that has begun to leave stays. */
-static void shorten(wn_queues *queues, wn_flow_queue *flow, bool spares)
+/* Drop the oldest eighth of a queue. With `keep_started`, keep the remaining fragments of a partly sent datagram. */
+static void shorten(wn_queues *queues, wn_flow_queue *flow, bool keep_started)
 {
     const uint32_t kept = flow->bytes / 8 * 7;
-    wn_run **at = &flow->head, *spared = NULL;
+    wn_run **at = &flow->head, *last_kept = NULL;
     while (*at) {
         const bool is_later = (*at)->fragment.part == WN_RUN_LATER_FRAGMENT;
-        const bool is_doomed = is_later && wn_fragments_fate(queues, *at) != WN_DROP_NONE;
-        if (flow->bytes <= kept && !is_doomed)
+        const bool is_datagram_dropped = is_later && wn_fragments_drop_reason(queues, *at) != WN_DROP_NONE;
+        if (flow->bytes <= kept && !is_datagram_dropped)
             break;
-        if (spares && is_later && !is_doomed) {
-            spared = *at;
-            at = &spared->next;
+        if (keep_started && is_later && !is_datagram_dropped) {
+            last_kept = *at;
+            at = &last_kept->next;
         } else {
             wn_run_drop(queues, remove_run(queues, flow, at), WN_C_DROP_QUEUE_FULL);
         }
     }
     if (!*at)
-        flow->tail = spared;
+        flow->tail = last_kept;
     flow->backlog.peak = flow->bytes;
 }
 
-/* Shorten the longest queues; return false if that freed nothing. One search has to free much, since it visits all. */
-static bool make_room(wn_queues *queues, bool spares)
+/* Shorten all queues that are more than half as long as the longest. Return false if that freed nothing. The search
+ * visits every queue, so one call has to free many bytes. */
+static bool make_room(wn_queues *queues, bool keep_started)
 {
     const size_t before = queues->bytes;
     uint32_t longest = 0;
@@ -175,7 +182,7 @@ static bool make_room(wn_queues *queues, bool spares)
         longest = flow->bytes > longest ? flow->bytes : longest;
     for (wn_flow_queue *flow = queues->flows; flow < queues->flows + WN_FLOWS; flow++)
         if (flow->bytes > longest / 2)
-            shorten(queues, flow, spares);
+            shorten(queues, flow, keep_started);
     return queues->bytes < before;
 }
 
@@ -233,7 +240,7 @@ static uint64_t drop_interval_ns(uint32_t count)
     return ((uint64_t)INTERVAL_NS << 10) / root;
 }
 
-/* Return true if a run that leaves its queue now has to signal congestion. */
+/* Return true if a run that leaves its queue now has to signal congestion, by a drop or an ECN mark. */
 static bool must_signal(wn_codel *codel, bool is_above_target, uint64_t now_ns)
 {
     if (!is_above_target) {
@@ -247,7 +254,7 @@ static bool must_signal(wn_codel *codel, bool is_above_target, uint64_t now_ns)
         return false;
     if (codel->is_dropping) {
         codel->count += codel->count < UINT32_MAX;
-    } else { /* if the last drops were recent, their rate is the best guess */
+    } else { /* if dropping ended only recently, resume at the previous rate */
         const uint32_t recent = codel->count - codel->last_count;
         codel->count = recent > 1 && now_ns < codel->drop_next_ns + 16ull * INTERVAL_NS ? recent : 1;
         codel->last_count = codel->count;
@@ -258,9 +265,9 @@ static bool must_signal(wn_codel *codel, bool is_above_target, uint64_t now_ns)
     return true;
 }
 
-/* Apply CoDel to a run that leaves its queue; return the counter of its drop, or WN_DROP_NONE. One packet is enough of
- * a signal. */
-static uint16_t control_delay(wn_queues *queues, wn_flow_queue *flow, wn_run *run, uint64_t now_ns)
+/* Apply CoDel to a run that leaves its queue. Return the counter under which the whole run is to be dropped, or
+ * WN_DROP_NONE. To signal congestion, it is enough to mark or drop the run's first packet. */
+static uint16_t apply_codel(wn_queues *queues, wn_flow_queue *flow, wn_run *run, uint64_t now_ns)
 {
     const uint64_t waited_ns = now_ns > run->queued_ns ? now_ns - run->queued_ns : 0;
     const bool may_drop = run->is_tcp || flow->backlog.is_overloading;
@@ -268,9 +275,9 @@ static uint16_t control_delay(wn_queues *queues, wn_flow_queue *flow, wn_run *ru
     const bool signals = must_signal(&flow->codel, is_above_target && (may_drop || run->is_ect), now_ns);
     if (!flow->codel.is_dropping)
         return WN_DROP_NONE;
-    const bool is_fed = flow->head && flow->tail->queued_ns + INTERVAL_NS > now_ns;
+    const bool is_sender_active = flow->head && flow->tail->queued_ns + INTERVAL_NS > now_ns;
     const bool is_one_packet = run->n_frames == 1 || run->fragment.part != WN_RUN_WHOLE;
-    if ((may_drop && is_fed && waited_ns > INTERVAL_NS) || (signals && !run->is_ect && is_one_packet))
+    if ((may_drop && is_sender_active && waited_ns > INTERVAL_NS) || (signals && !run->is_ect && is_one_packet))
         return WN_C_DROP_QUEUE_DELAY;
     if (signals) {
         run->is_marked = run->is_ect;
@@ -280,15 +287,15 @@ static uint16_t control_delay(wn_queues *queues, wn_flow_queue *flow, wn_run *ru
     return WN_DROP_NONE;
 }
 
-/* Take the first run of a flow; NULL if it was dropped. */
+/* Take the first run of a flow. Return NULL if that run was dropped. */
 static wn_run *dequeue(wn_queues *queues, wn_flow_queue *flow, uint64_t now_ns)
 {
     wn_run *run = remove_run(queues, flow, &flow->head);
     flow->served_ns = now_ns;
     if (!queues->bytes)
         queues->emptied_ns = now_ns;
-    const uint16_t drop = run->fragment.part == WN_RUN_LATER_FRAGMENT ? wn_fragments_fate(queues, run)
-                                                                      : control_delay(queues, flow, run, now_ns);
+    const uint16_t drop = run->fragment.part == WN_RUN_LATER_FRAGMENT ? wn_fragments_drop_reason(queues, run)
+                                                                      : apply_codel(queues, flow, run, now_ns);
     if (drop == WN_DROP_NONE)
         return run;
     wn_run_drop(queues, run, drop);
@@ -313,16 +320,16 @@ static bool has_room(const wn_queues *queues, const job *to, const wn_flow_queue
 static void charge(wn_queues *queues, wn_flow_queue *flow, uint32_t cost)
 {
     flow->credit -= (int32_t)cost;
-    if (flow->list == WN_BULK) { /* it has had its share until now */
+    if (flow->list == WN_BULK) { /* a bulk flow has used all of its share so far */
         flow->allowance = 0;
-        flow->allowed_at = queues->served + cost;
+        flow->allowance_updated_at = queues->served + cost;
     } else {
         flow->allowance -= (int32_t)cost;
     }
     queues->served += flow->list != WN_SPARSE ? cost : 0;
 }
 
-/* Add runs of a flow to a job while it has credit, or while no other flow waits. */
+/* Add runs of a flow to a job, as long as the flow has credit or no other flow is waiting. */
 static void serve(wn_queues *queues, wn_flow_queue *flow, job *to, uint64_t now_ns)
 {
     const bool is_alone = !wn_queues_have_sparse(queues) && !wn_queues_have_bulk(queues);
@@ -339,11 +346,11 @@ static void serve(wn_queues *queues, wn_flow_queue *flow, job *to, uint64_t now_
         *to->end = run;
         to->end = &run->next;
     }
-    if (!flow->is_in_job) /* CoDel has dropped its runs, but perhaps only until one did not fit */
+    if (!flow->is_in_job) /* CoDel has dropped every run that was taken, but the flow may have more */
         end_turn(queues, flow);
 }
 
-/* Add the flows of a list to a job, until that is full. */
+/* Add runs from the flows of a list to a job, until the job is full. */
 static void serve_list(wn_queues *queues, wn_flow_list *list, job *to, uint64_t now_ns)
 {
     for (wn_flow_queue *flow; (flow = list->head);) {
@@ -366,7 +373,8 @@ wn_run *wn_queues_take(wn_queues *queues, uint64_t now_ns)
 {
     job taken = {.end = &taken.runs};
     queues->is_interactive = now_ns < queues->interactive_until_ns;
-    /* light and bulk flows take turns, since new flows are light, and there may be no end of them */
+    /* Light and bulk flows get alternate jobs. New flows begin as light, so a steady supply of new flows could
+     * otherwise starve the bulk flows. */
     while (!taken.runs && (wn_queues_have_sparse(queues) || wn_queues_have_bulk(queues))) {
         if (!wn_queues_have_sparse(queues))
             queues->was_light = queues->lists[WN_LIGHT].head && !(queues->was_light && queues->lists[WN_BULK].head);

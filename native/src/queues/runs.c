@@ -1,8 +1,8 @@
-/* runs.c - puts the frames of a batch into runs, by flow, and into another batch when their turn comes.
+/* runs.c - groups the frames of a batch into runs by flow, and later loads the runs of a job into another batch.
  *
- * A frame that waits must not hold a whole batch. So it is copied, unless it fills much of a buffer that the batch has
- * borrowed from the pool. A run ends where coalesce.c would end a super-frame, so that a pause between two runs costs
- * no further write.
+ * A queued frame must not keep a whole batch in use. So the frame is copied, unless its run fills much of a buffer that
+ * the batch has borrowed from the pool; the run then keeps that buffer. A run ends where coalesce.c would end a
+ * super-frame. So a pause between two runs causes no extra write to the port.
  */
 #include "encapsulation/prediction.h"
 #include "encapsulation/stages.h"
@@ -13,16 +13,17 @@
 
 #define RUN_FRAMES_MAX 256u
 #define IP_MAX 65535u
-/* Short frames cost more time than their bytes say. */
+/* Fixed cost of each frame, in bytes. Short frames take more time than their length suggests. */
 #define FRAME_COST 128u
-/* TCP sets PSH at the end of a super-frame. Short segments may all have it, and are better off in one run. */
+/* PSH ends a run only if the run has at least this many bytes. TCP sets PSH at the end of a super-frame, but short
+ * segments may all have PSH, and one run for them is cheaper. */
 #define PUSH_BYTES 8192u
 #define ECN_MASK 3u
 
-typedef struct identity {
+typedef struct flow_id {
     uint32_t hash;
     wn_fragment fragment;
-} identity;
+} flow_id;
 
 static uint64_t mix(uint64_t hash, uint64_t word)
 {
@@ -32,7 +33,8 @@ static uint64_t mix(uint64_t hash, uint64_t word)
 
 static uint32_t finish(uint64_t hash) { return (uint32_t)mix(hash, 0); }
 
-/* In IPv6 the fragment header is the last extension header, as a rule. */
+/* Describe the fragment in a frame. For IPv6, assume that the fragment header is the last extension
+ * header, as usual. */
 static wn_fragment fragment_of(const uint8_t *ip, const uint8_t *l4, const wn_view *view, uint64_t hash)
 {
     const bool is_ip4 = view->ip_version == 4;
@@ -45,27 +47,28 @@ static wn_fragment fragment_of(const uint8_t *ip, const uint8_t *l4, const wn_vi
                          .is_last = !(field & (is_ip4 ? 0x2000u : 1u))};
 }
 
-/* Identify a flow by addresses, protocol and ports, or without IP by its MAC addresses. Only the first fragment of a
- * datagram has the ports; fragments.c gives the others its flow. */
-static identity identify(const wn_frame *frame, const wn_view *view, uint64_t seed)
+/* Identify a frame's flow by addresses, protocol and ports, or by the MAC addresses if it is not IP. Only the first
+ * fragment of a datagram has the ports; fragments.c assigns the later fragments to the same flow. */
+static flow_id flow_id_of(const wn_frame *frame, const wn_view *view, uint64_t seed)
 {
     const uint64_t direction = frame->echo ? (uint64_t)frame->from + 2 : frame->from != WN_FORWARDER_NONE;
     uint64_t hash =
         mix(seed, frame->is_copy ? (uint64_t)frame->to << 48 | (uint64_t)frame->dst_peer << 32 | 1u << 31 : direction);
     if (frame->len < WN_ETH_LEN)
-        return (identity){.hash = finish(hash)};
+        return (flow_id){.hash = finish(hash)};
     if (!view->ip_version)
-        return (identity){.hash = finish(mix(mix(hash, wn_load_u64(frame->data)), wn_get32(frame->data + 8)))};
+        return (flow_id){.hash = finish(mix(mix(hash, wn_load_u64(frame->data)), wn_get32(frame->data + 8)))};
     const uint8_t *ip = frame->data + view->l3_off, *l4 = frame->data + view->l4_off;
     if (view->ip_version == 4)
         hash = mix(hash, wn_load_u64(ip + 12));
     for (uint32_t at = 8; view->ip_version == 6 && at < 40; at += 8)
         hash = mix(hash, wn_load_u64(ip + at));
     const bool is_later = (view->flags & WN_VIEW_LATER) != 0;
-    /* a neighbour's first copy may be a later fragment, whose first one was sent at once */
+    /* Ignore the ports of deferred copies. A neighbour's first copy may be a later fragment, whose first fragment was
+     * sent without being queued. */
     const bool has_ports = (view->l4_proto == IPPROTO_TCP || view->l4_proto == IPPROTO_UDP) && !is_later &&
                            !frame->is_copy && view->l4_off + 4 <= view->l3_off + view->ip_len;
-    identity found = {.hash = finish(mix(hash, (uint64_t)view->l4_proto << 32 | (has_ports ? wn_get32(l4) : 0)))};
+    flow_id found = {.hash = finish(mix(hash, (uint64_t)view->l4_proto << 32 | (has_ports ? wn_get32(l4) : 0)))};
     if (view->flags & WN_VIEW_FRAGMENT)
         found.fragment = fragment_of(ip, l4, view, hash);
     return found;
@@ -95,7 +98,7 @@ static void mark_congestion(const wn_frame *frame)
 
 /* ---- memory ------------------------------------------------------------------------------------------------- */
 
-void wn_runs_lend(wn_queues *queues, wn_batch *batch, uint32_t n_buffers)
+void wn_lend_buffers(wn_queues *queues, wn_batch *batch, uint32_t n_buffers)
 {
     n_buffers = MIN(n_buffers, WN_BUFFERS);
     if (n_buffers > batch->n_buffers)
@@ -103,7 +106,7 @@ void wn_runs_lend(wn_queues *queues, wn_batch *batch, uint32_t n_buffers)
                                                   n_buffers - batch->n_buffers);
 }
 
-void wn_runs_take_back(wn_queues *queues, wn_batch *batch)
+void wn_reclaim_buffers(wn_queues *queues, wn_batch *batch)
 {
     wn_pool_release_many(&queues->pool, batch->buffers, batch->n_buffers);
     batch->n_buffers = 0;
@@ -127,86 +130,86 @@ void wn_run_free(wn_queues *queues, wn_run *run)
 
 static uint32_t room_for(const wn_frame *frame) { return (frame->headroom ? WN_HEADROOM : 0) + frame->len; }
 
-static bool goes_on(const wn_frame *frame)
+static bool is_forwarded(const wn_frame *frame)
 {
     return frame->drop == WN_DROP_NONE && (frame->headroom || frame->deliver || frame->relay || frame->flood);
 }
 
-/* The frames that are to form the next run. */
-typedef struct draft {
+/* The frames that have been collected for the next run. */
+typedef struct run_builder {
     const wn_frame *frames[RUN_FRAMES_MAX];
     uint32_t n_frames;
-    uint32_t bytes;  /* of memory */
-    uint32_t ip_len; /* of the super-frame that they may become */
-    identity flow;
+    uint32_t bytes;  /* memory that the run needs if all frames are copied */
+    uint32_t ip_len; /* IP length of the super-frame that the frames may become */
+    flow_id flow;
     bool is_tcp;
     bool is_ack;
     bool is_ect;
     bool is_complete;
-} draft;
+} run_builder;
 
 static uint32_t payload_of(const wn_frame *frame, const wn_view *view) { return frame->len - view->payload_off; }
 
-static bool continues(const draft *d, const wn_frame *frame, const wn_view *view, identity flow)
+static bool continues(const run_builder *builder, const wn_frame *frame, const wn_view *view, flow_id flow)
 {
-    const wn_fragment *so_far = &d->flow.fragment;
-    return !d->is_complete && flow.hash == d->flow.hash && flow.fragment.part == so_far->part &&
+    const wn_fragment *so_far = &builder->flow.fragment;
+    return !builder->is_complete && flow.hash == builder->flow.hash && flow.fragment.part == so_far->part &&
            flow.fragment.datagram == so_far->datagram && flow.fragment.offset == so_far->end &&
-           frame->headroom == d->frames[0]->headroom && d->ip_len + payload_of(frame, view) <= IP_MAX &&
-           d->bytes + sizeof *frame + room_for(frame) <= WN_BLOCK_MAX;
+           frame->headroom == builder->frames[0]->headroom && builder->ip_len + payload_of(frame, view) <= IP_MAX &&
+           builder->bytes + sizeof *frame + room_for(frame) <= WN_BLOCK_MAX;
 }
 
-static void add(draft *d, const wn_frame *frame, const wn_view *view, identity flow)
+static void add(run_builder *builder, const wn_frame *frame, const wn_view *view, flow_id flow)
 {
-    if (d->n_frames == 0) {
-        d->bytes = sizeof(wn_run);
-        d->ip_len = view->payload_off - view->l3_off;
-        d->flow = flow;
-        d->is_tcp = view->l4_proto == IPPROTO_TCP;
-        d->is_ack = frame->echo || (d->is_tcp && view->payload_off == view->l3_off + view->ip_len);
-        d->is_ect = ecn_of(frame, view) != 0;
+    if (builder->n_frames == 0) {
+        builder->bytes = sizeof(wn_run);
+        builder->ip_len = view->payload_off - view->l3_off;
+        builder->flow = flow;
+        builder->is_tcp = view->l4_proto == IPPROTO_TCP;
+        builder->is_ack = frame->echo || (builder->is_tcp && view->payload_off == view->l3_off + view->ip_len);
+        builder->is_ect = ecn_of(frame, view) != 0;
     }
-    d->flow.fragment.end = flow.fragment.end;
-    d->flow.fragment.is_last = flow.fragment.is_last;
-    d->frames[d->n_frames++] = frame;
-    d->bytes += (uint32_t)sizeof *frame + room_for(frame);
-    d->ip_len += payload_of(frame, view);
+    builder->flow.fragment.end = flow.fragment.end;
+    builder->flow.fragment.is_last = flow.fragment.is_last;
+    builder->frames[builder->n_frames++] = frame;
+    builder->bytes += (uint32_t)sizeof *frame + room_for(frame);
+    builder->ip_len += payload_of(frame, view);
     const bool is_pushed =
         (view->flags & WN_VIEW_L4) && view->l4_proto == IPPROTO_TCP && (frame->data[view->l4_off + 13] & WN_TCP_PSH);
-    d->is_complete = d->n_frames == RUN_FRAMES_MAX || (is_pushed && d->ip_len >= PUSH_BYTES);
+    builder->is_complete = builder->n_frames == RUN_FRAMES_MAX || (is_pushed && builder->ip_len >= PUSH_BYTES);
 }
 
-/* Add the predicted frames after a draft's last one, which has this view, as far as it has room; return their number.
- */
-static uint32_t add_predicted(draft *d, const wn_frame *end, const wn_view *view)
+/* Add the predicted frames that follow the builder's last frame, as many as fit, and return their number. `view` is the
+ * view of that last frame. */
+static uint32_t add_predicted(run_builder *builder, const wn_frame *end, const wn_view *view)
 {
-    const wn_frame *last = d->frames[d->n_frames - 1];
+    const wn_frame *last = builder->frames[builder->n_frames - 1];
     const uint32_t payload = payload_of(last, view), bytes = (uint32_t)sizeof *last + room_for(last);
-    uint32_t count = wn_predicted_after(last, end, RUN_FRAMES_MAX - d->n_frames);
+    uint32_t count = wn_predicted_after(last, end, RUN_FRAMES_MAX - builder->n_frames);
     if (count == 0)
         return 0;
-    count = MIN(count, MIN((IP_MAX - d->ip_len) / payload, (WN_BLOCK_MAX - d->bytes) / bytes));
+    count = MIN(count, MIN((IP_MAX - builder->ip_len) / payload, (WN_BLOCK_MAX - builder->bytes) / bytes));
     for (uint32_t i = 0; i < count; i++)
-        d->frames[d->n_frames + i] = last + 1 + i;
-    d->n_frames += count;
-    d->bytes += count * bytes;
-    d->ip_len += count * payload;
-    d->is_complete = d->n_frames == RUN_FRAMES_MAX;
+        builder->frames[builder->n_frames + i] = last + 1 + i;
+    builder->n_frames += count;
+    builder->bytes += count * bytes;
+    builder->ip_len += count * payload;
+    builder->is_complete = builder->n_frames == RUN_FRAMES_MAX;
     return count;
 }
 
-/* Give a run the buffers that it keeps; return the bytes that need no copy. `kept` gets a bit for the wn_frame.buffer
- * of each. */
-static uint32_t keep_buffers(const draft *d, const wn_batch *batch, wn_run *run, uint32_t *kept)
+/* Give a run a reference to each lent buffer that it keeps, and return the number of bytes that need no copy. For each
+ * such buffer, set the bit with the number wn_frame.buffer in *kept. */
+static uint32_t keep_buffers(const run_builder *builder, const wn_batch *batch, wn_run *run, uint32_t *kept)
 {
     uint32_t kept_bytes = 0, n_kept = 0;
-    for (uint32_t i = 0; i < d->n_frames && n_kept < WN_RUN_BUFFERS;) {
-        const uint8_t buffer = d->frames[i]->buffer;
+    for (uint32_t i = 0; i < builder->n_frames && n_kept < WN_RUN_BUFFERS;) {
+        const uint8_t buffer = builder->frames[i]->buffer;
         uint32_t bytes = 0;
-        for (; i < d->n_frames && d->frames[i]->buffer == buffer; i++)
-            bytes += room_for(d->frames[i]);
+        for (; i < builder->n_frames && builder->frames[i]->buffer == buffer; i++)
+            bytes += room_for(builder->frames[i]);
         if (buffer && bytes >= WN_KEEP_BYTES) {
-            wn_pool_share(run->buffers[n_kept++] = batch->buffers[buffer - 1]);
+            wn_pool_ref(run->buffers[n_kept++] = batch->buffers[buffer - 1]);
             *kept |= 1u << buffer;
             kept_bytes += bytes;
         }
@@ -214,29 +217,29 @@ static uint32_t keep_buffers(const draft *d, const wn_batch *batch, wn_run *run,
     return kept_bytes;
 }
 
-/* Make the run of a draft, append it at `end`, and return the new end. */
-static wn_run **emit(wn_queues *queues, const wn_batch *batch, const draft *d, wn_run **end)
+/* Make a run of the builder's frames, append it to a list at `end`, and return the new end of the list. */
+static wn_run **emit(wn_queues *queues, const wn_batch *batch, const run_builder *builder, wn_run **end)
 {
-    wn_run head = {.hash = d->flow.hash,
-                   .fragment = d->flow.fragment,
-                   .n_frames = (uint16_t)d->n_frames,
+    wn_run head = {.hash = builder->flow.hash,
+                   .fragment = builder->flow.fragment,
+                   .n_frames = (uint16_t)builder->n_frames,
                    .forwarder = WN_FORWARDER_NONE,
-                   .is_received = !d->frames[0]->headroom,
-                   .is_tcp = d->is_tcp,
-                   .is_ack = d->is_ack,
-                   .is_ect = d->is_ect};
+                   .is_received = !builder->frames[0]->headroom,
+                   .is_tcp = builder->is_tcp,
+                   .is_ack = builder->is_ack,
+                   .is_ect = builder->is_ect};
     uint32_t kept = 0, cost = 0;
-    wn_run *run = wn_pool_allocate(&queues->pool, d->bytes - keep_buffers(d, batch, &head, &kept));
+    wn_run *run = wn_pool_allocate(&queues->pool, builder->bytes - keep_buffers(builder, batch, &head, &kept));
     if (!run) {
         release_buffers(queues, &head);
-        wn_count(queues->dp, WN_C_DROP_QUEUE_FULL, d->n_frames);
+        wn_count(queues->dp, WN_C_DROP_QUEUE_FULL, builder->n_frames);
         return end;
     }
     *run = head;
-    uint8_t *at = (uint8_t *)(run->frames + d->n_frames);
-    for (uint32_t i = 0; i < d->n_frames; i++) {
+    uint8_t *at = (uint8_t *)(run->frames + builder->n_frames);
+    for (uint32_t i = 0; i < builder->n_frames; i++) {
         wn_frame *frame = &run->frames[i];
-        *frame = *d->frames[i];
+        *frame = *builder->frames[i];
         cost += frame->len + FRAME_COST;
         if (!(kept >> frame->buffer & 1)) {
             at += room_for(frame);
@@ -251,28 +254,28 @@ static wn_run **emit(wn_queues *queues, const wn_batch *batch, const draft *d, w
 static wn_run *runs_of(wn_queues *queues, const wn_batch *batch, wn_frame *frames, uint32_t n_frames)
 {
     wn_run *runs = NULL, **end = &runs;
-    draft d;
-    d.n_frames = 0;
+    run_builder builder;
+    builder.n_frames = 0;
     for (wn_frame *frame = frames; frame < frames + n_frames; frame++) {
         wn_view view;
-        if (!goes_on(frame))
+        if (!is_forwarded(frame))
             continue;
         wn_frame_parse(frame->data, frame->len, &view);
-        const identity flow = identify(frame, &view, queues->seed);
-        if (d.n_frames && !continues(&d, frame, &view, flow)) {
-            end = emit(queues, batch, &d, end);
-            d.n_frames = 0;
+        const flow_id flow = flow_id_of(frame, &view, queues->seed);
+        if (builder.n_frames && !continues(&builder, frame, &view, flow)) {
+            end = emit(queues, batch, &builder, end);
+            builder.n_frames = 0;
         }
-        /* A frame that continues a run is likely to be coalesced. It is in the cache now, and not when its turn comes.
-         */
-        if (d.n_frames && frame->deliver && !frame->is_verified && wn_can_coalesce(frame, &view))
+        /* A frame that continues a run will probably be coalesced, which needs its checksums verified. Verify them now,
+         * while the frame is still in the CPU cache. */
+        if (builder.n_frames && frame->deliver && !frame->is_verified && wn_can_coalesce(frame, &view))
             frame->is_verified = wn_checksums_right(frame->data, &view);
-        frame->is_predicted = 0; /* if it was, it begins a run */
-        add(&d, frame, &view, flow);
-        frame += add_predicted(&d, frames + n_frames, &view);
+        frame->is_predicted = 0; /* a predicted frame gets here only if it begins a new run */
+        add(&builder, frame, &view, flow);
+        frame += add_predicted(&builder, frames + n_frames, &view);
     }
-    if (d.n_frames)
-        emit(queues, batch, &d, end);
+    if (builder.n_frames)
+        emit(queues, batch, &builder, end);
     return runs;
 }
 
@@ -286,7 +289,7 @@ wn_run *wn_runs_of_copies(wn_queues *queues, const wn_batch *batch)
     return runs_of(queues, batch, batch->copies, batch->n_copies);
 }
 
-void wn_runs_suspect(wn_run *runs)
+void wn_runs_mark_gaps(wn_run *runs)
 {
     for (wn_run *run = runs; run; run = run->next)
         run->may_have_gaps = true;

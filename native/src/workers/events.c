@@ -1,9 +1,9 @@
-/* events.c - passes the events of batches from the workers to Python, which no frame has to wait for. */
+/* events.c - passes the events of the workers' batches to Python through a queue, so that no frame waits for Python. */
 #include <sys/eventfd.h>
 
 #include "workers.h"
 
-/* Send errors come with each job, and must leave room for heartbeats. */
+/* Limit for send errors in the queue. Every job may cause some, and they must leave room for heartbeats. */
 #define ERRORS_MAX (WN_PENDING_EVENTS / 4)
 #define REPEATS_SEARCHED 32u
 
@@ -58,7 +58,7 @@ int wn_workers_take_events(wn_workers *workers, wn_batch *batch)
     if (events->count)
         eventfd_write(events->fd, 1);
     else
-        events->first = 0; /* so that the other pages stay untouched */
+        events->first = 0; /* restart at the beginning, so that the later pages stay untouched */
     pthread_mutex_unlock(&events->lock);
     return (int)batch->n_events;
 }

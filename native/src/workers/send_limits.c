@@ -1,28 +1,32 @@
 /* send_limits.c - keeps the backlog for a slow link in the flow queues, and out of the uplink's qdisc.
  *
- * To that qdisc all datagrams for a neighbour are one flow, so a frame there waits behind all others. As the kernel's
- * byte queue limits do for a NIC, these limits leave the kernel only the bytes that it sends in a few milliseconds.
- * The kernel counts waiting bytes by socket, so a neighbour is limited once it has a link of its own: a stream, or
- * per-peer sockets (io/peer_sockets.c). The shared sockets are never limited: one slow neighbour would stop all.
+ * That qdisc sees all datagrams for a neighbour as one flow, so a frame there waits behind the frames of all other
+ * flows. Like the kernel's byte queue limits (BQL) for a NIC, these limits give the kernel only as many bytes as it
+ * sends in a few milliseconds.
+ *
+ * The kernel counts waiting bytes per socket. So a neighbour can be limited only once it has its own link: a TCP
+ * stream, or per-peer sockets (io/peer_sockets.c). The shared sockets are never limited, because one slow neighbour
+ * would then stop all others.
  */
 #include "io/sockets.h"
 #include "workers.h"
 
-/* Waiting bytes of the shared sockets at which the next neighbour with bulk traffic gets its own. */
+/* When this many bytes wait in the shared sockets, the next neighbour with bulk traffic gets per-peer sockets. */
 #define SHARED_BYTES (256u * 1024u)
 #define LIMIT_MIN (32u * 1024u)
 #define LIMIT_MAX (16u * 1024u * 1024u)
 #define CHECK_BYTES (64u * 1024u)
-/* The limit follows what the link sends in this time, which has to cover a tick and a late wake-up. */
+/* The limit adapts to the bytes that the link sends in this time, which must cover one tick and a late wake-up. */
 #define TARGET_NS 3000000u
 #define TICK_NS 900000u
-/* The flows of a link that has sent nothing for so long get a job, since their route may have changed. */
+/* If a full link has sent nothing for this long, its flows get one more job, since their route may have changed. */
 #define STALLED_NS 250000000u
-/* Neighbours without a limit would take the link from those with one. So if sockets run out, only streams have one. */
-#define OFF_NS 1000000000u
+/* If the per-peer sockets run out, their limits are disabled for this long, and only streams stay limited. Otherwise
+ * the neighbours without a limit would take the uplink's bandwidth from the neighbours with a limit. */
+#define DISABLED_NS 1000000000u
 
-/* Count the bytes that wait for a link. Return false if it has no limit now. */
-static bool measure(wn_workers *workers, uint16_t link, uint64_t now_ns)
+/* Measure the bytes that wait in the kernel or a stream for a link. Return false if the link's limit is disabled. */
+static bool measure_backlog(wn_workers *workers, uint16_t link, uint64_t now_ns)
 {
     wn_datapath *dp = workers->dp;
     wn_send_limit *limit = &workers->limits.links[link];
@@ -34,7 +38,7 @@ static bool measure(wn_workers *workers, uint16_t link, uint64_t now_ns)
     wn_rdunlock(&dp->lock);
     limit->checked_ns = now_ns;
     limit->max_bytes = is_stream ? WN_STREAM_QUEUE_BYTES / 2 : LIMIT_MAX;
-    return is_stream || now_ns >= workers->limits.off_until_ns;
+    return is_stream || now_ns >= workers->limits.disabled_until_ns;
 }
 
 static wn_send_limit *limit_of(wn_workers *workers, uint16_t link)
@@ -49,24 +53,24 @@ static wn_send_limit *limit_of(wn_workers *workers, uint16_t link)
 
 static void check_shared(wn_workers *workers, wn_run *run, uint64_t now_ns)
 {
-    const wn_sockets *shared = &workers->set.sockets;
+    const wn_sockets *shared = &workers->settings.sockets;
     const bool has_pair = __atomic_load_n(&workers->dp->forwarders[run->forwarder].own_pair, __ATOMIC_ACQUIRE);
-    if (has_pair || now_ns < workers->limits.off_until_ns ||
+    if (has_pair || now_ns < workers->limits.disabled_until_ns ||
         wn_socket_waiting(shared->df[run->family]) + wn_socket_waiting(shared->frag[run->family]) <= SHARED_BYTES)
         return;
-    if (wn_peer_socket_give(workers->dp, run->forwarder, run->family, shared) != WN_PEER_SOCKET_GIVEN) {
-        workers->limits.off_until_ns = now_ns + OFF_NS;
+    if (wn_peer_socket_assign(workers->dp, run->forwarder, run->family, shared) != WN_PEER_SOCKET_ASSIGNED) {
+        workers->limits.disabled_until_ns = now_ns + DISABLED_NS;
         return;
     }
-    run->link = (uint16_t)(run->forwarder + 1); /* already the flow's next job is a short one */
+    run->link = (uint16_t)(run->forwarder + 1); /* so that the limit already shortens the flow's next job */
     limit_of(workers, run->link);
 }
 
-static void check_own(wn_workers *workers, uint16_t link, uint64_t now_ns)
+static void check_own_link(wn_workers *workers, uint16_t link, uint64_t now_ns)
 {
     wn_send_limits *limits = &workers->limits;
     wn_send_limit *limit = &limits->links[link];
-    if (!measure(workers, link, now_ns) || limit->waiting <= limit->bytes || limit->is_full)
+    if (!measure_backlog(workers, link, now_ns) || limit->waiting <= limit->bytes || limit->is_full)
         return;
     limit->is_full = true;
     limit->drained_ns = now_ns;
@@ -86,18 +90,19 @@ void wn_send_limits_sent(wn_workers *workers, wn_run *job, uint64_t now_ns)
             continue;
         limit->unchecked = 0;
         if (run->link)
-            check_own(workers, run->link, now_ns);
+            check_own_link(workers, run->link, now_ns);
         else
             check_shared(workers, run, now_ns);
     }
 }
 
-/* Adapt the limit of a full link to what has left it. If it is empty, the link was idle for some time. */
+/* Adapt the limit of a full link to the rate at which it has drained. If the link has drained completely, it was idle
+ * for part of the time, so double the limit. */
 static void adapt(wn_send_limit *limit, uint32_t waiting_before, uint64_t elapsed_ns)
 {
     const uint64_t sent = waiting_before > limit->waiting ? waiting_before - limit->waiting : 0;
-    const uint64_t enough = sent * TARGET_NS / elapsed_ns;
-    const uint64_t bytes = limit->waiting ? (7ull * limit->bytes + enough) / 8 : 2ull * limit->bytes;
+    const uint64_t target_bytes = sent * TARGET_NS / elapsed_ns;
+    const uint64_t bytes = limit->waiting ? (7ull * limit->bytes + target_bytes) / 8 : 2ull * limit->bytes;
     limit->bytes = bytes < LIMIT_MIN ? LIMIT_MIN : bytes > limit->max_bytes ? limit->max_bytes : (uint32_t)bytes;
     if (sent)
         limit->drained_ns = limit->checked_ns;
@@ -108,7 +113,7 @@ static bool stays_full(wn_workers *workers, uint16_t link, uint64_t now_ns)
     wn_send_limit *limit = &workers->limits.links[link];
     if (now_ns >= limit->checked_ns + TICK_NS) {
         const wn_send_limit before = *limit;
-        if (!measure(workers, link, now_ns))
+        if (!measure_backlog(workers, link, now_ns))
             return false;
         adapt(limit, before.waiting, now_ns - before.checked_ns);
     }

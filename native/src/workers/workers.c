@@ -1,15 +1,19 @@
-/* workers.c - the threads that forward frames without Python: which step each takes next, and how many run.
+/* workers.c - the threads that forward frames without Python. This file chooses each thread's next step, and the number
+ * of threads that run.
  *
- * All workers are alike. One either reads a source into the flow queues, or forwards a job from them (steps.c).
- * Reading comes before bulk jobs, so that a backlog forms in the flow queues and not in the kernel's FIFOs.
+ * All workers are alike, and have two kinds of step (steps.c). A worker either reads a source (a socket, the port, a
+ * TAP queue or the TCP streams) into the flow queues, or forwards a job from these queues. Reading has priority over
+ * bulk jobs, so that a backlog forms in the flow queues and not in the kernel's FIFOs.
  *
- * One worker at a time reads a descriptor, but it opens the datagrams after it has let go of it. So a single socket
- * keeps several workers busy, and tickets put their batches back in order.
+ * Only one worker at a time reads a source, but it releases the source before it decrypts the datagrams. So a single
+ * socket can keep several workers busy. Each read gets a ticket, a serial number by which the order is restored.
  *
- * One worker has the lowest latency, since it is still awake when the response to a request arrives. So the others
- * are parked, or not even started, until work waits behind a long step.
+ * A single worker has the lowest latency, because it is still awake when the response to a request arrives. So the
+ * other workers are parked, or not even started, until work has to wait behind a long step.
  *
- * Unlike poll, epoll holds no reference to a socket, so that wn_udp_reopen finds the port free.
+ * The workers use epoll because, unlike poll, it holds no reference to a socket. wn_udp_reopen thus finds
+ * the port free.
+ *
  * Ref: docs/design/datapath.md#workers.
  */
 #include "workers.h"
@@ -23,26 +27,26 @@
 #include <time.h>
 #include <unistd.h>
 
-#define STACK_BYTES (1u << 20) /* musl's default, 128 KiB, is less than wn_coalesce alone takes */
-/* A step with so many bytes takes longer than it takes to wake another worker. */
+#define STACK_BYTES (1u << 20) /* wn_coalesce alone needs more than musl's default of 128 KiB */
+/* A step with at least this many bytes is long: it takes more time than waking another worker. */
 #define LONG_STEP_BYTES (32u * 1024u)
-/* Workers park when none has needed help for so long. */
+/* Idle workers park, except for the last one, when no worker has asked for another for this long. */
 #define PARK_AFTER_NS 5000000u
-/* Busy workers check the descriptors at most so often. */
+/* Minimum interval between two epoll_wait calls of busy workers. */
 #define POLL_NS 30000u
-/* While the queues are full, a worker reads at most so much longer than it forwards. Opening datagrams is most of
- * their cost, so only a part of that time counts. */
+/* While the queues are full, a worker may spend at most READING_MAX_NS more on reading than on forwarding. The time for
+ * reading a socket is divided by SOCKET_READ_DIVISOR, because it includes decryption, the main cost of a datagram. */
 #define READING_MAX_NS 1000000
-#define OPENING_PARTS 3
-/* Reading delays a job at most so long. On a slow host even a thin stream may never leave its source empty. */
+#define SOCKET_READ_DIVISOR 3
+/* Maximum time by which reading may delay a job. On a slow host, even light traffic may never leave a source empty. */
 #define JOB_DUE_NS 2000000u
-/* The number of long jobs is adapted when each has had so much time. */
+/* The number of parallel long jobs is adapted after they have run for this long, times their peak number. */
 #define ADAPT_NS 20000000u
-/* A job takes about so much CPU time. Longer ones cost less for each byte, but a sparse flow may wait for one. */
+/* Target CPU time of a job. Longer jobs cost less per byte, but a sparse flow may have to wait for one job. */
 #define JOB_NS 700000u
 #define UDP_BURST_PAUSE_NS 50000
 #define SEND_LIMIT_TICK_MS 1
-/* The memory of a burst is freed when there was no frame for so long. */
+/* If the pool's free blocks exceed POOL_KEPT_BYTES, they are freed after POOL_KEPT_MS without frames. */
 #define POOL_KEPT_BYTES (512u * 1024u)
 #define POOL_KEPT_MS 1000
 
@@ -57,14 +61,15 @@ static uint64_t read_clock(clockid_t clock)
 
 static uint64_t clock_ns(void) { return read_clock(CLOCK_MONOTONIC); }
 
-/* ---- choosing a step; all with the lock ----------------------------------------------------------------------- */
+/* ---- choosing a step; all functions need the workers' lock ----------------------------------------------------- */
 
 static bool is_readable(const wn_workers *workers, const wn_source *source)
 {
     if (!source->is_ready || source->is_in_use || source->has_failed ||
-        source->next_ticket - source->next_turn == WN_TICKETS)
+        source->next_ticket - source->next_to_queue == WN_TICKETS)
         return false;
-    /* a successor gets the other descriptors with what is in them; the TAP queues end with this process */
+    /* When the workers stop, they still drain the TAP queues, which vanish with this process. The other descriptors may
+     * pass to a successor, together with their contents. */
     if (source->reader.number >= WN_SOURCE_TAP_QUEUES)
         return workers->was_port_empty;
     return !workers->is_stopping;
@@ -87,21 +92,22 @@ static bool has_job(const wn_workers *workers)
            (wn_queues_have_bulk(queues) && workers->jobs.running < workers->jobs.allowed);
 }
 
-/* When the queues are full, frames are read only for others to be dropped. That lets sparse flows through, but has to
- * leave time for forwarding. */
+/* Return true if this worker may read before the next job. While the queues are full, each frame that is read displaces
+ * a queued one. Reading then still lets sparse flows through, but it must leave time for forwarding. */
 static bool may_read(const wn_worker *self, uint64_t now_ns)
 {
-    const wn_queues *queues = self->all->queues;
-    if (!has_job(self->all))
+    const wn_queues *queues = self->workers->queues;
+    if (!has_job(self->workers))
         return true;
-    return !wn_queues_have_sparse(queues) && now_ns < self->all->forwarded_ns + JOB_DUE_NS &&
+    return !wn_queues_have_sparse(queues) && now_ns < self->workers->forwarded_ns + JOB_DUE_NS &&
            (queues->bytes < queues->limit / 4 * 3 || self->reading_ns < READING_MAX_NS);
 }
 
-/* Adapt the length of jobs to the CPU, and their number to the host.
+/* Adapt the size of jobs to the CPU's speed, and the number of parallel jobs to the host's free CPUs.
  *
- * Parallel jobs gain nothing on a host without a free CPU. They only take it from those who consume the frames, and
- * the backlog moves to where no flow goes ahead. So fewer run while they are preempted for much of their time. */
+ * Parallel jobs gain nothing on a host without a free CPU. They take CPU time from the receiving applications, and the
+ * backlog moves to queues without fair queuing. So fewer jobs may run while they are preempted for much of their time.
+ */
 static void adapt_jobs(wn_workers *workers, uint32_t cost, uint64_t elapsed_ns, uint64_t cpu_ns)
 {
     wn_long_jobs *jobs = &workers->jobs;
@@ -119,6 +125,7 @@ static void adapt_jobs(wn_workers *workers, uint32_t cost, uint64_t elapsed_ns, 
     *jobs = (wn_long_jobs){.running = jobs->running, .peak = jobs->running, .allowed = jobs->allowed};
 }
 
+/* Wake a worker that is blocked in epoll_wait, if there is one. */
 static void wake_poller(wn_workers *workers)
 {
     if (workers->n_waiting && !workers->is_waking) {
@@ -129,7 +136,7 @@ static void wake_poller(wn_workers *workers)
 
 static bool start_thread(wn_workers *workers);
 
-/* Get another worker for what waits, before a long step. */
+/* Before a long step, get another worker for the remaining work: wake one from epoll_wait, unpark one, or start one. */
 static void wake_worker(wn_workers *workers, uint64_t now_ns)
 {
     if (workers->is_stopping || (!has_job(workers) && !next_source(workers)))
@@ -144,13 +151,13 @@ static void wake_worker(wn_workers *workers, uint64_t now_ns)
     } else if (start_thread(workers)) {
         eventfd_write(workers->events.fd, 1);
     } else {
-        workers->limit = workers->n_threads; /* until it is set again */
+        workers->limit = workers->n_threads; /* start no more threads until the limit is set again */
     }
 }
 
-/* ---- the steps, which release the lock meanwhile -------------------------------------------------------------- */
+/* ---- the steps, which release the workers' lock while they work ------------------------------------------------ */
 
-static void fail(wn_workers *workers, wn_source *source, int err)
+static void fail_source(wn_workers *workers, wn_source *source, int err)
 {
     source->has_failed = true;
     source->err = err;
@@ -159,21 +166,21 @@ static void fail(wn_workers *workers, wn_source *source, int err)
     eventfd_write(workers->events.fd, 1);
 }
 
-static void queue_in_turn(wn_workers *workers, wn_source *source, uint32_t ticket, wn_run *runs, uint64_t now_ns)
+static void queue_in_order(wn_workers *workers, wn_source *source, uint32_t ticket, wn_run *runs, uint64_t now_ns)
 {
-    source->early[ticket % WN_TICKETS] = runs;
-    source->is_early |= 1ull << ticket % WN_TICKETS;
-    for (; source->is_early >> source->next_turn % WN_TICKETS & 1; source->next_turn++) {
-        source->is_early &= ~(1ull << source->next_turn % WN_TICKETS);
-        wn_queues_add(workers->queues, source->early[source->next_turn % WN_TICKETS], now_ns);
+    source->pending[ticket % WN_TICKETS] = runs;
+    source->pending_mask |= 1ull << ticket % WN_TICKETS;
+    for (; source->pending_mask >> source->next_to_queue % WN_TICKETS & 1; source->next_to_queue++) {
+        source->pending_mask &= ~(1ull << source->next_to_queue % WN_TICKETS);
+        wn_queues_add(workers->queues, source->pending[source->next_to_queue % WN_TICKETS], now_ns);
     }
-    if (source->reader.number == WN_SOURCE_PORT && !source->is_ready && source->next_turn == source->next_ticket)
+    if (source->reader.number == WN_SOURCE_PORT && !source->is_ready && source->next_to_queue == source->next_ticket)
         workers->was_port_empty = true;
 }
 
 static void read_source(wn_worker *self, wn_source *source, uint64_t now_ns)
 {
-    wn_workers *workers = self->all;
+    wn_workers *workers = self->workers;
     const uint32_t ticket = source->next_ticket++;
     workers->last_source = (uint32_t)source->reader.number;
     source->is_in_use = true;
@@ -184,7 +191,7 @@ static void read_source(wn_worker *self, wn_source *source, uint64_t now_ns)
     source->is_in_use = false;
     source->is_ready |= !self->batch->is_drained;
     if (bytes < 0)
-        fail(workers, source, self->batch->err);
+        fail_source(workers, source, self->batch->err);
     if (bytes >= (int)LONG_STEP_BYTES)
         wake_worker(workers, now_ns);
     wn_run *runs = NULL;
@@ -193,13 +200,13 @@ static void read_source(wn_worker *self, wn_source *source, uint64_t now_ns)
         runs = wn_step_classify(self, now_ns);
         pthread_mutex_lock(&workers->lock);
     }
-    wn_runs_take_back(workers->queues, self->batch);
-    queue_in_turn(workers, source, ticket, runs, now_ns);
+    wn_reclaim_buffers(workers->queues, self->batch);
+    queue_in_order(workers, source, ticket, runs, now_ns);
 }
 
 static void forward_job(wn_worker *self, uint64_t now_ns)
 {
-    wn_workers *workers = self->all;
+    wn_workers *workers = self->workers;
     wn_run *job = wn_queues_take(workers->queues, now_ns);
     uint32_t cost = 0;
     if (!job)
@@ -213,7 +220,8 @@ static void forward_job(wn_worker *self, uint64_t now_ns)
     if (is_long)
         wake_worker(workers, now_ns);
     pthread_mutex_unlock(&workers->lock);
-    wn_rdlock(&workers->dp->step_lock); /* first, since a hold says nothing about free CPUs */
+    /* Take the lock before reading the clock, so that the wait for a writer does not count as preemption. */
+    wn_rdlock(&workers->dp->step_lock);
     const uint64_t start_ns = clock_ns();
     uint64_t cpu_ns = is_long ? read_clock(CLOCK_THREAD_CPUTIME_ID) : 0;
     wn_run *copies = wn_step_forward(self, job, start_ns);
@@ -230,7 +238,7 @@ static void forward_job(wn_worker *self, uint64_t now_ns)
     wn_queues_finish(workers->queues, job);
 }
 
-/* Note the sources that have become readable; return false if the time ran out. */
+/* Wait for readable sources, and mark them as ready. Return false on a time-out. */
 static bool poll_sources(wn_workers *workers, int timeout_ms)
 {
     struct epoll_event ready[WN_SOURCES + 1];
@@ -251,7 +259,7 @@ static bool poll_sources(wn_workers *workers, int timeout_ms)
 
 static void park(wn_workers *workers)
 {
-    /* a worker that waits without a timeout has to take over what is left */
+    /* Another worker may be waiting without a time-out. Wake it to take over the full links or the remaining work. */
     if (workers->limits.n_full || workers->n_awake > workers->limit)
         wake_poller(workers);
     workers->n_awake--;
@@ -262,9 +270,10 @@ static void park(wn_workers *workers)
 
 static void wait_for_work(wn_worker *self)
 {
-    wn_workers *workers = self->all;
+    wn_workers *workers = self->workers;
     wn_pool *pool = &workers->queues->pool;
-    /* the sender of a flood pays for each wake-up, so the worker pauses, and finds more frames at once */
+    /* The sender of a UDP burst pays for each wake-up of this thread. So sleep briefly, and then read more
+     * frames at once. */
     if (self->saw_udp_burst) {
         self->saw_udp_burst = false;
         pthread_mutex_unlock(&workers->lock);
@@ -278,7 +287,8 @@ static void wait_for_work(wn_worker *self)
     }
 }
 
-/* Return true if frames may have arrived that no worker knows of, and that have to go ahead of the next step. */
+/* Return true if the sources must be polled before the next step. No worker is waiting in epoll_wait, so frames that
+ * should precede this step may have arrived unnoticed. */
 static bool must_poll(const wn_workers *workers, const wn_source *next, uint64_t now_ns)
 {
     const wn_queues *queues = workers->queues;
@@ -298,16 +308,16 @@ static void add_reading(wn_worker *self, int64_t ns)
     self->reading_ns = sum < 0 ? 0 : sum > 2 * READING_MAX_NS ? 2 * READING_MAX_NS : sum;
 }
 
-static void *work(void *argument)
+static void *run_worker(void *argument)
 {
     wn_worker *self = argument;
-    wn_workers *workers = self->all;
+    wn_workers *workers = self->workers;
     pthread_mutex_lock(&workers->lock);
     for (uint64_t now_ns = clock_ns();;) {
         wn_send_limits_poll(workers, now_ns);
         wn_source *source = may_read(self, now_ns) ? next_source(workers) : NULL;
         const bool has_step = source || has_job(workers);
-        int64_t reading_parts = 0;
+        int64_t reading_divisor = 0;
         if (workers->is_stopping && !has_step)
             break;
         if (must_park(workers, has_step, now_ns)) {
@@ -318,28 +328,28 @@ static void *work(void *argument)
             poll_sources(workers, 0);
         } else if (source) {
             read_source(self, source, now_ns);
-            reading_parts = source->reader.number < WN_FAMILIES ? OPENING_PARTS : 1;
+            reading_divisor = source->reader.number < WN_FAMILIES ? SOCKET_READ_DIVISOR : 1;
         } else {
             forward_job(self, now_ns);
-            reading_parts = -1;
+            reading_divisor = -1;
         }
         const uint64_t start_ns = now_ns;
         now_ns = clock_ns();
-        if (reading_parts)
-            add_reading(self, (int64_t)(now_ns - start_ns) / reading_parts);
+        if (reading_divisor)
+            add_reading(self, (int64_t)(now_ns - start_ns) / reading_divisor);
     }
     wake_poller(workers);
     pthread_mutex_unlock(&workers->lock);
     return NULL;
 }
 
-/* ---- start and end -------------------------------------------------------------------------------------------- */
+/* ---- starting and stopping ------------------------------------------------------------------------------------- */
 
-/* Start a thread that takes no signals, which are Python's. False: errno has the reason. */
+/* Start a worker thread with all signals blocked, since Python handles them. On failure, return false and set errno. */
 static bool start_thread(wn_workers *workers)
 {
     wn_worker *self = &workers->threads[workers->n_threads];
-    *self = (wn_worker){.all = workers, .batch = wn_batch_new()};
+    *self = (wn_worker){.workers = workers, .batch = wn_batch_new()};
     if (!self->batch)
         return false;
     self->batch->defers = true;
@@ -349,7 +359,7 @@ static bool start_thread(wn_workers *workers)
     pthread_attr_setstacksize(&attributes, STACK_BYTES);
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
-    const int err = pthread_create(&self->thread, &attributes, work, self);
+    const int err = pthread_create(&self->thread, &attributes, run_worker, self);
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     pthread_attr_destroy(&attributes);
     if (err) {
@@ -363,7 +373,8 @@ static bool start_thread(wn_workers *workers)
     return true;
 }
 
-/* Edge-triggered, since a source that one worker is reading would keep all others from waiting. */
+/* Add a descriptor to the epoll set. It is edge-triggered; otherwise a source that one worker is still reading would
+ * wake all other workers. */
 static bool watch(wn_workers *workers, int fd, uint32_t number)
 {
     struct epoll_event event = {.events = EPOLLIN | EPOLLET, .data.u32 = number};
@@ -379,7 +390,7 @@ static void add_source(wn_workers *workers, int fd)
     if (fd < 0 && number < WN_FAMILIES) /* the family is not in use */
         return;
     if (!watch(workers, fd, number))
-        fail(workers, source, errno);
+        fail_source(workers, source, errno);
 }
 
 wn_workers *wn_workers_start(wn_datapath *dp, const wn_workers_settings *settings)
@@ -388,10 +399,10 @@ wn_workers *wn_workers_start(wn_datapath *dp, const wn_workers_settings *setting
     if (!workers)
         return NULL;
     uint64_t seed = 0;
-    if (getrandom(&seed, sizeof seed, GRND_NONBLOCK) < 0) /* early in a boot */
+    if (getrandom(&seed, sizeof seed, GRND_NONBLOCK) < 0) /* the kernel lacks entropy early in a boot */
         seed = clock_ns();
     workers->dp = dp;
-    workers->set = *settings;
+    workers->settings = *settings;
     workers->jobs.allowed = WN_WORKERS_MAX;
     pthread_mutex_init(&workers->lock, NULL);
     pthread_mutex_init(&workers->events.lock, NULL);
@@ -452,7 +463,7 @@ void wn_workers_resume(wn_workers *workers, int number)
     if (source->has_failed) {
         source->has_failed = false;
         if (!watch(workers, source->reader.fd, (uint32_t)number))
-            fail(workers, source, errno);
+            fail_source(workers, source, errno);
     }
     pthread_mutex_unlock(&workers->lock);
 }

@@ -1,62 +1,65 @@
-/* workers.h - the layout of the workers' state, and the functions that the files of this directory share. */
+/* workers.h - the state of the workers, and the functions that the files of this directory share.
+ *
+ * workers.c explains sources, steps and tickets. queues/queues.h explains runs, jobs and links.
+ */
 #ifndef WN_WORKERS_H
 #define WN_WORKERS_H
 
 #include "queues/queues.h"
 
-/* Batches of one source that may be read before an earlier one is queued. They hold half of the datagrams that the
- * replay window has room for, so a worker that is preempted finds its own still valid. */
+/* Maximum number of batches from one source that have been read but not yet queued. Together they hold at most half a
+ * replay window of datagrams. So a preempted worker's datagrams are still within the window when it continues. */
 #define WN_TICKETS 64u
 _Static_assert(WN_TICKETS * WN_DGRAMS * WN_GRO_MAX <= 1u << (WN_WINDOW_BITS - 1), "the replay window is too small");
 #define WN_PENDING_EVENTS 8192u
 
-/* What one worker at a time keeps about the descriptor that it reads; steps.c. */
+/* The state for reading one descriptor, which only one worker uses at a time; see steps.c. */
 typedef struct wn_reader {
     int number; /* WN_SOURCE_ */
     int fd;
-    uint32_t max_frames; /* frames or receive slots of the next read */
-    /* A bit for each of the last reads that had a long frame or GRO batch. While there is one, the next reads go into
-     * buffers that their runs can keep: the short rest of a super-frame, or an acknowledgement, does not end a stream.
-     */
+    uint32_t max_frames; /* limit on the frames or receive slots of the next read */
+    /* A bit for each of the last eight reads that returned a long frame or GRO batch. While any bit is set, reads go
+     * into lent buffers, which the runs can keep without a copy. With this history, a short read, such as an
+     * acknowledgement or the tail of a super-frame, does not count as the end of bulk traffic. */
     uint8_t long_reads;
-    uint64_t last_ns;        /* of the last read */
-    uint64_t backlog_ns;     /* time of reading since the descriptor was last empty */
-    uint64_t shed_until_ns;  /* it was overloaded lately */
-    uint64_t backlog_frames; /* of a port, since it was last empty */
+    uint64_t last_ns;        /* time of the last read */
+    uint64_t backlog_ns;     /* time spent reading since the descriptor was last empty */
+    uint64_t shed_until_ns;  /* the socket counts as overloaded until this time */
+    uint64_t backlog_frames; /* number of frames read from a port since it was last empty */
 } wn_reader;
 
 typedef struct wn_source {
     wn_reader reader;
-    bool is_ready;  /* it may have something to read */
-    bool is_in_use; /* a worker reads it */
+    bool is_ready;  /* the descriptor may have something to read */
+    bool is_in_use; /* a worker is reading the descriptor */
     bool has_failed;
-    int err; /* of the failure, until Python takes it */
-    /* Batches are numbered as they are read, and queued in this order. */
+    int err; /* errno of the failure, until Python takes it */
+    /* Each read gets a ticket number, and the runs of the reads are queued in the order of the tickets. */
     uint32_t next_ticket;
-    uint32_t next_turn;
-    uint64_t is_early; /* a bit for each ticket whose runs wait for their turn */
-    wn_run *early[WN_TICKETS];
+    uint32_t next_to_queue;
+    uint64_t pending_mask; /* a bit for each ticket whose runs wait in `pending` for an earlier ticket */
+    wn_run *pending[WN_TICKETS];
 } wn_source;
 
-/* The limit on the bytes that wait in a stream or in per-peer sockets; send_limits.c. */
+/* The limit on the bytes that may wait in a stream or in per-peer sockets; see send_limits.c. */
 typedef struct wn_send_limit {
     uint32_t bytes;
-    uint32_t max_bytes; /* that `bytes` may become */
-    uint32_t unchecked; /* sent since the last check */
-    uint32_t waiting;   /* at the last check */
+    uint32_t max_bytes; /* upper bound of `bytes` */
+    uint32_t unchecked; /* bytes sent since the last check */
+    uint32_t waiting;   /* bytes that were waiting at the last check */
     uint64_t checked_ns;
-    uint64_t drained_ns; /* when bytes last left it, or it became full */
+    uint64_t drained_ns; /* when the link last sent some of its backlog, or became full */
     bool is_full;
 } wn_send_limit;
 
 typedef struct wn_send_limits {
-    uint64_t off_until_ns; /* for per-peer sockets */
+    uint64_t disabled_until_ns; /* until this time, per-peer sockets have no limit */
     uint32_t n_full;
     uint16_t full[WN_LINKS];
-    wn_send_limit links[WN_LINKS]; /* 0: the shared sockets */
+    wn_send_limit links[WN_LINKS]; /* index 0 is for the shared sockets */
 } wn_send_limits;
 
-/* Events that wait for Python; events.c. */
+/* The ring buffer of events that wait for Python; see events.c. */
 typedef struct wn_events {
     pthread_mutex_t lock;
     int fd; /* eventfd */
@@ -65,7 +68,7 @@ typedef struct wn_events {
     wn_event items[WN_PENDING_EVENTS];
 } wn_events;
 
-/* The jobs with bulk frames that are in progress, and how they have fared lately. */
+/* The number of long jobs in progress, and the cost and duration of the recent ones; see adapt_jobs in workers.c. */
 typedef struct wn_long_jobs {
     uint32_t running;
     uint32_t peak;
@@ -76,21 +79,21 @@ typedef struct wn_long_jobs {
 } wn_long_jobs;
 
 typedef struct wn_worker {
-    wn_workers *all;
+    wn_workers *workers;
     pthread_t thread;
     wn_batch *batch;
-    int64_t reading_ns; /* how much longer it has read than forwarded, lately */
+    int64_t reading_ns; /* the time that this worker has recently spent reading, minus the time spent forwarding */
     bool saw_udp_burst;
-    bool may_have_gaps; /* frames between those of its last read may have been lost */
+    bool may_have_gaps; /* the kernel may have dropped frames between the frames of this worker's last read */
 } wn_worker;
 
 struct wn_workers {
     wn_datapath *dp;
-    wn_workers_settings set;
+    wn_workers_settings settings;
     int epoll;
     int wake_fd;
     wn_events events;
-    pthread_mutex_t lock; /* protects all that follows; never taken before the datapath's gate */
+    pthread_mutex_t lock; /* protects all fields below; never wait for wn_datapath.step_lock while holding it */
     pthread_cond_t unparked;
     wn_queues *queues;
     wn_long_jobs jobs;
@@ -100,33 +103,35 @@ struct wn_workers {
     uint32_t limit;
     uint32_t n_threads;
     uint32_t n_joined;
-    uint32_t n_awake;   /* not parked */
-    uint32_t n_waiting; /* awake, and in epoll_wait */
-    uint32_t n_wakeups; /* parked workers that may go on */
+    uint32_t n_awake;   /* workers that are not parked */
+    uint32_t n_waiting; /* awake workers that are blocked in epoll_wait */
+    uint32_t n_wakeups; /* number of parked workers that may resume */
     uint64_t polled_ns;
-    uint64_t woken_ns;
+    uint64_t woken_ns;     /* when a worker last asked for another worker */
     uint64_t forwarded_ns; /* when the last job ended */
-    bool is_waking;        /* wake_fd was written, and no worker has noticed yet */
+    bool is_waking;        /* wake_fd has been written, and no worker has seen that yet */
     bool was_port_empty;
     bool is_stopping;
     wn_worker threads[WN_WORKERS_MAX];
     wn_send_limits limits;
 };
 
-/* steps.c, without the lock. Fill the worker's batch from a source; return the bytes read, or WN_ERR_SYSCALL. */
+/* steps.c; called without the workers' lock. Fill the worker's batch from a source. Return the number of bytes
+ * read, or WN_ERR_SYSCALL. */
 int wn_step_read(wn_worker *self, wn_reader *from, uint64_t now_ns);
-/* Return the runs of what was read. */
+/* Open and decapsulate the worker's batch if it has datagrams, and return its frames as runs. */
 wn_run *wn_step_classify(wn_worker *self, uint64_t now_ns);
-/* Inside the gate: deliver and send the frames of a job, and note the forwarder and the link of each run. Return the
- * copies that have to wait for a link. */
+/* Deliver and send the frames of a job, and record the forwarder and the link of each run. Return the copies of frames
+ * that have to wait for their link. The caller holds wn_datapath.step_lock for reading. */
 wn_run *wn_step_forward(wn_worker *self, wn_run *job, uint64_t now_ns);
 
-/* send_limits.c, with the lock. Account for a job that was sent. */
+/* send_limits.c; called with the workers' lock. Count a sent job against its links, and throttle those
+ * that are full. */
 void wn_send_limits_sent(wn_workers *workers, wn_run *job, uint64_t now_ns);
-/* Let the flows of links that have drained go on; those of all links when the workers stop. */
+/* Resume the flows of the links that have drained. When the workers stop, resume the flows of all links. */
 void wn_send_limits_poll(wn_workers *workers, uint64_t now_ns);
 
-/* events.c. Move the events of a batch to those for Python. */
+/* events.c. Move the events of a batch to the queue for Python. */
 void wn_events_add(wn_workers *workers, wn_batch *batch);
 
 #endif

@@ -57,7 +57,7 @@ class Queues:
             assert put_captured(self._batch, frame) == lib.WN_OK
         runs = lib.wn_runs_copy(self.c, self._batch.c)
         if suspect:
-            lib.wn_runs_suspect(runs)
+            lib.wn_runs_mark_gaps(runs)
         lib.wn_queues_add(self.c, runs, self.now_ns)
 
     def take(self) -> tuple[Any, list[bytes]]:
