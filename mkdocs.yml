@@ -87,6 +87,7 @@ nav:
       - reference/cni.md
       - reference/policy.md
       - reference/host.md
+      - reference/protocol-limits.md
       - reference/compatibility.md
       - reference/glossary.md
   - Internals:
@@ -95,6 +96,7 @@ nav:
           - design/datapath.md
           - design/flow-cache.md
           - design/cluster.md
+          - design/supervision.md
       - Protocols:
           - protocol/mesh.md
           - protocol/members.md

@@ -114,7 +114,7 @@ _HOST = {
             at_first=HARMLESS,
         ),
     ),
-    "a start that is late, or lacks the network's range and port": (
+    "the node starts slowly, after a long absence, or without the options for range and port": (
         Fault("slow-start", host.slow_start, HARMLESS),
         Fault("long-absence", host.long_absence, HARMLESS),
         Fault("options-left-out", host.options_left_out, HARMLESS, on_first_host=True, daily=False),
@@ -145,7 +145,7 @@ _PROCESSES = {
             restart=None,
         ),
     ),
-    "control stays down, or ends at each start": (
+    "control stays down, or exits at each start": (
         Fault(
             "control-stays-down",
             processes.control_stays_down,
@@ -265,7 +265,7 @@ _NETWORK = {
     "a VPN's default route": (
         Fault("vpn-default-route", partial(network.vpn_routes, "0.0.0.0/1 128.0.0.0/1"), HARMLESS),
     ),
-    "a route around the range, such as 10.0.0.0/8": (
+    "a route that is wider than the range, such as 10.0.0.0/8": (
         Fault(
             "vpn-wide-route",
             partial(network.vpn_routes, "10.0.0.0/8"),
@@ -280,7 +280,7 @@ _NETWORK = {
             daily=False,
         ),
     ),
-    "a routing rule takes the host's route to its containers": (
+    "a routing rule diverts the host's packets to its containers": (
         Fault(
             "vpn-rule-for-containers",
             network.vpn_rule_for_containers,
@@ -288,7 +288,7 @@ _NETWORK = {
             stops=(HOST, OUTBOUND, NAMES),
         ),
     ),
-    "a route or a routing rule takes the route to a peer": (
+    "a route or a routing rule diverts the packets to a peer": (
         Fault(
             "vpn-route-to-peer",
             network.vpn_route_to_peer,
@@ -326,7 +326,7 @@ _NETWORK = {
             restart=None,
         ),
     ),
-    "an MTU black hole, afterwards": (
+    "an MTU black hole, after the node has found it": (
         Fault("mtu-black-hole-found", network.found_mtu_black_hole, HARMLESS),
     ),
 }

@@ -7,7 +7,7 @@ Later imports read the file at its path while that is the same file, and the map
 
 Installers replace a file by a new one. A file that is overwritten in place is not protected.
 
-Source of truth: docs/operate/service.md#when-the-files-are-replaced.
+Source of truth: docs/design/supervision.md#pinned-files.
 """
 
 # os.path, because pathlib would take longer than the system calls

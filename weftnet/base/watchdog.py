@@ -3,7 +3,7 @@
 The loop sends ``WATCHDOG=1`` to the supervisor, or to systemd. Silence alone is no hang, since a
 restart would only add to the load of a starved host. :class:`Stall` decides which time counts.
 
-Source of truth: docs/operate/service.md#when-a-process-hangs.
+Source of truth: docs/design/supervision.md#hangs.
 """
 
 from __future__ import annotations
