@@ -1,9 +1,10 @@
-"""Repair of the bridge and its port while the router runs.
+"""Repairs the bridge and the router's port on it while the router runs.
 
-The kernel reports on a netlink socket each change of a link other than a container's port, and each
-IPv6 router advertisement that it accepted. Then a worker thread checks and repairs the whole
-layout. A changed sysctl is not reported, so the check also runs twice a minute. A port that was
-deleted is created again and handed to the pipelines.
+A netlink socket reports each change of a link, except the changes of containers' ports. It also
+reports each IPv6 router advertisement that the kernel has accepted. After such an event, a thread
+checks the whole layout and repairs it. The kernel does not report a changed sysctl, so the check
+also runs twice a minute. If the router's port was deleted, it is created again and given to the
+pipelines.
 """
 
 from __future__ import annotations
@@ -43,9 +44,10 @@ log = logging.getLogger(__name__)
 
 #: Netlink groups: links, IPv6 routes, advertised prefixes.
 _GROUPS: Final = uapi.RTMGRP_LINK | uapi.RTMGRP_IPV6_ROUTE | uapi.RTMGRP_IPV6_PREFIX
-#: Offset in a netlink message of the protocol that made a route.
+#: The offset of ``rtm_protocol`` in a netlink route message.
 _PROTOCOL: Final = 21
-#: Passes only routes from router advertisements, since others may be very many.
+#: Of the route events, the socket filter passes only those from router advertisements, because a
+#: host may have very many others.
 _FILTER: Final = (
     *WITHOUT_PORTS,
     socket_filter.load_byte(TYPE_AT),
@@ -63,7 +65,7 @@ _CHECK_INTERVAL_S: Final = 30.0
 
 
 def open_port(layout: BridgeLayout, buffer_bytes: int) -> FramePort:
-    """Open the router's end of the port, after creating bridge and port. Blocking.
+    """Create the bridge and the router's port on it, and return the opened port. Blocking.
 
     Raises:
         CaptureError: the port cannot be opened; devices created for it are removed again.
@@ -78,7 +80,7 @@ def open_port(layout: BridgeLayout, buffer_bytes: int) -> FramePort:
         except PlatformError:
             remove_pair_if_new(layout, made)
             raise
-    # first, since it fails without any change while another router runs
+    # Open the TAP first. If another router is running, this fails before anything is changed.
     port = open_tap(layout.port)
     try:
         ensure_bridge(layout)
@@ -90,7 +92,11 @@ def open_port(layout: BridgeLayout, buffer_bytes: int) -> FramePort:
 
 
 class BridgeRepair:
-    """Watches the host's links and repairs the layout. One per router."""
+    """Watches the host's links, and restores the bridge and the router's port to ``layout``.
+
+    ``rewatch`` is called after each check, so that the readers register their descriptors again.
+    ``on_repair`` is called with a description of each repair, and the number of repairs so far.
+    """
 
     def __init__(
         self,
@@ -106,7 +112,7 @@ class BridgeRepair:
         self._buffer_bytes = buffer_bytes
         self._on_repair = on_repair
         self._rewatch = rewatch
-        #: Repairs the router's other devices in the worker thread; returns what it changed.
+        #: Repairs the router's other devices, and returns what it changed. It runs in a thread.
         self._repair_more = repair_more
         self._index = index_of(layout.port)
         self._bridge_index = index_of(layout.bridge)
@@ -125,18 +131,18 @@ class BridgeRepair:
         self._checks.request()
 
     async def run(self) -> None:
-        """Watch until cancelled."""
+        """Watch and repair until cancelled."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(keep_running, "watch its bridge", self._listen)
             await self._checks.run()
 
     async def _listen(self) -> None:
         with EventSocket(socket.NETLINK_ROUTE, _GROUPS, program=_FILTER) as links:
-            self.request_check()  # for changes before the socket was bound
+            self.request_check()  # A change before the socket was bound has caused no event.
             while True:
                 await wait_readable(links.fileno())
                 _, lost = links.take()
-                if lost:  # lost events need a check too
+                if lost:  # The check below also covers the lost events.
                     log.debug("link events lost", extra=kv(err=os.strerror(errno.ENOBUFS)))
                 self.request_check()
 
@@ -154,7 +160,7 @@ class BridgeRepair:
 
     def _repair_blocking(self) -> list[str]:
         changed: list[str] = []
-        # a renamed device gets its name back: a new bridge would have no containers
+        # Give a renamed device its name back. A new bridge would not have the containers' ports.
         for name, index in (
             (self.layout.bridge, self._bridge_index),
             (self.layout.port, self._index),
@@ -163,7 +169,7 @@ class BridgeRepair:
                 changed += restore_name(name, index)
         changed += ensure_bridge(self.layout)
         self._bridge_index = index_of(self.layout.bridge)
-        # compare indices, since another device may have taken the name
+        # Compare indices, since another device may have taken the port's name.
         if self._index and index_of(self.layout.port) == self._index:
             return changed + ensure_port(self.layout)
         old = self._port_ref.port

@@ -1,12 +1,13 @@
-"""The router's part of limited floods: the shell between control and ``native/src/floods``.
+"""The router's part of limiting floods: it connects control with ``native/src/floods``.
 
-Settings go in, listeners and claimed addresses come out. Nothing here runs for a frame: C reports
-only changes, and is asked at most every 50 ms.
+Control's settings and its table of receivers go to the C code. The multicast listeners and the
+claimed addresses that the C code has snooped go to control. Nothing here runs for each frame: the
+C code reports only changes, and is polled at most every 50 ms.
 
-The router learns its own bridge's listeners by an IGMP and an MLD query. Both queries lose the
-election against any real querier: that of IGMP comes from 0.0.0.0, which does not take part (RFC
-4541 §2.1.1), and that of MLD from the highest link-local address. They are of the latest versions,
-so no listener changes to an older one.
+The router finds the multicast listeners on its own bridge with an IGMP query and an MLD query. Both
+are built to lose the querier election against any real querier. The IGMP query comes from 0.0.0.0,
+which takes no part in the election (RFC 4541 §2.1.1), and the MLD query comes from the highest
+link-local address. They use IGMPv3 and MLDv2, so that no listener falls back to an older version.
 
 Ref: RFC 3376 §4.1; RFC 3810 §5.1; docs/protocol/floods.md#queries.
 """
@@ -35,11 +36,13 @@ from weftnet.contract.ipc import AddressesClaimed, FloodSettings, FloodUpdate, L
 from weftnet.native.datapath import VNET_LEN, Datapath
 from weftnet.native.floods import FloodTable, Snooped
 
-#: Time between rounds, and the shortest pause before a round that a leave has caused.
+#: Interval between two rounds of queries (see :class:`Querier`).
 INTERVAL_S: Final = 125
+#: Minimum pause between a round and an early round that a listener's leave has caused.
 PAUSE_S: Final = 5.0
-#: Time that listeners have for a response, and from a query to the next step.
+#: The Max Response Time of our queries.
 RESPONSE_S: Final = 1
+#: Time from a query to the next step of its round.
 STEP_S: Final = 1.5
 _ROBUSTNESS: Final = 2
 _SOURCE_MAC: Final = b"\x02weft\0"
@@ -80,42 +83,46 @@ def mld_query() -> bytes:
 
 
 class Step(Enum):
-    """A step of a round."""
+    """A step in a round of the :class:`Querier`."""
 
     QUERY = "send the queries"
     SWEEP = "remove the memberships that have ended"
 
 
 class Querier:
-    """The schedule of rounds: two queries, then a sweep. It begins stopped."""
+    """The schedule of multicast queries. It is stopped until :meth:`start` is called.
+
+    A *round* consists of two queries and then a *sweep*, which removes the memberships that no
+    listener has confirmed.
+    """
 
     def __init__(self) -> None:
-        #: Time of the next step.
+        #: The time of the next step.
         self.deadline = math.inf
-        #: Time of the latest round's first query.
+        #: The time of the latest round's first query.
         self.queried_at = -math.inf
-        #: True once every listener has had its chance to respond.
+        #: True once a round has finished, so that every listener has had the chance to respond.
         self.has_learned = False
         self._queries = 0
 
     def start(self, now: float) -> None:
-        """Begin with a round, unless rounds are running."""
+        """Start the first round, unless rounds are already running."""
         if self.deadline == math.inf:
             self.deadline = max(now, self.queried_at + STEP_S)
 
     def stop(self) -> None:
-        """End the rounds; what was learned is no longer complete."""
+        """Stop the rounds. The list of listeners then no longer counts as complete."""
         self.deadline, self.has_learned, self._queries = math.inf, False, 0
 
     def listener_left(self, now: float) -> None:
-        """Begin the next round early."""
+        """Begin the next round early, to find out whether the group has other listeners."""
         if not self._queries and self.deadline != math.inf:
-            # the data path counts whole seconds, and the round must begin after the leave
+            # The round must begin after the leave, and the data path counts in whole seconds.
             earliest = max(now + 1, self.queried_at + _ROBUSTNESS * STEP_S + PAUSE_S)
             self.deadline = min(self.deadline, earliest)
 
     def poll(self, now: float) -> Step | None:
-        """Return the step that is due."""
+        """Return the step that is due and advance the schedule; return None if none is due."""
         if now < self.deadline:
             return None
         if self._queries == _ROBUSTNESS:
@@ -129,7 +136,7 @@ class Querier:
 
 
 class Floods:
-    """The router's part of limiting floods. Until control says otherwise, all is flooded."""
+    """Limits a router's floods. Until control sends settings, every flood goes to every peer."""
 
     def __init__(self, datapath: Datapath, emit: Callable[[ToControl], None]) -> None:
         self.table = FloodTable(datapath)
@@ -140,7 +147,7 @@ class Floods:
         self._wake: int | None = None
 
     def update(self, message: FloodUpdate) -> None:
-        """Apply a message of control.
+        """Apply new settings and receivers from control.
 
         Raises:
             RemoteProtocolError: the message is malformed.
@@ -161,11 +168,11 @@ class Floods:
             os.eventfd_write(self._wake, 1)
 
     def control_lost(self) -> None:
-        """Flood everything, since nobody keeps the table current."""
+        """Stop limiting floods, because control no longer keeps the receivers up to date."""
         self.update(FloodUpdate(None, replace=True))
 
     async def run(self, port_fd: Callable[[], int]) -> None:
-        """Query the bridge, and report to control, until cancelled."""
+        """Query the bridge for listeners and report them to control, until cancelled."""
         self._wake = wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self.table.watch(wake)
         try:
@@ -182,7 +189,7 @@ class Floods:
             os.close(wake)
 
     def _poll(self, port_fd: int, now: float) -> float:
-        """Do what is due; return the time for the next call."""
+        """Report changes and run the querier's next step; return the time of the next call."""
         if self._settings is None:
             return math.inf
         snooped = self.table.snooped(now)
@@ -212,7 +219,7 @@ class Floods:
         try:
             for frame in (igmp_query(), mld_query()):
                 os.write(port_fd, bytes(VNET_LEN) + frame)
-        except OSError as err:  # the port is down, or being replaced
+        except OSError as err:  # The port is down, or is being replaced.
             log.debug("cannot query listeners", extra=kv(err=err.strerror))
             self._querier.stop()
             self._querier.start(now)

@@ -1,8 +1,9 @@
-"""The bridge's MTU for ``--mtu auto``, chosen before any neighbour has answered.
+"""Chooses the bridge's MTU for ``--mtu auto`` from the host's uplinks.
 
-A host with both families chooses as one with IPv4 alone. Peers are dialled by IPv4 first, and a
-network must not lose 20 bytes because its hosts also have IPv6. A neighbour that is reached by IPv6
-then has a narrower path, which senders learn as they do any other.
+The MTU must be chosen before any neighbour has responded. A dual-stack host chooses the same MTU as
+a host with IPv4 only. Peers are dialled over IPv4 first, and a network should not lose 20 bytes of
+MTU just because its hosts also have IPv6. A neighbour that is reached over IPv6 then has a lower
+path MTU than the bridge, which containers learn by the usual path MTU discovery.
 
 Ref: docs/protocol/packet-filter.md#mtu.
 """
@@ -24,29 +25,29 @@ from weftnet.router.connections.path_mtu import PACKET_MAX, overhead
 #: MTU of plain Ethernet, used if no interface is found.
 DEFAULT_MTU: Final = 1500
 _LOOPBACK: Final = 1
-#: The kinds of ports that containers and virtual machines have.
+#: The link kinds of the bridge ports that lead to containers and virtual machines.
 _GUEST_PORTS: Final = ("veth", "tun")
 
 
 class UnderlayPath(NamedTuple):
-    """The family of a path or an interface, and the longest outer IP packet that it takes."""
+    """The IP family and the MTU of an underlay path or interface."""
 
     family: Family
     mtu: int
 
 
 def overlay_mtu(paths: Iterable[UnderlayPath], cipher: Cipher) -> int:
-    """Return the largest inner IP packet that fits all paths, at least IPv6's minimum of 1280."""
+    """Return the largest overlay MTU that fits all paths, but at least IPv6's minimum of 1280."""
     fits = min(path.mtu - overhead(cipher, path.family) for path in paths)
     return max(IPV6_MTU_MIN, min(PACKET_MAX, fits))
 
 
 def uplinks(host: str, bridge: str) -> list[UnderlayPath]:
-    """Return the interfaces that datagrams may leave by, all with the same family.
+    """Return the interfaces through which datagrams may leave. All have the same IP family.
 
-    With ``host`` that is the interface with this address. Without it, these are all interfaces with
-    routes except the overlay's own ``bridge``: those of IPv6 if IPv4 leads only to this host's
-    guests, else those of IPv4.
+    If ``host`` is given, the result is the interface with that address. Otherwise it is every
+    interface that has a route, except the overlay's own ``bridge``. IPv4 routes count, unless they
+    lead only to this host's containers and virtual machines. In that case IPv6 routes count.
     """
     with RouteSocket() as netlink:
         links = {link.index: link for link in all_links(netlink) if link.name != bridge}
@@ -60,7 +61,7 @@ def uplinks(host: str, bridge: str) -> list[UnderlayPath]:
 
 
 def _routed(netlink: RouteSocket, links: Mapping[int, Link]) -> tuple[Family, set[int]]:
-    """Return the family of the underlay, and the interfaces that have routes of it."""
+    """Return the underlay's IP family, and the interfaces that have routes of that family."""
     routes = list_routes(netlink, Family.IPV4)
     if not _outward(routes, links):
         routes6 = list_routes(netlink, Family.IPV6)
@@ -70,7 +71,7 @@ def _routed(netlink: RouteSocket, links: Mapping[int, Link]) -> tuple[Family, se
 
 
 def _outward(routes: Iterable[KernelRoute], links: Mapping[int, Link]) -> set[int]:
-    """Return the interfaces by which routes lead to other hosts, unlike one to ``docker0``."""
+    """Return the interfaces whose routes lead to other hosts, unlike that of ``docker0``."""
     wired = {link.bridge for link in links.values() if link.kind not in _GUEST_PORTS}
     found: set[int] = set()
     for route in routes:

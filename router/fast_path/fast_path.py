@@ -1,15 +1,16 @@
 """The fast path: decides for which neighbours the kernel forwards frames over VXLAN.
 
-Shell around :mod:`weftnet.router.fast_path.link`, on the main loop. The kernel has a copy of the
-FDB, which native/src/tables/fdb.c updates, and the address and MTU of each neighbour, which are set
-here. As soon as a link is up, frames between known containers pass without the router. All other
-frames go over the sleeve, as do all frames while the link is not up. Devices and programs are in
-:mod:`weftnet.router.fast_path.kernel`.
+For each suitable neighbour this module keeps a *link*, the Sans-IO state machine of
+:mod:`weftnet.router.fast_path.link`. It writes the neighbour's address and MTU into a BPF map, and
+native/src/tables/fdb.c keeps a copy of the FDB in another map. As soon as a link is up, the kernel
+forwards frames between known containers without the router. All other frames go over the sleeve,
+and so do all frames while the link is not up. The devices and programs are set up in
+:mod:`weftnet.router.fast_path.kernel`. Everything here runs on the main event loop.
 
-The kernel protects encrypted frames with ESP (:mod:`weftnet.router.fast_path.esp`). That needs
-IPsec in the kernel, IPv4, and an end that asks for it, as Weave Net does; any other encrypted
-connection has no link. A connection that becomes encrypted loses its link before the new key is
-installed.
+On an encrypted connection the kernel encrypts with ESP (:mod:`weftnet.router.fast_path.esp`). That
+needs IPsec in the kernel, IPv4, and one end that asks for ESP, as Weave Net does. Any other
+encrypted connection has no link. When a connection becomes encrypted, its link ends before the new
+key is installed.
 
 Ref: native/bpf/fast.bpf.c; docs/protocol/sleeve.md#fast-datapath.
 """
@@ -64,30 +65,31 @@ _ON_STREAM: Final = "frames go over TCP"
 
 
 class _Entry(msgspec.Struct):
-    """A neighbour whose frames the kernel may forward.
-
-    ``direction`` has the addresses of the sleeve, which VXLAN uses too. ``programmed`` is what the
-    kernel was last given: these, the short IDs and the MTU. ``esp`` is set for an encrypted
-    connection. ``untrusted`` is the source of the last heartbeat if that was outside the trusted
-    subnets.
-    """
+    """A neighbour whose frames the kernel may forward."""
 
     connection: Connection
     peer: int
     forwarder: int
     link: FastLink
+    #: Our address and the neighbour's address on the sleeve. VXLAN uses the same addresses.
     direction: Direction
+    #: Our short ID and the neighbour's short ID.
     ids: tuple[int, int]
+    #: The kernel's counters for this peer index when the link began.
     before: FastCounts
+    #: None for an unencrypted connection.
     esp: EspLink | None = None
+    #: The addresses, short IDs and MTU that were last written to the kernel's map.
     programmed: tuple[Direction, tuple[int, int], int] | None = None
+    #: The source address of the last heartbeat if it was outside the trusted subnets; otherwise "".
     untrusted: str = ""
 
 
 class NoFastPath:
-    """Stands in for :class:`FastPath` where the router forwards all frames itself.
+    """Replaces :class:`FastPath` while the router forwards all frames itself, for ``reason``.
 
-    With ``lacks_ipsec`` the reason for each neighbour comes from ``esp_manager``.
+    ``lacks_ipsec`` says that the reason is a kernel without IPsec. The reason that status shows for
+    each neighbour then comes from ``esp_manager``.
     """
 
     def __init__(
@@ -101,7 +103,10 @@ class NoFastPath:
 
     @property
     def is_missed(self) -> bool:
-        """Whether the fast path would be of use: IPsec is only for connections that ask for ESP."""
+        """Whether opening the fast path should be tried again.
+
+        If only IPsec is lacking, that is of use only while some connection asks for ESP.
+        """
         connections = self._table.applied.connections.values()
         return not self._lacks_ipsec or any(map(_wants_esp, connections))
 
@@ -112,7 +117,7 @@ class NoFastPath:
         """Do nothing: the kernel has no neighbours."""
 
     def offer(self, changed: Iterable[bytes] | None = None) -> None:
-        """Do nothing: the kernel takes no neighbours."""
+        """Do nothing: the kernel forwards for no neighbour."""
 
     def counts(self, name: bytes) -> FastCounts:  # noqa: ARG002
         """Return zero counts."""
@@ -130,7 +135,7 @@ class NoFastPath:
 
 
 class FastPath:
-    """The VXLAN links of a router."""
+    """The VXLAN links to a router's neighbours."""
 
     def __init__(
         self,
@@ -149,15 +154,16 @@ class FastPath:
         self._links: dict[bytes, _Entry] = {}
         self._peers: Mapping[bytes, Peer] = {}
         self._short_ids: dict[int, bytes] = {}
-        #: The kernel's verdict on the path of each connection, until its routing changes.
+        #: The cached result of ``route_refusal``, by connection number and addresses. It is valid
+        #: until the host's routes change.
         self._paths: dict[tuple[int, Direction], str] = {}
         self._timers = TimerTask(self._timeout, "send VXLAN heartbeats")
-        #: Peer index and addresses of each neighbour whose frames the kernel forwards unencrypted.
+        #: The peer index and addresses of each peer to which the kernel forwards unencrypted.
         self.clear_links: dict[bytes, tuple[int, Direction]] = {}
         self._listeners: list[Callable[[], None]] = []
         self._esp_wanted = Trigger()
         self.is_started = False
-        #: A path MTU of the kernel may have changed.
+        #: Emitted when one of the kernel's path MTUs may have changed.
         self.mtu_hinted = Signal[[]]()
 
     def subscribe(self, listener: Callable[[], None]) -> None:
@@ -165,7 +171,7 @@ class FastPath:
         self._listeners.append(listener)
 
     def set_clear_link(self, name: bytes, link: tuple[int, Direction] | None) -> None:
-        """Change an entry of :attr:`clear_links`; None removes it."""
+        """Set an entry of :attr:`clear_links`, or remove it if ``link`` is None."""
         before = self.clear_links.pop(name, None)
         if link is not None:
             self.clear_links[name] = link
@@ -177,7 +183,8 @@ class FastPath:
         kernel = self.kernel
         kernel.maps.start_fdb_sync(self._datapath)
         for neighbour in self._table.neighbours.values():
-            # after a handover, neighbours go on with the predecessor's associations for a moment
+            # After a handover, neighbours keep using the predecessor's ESP associations for a
+            # while. Accept their VXLAN meanwhile.
             addr = neighbour.connection.addr
             if neighbour.connection.key and addr and kernel.esp_manager.admits_only_esp(addr):
                 self._datapath.set_vxlan(neighbour.forwarder, addr)
@@ -188,14 +195,14 @@ class FastPath:
         self.offer()
 
     def close(self) -> None:
-        """Leave all frames to the sleeve and remove devices and programs. Blocking."""
+        """Remove the devices and programs, so that all frames take the sleeve. Blocking."""
         self.kernel.maps.stop_fdb_sync(self._datapath)
         self.kernel.close()
 
     # --- links begin and end ---------------------------------------------------------------------
 
     def withdraw(self, connections: Mapping[bytes, Connection]) -> None:
-        """End the links that these connections, which are about to be applied, do not allow."""
+        """End each link that ``connections`` no longer allow. Call this before they are applied."""
         for name, entry in list(self._links.items()):
             after = connections.get(name)
             sealed = entry.esp is not None
@@ -219,7 +226,7 @@ class FastPath:
             self.kernel.esp_manager.give_up(name, conn, "its IPsec keys were used before")
 
     def _fall_back(self, name: bytes) -> None:
-        """End the link of a connection that continues, and stop the neighbour from using it."""
+        """End the link of a connection that stays, and make the neighbour stop using VXLAN too."""
         entry = self._links[name]
         self._end(name)
         conn = entry.connection.conn
@@ -231,13 +238,14 @@ class FastPath:
             self._reconnect(name, entry, "the kernel stopped forwarding for this peer")
 
     def _reconnect(self, name: bytes, entry: _Entry, reason: str) -> None:
-        # Weave Net keeps the flows in its kernel until routes change, as with a new connection.
+        # Weave Net keeps sending by the flows in its kernel until its routes change. Closing the
+        # connection forces such a change.
         self._emit(OverlayFailed(name, entry.connection.conn, reason))
 
     def offer(self, changed: Iterable[bytes] | None = None) -> None:
-        """Begin, update or end links, to match the applied state.
+        """Begin, update or end links so that they match the applied state.
 
-        ``changed`` limits that to these neighbours, and to those whose short ID has changed.
+        If ``changed`` is given, check only these neighbours and those whose short ID has changed.
         """
         names = set(changed or ())
         before, self._peers = self._peers, self._table.peers
@@ -250,7 +258,7 @@ class FastPath:
             self._reconcile(name)
 
     def _reconcile(self, name: bytes) -> None:
-        """Begin, change or end one neighbour's link, by the state of its connection."""
+        """Begin, update or end one neighbour's link to match the state of its connection."""
         neighbour = self._table.neighbour(name)
         sleeve = self._connections.get(name)
         if neighbour is not None and _wants_esp(neighbour.connection):
@@ -268,7 +276,8 @@ class FastPath:
         try:
             if entry is None:
                 entry = self._links[name] = self._begin(neighbour, sleeve, now)
-            entry.connection = neighbour.connection  # the first record has the handshake's key
+            # Keep no outdated record: the first record contains the key from the handshake.
+            entry.connection = neighbour.connection
             if entry.esp is not None and sleeve.keys is not None:
                 entry.esp.update(sleeve.keys.renewal, neighbour.connection.fast_offer)
         except (PlatformError, RemoteProtocolError) as err:
@@ -305,7 +314,7 @@ class FastPath:
         return _Entry(connection, peer, neighbour.forwarder, link, direction, ids, before, esp)
 
     def _move(self, name: bytes, entry: _Entry, direction: Direction) -> None:
-        """Move to the sleeve's new addresses. Security associations cannot move."""
+        """Move a link to the sleeve's new addresses. A link with ESP cannot move, and so ends."""
         if entry.esp is not None:
             self._fall_back(name)
             return
@@ -313,14 +322,15 @@ class FastPath:
         self._datapath.set_vxlan(entry.forwarder, "")
 
     def _ids(self, name: bytes) -> tuple[int, int]:
-        """Return our short ID and the neighbour's, -1 for none."""
+        """Return our short ID and the neighbour's short ID. A peer without one has -1."""
         peers = self._table.peers
         return peers[self._table.name].short_id, peers[name].short_id
 
     def _update_short_ids(self) -> None:
         peers = self._table.peers
         owners = {peer.short_id: name for name, peer in peers.items() if peer.short_id >= 0}
-        # a short ID stays its old owner's until another peer has it: neighbours may still use it
+        # Keep a short ID with its old owner until another peer takes it, since neighbours may still
+        # be using it.
         owners = {k: v for k, v in self._short_ids.items() if v in peers} | owners
         for short_id in self._short_ids.keys() - owners.keys():
             self.kernel.maps.set_short_id(short_id, None)
@@ -344,7 +354,7 @@ class FastPath:
             return "it is encrypted, and one end does not offer ESP"
         if not neighbour.connection.fast:
             return "the peer does not offer the fast path"
-        # a link with ESP only pauses, since its keys cannot be installed a second time
+        # A link with ESP is only paused during a TCP stream. Its keys could not be installed again.
         if sleeve.forwarder.on_stream and not (name in self._links and self._links[name].esp):
             return _ON_STREAM
         if sleeve.forwarder.state is not State.ESTABLISHED:
@@ -373,18 +383,19 @@ class FastPath:
             return
         if entry.esp is not None:
             if not event.by_esp or event.addr != entry.direction.target:
-                return  # the IPsec policy is for one address only
+                return  # The IPsec policy covers only that one address.
         elif not entry.connection.trusts(event.addr):
             entry.untrusted = event.addr
             return
         entry.untrusted = ""
-        # Behind NAT, or before Linux 6.0, its VXLAN may have another source than its sleeve.
+        # Behind NAT, or before Linux 6.0, the neighbour's VXLAN may come from another address than
+        # its sleeve datagrams.
         self._datapath.set_vxlan(entry.forwarder, event.addr)
         entry.link.heartbeat(event.uid, event.frame_len, time.monotonic())
         self._run_actions(name, entry)
 
     async def run(self) -> None:
-        """Send heartbeats and watch hooks, paths and IPsec, until cancelled."""
+        """Send heartbeats, and watch the tc hooks, path MTUs and IPsec, until cancelled."""
         async with anyio.create_task_group() as tasks:
             watch_hints = partial(pmtu_hints.watch, self._reprobe_paths)
             tasks.start_soon(keep_running, "watch for lower path MTUs", watch_hints)
@@ -393,7 +404,7 @@ class FastPath:
             await self._timers.run()
 
     async def _watch_ipsec(self) -> None:
-        """Watch IPsec; if it is not open yet, open it once a connection asks for ESP."""
+        """Watch the kernel's IPsec. If it is not open yet, open it when a connection wants ESP."""
         manager, backoff = self.kernel.esp_manager, Backoff(*FAST_RETRY_S)
         while manager.ipsec is None:
             await self._esp_wanted.wait()
@@ -404,13 +415,14 @@ class FastPath:
 
     async def _watch_host(self) -> None:
         groups = uapi.RTMGRP_TC | ADDRESS_GROUP
-        # routes may change all the time, so their events wait for the next check
+        # A host's routes may change all the time. So a route event does not trigger a check, but
+        # waits in its own socket for the next one.
         with route_events(groups | ROUTING_GROUPS) as routing:
             self._paths.clear()
             await watch_route_events(groups, partial(self._check_host, routing), SLOW_HEARTBEAT_S)
 
     def _check_host(self, routing: EventSocket) -> None:
-        """Restore the hooks; after ``routing`` events, check again which paths VXLAN may take."""
+        """Restore the tc hooks. If ``routing`` has events, check each link's route again."""
         guarded = any(each.esp is not None for each in self._links.values())
         if self.kernel.check_hooks(guarded=guarded):
             for entry in self._links.values():
@@ -418,14 +430,14 @@ class FastPath:
                     entry.link.probe(time.monotonic())
         connections = self._table.applied.connections.values()
         self.kernel.esp_manager.remove_inherited(connections, time.monotonic())
-        # a verdict on ESP also depends on the guards, which no event reports
+        # Never reuse a result for ESP. It also depends on the guards, whose changes cause no event.
         valid = set() if any(routing.take(1)) else {one.conn for one in connections if not one.key}
         self._paths = {key: verdict for key, verdict in self._paths.items() if key[0] in valid}
         self.offer()
 
     def _reprobe_paths(self, targets: Set[bytes]) -> None:
-        # The kernel may ignore an ICMP message: by a setting, or since it quotes too little. So the
-        # sleeve also probes a path that ICMP names.
+        # The kernel may ignore an ICMP error, because of a sysctl or because the error quotes too
+        # little of the packet. So the sleeve also probes each path that an ICMP error has named.
         for name, entry in list(self._links.items()):
             named = pack(entry.direction.target) in targets
             self._connections.reprobe(name, test=named)
@@ -456,7 +468,8 @@ class FastPath:
         echoes = self._echoes(entry)
         is_suspect = echoes.state.is_given_up and entry.link.state is FastState.UP
         entry.link.set_idle(echoes.is_idle and not is_suspect, time.monotonic())
-        self._program_kernel(name, entry)  # first, since heartbeats are addressed by its entry
+        # Update the kernel first, because it addresses our heartbeats by the neighbour's entry.
+        self._program_kernel(name, entry)
         for action in entry.link.take_actions():
             match action:
                 case SendHeartbeat():
@@ -473,7 +486,8 @@ class FastPath:
         if entry.link.mtu and entry.connection.bridge_loses:
             self._connections.limit(name, entry.link.mtu)
         is_up = entry.link.state is FastState.UP and not self._is_on_stream(name)
-        # also on hold, or one heartbeat would bring back a link that echoes have given up
+        # Keep watching a link that is on hold. Otherwise a single heartbeat would bring back a link
+        # that echoes have taken out of use.
         is_watched = is_up or entry.link.state is FastState.ON_HOLD
         uid = entry.link.uid if is_watched and entry.connection.echoes else None
         self._connections.liveness.watch(entry.forwarder, uid, FAST)
@@ -490,7 +504,8 @@ class FastPath:
             mtu,
             source=entry.direction.source,
             sealed=entry.esp is not None,
-            # Weave Net's sleeve is slower than its kernel, and ESP is used only on request
+            # With ``packed``, the kernel leaves bursts of small UDP packets to the router. That is
+            # no gain for Weave Net, whose sleeve is slow, or where ESP was explicitly requested.
             packed=entry.esp is None and not entry.connection.bridge_loses,
         )
         entry.programmed = programmed
@@ -510,14 +525,14 @@ class FastPath:
         return self._connections.liveness.status(entry.forwarder, FAST)
 
     def _send_heartbeat(self, name: bytes, entry: _Entry) -> None:
-        """Send a heartbeat as long as the longest data; a lost one is repeated soon."""
+        """Send a heartbeat of the maximum frame size. A lost heartbeat is repeated soon."""
         sleeve = self._connections.get(name)
         if sleeve is None or (entry.esp and not entry.esp.ready):
             return
         self.send_heartbeat(entry.peer, entry.link.uid, self._path_mtu(entry, sleeve))
 
     def send_heartbeat(self, peer: int, uid: int, path_mtu: int) -> None:
-        """Send a heartbeat to a peer index that the kernel knows."""
+        """Send a heartbeat to a peer index, which must have an entry in the kernel's map."""
         try:
             self.kernel.heartbeats.send(peer, uid, min(self.kernel.port_mtu, path_mtu))
         except OSError as err:
@@ -531,14 +546,14 @@ class FastPath:
     # --- reports ---------------------------------------------------------------------------------
 
     def counts(self, name: bytes) -> FastCounts:
-        """Return the counts of frames that the kernel forwarded on a neighbour's connection."""
+        """Return the counts of the frames that the kernel forwarded on a neighbour's link."""
         entry = self._links.get(name)
         if entry is None:
             return FastCounts()
         return self.kernel.maps.counts(entry.peer).since(entry.before)
 
     def not_fast(self, name: bytes) -> str:
-        """Return the reason why the kernel does not forward a neighbour's frames; "" if it does."""
+        """Return why the kernel does not forward a neighbour's frames; "" if it does."""
         entry = self._links.get(name)
         if entry is None:
             return self._refusal(name, self._table.neighbour(name))

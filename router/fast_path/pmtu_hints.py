@@ -1,13 +1,13 @@
-"""Hints that a path MTU has dropped while the kernel forwards the path's frames.
+"""Watches for hints that the MTU of a path has fallen while the kernel forwards its frames.
 
-The router sends none of these frames, so it gets no EMSGSIZE. Long packets would be lost until the
-next heartbeat, up to ten seconds later. There are two earlier hints:
+The router does not send the frames of the fast path, so it gets no EMSGSIZE for them. Long packets
+would be lost until the next heartbeat, up to ten seconds later. Two hints come earlier:
 
 - ICMP "fragmentation needed" or ICMPv6 "packet too big", from a router on the path or from this
   host itself.
-- A change of IPsec. In tunnel mode the kernel drops long packets without ICMP.
+- A change of the host's IPsec. In tunnel mode the kernel drops long packets without an ICMP error.
 
-A hint may be forged. So the router takes no size from it, but re-probes the path.
+A hint may be forged. So the router ignores the MTU in it, and probes the path again instead.
 
 Ref: docs/design/datapath.md#the-fast-path.
 """
@@ -32,13 +32,13 @@ from weftnet.linux.xfrm import IPSEC_GROUPS
 
 log = logging.getLogger(__name__)
 
-#: Called after a hint, with the packed addresses for which ICMP says that a packet was too long.
+#: Called after a hint. Its argument has the packed destination addresses that ICMP errors quoted.
 OnHint = Callable[[Set[bytes]], None]
 
-_FRAGMENTATION_NEEDED: Final = 0x0304  # type and code
+_FRAGMENTATION_NEEDED: Final = 0x0304  # ICMP type 3, code 4
 _PACKET_TOO_BIG: Final = 2
 _PROTOCOLS: Final = {Family.IPV4: socket.IPPROTO_ICMP, Family.IPV6: socket.IPPROTO_ICMPV6}
-#: A raw socket of IPv6 gets the message without the IP header.
+#: Socket filters that match those errors. An IPv6 raw socket gets messages without the IP header.
 _MATCHES: Final = {
     Family.IPV4: (
         *socket_filter.LOAD_HALF_AFTER_IPV4,
@@ -46,18 +46,19 @@ _MATCHES: Final = {
     ),
     Family.IPV6: (socket_filter.load_byte(0), socket_filter.skip(_PACKET_TOO_BIG, other=1)),
 }
-#: The quoted packet's destination in an ICMP error.
+#: The position of the quoted packet's destination address in an ICMP error.
 _TARGETS: Final = {Family.IPV4: slice(8 + 16, 8 + 20), Family.IPV6: slice(8 + 24, 8 + 40)}
 _READ_LEN: Final = 128
 _READS_MAX: Final = 512
-#: The socket gets an ICMP message before the kernel has changed its own path MTU.
+#: Delay before a hint is handled. The raw socket gets an ICMP error before the kernel has updated
+#: its own path MTU.
 _DELAY_S: Final = 0.02
-#: Limits the work that a flood of hints causes.
+#: Pause after each hint. It limits the work that a flood of hints can cause.
 _PAUSE_S: Final = 0.5
 
 
 async def watch(on_hint: OnHint) -> None:
-    """Report hints until cancelled, as far as this process is permitted to receive them."""
+    """Report hints until cancelled. Hints that this process may not receive are left out."""
     async with anyio.create_task_group() as tasks:
         for family in Family:
             tasks.start_soon(_watch_icmp, family, on_hint)
@@ -90,7 +91,10 @@ def _open_icmp(family: Family) -> socket.socket | None:
 
 
 async def _next_targets(icmp: socket.socket, family: Family) -> set[bytes] | None:
-    """Wait for messages and return their targets; None if the socket has to be opened again."""
+    """Wait for ICMP errors and return the destinations that they quote.
+
+    Returns None if the socket must be opened again.
+    """
     await wait_readable(icmp.fileno())
     await anyio.sleep(_DELAY_S)
     targets = set()
@@ -99,7 +103,7 @@ async def _next_targets(icmp: socket.socket, family: Family) -> set[bytes] | Non
             packet = icmp.recv(_READ_LEN)
         except BlockingIOError:
             break
-        except OSError:  # after `ss -K` the socket receives nothing
+        except OSError:  # For example after `ss -K`. The socket would receive nothing any more.
             return None
         message = packet[4 * (packet[0] & 0xF) :] if family is Family.IPV4 else packet
         targets.add(message[_TARGETS[family]])
@@ -108,7 +112,7 @@ async def _next_targets(icmp: socket.socket, family: Family) -> set[bytes] | Non
 
 async def _watch_ipsec(on_hint: OnHint) -> None:
     try:
-        # in a thread, since the kernel may load a module first
+        # Open the socket in a thread, since the kernel may have to load a module first.
         events = await run_in_thread(EventSocket, socket.NETLINK_XFRM, IPSEC_GROUPS)
     except OSError as err:
         log.debug("IPsec not watched", extra=kv(err=str(err)))
@@ -116,6 +120,6 @@ async def _watch_ipsec(on_hint: OnHint) -> None:
     with events:
         while True:
             await wait_readable(events.fileno())
-            events.take(length=1)  # the rest may have a key
+            events.take(length=1)  # Read only one byte, since an XFRM event may contain a key.
             on_hint(frozenset())
             await anyio.sleep(_PAUSE_S)

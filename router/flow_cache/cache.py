@@ -1,10 +1,13 @@
-"""The router's part of the flow cache: it admits flows, and keeps the programs on their devices.
+"""Runs the flow cache, by which BPF programs forward established flows directly.
 
-Nothing here runs for each packet, and no task wakes up while no flow is cached or dormant and no
-device changes.
+This module loads the programs, and runs the tasks that keep them attached to their devices
+(:mod:`weftnet.router.flow_cache.devices`) and that add and remove flows
+(:mod:`weftnet.router.flow_cache.flows`). Nothing here runs for each packet. No task wakes up while
+the map has no flows and no device changes.
 
-A per-packet rule for IPv4 turns the cache off. One for IPv6 leaves out only the flows and the
-neighbours of that family, and is looked for only when there are any.
+A *per-packet rule* of the host's packet filter, such as ``limit``, must see every packet of a flow.
+Such a rule for IPv4 turns the cache off. A rule for IPv6 excludes only IPv6 flows and neighbours,
+and the IPv6 rules are checked only while there are such flows or neighbours.
 
 Ref: native/bpf/flows.bpf.c; docs/design/flow-cache.md.
 """
@@ -41,22 +44,29 @@ from weftnet.router.flow_cache.flows import Flows
 
 log = logging.getLogger(__name__)
 
-#: Pause after a check of the devices, which bounds the work for a storm of changes.
+#: Pause before devices are checked again. It bounds the work that a storm of changes can cause.
 _PAUSE_S: Final = 0.25
-#: Intervals of checks without an event: for new ports, for tcx programs, and for refused devices.
-_NEW_PORTS_S, _ACTIVE_S, _REFUSED_S = 0.25, 0.5, 5.0
+#: Polling interval while a new port waits for its container's first packets.
+_NEW_PORTS_S: Final = 0.25
+#: Polling interval while flows are cached, for changes without a notification such as tcx links.
+_ACTIVE_S: Final = 0.5
+#: Polling interval while no flow is cached, but some device is left out of the cache.
+_REFUSED_S: Final = 5.0
+#: Interval at which flows are checked for being idle or ended.
 _EXPIRE_S: Final = 1.0
-#: The first and the longest pause after the programs were refused, which is usually for good.
+#: The first and the longest pause after the kernel refused the programs, which is usually final.
 _RETRY_S: Final = (1.0, 3600.0)
-#: So many flows are handled at once, and each admission is followed by a pause of this length.
+#: Number of flows that are handled before other tasks get a turn.
 _BATCH: Final = 64
+#: Pause for each reported flow. It limits the rate at which flows are admitted.
 _ADMISSION_PAUSE_S: Final = 0.0005
 
 
 class FlowCache:
-    """The flow cache of a router, whose own port on ``bridge`` is ``port``.
+    """The flow cache of a router. ``port`` is the router's own port on ``bridge``.
 
-    With a ``reason`` it only removes what another router has left.
+    If ``reason`` is not "", the cache is off for that reason. It then only removes the tc filters
+    that an earlier router has left.
     """
 
     def __init__(
@@ -81,12 +91,13 @@ class FlowCache:
         return "conntrack counts each packet (nf_conntrack_acct)" if is_accounting() else ""
 
     async def run(self) -> None:
-        """Cache flows until cancelled. The kernel goes on until :meth:`close`.
+        """Cache flows until cancelled. The kernel then keeps forwarding them until :meth:`close`.
 
-        After an error it does not, since nothing would compare its flows with the packet filter.
+        After an error the cache is closed at once, because nothing would check its flows against
+        the packet filter any more.
         """
         if self._off:
-            await self._step_aside()
+            await self._log_off_and_clean_up()
             return
         while True:
             try:
@@ -105,16 +116,17 @@ class FlowCache:
                 await run_in_thread(partial(active.close, to_successor=False))
 
     def restart(self, fast: FastPath) -> None:
-        """Begin again with a fast path that was opened later, whose maps the programs share."""
+        """Restart the cache after the fast path has opened late, so that both share their maps."""
         self._fast = fast
         self._running.cancel()
 
     async def _open(self) -> _Active:
-        """Load the programs; after a failure, try again ever more rarely."""
+        """Load the programs. After a failure, retry with a back-off."""
         backoff = Backoff(*_RETRY_S)
         while True:
             try:
-                with anyio.CancelScope(shield=True):  # what is open must reach close()
+                # Do not cancel here. Whatever is opened must be stored, so that close() finds it.
+                with anyio.CancelScope(shield=True):
                     maps = await run_in_thread(self._load)
                     self._active = _Active(
                         maps, self._fast, self._bridge, self._port, self._vxlan_port
@@ -124,21 +136,21 @@ class FlowCache:
             except (PlatformError, OSError) as err:
                 before, self._failure = self._failure, str(err)
                 if self._failure != before:
-                    await self._step_aside()
+                    await self._log_off_and_clean_up()
             await anyio.sleep(backoff.next_delay())
 
-    async def _step_aside(self) -> None:
+    async def _log_off_and_clean_up(self) -> None:
         log.info("no flow cache", extra=kv(reason=self.reason))
         with suppress(PlatformError):
             await run_in_thread(remove_leftovers, self._bridge, self._vxlan_port)
 
     def _load(self) -> FlowMaps:
-        # containers of one host need no fast path
+        # Flows between the containers of one host are cached even without a fast path.
         shared = self._fast.kernel.maps if isinstance(self._fast, FastPath) else FastMaps()
         return FlowMaps(shared, self._vxlan_port)
 
     def close(self, *, to_successor: bool) -> None:
-        """Leave all flows to the ordinary path. Blocking."""
+        """Return all flows to the ordinary path, and detach the programs. Blocking."""
         if self._active is not None:
             self._active.close(to_successor=to_successor)
 
@@ -186,7 +198,7 @@ class _Active:
         self._has_ipv6_neighbour = False
 
     def refusal(self, family: Family) -> str:
-        """Return why flows and VXLAN of a family are not cached; "" if they are."""
+        """Return why flows and neighbours of an IP family are not cached; "" if they are."""
         return self.rules.reason or (self.ipv6_rules.reason if family is Family.IPV6 else "")
 
     async def run(self) -> None:
@@ -247,7 +259,7 @@ class _Active:
         return {peer: each for peer, each in links.items() if peer not in left_out}
 
     def _watch_rules(self) -> None:
-        """Have the rules polled that concern cached flows."""
+        """Poll the packet filter's rules of each IP family only while they affect cached flows."""
         has_ipv6 = self._has_ipv6_neighbour or self.flows.per_family[Family.IPV6] > 0
         self.rules.set_active(bool(self.flows))
         self.ipv6_rules.set_active(bool(self.flows) and has_ipv6)
@@ -275,7 +287,7 @@ class _Active:
                 continue
             if changes.everything and self._changes.take(events):
                 self._changed.set()
-            # a list may skip devices while others are deleted
+            # A netlink dump may skip devices while others are deleted. Dump again if links changed.
             self._changes.everything |= changes.everything and bool(self._changes.links)
             wait_s = self._poll_at() - anyio.current_time()
             await self._changed.wait(

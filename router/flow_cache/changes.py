@@ -1,4 +1,4 @@
-"""The changes of the host's devices and routes, collected from the kernel's notifications."""
+"""Collects the kernel's netlink notifications of changed devices and routes for the flow cache."""
 
 from __future__ import annotations
 
@@ -18,11 +18,12 @@ _EVENT_LEN: Final = 8192
 
 
 class Changes(msgspec.Struct):
-    """What has to be read again; with ``everything`` the details do not count.
+    """What has changed since the last update. If ``everything`` is set, all must be read again.
 
-    ``links`` and ``filters`` have the indexes of the devices whose properties, or whose qdiscs and
-    filters, have changed. ``qdiscs`` has the changes of clsact and ingress qdiscs in their order,
-    since the kernel lists these only for all devices at once.
+    ``links`` has the indices of the devices whose attributes have changed. ``filters`` has the
+    indices of the devices whose qdiscs or filters have changed. ``qdiscs`` has each change of a
+    clsact or ingress qdisc, in order. These are tracked by event because the kernel can dump qdiscs
+    only for all devices at once.
     """
 
     everything: bool = False
@@ -37,7 +38,7 @@ class Changes(msgspec.Struct):
         self.everything |= lost
         for datagram in found:
             messages = list(split(datagram))
-            self.everything |= not messages  # it was too long
+            self.everything |= not messages  # The datagram was too long, and was truncated.
             for kind, _, _, message in messages:
                 self._add(kind, message)
         return lost or bool(found)
@@ -46,7 +47,7 @@ class Changes(msgspec.Struct):
         if kind in (uapi.RTM_NEWLINK, uapi.RTM_DELLINK):
             link = read_change(message)
             self.links.add(link.index)
-            if link.gone:  # the kernel does not notify of its qdiscs
+            if link.gone:  # The kernel sends no notification for the qdiscs of a deleted link.
                 self.qdiscs += (tc.QdiscChange(link.index, one, False) for one in tc.INGRESS_KINDS)
         elif kind not in tc.EVENTS:
             self.routes = True

@@ -1,7 +1,9 @@
-"""The sleeve sockets: for each family one with and one without DF, all on the same port.
+"""The sleeve's UDP sockets.
 
-``native/src/io/udp.c`` explains how they share the port. Ref:
-docs/protocol/sleeve.md#two-channels, docs/protocol/sleeve.md#sockets.
+Each IP family has two sockets on the same port: one sends with the DF (don't fragment) bit, and one
+without. ``native/src/io/udp.c`` explains how they share the port.
+
+Ref: docs/protocol/sleeve.md#two-channels, docs/protocol/sleeve.md#sockets.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ _MTU_OPTIONS: Final = {
 
 
 class Receiver:
-    """The socket at which all datagrams of a family arrive; only one thread may read it."""
+    """The socket at which all datagrams of one IP family arrive. Only one thread may read it."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -43,7 +45,10 @@ class Receiver:
         return self._fd
 
     def receive(self, datapath: Datapath, batch: Batch) -> int:
-        """Fill the batch; return the number of datagrams, below 0 on an error (``batch.errno``)."""
+        """Fill the batch and return the number of datagrams.
+
+        On an error the result is negative, and ``batch.errno`` has the code.
+        """
         return int(lib.wn_udp_recv(datapath.c, batch.c, self._fd, 64))
 
 
@@ -57,9 +62,10 @@ class SleeveSocket:
         buffer_bytes: int,
         handed: Mapping[Family, SocketPair] | None = None,
     ) -> None:
-        """Bind the port at ``host``, or without one in both families; ``handed`` are bound already.
+        """Bind the port on the address ``host``, or in both IP families if ``host`` is "".
 
-        Without ``host``, IPv6 is left out if the kernel lacks it or refuses.
+        ``handed`` are the predecessor's sockets in a handover, which are already bound. Without
+        ``host``, IPv6 is skipped if the kernel lacks IPv6 or refuses the socket.
 
         Raises:
             ConfigError: the address or port cannot be used; the message names the option.
@@ -80,14 +86,14 @@ class SleeveSocket:
                 log.log(level, "no sleeve over IPv6", extra=kv(port=port, err=err.strerror))
         self.receivers = {family: Receiver(pair.frag) for family, pair in self.pairs.items()}
         self.c = sockets_to_c(self.pairs)
-        #: Each pipeline may wait, but anyio allows one waiter for a descriptor.
+        #: Several pipelines may wait for the sockets, but anyio allows one waiter per descriptor.
         self._waiting = anyio.Lock()
 
     def guard(self, datapath: Datapath) -> int:
-        """Return a descriptor that becomes readable when it is time to :meth:`reopen`.
+        """Return a descriptor that becomes readable when the sockets need :meth:`reopen`.
 
-        It becomes readable when a socket that only sends has datagrams or an error. The datapath
-        closes the descriptor.
+        That is the case when a send-only socket has datagrams or an error. The data path owns the
+        descriptor and closes it.
 
         Raises:
             UnderlayError: the process has no free descriptor.
@@ -100,9 +106,9 @@ class SleeveSocket:
         return fd
 
     def reopen(self, datapath: Datapath) -> None:
-        """Replace all sockets under the same descriptors, which other threads may go on using.
+        """Replace all sockets. The descriptor numbers stay, so other threads may keep using them.
 
-        An error that the kernel reports on a socket may have taken it off the port.
+        This is needed because a socket that has reported an error may have lost its port.
 
         Raises:
             UnderlayError: the port cannot be opened again; the sockets are unusable.
@@ -113,15 +119,15 @@ class SleeveSocket:
             raise UnderlayError(f"UDP port {self.port}: {os.strerror(code)}", code)
 
     def send(self, datapath: Datapath, batch: Batch) -> bool:
-        """Send all messages; return False if the rest must wait for :meth:`writable`.
+        """Send the batch's messages; return False if some must wait for :meth:`writable`.
 
-        Refusals by the kernel are counted and left as events in the batch.
+        If the kernel refuses a message, the error is counted and added to the batch as an event.
         """
         code: int = lib.wn_udp_send(datapath.c, batch.c, self.c)
         return code == lib.WN_OK
 
     async def writable(self) -> None:
-        """Wait until all sockets take datagrams, since any may have been the full one."""
+        """Wait until all sockets are writable, since we do not know which socket was full."""
         async with self._waiting:
             for pair in self.pairs.values():
                 for fd in pair:
@@ -139,13 +145,17 @@ class SleeveSocket:
 
 
 def check_bindable(host: str, port: int) -> None:
-    """Check that the port could be bound if no other router had it. Raises as SleeveSocket."""
+    """Check that the port could be bound if no other router were using it.
+
+    Raises the same errors as :class:`SleeveSocket`.
+    """
     family = Family.of(host) if host else Family.IPV4
     try:
         with socket.socket(family.af, socket.SOCK_DGRAM) as sock:
             sock.bind((host, port))
     except OSError as err:
-        if err.errno != errno.EADDRINUSE:  # the kernel checks address and privilege first
+        # The kernel checks address and privilege first, so EADDRINUSE means that both are fine.
+        if err.errno != errno.EADDRINUSE:
             raise _refusal(host, port, err.errno or 0) from err
 
 
@@ -162,9 +172,9 @@ def _refusal(host: str, port: int, code: int) -> WeftError:
 
 
 def path_mtu(addr: str, port: int, host: str = "") -> int:
-    """Return the kernel's path MTU towards an address, in bytes of IP packet.
+    """Return the kernel's path MTU towards an address, from the source address ``host`` if given.
 
-    A temporary socket is connected to the address for this; nothing is sent.
+    This connects a temporary UDP socket to the address, but sends nothing.
 
     Raises:
         UnderlayError: there is no route to the address.
