@@ -42,8 +42,7 @@ from weftnet.cni.records import ExposeRecord, Records
 from weftnet.cni.result import Ip, Result, Route
 from weftnet.containers.inventory import read_addresses
 from weftnet.host.service import HostService
-from weftnet.ipam.mapping import AddressMapping
-from weftnet.ipam.service import IpamService
+from weftnet.ipam.service import IpamService, mapping_of
 from weftnet.linux.addresses import list_addresses
 from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
@@ -88,7 +87,7 @@ class Gateways:
         self._dns = dns
         self._bridges = bridges
         self._addresses = addresses
-        self._mapping = AddressMapping.of(addresses)
+        self._mapping = mapping_of(addresses)
         self._ipams = ipams
         self._records = records
         self._owner = host.addresses

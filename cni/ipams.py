@@ -24,7 +24,7 @@ from weftnet.cni.config import BUILT_IN_IPAM, decode_object
 from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.result import Result, decode
 from weftnet.host.files import HostFiles
-from weftnet.ipam.mapping import AddressMapping
+from weftnet.ipam.service import mapping_of
 from weftnet.linux.errors import NO_TASK
 
 if TYPE_CHECKING:
@@ -292,7 +292,7 @@ class AddressClaims:
     def _in_range(self, given: Result) -> list[IPv4Interface]:
         if self._addresses is None:
             return []
-        mapping = AddressMapping.of(self._addresses)
+        mapping = mapping_of(self._addresses)
         found = (mapping.ring_address(ip.address) for ip in given.ips)
         return [one for one in found if one is not None and one.ip in mapping.universe]
 

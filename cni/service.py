@@ -162,11 +162,9 @@ class CniService:
         bridges = Bridges(attachments.host.netlink, attachments.host.run)
         gateways = Gateways(bridges, addresses, ipams, records.exposed, host, dns)
         parts = (attachments, ipams, gateways, bridges, host.addresses.own, readiness, mtu, dns)
-        podman = PodmanNet(*parts, naming, named=for_cni)
-        podman.networks = for_podman
         plugins: dict[str, Plugin] = {
             "weave-net": WeaveNet(*parts, naming, addressing, settings.networks, for_cni),
-            DRIVER: podman,
+            DRIVER: PodmanNet(*parts, naming, named=for_cni, podman_networks=for_podman),
             "weft-host-local": StandaloneHostLocal(local, records.lent, weave),
         }
         if weave is not None:

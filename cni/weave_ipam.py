@@ -31,8 +31,8 @@ from weftnet.cni.ipams import AddressClaims
 from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.records import IpamRecord, IpamRecords, record_key
 from weftnet.cni.result import Ip, Result
-from weftnet.ipam.mapping import AddressMapping, ring_addresses_of
-from weftnet.ipam.service import IpamService
+from weftnet.ipam.mapping import ring_addresses_of
+from weftnet.ipam.service import IpamService, mapping_of
 
 #: The time limit for releasing the addresses of an ADD that failed.
 _RELEASE_TIMEOUT_S: Final = 10
@@ -54,7 +54,7 @@ class WeaveIpam:
         is_attached: Callable[[str], bool],
     ) -> None:
         self._addresses = addresses
-        self._mapping = AddressMapping.of(addresses)
+        self._mapping = mapping_of(addresses)
         self._records = records
         self._is_attached = is_attached
 

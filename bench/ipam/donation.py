@@ -15,6 +15,7 @@ from bench.ipam.core import NAME, UNIVERSE, big_ring
 from weftnet.base.errors import WeftError
 from weftnet.base.names import PeerName
 from weftnet.ipam.allocator.allocator import Allocator
+from weftnet.ipam.allocator.lookups import NO_LOOKUPS
 from weftnet.ipam.events import Broadcast, Event, RequestResult, SendUnicast
 from weftnet.ipam.options import CHANNEL, AllocatorOptions, KnownPeer, Mode
 from weftnet.ipam.ring.delta import DELTA_CHANNEL
@@ -45,10 +46,10 @@ def measure(peers: int = 5000) -> Donation:
         options = AllocatorOptions(
             name, "host", 7, UNIVERSE, mode=Mode.OBSERVER, stale_s=0.0, in_cluster=True
         )
-        core = Allocator(options, 0.0, random.Random(1))
+        lookups = NO_LOOKUPS._replace(reads_deltas=lambda _: True)
+        core = Allocator(options, 0.0, random.Random(1), lookups)
         core.restore(Stored(Identity(name, UNIVERSE.range), (NAME,), entries), (), 0.0)
         core.set_topology(known, 0.0)
-        core.reads_deltas = lambda _: True
         _step(core)
         return core
 

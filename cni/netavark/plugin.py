@@ -8,7 +8,7 @@ Source of truth: docs/protocol/cni.md#netavark, #published-ports.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, ip_address
 from pathlib import Path
 from typing import Any, Final
@@ -21,13 +21,14 @@ from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import CniError, WeftError
 from weftnet.cni import fields
 from weftnet.cni.call_order import Place
+from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.codes import EXIT_FAILED, invalid
 from weftnet.cni.config import WeaveNetConfig, allocation_timeout, decode_object
 from weftnet.cni.dispatch import Dispatcher
 from weftnet.cni.fields import Address
-from weftnet.cni.gateway import RoutePlan
-from weftnet.cni.ipams import no_allocation
+from weftnet.cni.gateway import Bridges, Gateways, RoutePlan
+from weftnet.cni.ipams import Ipams, no_allocation
 from weftnet.cni.netavark.messages import (
     DRIVER,
     Network,
@@ -40,14 +41,16 @@ from weftnet.cni.netavark.messages import (
 )
 from weftnet.cni.netavark.podman_networks import PodmanNetworks
 from weftnet.cni.plugin import Call
+from weftnet.cni.readiness import Readiness
 from weftnet.cni.request import Request, Response
 from weftnet.cni.result import Route, decode
-from weftnet.cni.weave_net import WeaveNet
+from weftnet.cni.weave_net import Naming, Resolvers, WeaveNet
+from weftnet.containers.attachments import Attachments
 from weftnet.containers.records import Attachment
 from weftnet.contract.networks import PODMAN_DOMAIN, NamedNetwork
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet
 from weftnet.ipam.mapping import AddressMapping
-from weftnet.ipam.service import IpamService
+from weftnet.ipam.service import IpamService, mapping_of
 from weftnet.linux.link_requests import host_network
 from weftnet.linux.netns import Netns
 from weftnet.linux.settings import sysctl
@@ -80,7 +83,7 @@ class NetavarkFront:
         self._networks = networks
         self._dispatcher = dispatcher
         self._addresses = addresses
-        self._mapping = AddressMapping.of(addresses)
+        self._mapping = mapping_of(addresses)
         self._bridge = bridge
         self._pending = pending
 
@@ -170,10 +173,40 @@ def _response(status: int, shape: Mapping[str, Any], stderr: bytes = b"") -> Res
 
 
 class PodmanNet(WeaveNet):
-    """The plugin behind netavark's ``setup``; the arguments are those of :class:`WeaveNet`."""
+    """The plugin behind netavark's ``setup``.
 
-    #: None on a node without networks by name.
-    networks: PodmanNetworks | None = None
+    ``podman_networks`` is None on a node without networks by name. The other arguments are those
+    of :class:`WeaveNet`.
+    """
+
+    def __init__(
+        self,
+        attachments: Attachments,
+        ipams: Ipams,
+        gateways: Gateways,
+        bridges: Bridges,
+        own_bridge: str,
+        readiness: Readiness | None,
+        mtu: Callable[[], int] | None,
+        dns: Resolvers | None,
+        naming: Naming | None,
+        *,
+        named: CniNetworks | None,
+        podman_networks: PodmanNetworks | None,
+    ) -> None:
+        super().__init__(
+            attachments,
+            ipams,
+            gateways,
+            bridges,
+            own_bridge,
+            readiness,
+            mtu,
+            dns,
+            naming,
+            named=named,
+        )
+        self._podman_networks = podman_networks
 
     async def _attach_built_in(
         self, call: Call, config: WeaveNetConfig, netns: Netns
@@ -184,17 +217,17 @@ class PodmanNet(WeaveNet):
         if self._allocations.allocator is None:
             raise no_allocation()
         named = None
-        if self.networks is not None:
-            named = await self.networks.enter(network, call.environment.variables)
+        if self._podman_networks is not None:
+            named = await self._podman_networks.enter(network, call.environment.variables)
         subnet = (named or network).subnet or self._allocations.allocator.default_subnet
         # a container that is recreated has another ID, but the same name
         former = self._allocations.former(network.name, setup.name)
         specs = _specs(
             setup, FromSubnet(subnet, network.pool, former), subnet, self._allocations.mapping.plan
         )
-        if self.networks is not None:
+        if self._podman_networks is not None:
             fixed = (one.address for one in specs if isinstance(one, FixedAddress))
-            self.networks.references.service.custom.check_unused(fixed)
+            self._podman_networks.references.service.custom.check_unused(fixed)
         if named is not None and named.isolated:
             # a gateway's holder may come and go: see NetworkReferences.with_return_paths
             plan, is_here = await self._plan_isolated(call, config, netns, setup, named), True

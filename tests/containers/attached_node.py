@@ -30,7 +30,7 @@ from weftnet.containers.liveness.origins import Origin
 from weftnet.containers.persistent.entries import Entry
 from weftnet.containers.records import Attachment, AttachmentStore
 from weftnet.containers.recovery import prepare
-from weftnet.containers.service import ContainerService
+from weftnet.containers.service import ContainerService, gateway_use
 from weftnet.host.address_spec import parse_specs
 from weftnet.host.files import HostFiles
 from weftnet.host.service import HostService, HostSettings
@@ -148,6 +148,7 @@ async def running(
     plan: AddressPlan = IPV4_ONLY,
     clock: Callable[[], float] = time.monotonic,
     writable: bool = True,
+    default_mtu: Callable[[], int] = lambda: 0,
 ) -> AsyncIterator[Node]:
     """Start a node on the state file in ``directory``; at the end it stops as if it were killed."""
     with StateStore.open(str(directory / "weft-")) as state, closing(Attacher()) as attacher:
@@ -167,9 +168,24 @@ async def running(
             )
             service.allocator.set_targets(0, 0.0)
         others = CniAddresses(directory, state, HostFiles())
-        host = HostService(HostSettings(packet_filter=False), service, state=state)
+
+        async def read_use(address):
+            return await gateway_use(containers.attachments, "weave", address)
+
+        host = HostService(
+            HostSettings(packet_filter=False), service, state=state, read_use=read_use
+        )
         containers = ContainerService(
-            ControlOptions(), NAME, found, state, service, host, others, lambda: False, clock
+            ControlOptions(),
+            NAME,
+            found,
+            state,
+            service,
+            host,
+            others,
+            lambda: False,
+            clock,
+            default_mtu=default_mtu,
         )
         async with anyio.create_task_group() as tasks:
             if service is not None:

@@ -218,9 +218,10 @@ async def test_a_reused_address_is_announced(tmp_path: Path) -> None:
             await until(lambda: known_mac(peer) == record.mac)
 
 
-async def _set_mtu(node: Node, mtu: int) -> None:
+async def _set_mtu(node: Node, mtus: list[int], mtu: int) -> None:
+    mtus.append(mtu)
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(node.containers.mtus.run, lambda: mtu)
+        tasks.start_soon(node.containers.mtus.run)
         await until(lambda: node.state.setting("container_mtu") == str(mtu))
         await anyio.wait_all_tasks_blocked()
         tasks.cancel_scope.cancel()
@@ -228,20 +229,21 @@ async def _set_mtu(node: Node, mtu: int) -> None:
 
 @on_a_host
 async def test_no_mtu_below_1280(tmp_path: Path) -> None:
-    async with running(tmp_path, plan=DUAL) as node:
+    mtus: list[int] = []
+    async with running(tmp_path, plan=DUAL, default_mtu=lambda: mtus[-1]) as node:
         with with_a_process() as netns:
-            await _set_mtu(node, BRIDGE_MTU)
+            await _set_mtu(node, mtus, BRIDGE_MTU)
             small = AttachRequest("web", netns, addresses=(FromSubnet(None),), mtu=1279)
             with pytest.raises(ConfigError, match="IPv6 needs at least 1280"):
                 await node.attachments.attach(small)
             assert node.owned() == {}
             await node.attach("web", netns)
-            await _set_mtu(node, 1200)
+            await _set_mtu(node, mtus, 1200)
             assert sysctl_in(netns, "ipv6/conf/ethwe/mtu") == "1280"
             assert has(netns) == [NUMBER, MAPPED]
             (warning,) = node.containers.view().warnings
             assert "IPv6 needs an MTU of 1280" in warning.text
-            await _set_mtu(node, 1400)
+            await _set_mtu(node, mtus, 1400)
             assert sysctl_in(netns, "ipv6/conf/ethwe/mtu") == "1400"
             assert node.containers.view().warnings == ()
 

@@ -140,11 +140,14 @@ async def test_a_damaged_record_costs_no_container_its_address(tmp_path: Path) -
 @on_a_host
 async def test_all_containers_get_a_new_mtu_without_a_write(tmp_path: Path) -> None:
     with with_a_process() as one, with_a_process() as other:
-        async with running(tmp_path) as node, anyio.create_task_group() as tasks:
+        async with (
+            running(tmp_path, default_mtu=lambda: 1300) as node,
+            anyio.create_task_group() as tasks,
+        ):
             records = [await node.attach("c1", one), await node.attach("c2", other)]
             node.state.set_setting("container_mtu", str(records[0].mtu))
             set_writable(node.state, False)
-            tasks.start_soon(node.containers.mtus.run, lambda: 1300)
+            tasks.start_soon(node.containers.mtus.run)
             host = node.attacher.host
             await until(lambda: {find_link(host, one.host_ifname).mtu for one in records} == {1300})
             assert (await node.audit()).problems == []  # or the ports would be changed back

@@ -13,6 +13,7 @@ from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.lifecycle import LEAVING_S
+from weftnet.ipam.allocator.lookups import NO_LOOKUPS
 from weftnet.ipam.events import (
     AnnounceOutside,
     Broadcast,
@@ -45,6 +46,8 @@ class Host:
         self.notices: list[str] = []
         self.sent: list[Event] = []
         self.changes: list[Change] = []
+        #: The name of the container that this host knows at any address of a peer.
+        self.containers: dict[PeerName, str] = {}
         self.core = self._new()
 
     def _new(self) -> Allocator:
@@ -53,7 +56,8 @@ class Host:
         options = AllocatorOptions(
             self.name, f"host{self.number}", self.uid, self.cluster.universe, **self.options
         )
-        return Allocator(options, self.cluster.now, random.Random(self.number))
+        lookups = NO_LOOKUPS._replace(container_at=lambda peer, _: self.containers.get(peer, ""))
+        return Allocator(options, self.cluster.now, random.Random(self.number), lookups)
 
     def restart(self, *in_use: Allocation, **options: Any) -> None:
         self.options.update(options)

@@ -15,11 +15,10 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cache, partial
 from html import escape
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from urllib.parse import quote
 
 import anyio
-import msgspec
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.requests import Request
@@ -107,7 +106,7 @@ if TYPE_CHECKING:
     from weftnet.policy.service import PolicyService
 
 
-class Services(msgspec.Struct, frozen=True):
+class Services(NamedTuple):
     """The parts of a node that the API serves next to status; each may be absent.
 
     ``commands`` None: peers can't be changed, and requests get an error. ``ipam`` None: addresses

@@ -52,7 +52,7 @@ from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.ipam.address import AddressError, Cidr, parse_address
 from weftnet.ipam.idents import EXPOSE_IDENT
 from weftnet.ipam.mapping import AddressMapping, cidr_of
-from weftnet.ipam.service import IpamService
+from weftnet.ipam.service import IpamService, mapping_of
 
 TIMEOUT_S_MAX: Final = 24 * 3600.0
 _CANCELLED: Final = "cancelled"
@@ -97,7 +97,7 @@ class _Handlers:
 
     def __init__(self, ipam: IpamService, tracker: str, bridge: BridgeAddresses | None) -> None:
         self._bridge = bridge
-        self._mapping = AddressMapping.of(ipam)
+        self._mapping = mapping_of(ipam)
         self._ipam = ipam
         self._tracker = tracker
 

@@ -15,7 +15,8 @@ from weftnet.base.ip import Interface
 from weftnet.containers.records import Attachment, Key
 from weftnet.host.address_spec import AddressSpec, FixedAddress
 from weftnet.host.firewall.ports import Published
-from weftnet.ipam.mapping import AddressMapping, ring_address_of, ring_addresses_of
+from weftnet.ipam.mapping import ring_address_of, ring_addresses_of
+from weftnet.ipam.service import mapping_of
 
 if TYPE_CHECKING:
     from weftnet.ipam.service import IpamService
@@ -57,7 +58,7 @@ class Allocations:
     def __init__(self, allocator: IpamService | None, other_ipams: OtherIpams) -> None:
         self.allocator = allocator
         self.other_ipams = other_ipams
-        self.mapping = AddressMapping.of(allocator)
+        self.mapping = mapping_of(allocator)
         #: The addresses of detached containers by network and name, the oldest first.
         self._former: dict[tuple[str, str], frozenset[IPv4Address]] = {}
 

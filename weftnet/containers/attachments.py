@@ -122,6 +122,7 @@ class Attachments:
         macs: DerivedMacs | None = None,
         require_rules: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint_if_cancelled,
         admitting: Admitting = lambda _name, _port: contextlib.nullcontext(),
+        announce_to_peers: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.host = HostAccess(attacher, files or HostFiles())
         self.registry = AttachmentRegistry(store, self.host)
@@ -133,7 +134,7 @@ class Attachments:
         self._require_rules = require_rules
         self._admitting = admitting
         #: Awaited before an attach returns, for other hosts to learn of its addresses.
-        self.announce: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint_if_cancelled
+        self._announce_to_peers = announce_to_peers or anyio.lowlevel.checkpoint_if_cancelled
         self._running: dict[Key, Attaching] = {}
         self._attach_durations = Durations()
         self._detach_durations = Durations()
@@ -182,7 +183,7 @@ class Attachments:
                         if is_new:
                             await Detaching(locked, self.host, self.allocations).remove(record)
                         raise
-                    await self.announce()
+                    await self._announce_to_peers()
                 return record
 
     @property

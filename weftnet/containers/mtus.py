@@ -121,6 +121,7 @@ class MtuKeeper:
         state: StateStore,
         bridge: str,
         adopted: Iterable[str],
+        default_mtu: Callable[[], int],
         network_of: Callable[[Interface], NamedNetwork | None] = lambda _: None,
     ) -> None:
         self._network_of = network_of
@@ -132,7 +133,8 @@ class MtuKeeper:
         self._mtu = 0
         #: The attachments whose new MTU is not on the disk yet.
         self._unstored: set[Key] = set()
-        self._usual: Callable[[], int] = int
+        #: Returns the MTU that new containers get, or 0 while it is not known.
+        self._default_mtu = default_mtu
         self._rounds = Reconciler(
             "change the MTU of containers", self._reconcile, interval_s=_POLL_S
         )
@@ -141,9 +143,8 @@ class MtuKeeper:
         """Request a check, since the router's MTU may have changed."""
         self._rounds.request()
 
-    async def run(self, usual: Callable[[], int]) -> None:
-        """Apply ``usual()``, the MTU of new containers or 0 for unknown, until cancelled."""
-        self._usual = usual
+    async def run(self) -> None:
+        """Keep running containers at the MTU that new containers get, until cancelled."""
         await self._rounds.run(at_once=True)
 
     def warnings(self) -> tuple[NodeWarning, ...]:
@@ -177,7 +178,7 @@ class MtuKeeper:
     async def _reconcile(self) -> None:
         # the Docker driver may have renamed the record of an adopted one during the last round
         is_due = self._adopted and any(one.host_ifname in self._adopted for one in self._ours())
-        if not (mtu := self._usual()) or (mtu == self._mtu and not is_due):
+        if not (mtu := self._default_mtu()) or (mtu == self._mtu and not is_due):
             return
         stored = await self._host.run(self._state.setting, _SETTING) or ""
         before = int(stored) if stored.isdecimal() else 0

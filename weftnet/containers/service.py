@@ -33,15 +33,15 @@ from weftnet.containers.persistent.operations import PersistentAttachments
 from weftnet.containers.records import Attachment, AttachmentStore, has_link
 from weftnet.containers.recovery import Recovered, Recovery, prepare
 from weftnet.containers.registry import ports_of
-from weftnet.containers.watch import PortWatch
+from weftnet.containers.watch import IsDuplicate, PortWatch
 from weftnet.host.addresses.actions import Use
+from weftnet.host.addresses.reconciler import AnnounceToPeers
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.ports import Published
 from weftnet.host.service import HostService
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.idents import EXPOSE_IDENT
-from weftnet.ipam.mapping import AddressMapping
-from weftnet.ipam.service import IpamService
+from weftnet.ipam.service import IpamService, mapping_of
 from weftnet.linux.devices import index_of
 from weftnet.linux.links import find_link
 from weftnet.linux.routes import list_routes
@@ -84,6 +84,10 @@ class ContainerService:
         router_answers: Callable[[], bool],
         clock: Callable[[], float] = time.monotonic,
         networks: NetworkService | None = None,
+        *,
+        default_mtu: Callable[[], int],
+        announce_to_peers: AnnounceToPeers | None = None,
+        is_duplicate: IsDuplicate | None = None,
     ) -> None:
         own_bridge = self.bridge = options.bridge
         self._found = found
@@ -91,7 +95,7 @@ class ContainerService:
         self.stored = found.store.load()
         #: Set once the router has made the bridge.
         self.bridge_ready = anyio.Event()
-        self.macs = DerivedMacs(name, own_bridge, AddressMapping.of(ipam))
+        self.macs = DerivedMacs(name, own_bridge, mapping_of(ipam))
         # the admission of network policy waits for the ports' rules, for many pods at once
         awaits_ports = options.port_security and (options.expect_npc or not options.kubernetes)
         attachments = self.attachments = Attachments(
@@ -104,6 +108,7 @@ class ContainerService:
             macs=self.macs,
             require_rules=partial(host_service.require_rules, up_to_date=awaits_ports),
             admitting=host_service.admitting,
+            announce_to_peers=announce_to_peers,
         )
         registry, host = attachments.registry, attachments.host
         liveness = self.liveness = Liveness(clock)
@@ -120,14 +125,14 @@ class ContainerService:
         if ipam is not None:
             stored, sockets = IpamStore(state).containers(), sockets_of(host.files)
             checked = CheckAlive(ipam, stored, liveness, sockets, registry.has_ident).idents
-        self.ports = PortWatch(registry, host)
+        self.ports = PortWatch(registry, host, is_duplicate)
         self.ports.presence_changed.connect(self.persistent.ports_changed)
         self.releases = AttachmentReleases(attachments, liveness, checked, entries, self.ports)
         macs = partial(registry.macs, own_bridge)
         self._announcer = MacAnnouncer(own_bridge, macs, router_answers)
         adopted = (each.host_ifname for each in found.alive if each.key in found.adopted)
         network_of = (lambda _: None) if networks is None else networks.network_of
-        self.mtus = MtuKeeper(registry, host, state, own_bridge, adopted, network_of)
+        self.mtus = MtuKeeper(registry, host, state, own_bridge, adopted, default_mtu, network_of)
         #: Name → index of each bridge that containers are on.
         self._bridges: dict[str, int] = {}
         connect_host(host_service, attachments, ipam)
@@ -174,10 +179,10 @@ class ContainerService:
             tasks.start_soon(keep_running, "announce containers", self._announcer.run)
             task_status.started()
 
-    async def maintain(self, mtu: Callable[[], int]) -> None:
+    async def maintain(self) -> None:
         """Keep containers at the MTU of new ones, and attach restarted ones, until cancelled."""
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self.mtus.run, mtu)
+            tasks.start_soon(self.mtus.run)
             await self.bridge_ready.wait()
             if self.networks is not None:
                 tasks.start_soon(self.networks.run)
@@ -234,7 +239,6 @@ def connect_host(host: HostService, attachments: Attachments, ipam: IpamService 
     def keep(records: list[Attachment]) -> None:
         candidates[:] = records
 
-    host.addresses.read_use = partial(gateway_use, attachments, host.addresses.own)
     host.links_changed.connect(list_fixed_ipv6)
     registry.watch(host.set_ports)
     registry.follow(is_candidate, keep)

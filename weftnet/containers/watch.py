@@ -168,10 +168,20 @@ def _watch_error(err: OSError) -> NetlinkError:
     return NetlinkError("watch", "links", err.strerror or str(err), err.errno or 0)
 
 
+#: Returns whether another container has the address of an attachment. The second argument is the
+#: result of the previous check. Only a node in Kubernetes checks for such duplicates.
+IsDuplicate = Callable[[Attachment, bool], bool]
+
+
 class PortWatch:
     """The task that repairs containers' ports. Runs in the event loop's thread."""
 
-    def __init__(self, registry: AttachmentRegistry, host: HostAccess) -> None:
+    def __init__(
+        self,
+        registry: AttachmentRegistry,
+        host: HostAccess,
+        is_duplicate: IsDuplicate | None = None,
+    ) -> None:
         self.repairs = Repairs()
         self._registry = registry
         self._host = host
@@ -179,9 +189,7 @@ class PortWatch:
         self._all_due = False
         #: Port → time of its next check.
         self._due: dict[str, float] = {}
-        #: Returns whether another container has an attachment's address. Its second argument says
-        #: whether that was so at the last check. Only a Kubernetes node sets this function.
-        self.is_duplicate: Callable[[Attachment, bool], bool] = lambda _record, _before: False
+        self._is_duplicate = is_duplicate
         #: The ports that are down because of a duplicate address; a check of all ports sets it.
         self.duplicates: set[str] = set()
         self._has_checked = False
@@ -274,7 +282,9 @@ class PortWatch:
             before = {port.name for port, _ in attached if not port.up}
             self._has_checked = True
         self.duplicates = {
-            port.name for port, record in attached if self.is_duplicate(record, port.name in before)
+            port.name
+            for port, record in attached
+            if self._is_duplicate and self._is_duplicate(record, port.name in before)
         }
         for port, record in attached:
             if port.up and port.name in self.duplicates:

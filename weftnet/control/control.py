@@ -1,8 +1,12 @@
-"""What every control process has: the link to its router, a state to show, and a list of parts.
+"""The base class of the control plane, which every kind of node derives from.
 
-The kinds of node are subclasses: :mod:`weftnet.control.static_control` with a peers file,
-:mod:`weftnet.control.mesh_control` in a mesh, :mod:`weftnet.kube_pod.control` in a pod, and
-:mod:`weftnet.kube_pod.outside` on a host that joins a cluster's mesh but is no Node.
+The control process of any node has a link to its router, a list of tasks (:class:`Part`), and a
+state that the HTTP API shows. The kinds of node are:
+
+- :mod:`weftnet.control.static_control`: a node whose peers are fixed by a file.
+- :mod:`weftnet.control.mesh_control`: a node in a mesh.
+- :mod:`weftnet.kube_pod.control`: a node in a Kubernetes pod.
+- :mod:`weftnet.kube_pod.outside`: a node that joins a cluster's mesh from a host outside it.
 """
 
 from __future__ import annotations
@@ -14,7 +18,8 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from weftnet.api.node_view import Membership, NodeView, Remedies
+from weftnet.api.node_view import FloodsView, KnownNetworks, Membership, NodeView, Remedies
+from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.reconciler import failing_tasks
 from weftnet.base.signals import Signal
 from weftnet.base.stderr import LOG_TASK, log_problem
@@ -29,6 +34,13 @@ from weftnet.options.settings import Settings
 
 if TYPE_CHECKING:
     from weftnet.api.app import Services
+    from weftnet.containers.attachments import AttachmentsView
+    from weftnet.contract.docker import DriverView
+    from weftnet.contract.members import MembersView
+    from weftnet.host.service import HostView
+    from weftnet.ipam.status import IpamView
+    from weftnet.nameserver.status import NamesView
+    from weftnet.policy.status import PolicyView
 
 
 class Part(NamedTuple):
@@ -41,6 +53,21 @@ class Part(NamedTuple):
     run: Callable[..., Any]
     awaited: bool = False
     stop: Callable[[], Awaitable[None]] | None = None
+
+
+class SubsystemViews(NamedTuple):
+    """The part of :class:`NodeView` that comes from subsystems; None for each that a node lacks."""
+
+    plan: AddressPlan = IPV4_ONLY
+    members: MembersView | None = None
+    ipam: IpamView | None = None
+    networks: KnownNetworks | None = None
+    host: HostView | None = None
+    containers: AttachmentsView | None = None
+    docker: DriverView | None = None
+    names: NamesView | None = None
+    floods: FloodsView | None = None
+    policy: PolicyView | None = None
 
 
 class Control(abc.ABC):
@@ -67,7 +94,10 @@ class Control(abc.ABC):
 
     @abc.abstractmethod
     def services(self) -> Services:
-        """Return the services that the API offers besides the status; import them only now."""
+        """Return the services that the API offers besides the status.
+
+        An implementation imports the API's modules inside this method, to keep the start short.
+        """
 
     @abc.abstractmethod
     def membership(self, report: RouterReport | None) -> Membership:
@@ -75,7 +105,7 @@ class Control(abc.ABC):
 
     @abc.abstractmethod
     def summary(self) -> str:
-        """Return a few words for the service manager."""
+        """Return the short status line that systemd shows for the unit."""
 
     @abc.abstractmethod
     def reload(self) -> None:
@@ -85,12 +115,17 @@ class Control(abc.ABC):
     def stopped(self) -> None:
         """Record a clean shutdown."""
 
+    async def subsystem_views(self) -> SubsystemViews:
+        """Return the state of the node's subsystems. A node with a peers file has none."""
+        return SubsystemViews()
+
     async def observe(self, macs_max: int) -> NodeView:
         """Gather the node's state for the API, with at most ``macs_max`` MAC addresses."""
         of_settings = await self._settings.warnings()
         report: RouterReport | None = None
         with contextlib.suppress(RouterUnavailableError):
             report = await self.link.request_report(macs_max)
+        views = await self.subsystem_views()
         core = self.link.core
         log_failure = {LOG_TASK: problem} if (problem := log_problem()) else {}
         now_s = time.time()
@@ -110,4 +145,14 @@ class Control(abc.ABC):
             service_warnings=(*of_settings, *restart_warnings(exits, now_s)),
             restarts=tuple(each.record() for each in exits),
             failing_tasks=failing_tasks() | log_failure | (report.failing_tasks if report else {}),
+            plan=views.plan,
+            members=views.members,
+            ipam=views.ipam,
+            networks=views.networks,
+            host=views.host,
+            containers=views.containers,
+            docker=views.docker,
+            names=views.names,
+            floods=views.floods,
+            policy=views.policy,
         )

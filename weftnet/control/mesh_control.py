@@ -1,22 +1,26 @@
-"""The control plane of a node in a mesh: its services, made from the options and connected.
+"""The control plane of a node in a mesh: this module makes its subsystems and connects them.
 
-The options are checked, the state is opened and the name chosen, the host is inspected, and the
-allocator is restored with the addresses found in use. A service calls those made before it, and
-notifies those made after it by a signal.
+The constructor of :class:`MeshControl` checks the options, opens the state file, inspects the host,
+and restores the allocator with the addresses that it found in use. Each subsystem has one method
+``_add_…``, which makes the subsystem if the options call for it, connects its signals, and adds its
+tasks. The finished subsystems go into one :class:`~weftnet.control.subsystems.Subsystems`
+record, from which the API gets its services and views.
 
-Each subsystem has one method ``_add_…``, which makes it if the options call for it, connects its
-signals, and registers its tasks, services and views (:mod:`weftnet.control.subsystems`).
+A subsystem receives all its dependencies in its constructor, and calls those made before it
+directly. It reaches a subsystem that is made later either by a signal, or by a method of
+:class:`MeshControl` that it is given as a callback.
 
-Source of truth: docs/operate/service.md#start-and-stop.
+Ref: docs/internals/architecture.md#patterns.
 """
 
 from __future__ import annotations
 
 import contextlib
+import enum
 import logging
 from collections.abc import Awaitable, Callable
-from functools import cached_property, partial
-from ipaddress import IPv4Network
+from functools import partial
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -25,7 +29,7 @@ from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
 from weftnet.api.http_addr import loopback_ports
-from weftnet.api.node_view import KnownNetworks, Membership, NodeView
+from weftnet.api.node_view import Membership
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.base.reconciler import keep_running
@@ -41,12 +45,12 @@ from weftnet.cni.orphans import CniAddresses
 from weftnet.cni.plugin import PodAddressing
 from weftnet.cni.readiness import Problem
 from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings, NamedNetworks
+from weftnet.containers.records import Attachment
 from weftnet.containers.recovery import Recovered
-from weftnet.containers.service import ContainerService, find_containers
+from weftnet.containers.service import ContainerService, find_containers, gateway_use
 from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.contract.networks import NETWORKS_COPY
-from weftnet.contract.warnings import NodeWarning, not_writable
-from weftnet.control.control import Control, Part
+from weftnet.control.control import Control, Part, SubsystemViews
 from weftnet.control.floods import FloodService
 from weftnet.control.mac_history import HistoryKeeper
 from weftnet.control.membership.mesh_service import MeshService
@@ -55,13 +59,14 @@ from weftnet.control.membership.shared_options import SharedOptions
 from weftnet.control.paths.keeper import PathKeeper
 from weftnet.control.ping.queries import PeerQueries
 from weftnet.control.router_link.link import RouterUnavailableError
-from weftnet.control.subsystems import Stage, Subsystems
+from weftnet.control.subsystems import Subsystems
+from weftnet.host.addresses.actions import Use
 from weftnet.host.files import HostFiles
 from weftnet.host.overlap import check_subnet, parse_allowed
 from weftnet.host.range_watch import RangeWatch
 from weftnet.host.service import HostService, make_host, ring_addresses_on_bridge
 from weftnet.ipam.mapping import cidr_of, container_at
-from weftnet.ipam.service import IpamService, make_ipam
+from weftnet.ipam.service import Guard, IpamService, make_ipam
 from weftnet.ipam.settings import IpamSettings, parse_allocation
 from weftnet.ipam.status import State
 from weftnet.members.service import MemberService
@@ -71,26 +76,33 @@ from weftnet.networks.custom import fill_plan
 from weftnet.networks.service import NetworkService, Node
 from weftnet.networks.store import NetworkStore
 from weftnet.networks.wire import Settings
-from weftnet.options import shared
 from weftnet.options.node import ControlOptions
 from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import StateStore
 
 if TYPE_CHECKING:
     from weftnet.api.app import Services
-    from weftnet.api.attach import ContainerHost
-    from weftnet.api.networks import NetworkHost
-    from weftnet.api.ping import Emit, PingRequest
-    from weftnet.api.views.network_records import NetworksView
-    from weftnet.control.ping.service import PingService
     from weftnet.docker.driver import DockerDriver
-    from weftnet.nameserver.scopes import Scopes
     from weftnet.nameserver.service import NameService
 
 log = logging.getLogger(__name__)
 
 
 _CANNOT_ALLOCATE: Final = (State.ELECTING, State.WAITING, State.UNREACHABLE, State.STOPPED)
+
+
+class Stage(enum.IntEnum):
+    """The order in which tasks start and stop. Within a stage, they run in the order added."""
+
+    ADDRESSES = enum.auto()
+    HOST = enum.auto()
+    CONTAINERS = enum.auto()
+    #: Tasks that only react to changes.
+    WATCHERS = enum.auto()
+    NAMES = enum.auto()
+    POLICY = enum.auto()
+    #: Tasks that attach and change containers on behalf of their runtimes.
+    RUNTIMES = enum.auto()
 
 
 class MeshControl(Control):
@@ -110,10 +122,13 @@ class MeshControl(Control):
         self._members = self._open_members(options, mesh, store)
         super().__init__(options, mesh.data_plane.snapshot(), mesh.data_plane.handle_router_message)
         self.plan, self.mesh, self._store, self._resources = plan, mesh, store, resources
-        self._subsystems = Subsystems()
+        self._parts: list[tuple[Stage, Part]] = []
         self._router_ready = Signal[[]]()
+        # The allocator may look up a container's name while it restores its state, which is before
+        # the networks are made.
+        self.networks: NetworkService | None = None
 
-        self._add_store()
+        self._add_task(Stage.WATCHERS, Part(store.keep_writable))
         self._add_mesh()
         self._add_password_record()
         self._add_members()
@@ -121,28 +136,45 @@ class MeshControl(Control):
         found = find_containers(store, options.bridge, self._has_flow_cache, resources)
         stored = NetworkStore(store, options.control_socket.parent / NETWORKS_COPY)
         self.ipam = self._add_ipam(allocation, found, stored, keeper)
-        networks = self._add_networks(stored, keeper)
+        self.networks = self._add_networks(stored, keeper)
         self.host = self._add_host()
-        self._add_range_watch(allocation, networks)
+        range_watch = self._add_range_watch(allocation)
         files = HostFiles.of(options.host_root, options.proc_path)
         self._cni = CniAddresses(store.path.parent, store, files)
-        self.containers = self._add_containers(found, networks)
-        scopes, self._names = self._add_names(networks, keeper)
+        self.containers = self._add_containers(found)
+        docker = self._make_docker()
+        self._names = self._add_names(docker, keeper)
         self._floods = self._add_floods()
-        self._add_probes()
-        self._subsystems.run(Stage.RUNTIMES, Part(self._serve_cni, awaited=True))
-        if self.ipam is not None and networks is not None and scopes is not None:
-            docker = self._add_docker(self.ipam, networks, scopes)
-            self._add_network_users(self.ipam, networks, docker)
+        self._mac_history = self._make_mac_history()
+        peer_queries = self._add_peer_queries()
+        self._add_task(Stage.RUNTIMES, Part(self._serve_cni, awaited=True))
+        if docker is not None:
+            serve_docker = partial(docker.run, self._names)
+            self._add_task(Stage.RUNTIMES, Part(serve_docker, awaited=True, stop=docker.stop))
+        if self.ipam is not None and self.networks is not None:
+            self._connect_networks(self.ipam, self.networks)
+        self._subsystems = Subsystems(
+            options=options,
+            plan=plan,
+            store=store,
+            mesh=mesh,
+            members=self._members,
+            ipam=self.ipam,
+            networks=self.networks,
+            host=self.host,
+            range_watch=range_watch,
+            containers=self.containers,
+            docker=docker,
+            names=self._names,
+            floods=self._floods,
+            peer_queries=peer_queries,
+            observe=self.observe,
+        )
+
+    def _add_task(self, stage: Stage, part: Part) -> None:
+        self._parts.append((stage, part))
 
     # --- the subsystems, in the order in which they are made -------------------------------------
-
-    def _add_store(self) -> None:
-        def warnings() -> list[NodeWarning]:
-            return [not_writable(problem)] if (problem := self._store.problem()) else []
-
-        self._subsystems.run(Stage.WATCHERS, Part(self._store.keep_writable))
-        self._subsystems.mesh_warnings.append(warnings)
 
     def _add_mesh(self) -> None:
         mesh, link, plane = self.mesh, self.link, self.mesh.data_plane
@@ -161,8 +193,6 @@ class MeshControl(Control):
         plane.overlay_message.connect(link.send_overlay)
         if plane.streams is not None:
             plane.streams.opened.connect(link.send_stream)
-        self._subsystems.serve(lambda: {"commands": mesh})
-        self._subsystems.show(lambda: {"plan": self.plan})
 
     def _add_password_record(self) -> None:
         """Record whether the node encrypts: now, or as soon as the disk takes the change."""
@@ -174,28 +204,18 @@ class MeshControl(Control):
             save()
         except ConfigError:
             retry = partial(keep_running, "record that it encrypts", partial(run_in_thread, save))
-            self._subsystems.run(Stage.WATCHERS, Part(retry))
+            self._add_task(Stage.WATCHERS, Part(retry))
 
     def _add_members(self) -> None:
         if (members := self._members) is None:
             return
 
-        def services() -> dict[str, object]:
-            from weftnet.members.commands import MemberCommands
-
-            if not isinstance(members, MemberService):
-                return {}
-            return {"members": MemberCommands(members, shared.words(self.options))}
-
-        self._subsystems.run(Stage.WATCHERS, Part(members.run))
-        self._subsystems.serve(services)
-        self._subsystems.show(lambda: {"members": members.view()})
-        self._subsystems.mesh_warnings.append(members.warnings)
+        self._add_task(Stage.WATCHERS, Part(members.run))
         if isinstance(members, MemberService):
             kept = SharedOptions(self.options)
             self._router_ready.connect(kept.router_started)
             self.mesh.signals.roster_changed.connect(kept.roster_changed)
-            self._subsystems.run(Stage.WATCHERS, Part(kept.run))
+            self._add_task(Stage.WATCHERS, Part(kept.run))
 
     def _add_path_keeper(self) -> PathKeeper:
         node = self.mesh.node
@@ -204,7 +224,7 @@ class MeshControl(Control):
         self.mesh.signals.directory_changed.connect(keeper.directory_changed)
         self.mesh.data_plane.path_reported.connect(keeper.note)
         self.link.router_linked.connect(lambda _: keeper.router_linked())
-        self._subsystems.run(Stage.WATCHERS, Part(keeper.run))
+        self._add_task(Stage.WATCHERS, Part(keeper.run))
         return keeper
 
     def _add_ipam(
@@ -217,7 +237,7 @@ class MeshControl(Control):
         options, plan, mesh = self.options, self.plan, self.mesh
         own: list[Settings] = []
         if allocation is not None and not options.kubernetes:
-            # the allocator needs the slots for the addresses in use
+            # The allocator can restore addresses of custom subnets only if it knows their slots.
             used = (plan.ring_subnet(one.network) for each in found.alive for one in each.addresses)
             stored.recover({cidr_of(each) for each in used if each})
             own = [each.claim.settings for each in stored.own_claims()]
@@ -231,17 +251,16 @@ class MeshControl(Control):
             self._store,
             found.addresses_in_use,
             on_bridge,
-            keeper.forwarding,
+            forwarding=keeper.forwarding,
+            guard=self._allocation_guard(),
+            listed_nick=self._listed_nick,
+            container_at=self._container_at,
         )
         if ipam is None:
             return None
-        if isinstance(self._members, MemberService):
-            ipam.allocator.peers.listed_nick = self._members.nickname_of
         mesh.signals.topology_changed.connect(ipam.topology_changed)
         mesh.signals.duplicate_name.connect(ipam.set_duplicate_name)
-        self._subsystems.run(Stage.ADDRESSES, Part(ipam.run, awaited=True, stop=ipam.stop))
-        self._subsystems.serve(lambda: {"ipam": ipam})
-        self._subsystems.show(lambda: {"ipam": ipam.view()})
+        self._add_task(Stage.ADDRESSES, Part(ipam.run, awaited=True, stop=ipam.stop))
         return ipam
 
     def _add_networks(self, stored: NetworkStore, keeper: PathKeeper) -> NetworkService | None:
@@ -255,55 +274,46 @@ class MeshControl(Control):
         signals.topology_changed.connect(lambda _: networks.peers_changed())
         signals.peer_timed_out.connect(networks.peer_timed_out)
         networks.keep_endpoints_of(keeper.reaches)
-        self._subsystems.run(Stage.ADDRESSES, Part(networks.run, stop=networks.stop))
-        self._subsystems.show(
-            lambda: {"networks": KnownNetworks(networks.networks(), dict(networks.endpoints()))}
-        )
-        self._subsystems.before_view.append(networks.until_stored)
-        self._subsystems.host_warnings.append(networks.warnings)
+        self._add_task(Stage.ADDRESSES, Part(networks.run, stop=networks.stop))
         return networks
 
     def _add_host(self) -> HostService:
         options, plane = self.options, self.mesh.data_plane
         ports = loopback_ports(options.http_addr)
-        host = make_host(options, self.plan, self.ipam, self._store, ports)
+        host = make_host(
+            options,
+            self.plan,
+            self.ipam,
+            self._store,
+            ports,
+            read_use=self._gateway_use,
+            announce_to_peers=self._announce_addresses,
+        )
 
         def list_routers() -> None:
-            """Give the packet filter the addresses of the routers that trust this host's."""
+            """Give the packet filter the UDP addresses of the routers that accept our frames."""
             connections = ((to.addr, to.port) for to in self.link.core.snapshot.connections)
             paths = () if plane.paths is None else plane.paths.other_ports.values()
             host.set_routers([*connections, *paths])
 
-        def view() -> dict[str, object]:
-            own = host.view()
-            more = (warning for source in self._subsystems.host_warnings for warning in source())
-            return {"host": replace(own, warnings=(*own.warnings, *more))}
-
         plane.snapshot_changed.connect(lambda _: list_routers())
         if plane.paths is not None:
             plane.paths.other_ports_changed.connect(list_routers)
-        tracker = "no-masq-local" if options.no_masq_local else ""
-        self._subsystems.run(Stage.HOST, Part(host.run, awaited=True))
-        self._subsystems.serve(lambda: {"host": host, "tracker": tracker})
-        self._subsystems.show(view)
+        self._add_task(Stage.HOST, Part(host.run, awaited=True))
         return host
 
-    def _add_range_watch(
-        self, allocation: IpamSettings | None, networks: NetworkService | None
-    ) -> None:
-        options = self.options
-        if allocation is None or networks is None:  # a pod's remedies are those of a cluster
-            return
+    def _add_range_watch(self, allocation: IpamSettings | None) -> RangeWatch | None:
+        options, networks = self.options, self.networks
+        if allocation is None or networks is None:
+            return None  # a pod checks its range itself, and gives the advice for a cluster
         ranges = self.plan.ranges(IPv4Network(str(allocation.universe)))
         watch = RangeWatch(ranges, options.bridge, parse_allowed(options.allow_overlap or ()))
         watch.set_networks(networks.own())
         networks.changed.connect(lambda: watch.set_networks(networks.own()))
-        self._subsystems.run(Stage.WATCHERS, Part(watch.run))
-        self._subsystems.host_warnings.append(watch.warnings)
+        self._add_task(Stage.WATCHERS, Part(watch.run))
+        return watch
 
-    def _add_containers(
-        self, found: Recovered, networks: NetworkService | None
-    ) -> ContainerService:
+    def _add_containers(self, found: Recovered) -> ContainerService:
         containers = ContainerService(
             self.options,
             self.mesh.node.options.name,
@@ -313,7 +323,10 @@ class MeshControl(Control):
             self.host,
             self._cni,
             self._router_answers,
-            networks=networks,
+            networks=self.networks,
+            default_mtu=self._container_mtu,
+            announce_to_peers=self._announce_addresses,
+            is_duplicate=self._is_duplicate,
         )
 
         def snapshot_changed(snapshot: Snapshot) -> None:
@@ -321,110 +334,62 @@ class MeshControl(Control):
 
         self.mesh.data_plane.snapshot_changed.connect(snapshot_changed)
         self._router_ready.connect(containers.router_started)
-        self._subsystems.run(Stage.CONTAINERS, Part(containers.run, awaited=True))
-        self._subsystems.run(
-            Stage.RUNTIMES, Part(partial(containers.maintain, self._container_mtu))
-        )
-        self._subsystems.serve(lambda: {"containers": self._container_host})
-        self._subsystems.show(lambda: {"containers": containers.view()})
+        self._add_task(Stage.CONTAINERS, Part(containers.run, awaited=True))
+        self._add_task(Stage.RUNTIMES, Part(containers.maintain))
         return containers
 
-    @cached_property
-    def _container_host(self) -> ContainerHost:
-        from weftnet.api.attach import ContainerHost
+    def _make_docker(self) -> DockerDriver | None:
+        ipam, networks = self.ipam, self.networks
+        if ipam is None or networks is None or not self.host.settings.docker_driver:
+            return None
+        from weftnet.docker.driver import DockerDriver
 
-        containers, owned = self.containers, None if self.ipam is None else self.ipam.owned
-        return ContainerHost(
-            containers.attachments,
-            self.options.bridge,
-            owned,
-            containers.persistent,
-            containers.networks,
-        )
+        adopts = self.options.adopt
+        return DockerDriver(self.containers, ipam, self._store, networks, self.host, adopts=adopts)
 
-    def _add_names(
-        self, networks: NetworkService | None, keeper: PathKeeper
-    ) -> tuple[Scopes | None, NameService | None]:
-        """Add DNS, except in a pod. The scopes of names exist with ``--no-dns`` too."""
+    def _add_names(self, docker: DockerDriver | None, keeper: PathKeeper) -> NameService | None:
+        """Add DNS, except in a pod. With ``--no-dns``, only announce the containers' endpoints."""
         if self.options.kubernetes:
-            return None, None
+            return None
         from weftnet.control.names import make_names, runtime_dns
         from weftnet.nameserver.scopes import Scopes
 
-        options, plan, containers = self.options, self.plan, self.containers
-        registry, filters = containers.attachments.registry, self.host.settings.filters_packets
-        scopes = Scopes(networks, plan, registry.of_containers, runtime_dns)
+        records = self.containers.attachments.registry.of_containers
         names = make_names(
-            options, plan, self.mesh, self._store, containers, scopes, filters=filters
+            self.options,
+            self.plan,
+            self.mesh,
+            self._store,
+            self.containers,
+            Scopes(self.networks, self.plan, records, runtime_dns, docker),
+            filters=self.host.settings.filters_packets,
+            has_path=keeper.reaches,
         )
         if names is not None:
-            names.keep_names_of(keeper.reaches)
-            self._subsystems.run(Stage.NAMES, Part(names.run, awaited=True))
-            self._subsystems.serve(lambda: {"names": names})
-            self._subsystems.show(lambda: {"names": names.view()})
-        return scopes, names
+            self._add_task(Stage.NAMES, Part(names.run, awaited=True))
+        return names
 
     def _add_floods(self) -> FloodService:
         mesh, ipam, containers = self.mesh, self.ipam, self.containers
         floods = FloodService(self.options, self.plan, mesh, self.link, ipam, self.host, containers)
         self._router_ready.connect(floods.joined.router_started)
-        self._subsystems.run(Stage.HOST, Part(floods.run))
-        self._subsystems.run(Stage.WATCHERS, Part(floods.joined.run))
-        self._subsystems.show(lambda: {"floods": floods.view()})
-        if ipam is not None:
-            self._subsystems.on_stopped.append(
-                HistoryKeeper(containers, ipam, mesh.node, self._store).save
-            )
+        self._add_task(Stage.HOST, Part(floods.run))
+        self._add_task(Stage.WATCHERS, Part(floods.joined.run))
         return floods
 
-    def _add_probes(self) -> None:
-        node = self.mesh.node
-        queries = PeerQueries(node, self.link)
-
-        def service() -> PingService:
-            from weftnet.control.ping.service import PingService
-
-            return PingService(self.observe, node, queries, self._container_host.running)
-
-        async def ping(request: PingRequest, emit: Emit) -> None:
-            await service().ping(request, emit)
-
-        async def prove() -> list[dict[str, str]]:
-            from weftnet.control.proofs import service as proofs
-            from weftnet.control.proofs.local_host import Parts
-
-            files, running = self.containers.attachments.host.files, self._container_host.running
-            has_policy = self.options.kubernetes or self.options.expect_npc
-            parts = Parts(self._store, self.host, files, running, queries.ask, has_policy)
-            return await proofs.prove(service().look, parts)
-
-        self._router_ready.connect(queries.announce)
-        self._subsystems.run(Stage.HOST, Part(queries.run))
-        self._subsystems.serve(lambda: {"ping": ping, "prove": prove})
-
-    def _add_docker(
-        self, ipam: IpamService, networks: NetworkService, scopes: Scopes
-    ) -> DockerDriver | None:
-        if not self.host.settings.docker_driver:
+    def _make_mac_history(self) -> HistoryKeeper | None:
+        if self.ipam is None:
             return None
-        from weftnet.docker.driver import DockerDriver
+        return HistoryKeeper(self.containers, self.ipam, self.mesh.node, self._store)
 
-        containers, adopts = self.containers, self.options.adopt
-        docker = DockerDriver(
-            containers, ipam, self._names, self._store, networks, self.host, adopts=adopts
-        )
-        scopes.network_name = docker.network_name
-        scopes.is_unique = docker.is_unique
-        self._subsystems.run(Stage.RUNTIMES, Part(docker.run, awaited=True, stop=docker.stop))
-        self._subsystems.serve(lambda: {"remove_networks": docker.remove_networks})
-        self._subsystems.show(lambda: {"docker": docker.view()})
-        self._subsystems.host_warnings.append(docker.warnings)
-        return docker
+    def _add_peer_queries(self) -> PeerQueries:
+        queries = PeerQueries(self.mesh.node, self.link)
+        self._router_ready.connect(queries.announce)
+        self._add_task(Stage.HOST, Part(queries.run))
+        return queries
 
-    def _add_network_users(
-        self, ipam: IpamService, networks: NetworkService, docker: DockerDriver | None
-    ) -> None:
-        """Connect the networks to what is made after them: host, containers and Docker's driver."""
+    def _connect_networks(self, ipam: IpamService, networks: NetworkService) -> None:
+        """Connect the networks to the host and the containers, which are made after them."""
         host, registry = self.host, self.containers.attachments.registry
 
         def attachment_changed(key: tuple[str, str]) -> None:
@@ -433,69 +398,47 @@ class MeshControl(Control):
 
         def list_networks() -> None:
             host.addresses.set_networks(networks.own())
-            # a subnet that is open on this host stays so, even if other hosts isolate it
+            # A subnet that is open on this host stays open here, even if other hosts isolate it.
             own = {each.subnet for each in networks.own()}
             others = [each for each in networks.networks() if each.subnet not in own]
             host.set_networks(networks.enforced(), others, closed.addresses, networks.custom.absent)
 
         registry.changed.connect(attachment_changed)
-        # not earlier: each feature that another subsystem offers changes the directory
+        # Connect this last, because each feature that a subsystem offers changes the directory.
         self.mesh.signals.directory_changed.connect(networks.peers_changed)
         networks.announce_filter(host.can_isolate())
         host.filter_changed.connect(lambda: networks.announce_filter(host.can_isolate()))
-        ipam.allocator.set_container_names(partial(container_at, networks.endpoints, self.plan))
         closed = ClosedAddresses(networks, ipam.default_subnet)
         networks.changed.connect(list_networks)
         closed.changed.connect(list_networks)
         list_networks()
         moves = HostMoves(self.containers.attachments, host.addresses)
-        self._subsystems.run(Stage.RUNTIMES, Part(moves.run))
-        self._subsystems.serve(lambda: {"networks": self._network_host(networks, docker)})
-
-    def _network_host(
-        self, known: NetworkService, docker: DockerDriver | None
-    ) -> NetworkHost | None:
-        from weftnet.api.networks import NetworkHost
-
-        if (attached := self.containers.networks) is None:
-            return None
-
-        async def remove(name: str) -> None:
-            await attached.remove(name)  # first, since it refuses for containers of any runtime
-            if docker is not None:
-                await docker.remove_network(name)
-
-        def view(node: NodeView) -> NetworksView:
-            from weftnet.api.views.network_records import NetworksView
-
-            return NetworksView(node, known.networks(), known.endpoints(), known.earlier_peers())
-
-        return NetworkHost(view, remove, known.forget)
+        self._add_task(Stage.RUNTIMES, Part(moves.run))
 
     # --- for the daemon and the API --------------------------------------------------------------
 
     def parts(self, api: Part) -> list[Part]:
         """List the parts by their stages, then the API, and the mesh last."""
-        return [*self._subsystems.parts(self._policy_parts()), api, self._mesh_part()]
+        staged = [*self._parts, *((Stage.POLICY, part) for part in self._policy_parts())]
+        staged.sort(key=lambda entry: entry[0])
+        return [*(part for _, part in staged), api, self._mesh_part()]
 
     def services(self) -> Services:
         """Return the services of all subsystems."""
         return self._subsystems.services()
 
-    async def observe(self, macs_max: int) -> NodeView:
-        """Gather the state of the router and of all subsystems."""
-        return await self._subsystems.complete(await super().observe(macs_max))
+    async def subsystem_views(self) -> SubsystemViews:
+        """Return the state of all subsystems."""
+        return await self._subsystems.views()
 
     def membership(self, report: RouterReport | None) -> Membership:  # noqa: ARG002
         """Return the state of the mesh."""
-        found = self.mesh.membership()
-        more = (warning for source in self._subsystems.mesh_warnings for warning in source())
-        return replace(found, warnings=(*more, *found.warnings))
+        return self._subsystems.membership()
 
     def stopped(self) -> None:
         """Store that the shutdown was clean."""
-        for record in self._subsystems.on_stopped:
-            record()
+        if self._mac_history is not None:
+            self._mac_history.save()
         self.mesh.stopped()
 
     def summary(self) -> str:
@@ -531,6 +474,18 @@ class MeshControl(Control):
         """Return the MTU that new containers get; 0 while it is not known."""
         return self.bridge_mtu()
 
+    def _allocation_guard(self) -> Guard | None:
+        """Return the check that precedes each allocation. Only a node in a pod has one."""
+        return None
+
+    async def _announce_addresses(self) -> None:
+        """Wait until peers know of this host's new addresses, which only network policy needs."""
+        await anyio.lowlevel.checkpoint_if_cancelled()
+
+    def _is_duplicate(self, record: Attachment, was_duplicate: bool) -> bool:  # noqa: ARG002
+        """Return whether a port has a duplicate address. Only a pod's node checks."""
+        return False
+
     def _mesh_part(self) -> Part:
         """Return the part that connects to peers."""
         return Part(self.mesh.run, awaited=True)
@@ -544,6 +499,28 @@ class MeshControl(Control):
         networks = self.containers.attachments.host.files.path(str(NETWORKS))
         return self._cni_service(Path(networks), None, None)
 
+    # --- callbacks by which a subsystem reaches one that is made after it ------------------------
+
+    def _container_at(self, peer: PeerName, addr: int) -> str:
+        if self.networks is None:
+            return ""
+        return container_at(self.networks.endpoints, self.plan, peer, addr)
+
+    async def _gateway_use(self, ring_address: IPv4Address) -> Use:
+        return await gateway_use(self.containers.attachments, self.options.bridge, ring_address)
+
+    def _router_answers(self) -> bool:
+        """Return whether the router by itself notifies senders of the host that a container is on.
+
+        The router cannot do so while a neighbour runs Weave Net, whose floods may bypass it.
+        """
+        neighbours = self.link.core.snapshot.connections
+        return self._floods.is_active and not any(each.bridge_loses for each in neighbours)
+
+    def _ring_owners(self) -> set[int]:
+        ring = () if self.ipam is None else self.ipam.allocator.durable_ring
+        return {entry.peer for entry in ring}
+
     # --- inside ----------------------------------------------------------------------------------
 
     async def _until_applied(self) -> None:
@@ -554,6 +531,9 @@ class MeshControl(Control):
                 if (await self.link.request_report(0)).seq >= wanted:
                     return
             await anyio.sleep(0.05)
+
+    def _listed_nick(self, peer: PeerName) -> str:
+        return self._members.nickname_of(peer) if isinstance(self._members, MemberService) else ""
 
     def _owner_names(self) -> set[PeerName]:
         return set(map(PeerName.from_int, self._ring_owners()))
@@ -612,23 +592,11 @@ class MeshControl(Control):
         self._resources.callback(cni.close)
         await cni.run(task_status=task_status)
 
-    def _router_answers(self) -> bool:
-        """Return whether the router notifies senders of a container's host by itself.
-
-        Next to Weave Net it cannot, because floods from there may bypass the router.
-        """
-        neighbours = self.link.core.snapshot.connections
-        return self._floods.is_active and not any(each.bridge_loses for each in neighbours)
-
     def _send_path(self, message: OpenPath | PathRefused) -> bool:
         if isinstance(message, OpenPath) and message.grant is not None:
             to_owner = int.from_bytes(message.peer) in self._ring_owners()
             message = replace(message, grant=replace(message.grant, to_owner=to_owner))
         return self.link.send_path(message)
-
-    def _ring_owners(self) -> set[int]:
-        ring = () if self.ipam is None else self.ipam.allocator.durable_ring
-        return {entry.peer for entry in ring}
 
 
 def cni_problem(router_ready: bool, ipam: IpamService | None, mesh: Mesh) -> Problem | None:
@@ -640,7 +608,7 @@ def cni_problem(router_ready: bool, ipam: IpamService | None, mesh: Mesh) -> Pro
     if not router_ready:
         return Problem(Code.UNAVAILABLE, "the router is not ready", is_grave=True)
     peers = len(mesh.peers)
-    # the pause or death of its only neighbour must not make a healthy node unready
+    # A silent connection counts too: a healthy node stays ready if its only neighbour stops.
     connected = any(one.state == "established" or one.is_silent for one in mesh.connections())
     if peers > 1 and not connected:
         return Problem(Code.LIMITED, f"none of the {peers - 1} other peers is connected")

@@ -28,6 +28,7 @@ from weftnet.host.firewall.ruleset import dns_table_name
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.linux.packet_filter.redirect import RewriteTables
 from weftnet.mesh.gossip.dns_wire import NUMBERS
+from weftnet.nameserver.channel import HasPath
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.forwarder import PORT
 from weftnet.nameserver.local import Attached, Idents, LocalNames, ShortNames
@@ -138,6 +139,7 @@ def make_names(
     scopes: Scopes,
     *,
     filters: bool,
+    has_path: HasPath,
 ) -> NameService | None:
     """Make the DNS service; None if DNS is disabled.
 
@@ -159,7 +161,7 @@ def make_names(
     settings = replace(settings, filters=filters)
     if (allocator := containers.attachments.allocations.allocator) is not None:
         settings = replace(settings, networks=plan.networks(allocator.universe), plan=plan)
-    names = NameService(settings, mesh.node, NameStore(state), host, scopes, files)
+    names = NameService(settings, mesh.node, NameStore(state), host, scopes, files, has_path)
     mesh.signals.topology_changed.connect(lambda _: names.topology_changed())
     mesh.signals.peer_timed_out.connect(names.peer_timed_out)
     mesh.signals.directory_changed.connect(names.directory_changed)

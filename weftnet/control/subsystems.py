@@ -1,84 +1,180 @@
-"""What the subsystems of a node add to it: tasks, services of the API, and parts of the status."""
+"""The subsystems of a node in a mesh, and what the HTTP API gets from them.
+
+:mod:`weftnet.control.mesh_control` makes the subsystems and fills one :class:`Subsystems` record.
+This module derives from that record the services that the API calls and the views that the status
+shows. The API's modules are imported inside the methods, since most starts need none of them.
+"""
 
 from __future__ import annotations
 
-import enum
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from weftnet.api.node_view import NodeView
-from weftnet.contract.warnings import NodeWarning
-from weftnet.control.control import Part
+from weftnet.api.node_view import KnownNetworks, Membership, NodeView, Observe
+from weftnet.base.address_plan import AddressPlan
+from weftnet.containers.service import ContainerService
+from weftnet.contract.warnings import not_writable
+from weftnet.control.control import SubsystemViews
+from weftnet.control.floods import FloodService
+from weftnet.control.membership.mesh_service import MeshService
+from weftnet.control.membership.opening import MemberSource
+from weftnet.control.ping.queries import PeerQueries
+from weftnet.host.range_watch import RangeWatch
+from weftnet.host.service import HostService
+from weftnet.ipam.service import IpamService
+from weftnet.members.service import MemberService
+from weftnet.networks.service import NetworkService
+from weftnet.options import shared
+from weftnet.options.node import ControlOptions
+from weftnet.state.store import StateStore
 
 if TYPE_CHECKING:
     from weftnet.api.app import Services
-
-#: Returns values for some fields of a struct, by their names.
-Fields = Callable[[], Mapping[str, object]]
-Warnings = Callable[[], Iterable[NodeWarning]]
-
-
-class Stage(enum.IntEnum):
-    """The order in which parts start and stop; within a stage, it is the order of their adding."""
-
-    ADDRESSES = enum.auto()
-    HOST = enum.auto()
-    CONTAINERS = enum.auto()
-    #: Tasks that only follow changes.
-    WATCHERS = enum.auto()
-    NAMES = enum.auto()
-    POLICY = enum.auto()
-    #: What adds and changes containers for their runtimes.
-    RUNTIMES = enum.auto()
+    from weftnet.api.attach import ContainerHost
+    from weftnet.api.networks import NetworkHost
+    from weftnet.api.ping import Emit, PingRequest
+    from weftnet.api.views.network_records import NetworksView
+    from weftnet.control.ping.service import PingService
+    from weftnet.docker.driver import DockerDriver
+    from weftnet.members.commands import MemberCommands
+    from weftnet.nameserver.service import NameService
 
 
+@dataclass(frozen=True, kw_only=True)
 class Subsystems:
-    """The subsystems that this node has. One that it lacks is never added."""
+    """All subsystems of one node. A field is None if the node's options exclude that subsystem."""
 
-    def __init__(self) -> None:
-        self._parts: list[tuple[Stage, Part]] = []
-        self._services: list[Fields] = []
-        self._views: list[Fields] = []
-        #: These are awaited before the views of all subsystems are taken at one moment.
-        self.before_view: list[Callable[[], Awaitable[None]]] = []
-        #: The sources of the warnings that precede the mesh's own, and that follow the host's own.
-        self.mesh_warnings: list[Warnings] = []
-        self.host_warnings: list[Warnings] = []
-        #: These are called at a clean shutdown.
-        self.on_stopped: list[Callable[[], None]] = []
+    options: ControlOptions
+    plan: AddressPlan
+    store: StateStore
+    mesh: MeshService
+    #: None without host keys.
+    members: MemberSource | None
+    #: None without an address range.
+    ipam: IpamService | None
+    #: None without an address range, and in a pod.
+    networks: NetworkService | None
+    host: HostService
+    #: None if ``networks`` is None.
+    range_watch: RangeWatch | None
+    containers: ContainerService
+    #: None with ``--no-docker-plugin``, and if ``networks`` is None.
+    docker: DockerDriver | None
+    #: None with ``--no-dns``, and in a pod.
+    names: NameService | None
+    floods: FloodService
+    peer_queries: PeerQueries
+    #: Gathers the state of the whole node, which ``weft ping`` and ``weft doctor`` start from.
+    observe: Observe
 
-    def run(self, stage: Stage, part: Part) -> None:
-        """Add a task."""
-        self._parts.append((stage, part))
+    # --- status ----------------------------------------------------------------------------------
 
-    def serve(self, fields: Fields) -> None:
-        """Add fields of :class:`~weftnet.api.app.Services`, to be made when the API starts."""
-        self._services.append(fields)
+    async def views(self) -> SubsystemViews:
+        """Return the state of all subsystems, taken at one moment."""
+        known = None
+        if (networks := self.networks) is not None:
+            await networks.until_stored()  # the status must not show what a crash would lose
+            known = KnownNetworks(networks.networks(), dict(networks.endpoints()))
+        host = self.host.view()
+        sources = (networks, self.range_watch, self.docker)
+        warnings = [warning for source in sources if source for warning in source.warnings()]
+        return SubsystemViews(
+            plan=self.plan,
+            members=None if self.members is None else self.members.view(),
+            ipam=None if self.ipam is None else self.ipam.view(),
+            networks=known,
+            host=replace(host, warnings=(*host.warnings, *warnings)),
+            containers=self.containers.view(),
+            docker=None if self.docker is None else self.docker.view(),
+            names=None if self.names is None else self.names.view(),
+            floods=self.floods.view(),
+        )
 
-    def show(self, fields: Fields) -> None:
-        """Add fields of :class:`~weftnet.api.node_view.NodeView`, to be read for each status."""
-        self._views.append(fields)
+    def membership(self) -> Membership:
+        """Return the state of the mesh, with the warnings of the state file and the member list."""
+        membership = self.mesh.membership()
+        warnings = [not_writable(problem)] if (problem := self.store.problem()) else []
+        if self.members is not None:
+            warnings += self.members.warnings()
+        return replace(membership, warnings=(*warnings, *membership.warnings))
 
-    def parts(self, policy: Iterable[Part]) -> list[Part]:
-        """List the tasks in the order of their start, with those of the stage ``POLICY``."""
-        staged = [*self._parts, *((Stage.POLICY, part) for part in policy)]
-        return [part for _, part in sorted(staged, key=lambda each: each[0])]
+    # --- services of the API ---------------------------------------------------------------------
 
     def services(self) -> Services:
-        """Make the services of the API."""
+        """Make the services that the API offers besides the status."""
         from weftnet.api.app import Services
 
-        services = Services()
-        for fields in self._services:
-            services = replace(services, **fields())
-        return services
+        return Services(
+            commands=self.mesh,
+            members=self._member_commands(),
+            ipam=self.ipam,
+            networks=self._network_host(),
+            host=self.host,
+            tracker="no-masq-local" if self.options.no_masq_local else "",
+            containers=self._container_host,
+            remove_networks=None if self.docker is None else self.docker.remove_networks,
+            names=self.names,
+            ping=self._ping,
+            prove=self._prove,
+        )
 
-    async def complete(self, view: NodeView) -> NodeView:
-        """Return a view of router and mesh together with the state of all subsystems."""
-        for wait in self.before_view:
-            await wait()
-        for fields in self._views:
-            view = replace(view, **fields())
-        return view
+    def _member_commands(self) -> MemberCommands | None:
+        from weftnet.members.commands import MemberCommands
+
+        if not isinstance(self.members, MemberService):
+            return None  # in Kubernetes, the cluster's Nodes are the members
+        return MemberCommands(self.members, shared.words(self.options))
+
+    @cached_property
+    def _container_host(self) -> ContainerHost:
+        from weftnet.api.attach import ContainerHost
+
+        containers = self.containers
+        return ContainerHost(
+            containers.attachments,
+            self.options.bridge,
+            None if self.ipam is None else self.ipam.owned,
+            containers.persistent,
+            containers.networks,
+        )
+
+    def _network_host(self) -> NetworkHost | None:
+        from weftnet.api.networks import NetworkHost
+
+        known, attached = self.networks, self.containers.networks
+        if known is None or attached is None:
+            return None
+
+        async def remove(name: str) -> None:
+            # This comes first, because it refuses while a container of any runtime is attached.
+            await attached.remove(name)
+            if self.docker is not None:
+                await self.docker.remove_network(name)
+
+        def view(node: NodeView) -> NetworksView:
+            from weftnet.api.views.network_records import NetworksView
+
+            return NetworksView(node, known.networks(), known.endpoints(), known.earlier_peers())
+
+        return NetworkHost(view, remove, known.forget)
+
+    def _ping_service(self) -> PingService:
+        from weftnet.control.ping.service import PingService
+
+        running = self._container_host.running
+        return PingService(self.observe, self.mesh.node, self.peer_queries, running)
+
+    async def _ping(self, request: PingRequest, emit: Emit) -> None:
+        await self._ping_service().ping(request, emit)
+
+    async def _prove(self) -> list[dict[str, str]]:
+        from weftnet.control.proofs.local_host import Parts
+        from weftnet.control.proofs.service import prove
+
+        files, running = self.containers.attachments.host.files, self._container_host.running
+        has_policy = self.options.kubernetes or self.options.expect_npc
+        parts = Parts(self.store, self.host, files, running, self.peer_queries.ask, has_policy)
+        return await prove(self._ping_service().look, parts)

@@ -62,7 +62,6 @@ class DockerDriver:
         self,
         containers: ContainerService,
         ipam: IpamService,
-        names: NameService | None,
         state: StateStore,
         networks: NetworkService,
         host: HostService,
@@ -74,7 +73,6 @@ class DockerDriver:
         self._table = EndpointTable(state, partial(host.set_published, source="docker"))
         self._routes = HostRoutes(host, self._table)
         self._containers = containers
-        self._names = names
         files = containers.attachments.host.files
         self._engine = Engine(Path(files.path(str(DOCKER_SOCKET))))
         self._networks = Networks(
@@ -97,8 +95,11 @@ class DockerDriver:
         if self._has_docker():
             host.expect_dockers_ports()
 
-    async def run(self, *, task_status: TaskStatus[None]) -> None:
-        """Serve until cancelled. On a host with Docker the task counts as started when it does."""
+    async def run(self, names: NameService | None, *, task_status: TaskStatus[None]) -> None:
+        """Serve Docker until cancelled. ``names`` is None if the node serves no DNS.
+
+        On a host with Docker, the task reports its start when the driver is ready for calls.
+        """
         if not self._has_docker():
             task_status.started()
             task_status = anyio.TASK_STATUS_IGNORED
@@ -110,7 +111,7 @@ class DockerDriver:
                 task_status = anyio.TASK_STATUS_IGNORED
                 await anyio.sleep(_LISTEN_AGAIN_S)
             async with anyio.create_task_group() as tasks:
-                self._server = await self._start(tasks)
+                self._server = await self._start(names, tasks)
                 task_status.started()
                 await self._server.serve(sockets)
                 held.close()  # Docker then waits for the sockets of the next run
@@ -204,12 +205,12 @@ class DockerDriver:
             listener.tie_to_process()
         return listener.socket
 
-    async def _start(self, tasks: TaskGroup) -> ApiServer:
+    async def _start(self, names: NameService | None, tasks: TaskGroup) -> ApiServer:
         from weftnet.api.server import ApiServer
         from weftnet.docker.app import build_app
         from weftnet.docker.sync import EngineSync
 
-        containers, names, pools = self._containers, self._names, self._pools
+        containers, pools = self._containers, self._pools
         attachments, liveness = containers.attachments, containers.liveness
         registry = attachments.registry
         dns = None if names is None else names.namespaces

@@ -34,7 +34,7 @@ from weftnet.contract.networks import NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host import bridge as bridges
 from weftnet.host.addresses.isolated import ring_addresses_in_networks
-from weftnet.host.addresses.reconciler import BridgeAddresses
+from weftnet.host.addresses.reconciler import AnnounceToPeers, BridgeAddresses, ReadUse
 from weftnet.host.firewall import missing_parts, ruleset
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
 from weftnet.host.firewall.firewall import FirewallStatistics, uninstall
@@ -174,12 +174,22 @@ class HostService:
         addresses: IpamService | None = None,
         unknown: Iterable[IPv4Interface] = (),
         state: StateStore | None = None,
+        *,
+        read_use: ReadUse | None = None,
+        announce_to_peers: AnnounceToPeers | None = None,
     ) -> None:
         self.settings = settings
         self._ranges = () if addresses is None else settings.plan.ranges(addresses.universe)
         self._reconciler = FirewallKeeper(settings.backend)
         self.addresses = BridgeAddresses(
-            settings.bridge, addresses, state, self._apply_bridge, self.require_rules, unknown
+            settings.bridge,
+            addresses,
+            state,
+            self._apply_bridge,
+            self.require_rules,
+            unknown,
+            read_use,
+            announce_to_peers,
         )
         # Inputs of the packet filter; see _desired_rules.
         self._owned: tuple[IPv4Network, ...] | None = None
@@ -622,11 +632,16 @@ def make_host(
     ipam: IpamService | None,
     state: StateStore,
     control_ports: tuple[int, ...],
+    *,
+    read_use: ReadUse,
+    announce_to_peers: AnnounceToPeers,
 ) -> HostService:
     """Make a node's host service. Call it before ``ipam`` runs and records the bridge's numbers."""
     settings = HostSettings.of(options, plan, control_ports)
     if ipam is None:
-        return HostService(settings, state=state)
+        return HostService(
+            settings, state=state, read_use=read_use, announce_to_peers=announce_to_peers
+        )
     records, universe = IpamStore(state), cidr_of(ipam.universe).range
     identity = records.identity()
     is_same_range = identity is not None and identity.universe == universe
@@ -635,7 +650,9 @@ def make_host(
         for one in ring_addresses_on_bridge(options.bridge, plan, universe)
         if not universe.contains(one.addr) and not (is_same_range and records.ident_at(one.addr))
     ]
-    host = HostService(settings, ipam, unknown, state)
+    host = HostService(
+        settings, ipam, unknown, state, read_use=read_use, announce_to_peers=announce_to_peers
+    )
     ipam.ranges_changed.connect(host.set_local_ranges)
     return host
 

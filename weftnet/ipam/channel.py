@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -82,6 +83,12 @@ class DeltaChannel(UnicastOnly):
         return Blobs((data,))
 
 
+def reads_deltas(mesh: Mesh | None, peer: PeerName) -> bool:
+    """Return whether a peer has announced that it accepts deltas of the ring."""
+    info = None if mesh is None else mesh.peer_info(peer)
+    return info is not None and Feature.RING_DELTAS in info.features
+
+
 class MeshChannel:
     """The connection between the mesh and the allocator.
 
@@ -104,7 +111,6 @@ class MeshChannel:
             OUTSIDE_CHANNEL, OutsideChannel(allocator.outside, wake)
         )
         self._delta_channel = mesh.channel(DELTA_CHANNEL, DeltaChannel(allocator, wake))
-        allocator.reads_deltas = self._reads_deltas
         if mesh.own_info() is not None:
             mesh.offer(Feature.RING_DELTAS)
 
@@ -126,10 +132,6 @@ class MeshChannel:
         else:
             self._ring_channel.broadcast(self._state)
 
-    def _reads_deltas(self, peer: PeerName) -> bool:
-        info = self._mesh.peer_info(peer)
-        return info is not None and Feature.RING_DELTAS in info.features
-
     def _few_without_deltas(self) -> list[PeerName] | None:
         """List the peers that are known not to read deltas; None if too many may not.
 
@@ -137,7 +139,7 @@ class MeshChannel:
         """
         mesh = self._mesh
         peers = mesh.peers.reachable() - {mesh.options.name}
-        lacking = sorted(peer for peer in peers if not self._reads_deltas(peer))
+        lacking = sorted(peer for peer in peers if not reads_deltas(mesh, peer))
         silent = set(mesh.legacy_peers())
         known = [peer for peer in lacking if peer in silent or mesh.peer_info(peer) is not None]
         is_few = len(known) <= _FEW_PEERS and len(lacking) * _FEW_PEERS <= len(peers)
@@ -194,7 +196,9 @@ class MeshChannel:
         before, self._gossiped = self._gossiped, digest
         if before not in (None, digest) or not self._allocator.durable_ring:
             return {}
-        return dict.fromkeys(filter(self._reads_deltas, neighbours), (DELTA_CHANNEL, digest))
+        return dict.fromkeys(
+            filter(partial(reads_deltas, self._mesh), neighbours), (DELTA_CHANNEL, digest)
+        )
 
     # --- the topology ----------------------------------------------------------------------------
 

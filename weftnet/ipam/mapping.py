@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -24,9 +24,6 @@ from weftnet.base.ip import Address, Family, Interface, Network
 from weftnet.base.names import PeerName
 from weftnet.contract.networks import Endpoint, NamedNetwork
 from weftnet.ipam.address import ADDRESS_MAX, Cidr
-
-if TYPE_CHECKING:
-    from weftnet.ipam.service import IpamService
 
 _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
 _ADDRESS: Final = re.compile(r"\b\d+\.\d+\.\d+\.\d+(?:/\d+)?")
@@ -126,13 +123,6 @@ class AddressMapping(msgspec.Struct, frozen=True):
     plan: AddressPlan = IPV4_ONLY
     universe: IPv4Network = _EVERYWHERE
     default_subnet: IPv4Network = _EVERYWHERE
-
-    @staticmethod
-    def of(ipam: IpamService | None) -> AddressMapping:
-        """Return the mapping of a node's IPAM; a node without IPAM maps nothing."""
-        if ipam is None:
-            return AddressMapping()
-        return AddressMapping(ipam.plan, ipam.universe, ipam.default_subnet)
 
     def serves(self, ring_address: IPv4Address) -> bool:
         """Return whether an address is of the range, or of a custom subnet of this host."""

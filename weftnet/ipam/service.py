@@ -56,7 +56,8 @@ from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam import events
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.allocator.allocator import Allocator
-from weftnet.ipam.channel import MeshChannel
+from weftnet.ipam.allocator.lookups import NO_LOOKUPS, ContainerAt, ListedNick, Lookups
+from weftnet.ipam.channel import MeshChannel, reads_deltas
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.idents import GATEWAY_IDENT
 from weftnet.ipam.mapping import (
@@ -84,6 +85,10 @@ IDENT_LEN_MAX: Final = 1024
 #: The time after which the log says what a request waits for.
 EXPLAIN_AFTER_S: Final = 1.0
 _SHARE_S: Final = 2.0
+
+#: A check that may refuse a request by raising an AllocationError. It is awaited with None before
+#: an allocation, and with the ring address before the claim of an address that is not in use yet.
+Guard = Callable[[int | None], Awaitable[None]]
 
 
 class _Request(msgspec.Struct):
@@ -117,6 +122,9 @@ class IpamService:
         mesh: Mesh | None = None,
         disk_error: Callable[[], str | None] = lambda: None,
         forwarding: Callable[[], Container[int]] = frozenset,
+        guard: Guard | None = None,
+        listed_nick: ListedNick = NO_LOOKUPS.listed_nick,
+        container_at: ContainerAt = NO_LOOKUPS.container_at,
         rng: random.Random | None = None,
     ) -> None:
         """Load the state from the store.
@@ -127,12 +135,15 @@ class IpamService:
         Without a ``mesh`` no other peer is reachable.
         ``disk_error`` returns the reason why nothing can be recorded now, or None.
         ``forwarding`` returns the peers whose containers are reached while their control is down.
+        A node in Kubernetes has a ``guard``, which protects the fixed addresses of pods.
+        ``listed_nick`` and ``container_at`` supply the names of hosts and containers for messages.
 
         Raises:
             ConfigError: the store cannot be read, or contradicts itself.
         """
         self._store = store
-        self.allocator = Allocator(options, time.monotonic(), rng or random.SystemRandom())
+        lookups = Lookups(partial(reads_deltas, mesh), listed_nick, container_at)
+        self.allocator = Allocator(options, time.monotonic(), rng or random.SystemRandom(), lookups)
         stored = store.load()
         try:
             self.allocator.restore(stored, in_use, time.monotonic(), on_bridge)
@@ -161,9 +172,7 @@ class IpamService:
         self.peer_removed = Signal[[str]]()
         #: This node begins to leave the network (True), or takes part again (False).
         self.leaving = Signal[[bool]]()
-        #: Awaited before an allocation (with None), and before the claim of an address that is not
-        #: in use yet. It may refuse by an AllocationError.
-        self.guard: Callable[[int | None], Awaitable[None]] | None = None
+        self._guard = guard
         self._requests: dict[int, _Request] = {}
         #: Set when there are requests for :meth:`_watch_waits`.
         self._requested = Trigger()
@@ -344,8 +353,8 @@ class IpamService:
         timeout_s: float | None = None,
     ) -> Cidr:
         """Allocate a number; see :meth:`allocate`."""
-        if self.guard is not None and not self.allocator.held(ident):
-            await self.guard(None)
+        if self._guard is not None and not self.allocator.held(ident):
+            await self._guard(None)
         self.requested.emit(ident)
         value = await self._submit(
             partial(
@@ -371,8 +380,8 @@ class IpamService:
         timeout_s: float | None = None,
     ) -> None:
         """Claim a number; see :meth:`claim`."""
-        if self.guard and not no_error_on_unknown and self.allocator.holder(cidr.addr) is None:
-            await self.guard(cidr.addr)
+        if self._guard and not no_error_on_unknown and self.allocator.holder(cidr.addr) is None:
+            await self._guard(cidr.addr)
         self.requested.emit(ident)
         await self._submit(
             partial(
@@ -648,6 +657,13 @@ class IpamService:
             self._work.set()
 
 
+def mapping_of(ipam: IpamService | None) -> AddressMapping:
+    """Return the address mapping of a node. A node without IPAM maps no addresses."""
+    if ipam is None:
+        return AddressMapping()
+    return AddressMapping(ipam.plan, ipam.universe, ipam.default_subnet)
+
+
 def check_ident(ident: str) -> str:
     """Return ``ident`` if it can be recorded and shown.
 
@@ -666,7 +682,11 @@ def make_ipam(
     state: StateStore,
     in_use: Callable[[AddressMapping], Iterable[Allocation]],
     on_bridge: Callable[[Range], Iterable[Allocation]],
+    *,
     forwarding: Callable[[], Container[int]],
+    guard: Guard | None,
+    listed_nick: ListedNick,
+    container_at: ContainerAt,
 ) -> IpamService | None:
     """Restore a node's :class:`IpamService` from its state file; None without a range."""
     if settings is None:
@@ -686,4 +706,7 @@ def make_ipam(
         mesh=mesh,
         disk_error=state.stall_reason,
         forwarding=forwarding,
+        guard=guard,
+        listed_nick=listed_nick,
+        container_at=container_at,
     )

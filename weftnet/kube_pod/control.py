@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import anyio
 from msgspec.structs import replace
 
-from weftnet.api.node_view import NodeView, Remedies
+from weftnet.api.node_view import Membership, Remedies
 from weftnet.base.errors import CniError, ConfigError
 from weftnet.base.reconciler import keep_running
 from weftnet.base.sdnotify import Notifier
@@ -24,13 +24,16 @@ from weftnet.cni.codes import Code
 from weftnet.cni.plugin import Call
 from weftnet.cni.request import Request
 from weftnet.cni.service import CniService
+from weftnet.containers.records import Attachment
 from weftnet.contract.advice import if_gone
 from weftnet.contract.features import Feature
+from weftnet.contract.ipc import RouterReport
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.control.control import Part
+from weftnet.control.control import Part, SubsystemViews
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.mesh_control import MeshControl
 from weftnet.control.password import GENERATOR
+from weftnet.ipam.service import Guard
 from weftnet.ipam.status import IpamStatus, WaitReason
 from weftnet.kube_pod.addressing.service import AnnotatedPods
 from weftnet.kube_pod.host_keys import SETTING, ClusterKeys
@@ -148,7 +151,8 @@ class KubeControl(MeshControl):
             self.bridge_mtu,
             self.observe,
             self._store,
-            str if keys is None else keys.annotation,
+            host_key=str if keys is None else keys.annotation,
+            denials_key=self._denials_key,
         )
         if keys is not None:
             keys.follow(self._kube.api, self._kube.node_cache, settings.namespace)
@@ -203,22 +207,46 @@ class KubeControl(MeshControl):
         from weftnet.api.policy import DenialAccess
 
         part = self._policy
-        return replace(
-            super().services(),
-            policy=part.service,
-            denials=DenialAccess(part.service.denials, part.cluster_denials),
-            policy_queries=part.queries,
+        return (
+            super()
+            .services()
+            ._replace(
+                policy=part.service,
+                denials=DenialAccess(part.service.denials, part.cluster_denials),
+                policy_queries=part.queries,
+            )
         )
 
-    async def observe(self, macs_max: int) -> NodeView:
-        """Gather the node's state, with the policies and the warnings about the cluster."""
-        view = await super().observe(macs_max)
-        policy = None if self._policy is None else await self._policy.view()
-        warnings = (*view.membership.warnings, *self._guard.warnings(), *self._kube.warnings())
-        membership = replace(view.membership, warnings=(*warnings, *self._stored.warnings))
-        if self._gate is not None:
-            membership = self._gate.describe(membership)
-        return replace(view, membership=membership, policy=policy)
+    async def subsystem_views(self) -> SubsystemViews:
+        """Return the state of all subsystems, with that of network policy."""
+        views = await super().subsystem_views()
+        return views if self._policy is None else views._replace(policy=await self._policy.view())
+
+    def membership(self, report: RouterReport | None) -> Membership:
+        """Return the state of the mesh, with the warnings about the cluster."""
+        membership = super().membership(report)
+        cluster = (*self._guard.warnings(), *self._kube.warnings(), *self._stored.warnings)
+        membership = replace(membership, warnings=(*membership.warnings, *cluster))
+        return membership if self._gate is None else self._gate.describe(membership)
+
+    def _allocation_guard(self) -> Guard:
+        return self._protect_leases
+
+    async def _protect_leases(self, addr: int | None) -> None:
+        if self._annotated is not None:
+            await self._annotated.guard(addr)
+
+    async def _announce_addresses(self) -> None:
+        if self._policy is None:
+            await super()._announce_addresses()
+        else:
+            await self._policy.announce_addresses()
+
+    def _is_duplicate(self, record: Attachment, was_duplicate: bool) -> bool:
+        return self._kube.is_duplicate(record, was_duplicate)
+
+    def _denials_key(self) -> str:
+        return "" if self._policy is None else self._policy.cluster_denials.key
 
     def _container_mtu(self) -> int:
         return (self._kube.pod_mtu() or self.bridge_mtu()) if self._kube.knows_mtus else 0

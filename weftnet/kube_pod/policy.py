@@ -90,7 +90,6 @@ class PolicyPart:
         )
         own = self.service.denials
         self.cluster_denials = ClusterWatch(mesh.node, kube.node_cache, own.recent)
-        kube.denials_key = self.cluster_denials.key
         self.queries = LiveQueries(
             kube.api, self.service.known, kube.nodes, pod_range, plan, kube.node
         )
@@ -104,9 +103,12 @@ class PolicyPart:
             IPv4Network(pod_range, strict=False),
             plan,
         )
-        attachments.announce = host.addresses.announce = self._ranges.announce
         own_pods = self.service.own
         mesh.signals.topology_changed.connect(lambda _: own_pods.mesh_changed(len(mesh.node.peers)))
+
+    async def announce_addresses(self) -> None:
+        """Wait until the other nodes know which of this host's new addresses are not pods'."""
+        await self._ranges.announce()
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Enforce the policies until cancelled."""

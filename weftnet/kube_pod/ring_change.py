@@ -38,7 +38,6 @@ class RingChange:
         self._mesh = mesh
         self._registry = containers.attachments.registry
         self._ports = containers.ports
-        self._ports.is_duplicate = self._is_duplicate
         ipam.allocator.claim_denied.connect(self._ports.request_check)
         ipam.ranges_changed.connect(self._ranges_changed)
 
@@ -46,7 +45,7 @@ class RingChange:
         if self._ports.duplicates:
             self._ports.request_check()
 
-    def _is_duplicate(self, record: Attachment, was_duplicate: bool) -> bool:
+    def is_duplicate(self, record: Attachment, was_duplicate: bool) -> bool:
         """Return whether a pod of another node has this pod's address.
 
         An address is a duplicate once the owner of its range has refused our claim. It stays one
@@ -88,7 +87,7 @@ class RingChange:
             )
 
     def _needs_restart(self, record: Attachment) -> bool:
-        if self._is_duplicate(record, record.host_ifname in self._ports.duplicates):
+        if self.is_duplicate(record, record.host_ifname in self._ports.duplicates):
             return True
         if not _is_pod(record):
             return False

@@ -29,6 +29,7 @@ from weftnet.base.timer_scale import scaled
 from weftnet.cni.codes import Code
 from weftnet.cni.install import plugin_directory
 from weftnet.cni.readiness import Readiness
+from weftnet.containers.records import Attachment
 from weftnet.containers.service import ContainerService
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.membership.mesh_service import MeshService
@@ -72,7 +73,8 @@ class KubeService:
     """The tasks of a node in a pod of Kubernetes, next to the network itself.
 
     ``problem`` returns the node's response to CNI's STATUS. ``mtu`` returns the bridge's MTU, 0
-    while there is no router. ``host_key`` returns the text by which the Node lists its key, if any.
+    while there is no router. ``host_key`` and ``denials_key`` return the public keys that the Node
+    lists in its annotations, or "": the host key, and the key for exchanging denied connections.
 
     Raises:
         ConfigError: the pod's environment cannot be read.
@@ -90,12 +92,13 @@ class KubeService:
         mtu: Callable[[], int],
         observe: Observe,
         store: StateStore,
-        host_key: Callable[[], str] = str,
+        *,
+        host_key: Callable[[], str],
+        denials_key: Callable[[], str],
     ) -> None:
         self._mtu = mtu
         self._host_key = host_key
-        #: The key for the exchange of denied connections, which the Node lists too.
-        self.denials_key = ""
+        self._denials_key = denials_key
         settings = KubeSettings.of(os.environ, options)
         self._settings = settings
         self._expects_npc = options.expect_npc
@@ -171,6 +174,10 @@ class KubeService:
             return "the address of the bridge belongs to another node, which has not granted it"
         return ""
 
+    def is_duplicate(self, record: Attachment, was_duplicate: bool) -> bool:
+        """Return whether a pod of another node has the address of a local pod."""
+        return self._change is not None and self._change.is_duplicate(record, was_duplicate)
+
     def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
         if (old and old.addresses) != (new and new.addresses) and (node := new or old):
             self._by_address.put(node.name, None if new is None else new.address)
@@ -186,7 +193,7 @@ class KubeService:
             serves=self.serves,
             was_ready=self._readiness.reached.is_set(),
             host_key=self._host_key(),
-            denials_key=self.denials_key,
+            denials_key=self._denials_key(),
             ring="" if self._ipam is None else self._ipam.allocator.ring_name,
         )
 

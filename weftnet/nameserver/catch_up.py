@@ -24,7 +24,7 @@ from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.names import PeerName
 from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.topology import PEERS_MAX
-from weftnet.nameserver.channel import EARLY_S, NameChannel
+from weftnet.nameserver.channel import EARLY_S, HasPath, NameChannel
 from weftnet.nameserver.wire import WIRE6, decode_request, encode_request
 
 #: Time for the tables of neighbours to arrive, and between two batches of messages.
@@ -49,8 +49,9 @@ class CatchUpChannel(NameChannel):
         next_hop: Callable[[PeerName], PeerName | None],
         *,
         has_prefix: bool,
+        has_path: HasPath | None = None,
     ) -> None:
-        super().__init__(peers, clock, wake, WIRE6)
+        super().__init__(peers, clock, wake, WIRE6, has_path=has_path)
         self._next_hop = next_hop
         self._has_prefix = has_prefix
         self._old: frozenset[PeerName] = frozenset()

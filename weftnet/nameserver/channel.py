@@ -90,14 +90,25 @@ class _Table(msgspec.Struct, frozen=True):
         return _Table(self.channel, self.origins | more)
 
 
+#: Returns whether a direct path still forwards frames to a peer.
+HasPath = Callable[[PeerName], bool]
+
+
 class NameChannel:
     """The owner of the channel. ``clock`` returns the time in seconds since 1970.
 
-    ``wake`` is called when :meth:`take_updates` has something to send.
+    ``wake`` is called when :meth:`take_updates` has something to send. The names of a peer that has
+    left the mesh are kept for as long as ``has_path`` is true for that peer.
     """
 
     def __init__(
-        self, peers: Peers, clock: Callable[[], float], wake: Callable[[], None], wire: Wire = WIRE4
+        self,
+        peers: Peers,
+        clock: Callable[[], float],
+        wake: Callable[[], None],
+        wire: Wire = WIRE4,
+        *,
+        has_path: HasPath | None = None,
     ) -> None:
         self.wire = wire
         self.table = NameTable(int(peers.ourself.name), wire.family)
@@ -105,8 +116,7 @@ class NameChannel:
         self.sender: Callable[[], PeerName | None] = lambda: None
         #: Number of messages that were not valid.
         self.damaged = 0
-        #: Returns whether a direct path leads to a router.
-        self.has_path: Callable[[PeerName], bool] = lambda _: False
+        self._has_path = has_path
         self._invalid_logged = False
         #: The seconds by which each wrong clock is ahead, and when that was seen.
         self._skews: dict[PeerName, tuple[int, int]] = {}
@@ -181,7 +191,7 @@ class NameChannel:
             self._wake()
         departed = {origin for origin in self.table.origins() if not self._is_peer(origin)}
         gone = self._departures.expired(
-            departed, lambda origin: self.has_path(PeerName.from_int(origin)), self._clock()
+            departed, lambda origin: self._is_reached(PeerName.from_int(origin)), self._clock()
         )
         if gone:
             self.table.forget(gone)
@@ -192,7 +202,10 @@ class NameChannel:
         """Return whether frames reach a router that is missing from the topology."""
         if not 0 <= origin < 1 << 48:
             return False
-        return (name := PeerName.from_int(origin)) not in self._peers and self.has_path(name)
+        return (name := PeerName.from_int(origin)) not in self._peers and self._is_reached(name)
+
+    def _is_reached(self, peer: PeerName) -> bool:
+        return self._has_path is not None and self._has_path(peer)
 
     def _is_peer(self, origin: int) -> bool:
         return 0 <= origin < 1 << 48 and self._peers.get(PeerName.from_int(origin)) is not None

@@ -74,12 +74,14 @@ class DnsForwarder:
         clients: Clients,
         timeout_s: float,
         port: int = PORT,
+        *,
+        upstream_of: Callable[[str], tuple[str, ...]] | None = None,
     ) -> None:
         self.loops = LoopDetector(self._probe)
         #: Number of queries that ended with SERVFAIL.
         self.unanswered = 0
-        #: Returns the servers that a client has in place of the host's.
-        self.upstream_of: Callable[[str], tuple[str, ...]] = lambda _: ()
+        #: Returns the servers that a client's runtime has configured in place of the host's.
+        self._upstream_of = upstream_of
         self._resolvers = resolvers
         self._is_ours = is_ours
         self._clients = clients
@@ -93,9 +95,10 @@ class DnsForwarder:
         """Return the servers to query, the best first."""
         now = time.monotonic()
         looping = self.loops.looping()
+        of_client = self._upstream_of(client) if client and self._upstream_of else ()
         found = [
             server
-            for server in (client and self.upstream_of(client)) or self._resolvers.read(now).servers
+            for server in of_client or self._resolvers.read(now).servers
             if server not in looping and not self._is_ours(server)
         ]
         return sorted(found, key=lambda server: self._silent_until.get(server, now) > now)

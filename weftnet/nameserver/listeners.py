@@ -242,7 +242,7 @@ class Listeners:
                 except OSError as err:
                     errors[address] = err
                     continue
-                server.on_queries = self._queried.set
+                server.queried.connect(self._queried.set)
                 running = self._running[address] = _Running(server, anyio.CancelScope())
                 tasks.start_soon(_run, running)
         return errors

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from ipaddress import IPv4Interface, ip_address
+from typing import Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -35,10 +36,21 @@ class RuntimeDns(msgspec.Struct, frozen=True):
     unique: bool = False
 
 
+class DockerEndpoints(Protocol):
+    """What only the Docker driver knows about an attachment."""
+
+    def network_name(self, record: Attachment) -> str:
+        """Return the name that the attachment's runtime has for its network."""
+
+    def is_unique(self, record: Attachment) -> bool:
+        """Return whether the attachment belongs to a Docker container that is not a replica."""
+
+
 class Scopes:
     """The networks of the attachments; none without ``networks``.
 
     ``records`` returns the attachments of some containers, and for None those of all.
+    ``docker`` is None on a node that does not run the Docker driver.
     """
 
     def __init__(
@@ -47,14 +59,12 @@ class Scopes:
         plan: AddressPlan,
         records: Callable[[Collection[str] | None], Iterable[Attachment]],
         dns_of: Callable[[Attachment], RuntimeDns] = lambda _: RuntimeDns(),
+        docker: DockerEndpoints | None = None,
     ) -> None:
         self.dns_of = dns_of
         self.networks = networks
         self.records = records
-        #: Returns the name that an attachment's runtime has for its network.
-        self.network_name: Callable[[Attachment], str] = lambda record: record.network
-        #: Returns whether Docker has an attachment's container, and that is no replica.
-        self.is_unique: Callable[[Attachment], bool] = lambda _: False
+        self._docker = docker
         #: The containers of this host, by the addresses that they have on their runtime's bridges.
         self.bridged: dict[Address, str] = {}
         self._plan = plan
@@ -65,13 +75,14 @@ class Scopes:
 
     def endpoints(self, record: Attachment) -> list[Endpoint]:
         """Return an endpoint without names for each network of an attachment."""
-        named = self._get(self.network_name(record))
+        docker = self._docker
+        named = self._get(record.network if docker is None else docker.network_name(record))
         usual = DEFAULT_NETWORK if named is None or named.isolated else named.name
         found: dict[str, list[Interface]] = {}
         for address in record.addresses:
             isolated = self.isolated(address)
             found.setdefault(usual if isolated is None else isolated.name, []).append(address)
-        unique = self.is_unique(record) or self.dns_of(record).unique
+        unique = (docker is not None and docker.is_unique(record)) or self.dns_of(record).unique
         return [
             Endpoint(network, record.container, record.label, tuple(addresses), unique=unique)
             for network, addresses in found.items()

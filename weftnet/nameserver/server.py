@@ -19,6 +19,7 @@ from anyio.abc import SocketStream, TaskGroup
 
 from weftnet.base.ip import Family
 from weftnet.base.readiness import Readiness
+from weftnet.base.signals import Signal
 from weftnet.nameserver.responder import Responder, error_response, is_query
 from weftnet.nameserver.tcp import MessageStream
 
@@ -89,8 +90,8 @@ class DnsServer:
         clients: Admission,
     ) -> None:
         self.address = address
-        #: Called after each burst of datagrams.
-        self.on_queries: Callable[[], None] = lambda: None
+        #: Emitted after each burst of datagrams.
+        self.queried = Signal[[]]()
         self._responders = responders
         self._forwarder = forwarder
         self._clients = clients
@@ -141,7 +142,7 @@ class DnsServer:
                 while True:
                     await anyio.wait_readable(readiness.fileno())
                     self._read(tasks)
-                    self.on_queries()
+                    self.queried.emit()
 
     # --- UDP -------------------------------------------------------------------------------------
 

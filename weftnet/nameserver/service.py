@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import lru_cache, partial
 from ipaddress import IPv4Interface, IPv4Network
@@ -46,7 +46,7 @@ from weftnet.linux.link_events import LinkEvents
 from weftnet.linux.netns import Netns
 from weftnet.mesh.interface import Mesh
 from weftnet.nameserver.catch_up import PAUSE_S, CatchUpChannel
-from weftnet.nameserver.channel import NameChannel
+from weftnet.nameserver.channel import HasPath, NameChannel
 from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.directory import Directory, Scope
 from weftnet.nameserver.domain import Domain
@@ -114,6 +114,7 @@ class NameService:
         host: Host,
         scopes: Scopes,
         files: HostFiles,
+        has_path: HasPath | None = None,
     ) -> None:
         self.domain = settings.domain
         self._settings = settings
@@ -129,9 +130,12 @@ class NameService:
         )
         shell = (mesh.peers, time.time, self._updates.set)
         self._ipv6 = CatchUpChannel(
-            *shell, mesh.routes.gossip_hop, has_prefix=settings.plan.prefix is not None
+            *shell,
+            mesh.routes.gossip_hop,
+            has_prefix=settings.plan.prefix is not None,
+            has_path=has_path,
         )
-        self._channels = (NameChannel(*shell), self._ipv6)
+        self._channels = (NameChannel(*shell, has_path=has_path), self._ipv6)
         self._tables = [each.table for each in self._channels]
         self._gossip = {each: mesh.channel(each.wire.channel, each) for each in self._channels}
         self.local = LocalNames(self._channels, settings.domain, store, host)
@@ -140,9 +144,12 @@ class NameService:
             open_files.limit(), None if settings.listen else settings.bridges[0], settings.plan
         )
         self._forwarder = DnsForwarder(
-            self._resolvers, self._serves, self._clients, settings.timeout_s
+            self._resolvers,
+            self._serves,
+            self._clients,
+            settings.timeout_s,
+            upstream_of=self._upstream_of,
         )
-        self._forwarder.upstream_of = self._upstream_of
         self._responder_for = lru_cache(_CLIENTS_MAX)(self._find_responder)
         redirects = settings.filters and not settings.listen
         self._listeners = Listeners(
@@ -248,11 +255,6 @@ class NameService:
     def directory_changed(self) -> None:
         """Handle routers that have turned out to be old ones, or no longer are."""
         self._ipv6.set_legacy_peers(self._mesh.legacy_peers())
-
-    def keep_names_of(self, has_path: Callable[[PeerName], bool]) -> None:
-        """Keep the names of a router that has left the mesh while frames still reach it."""
-        for channel in self._channels:
-            channel.has_path = has_path
 
     def peer_timed_out(self, peer: PeerName) -> None:
         """Handle a router whose connection has timed out."""

@@ -341,7 +341,7 @@ def test_hosts_that_began_alone_have_shares_and_name_their_duplicates() -> None:
     create(cluster.hosts)
     cluster.pass_time(60)
     for host in cluster.hosts:
-        host.core.set_container_names(lambda *_: "web")
+        host.containers = {peer.name: "web" for peer in cluster.hosts}
         assert host.allocate("docker:35513b1af79e", SHOP) == "10.33.1.36/24"
     cluster.lose()
     cluster.gossip()
@@ -438,7 +438,7 @@ def test_fixed_addresses_are_bounded_and_stored(tmp_path: Path) -> None:
 def test_a_conflict_names_the_holder() -> None:
     one, two = primed(2).hosts
     for each in (one, two):
-        each.core.set_container_names(lambda peer, _: "web" if peer == one.name else "")
+        each.containers = {one.name: "web"}
     used = one.allocate("docker:35513b1af79e")
     assert one.claim("a", used).endswith("already owned by container web on host1")
     assert two.claim("a", used).endswith("(host1) - it is in use there by container web")

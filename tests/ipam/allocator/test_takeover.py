@@ -125,7 +125,7 @@ def test_choice_of_the_heir() -> None:
     anybody.
     """
     us, owner, second, other = (int(name_of(number)) for number in range(1, 5))
-    registry = PeerRegistry(us, "host1", 1)
+    registry = PeerRegistry(us, "host1", 1, lambda _: "")
     whole = Range(0, 256)
     ring = Ring(whole, us, [Entry(0, us, 0, 0), Entry(64, owner, 0, 0), Entry(128, second, 0, 0)])
     assert registry.heir(Ring(whole, us, [Entry(0, us, 0, 0)]).heir) == 0

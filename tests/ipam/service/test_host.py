@@ -40,9 +40,8 @@ async def node(directory: str, init: str = f"seed={NAME}") -> AsyncIterator[Node
         ipam = IpamService(
             settings.options(NAME, "host1", 1), IpamStore(state), (), rng=random.Random(1)
         )
-        host = HostService(HostSettings(), ipam)
+        host = HostService(HostSettings(), ipam, read_use=unused)
         host.set_ports({})
-        host.addresses.read_use = unused
         async with anyio.create_task_group() as tasks:
             await tasks.start(ipam.run)
             await tasks.start(host.run)

@@ -19,6 +19,7 @@ from weftnet.base.errors import NotStoredError, RemoteProtocolError
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.allocator.allocator import Allocator
+from weftnet.ipam.allocator.lookups import NO_LOOKUPS
 from weftnet.ipam.events import AnnounceOutside, Broadcast, RequestResult, SendUnicast
 from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.ring.delta import FORM
@@ -175,8 +176,10 @@ class Node:
         options = AllocatorOptions(
             self.name, f"host{self.number}", self.uid, self.net.universe, **self.options
         )
-        self.allocator = Allocator(options, self.now, random.Random(rng.getrandbits(63)))
-        self.core.reads_deltas = lambda peer: self._speaks_deltas(self.net.by_name[peer])
+        lookups = NO_LOOKUPS._replace(
+            reads_deltas=lambda peer: self._speaks_deltas(self.net.by_name[peer])
+        )
+        self.allocator = Allocator(options, self.now, random.Random(rng.getrandbits(63)), lookups)
         stored: Stored = self.store.load()
         size = self.net.universe.prefix_len
         in_use = [Allocation(addr, size, ident, True) for ident, addr in self.promised.items()]

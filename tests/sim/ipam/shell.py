@@ -8,7 +8,8 @@ from tests.ipam.memory_store import MemoryStore
 from tests.sim.mesh.net import Host
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.allocator import Allocator
-from weftnet.ipam.channel import MeshChannel
+from weftnet.ipam.allocator.lookups import NO_LOOKUPS
+from weftnet.ipam.channel import MeshChannel, reads_deltas
 from weftnet.ipam.events import AnnounceOutside, Broadcast, RequestResult, SendUnicast
 from weftnet.ipam.options import AllocatorOptions
 
@@ -29,7 +30,8 @@ class Shell:
             expected=3,
             **options,  # type: ignore[arg-type]
         )
-        self.allocator = Allocator(made, self.now(), random.Random(host.number))
+        lookups = NO_LOOKUPS._replace(reads_deltas=lambda peer: reads_deltas(host.mesh, peer))
+        self.allocator = Allocator(made, self.now(), random.Random(host.number), lookups)
         self.allocator.restore(self.store.load(), (), self.now())
         self.results: list[RequestResult] = []
         #: While set, the disk is busy, so nothing goes out.

@@ -40,8 +40,8 @@ from weftnet.contract.networks import NamedNetwork
 from weftnet.host.firewall.ports import Ports
 from weftnet.ipam.address import Range
 from weftnet.ipam.idents import NETWORK_IDENT
-from weftnet.ipam.mapping import AddressMapping, host_pool, ring_address_of
-from weftnet.ipam.service import IpamService
+from weftnet.ipam.mapping import host_pool, ring_address_of
+from weftnet.ipam.service import IpamService, mapping_of
 from weftnet.ipam.store import Allocation
 from weftnet.linux import network_addresses as kernel
 from weftnet.linux.devices import index_of
@@ -109,7 +109,7 @@ class NetworkAddresses:
     ) -> None:
         self._bridge = bridge
         self._allocator = allocator
-        self._plan = AddressMapping.of(allocator).plan
+        self._plan = mapping_of(allocator).plan
         self._apply_rules = apply_rules
         self._announce = announce
         #: The isolated networks that the host has, and those in which it has a number, by subnet.

@@ -35,8 +35,7 @@ from weftnet.host.firewall.firewall import remove_rules
 from weftnet.host.firewall.ports import Ports
 from weftnet.host.firewall.ruleset import table_name
 from weftnet.ipam.idents import EXPOSE_IDENT, NETWORK_IDENT
-from weftnet.ipam.mapping import AddressMapping
-from weftnet.ipam.service import IpamService
+from weftnet.ipam.service import IpamService, mapping_of
 from weftnet.linux.devices import index_of
 from weftnet.linux.gratuitous_arp import ArpAnnouncer, announcement, announcing_socket
 from weftnet.linux.packet_filter import nft
@@ -52,6 +51,13 @@ _PAUSE_S: Final = 0.4
 _JOIN_S: Final = 20.0
 #: Interval of checks for address conflicts that peers report; peers are queried as often.
 _CONFLICTS_S: Final = 5.0
+
+
+#: Returns whether any container has a route through a ring address. Without such a function, the
+#: use of every address is unknown.
+ReadUse = Callable[[IPv4Address], Awaitable[Use]]
+#: Waits until the other hosts know of a new address, before the request for it returns.
+AnnounceToPeers = Callable[[], Awaitable[None]]
 
 
 class BridgeAddresses:
@@ -76,14 +82,15 @@ class BridgeAddresses:
         apply_rules: Callable[[str], Awaitable[None]],
         require_rules: Callable[[], Awaitable[None]],
         unknown: Iterable[Interface] = (),
+        read_use: ReadUse | None = None,
+        announce_to_peers: AnnounceToPeers | None = None,
     ) -> None:
         self.own = own
-        self._core = AddressCore(own, AddressMapping.of(allocator) if allocator else None, unknown)
+        self._core = AddressCore(own, mapping_of(allocator) if allocator else None, unknown)
         #: By bridge, the addresses that need rules, and whether each is masqueraded.
         self.routed: Mapping[str, Mapping[Interface, bool]] = self._core.routed
         self.warnings = self._core.warnings
-        #: Reads the containers' routes; without it the use of every address is unknown.
-        self.read_use: Callable[[IPv4Address], Awaitable[Use]] | None = None
+        self._read_use = read_use
         #: The node's bridge has lost an address, whose number is not released yet.
         self.removed = Signal[[]]()
         self.networks = NetworkAddresses(own, allocator, partial(apply_rules, own), self._announce)
@@ -94,8 +101,7 @@ class BridgeAddresses:
         self._apply_rules = apply_rules
         self._require_rules = require_rules
         self._announcer = ArpAnnouncer()
-        #: Awaited before a request for an address returns, for other hosts to learn of it.
-        self.announce: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint_if_cancelled
+        self._announce_to_peers = announce_to_peers or anyio.lowlevel.checkpoint_if_cancelled
         self._attached = Notification()
         self._lock = anyio.Lock()
         self._rounds = Reconciler(
@@ -114,7 +120,7 @@ class BridgeAddresses:
         """Expose an address for each of ``specs``; wait for allocation if necessary."""
         await self._grant(self.own, self._core.replace_refused(self._refused(), at_once=True))
         exposed = await self._drive(self._core.expose(specs, masquerade))
-        await self.announce()
+        await self._announce_to_peers()
         return exposed
 
     async def join(
@@ -302,7 +308,7 @@ class BridgeAddresses:
         if bridge == self.own:
             await self._require_rules()
         granted = await self._drive(steps)
-        await self.announce()
+        await self._announce_to_peers()
         return granted
 
     async def _drive(self, steps: Steps[_T], *, shield: bool = True) -> _T:
@@ -337,7 +343,7 @@ class BridgeAddresses:
             case do.ReadUse(number) if self.networks.is_gateway(number):
                 return Use.UNUSED  # never allocated, and anycast again once it is released
             case do.ReadUse(number):
-                return await self.read_use(number) if self.read_use else Use.UNKNOWN
+                return await self._read_use(number) if self._read_use else Use.UNKNOWN
             case do.Add(self.own, address, of_range):
                 is_new = await run_in_thread(kernel.add_exposed, self.own, address, of_range)
                 self._announce([address.ip])

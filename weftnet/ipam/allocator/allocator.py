@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from typing import Final
 
 from weftnet.base.errors import LocalProtocolError
@@ -31,6 +31,7 @@ from weftnet.ipam.allocator.election import Election
 from weftnet.ipam.allocator.event_buffer import EventBuffer
 from weftnet.ipam.allocator.hold_down import HoldDown
 from weftnet.ipam.allocator.lifecycle import Lifecycle
+from weftnet.ipam.allocator.lookups import NO_LOOKUPS, Lookups
 from weftnet.ipam.allocator.outside import OutsideLists
 from weftnet.ipam.allocator.peer_states import PeerStates
 from weftnet.ipam.allocator.peers import PeerRegistry
@@ -59,24 +60,38 @@ class Allocator:
     ``rng`` decides the order of donors and the back-off of elections.
     """
 
-    def __init__(self, options: AllocatorOptions, now: float, rng: random.Random) -> None:
+    def __init__(
+        self,
+        options: AllocatorOptions,
+        now: float,
+        rng: random.Random,
+        lookups: Lookups = NO_LOOKUPS,
+    ) -> None:
         self.options = options
         #: Messages ignored and merges refused, by reason.
         self.counters: Counter[str] = Counter()
         self._now = self._started = now
-        self.peers = peers = PeerRegistry(int(options.name), options.nick, options.uid)
+        self.peers = peers = PeerRegistry(
+            int(options.name), options.nick, options.uid, lookups.listed_nick
+        )
         universe = options.universe.range
         self._out = EventBuffer(self._state_event)
-        #: Returns whether a peer reads deltas.
-        self.reads_deltas: Callable[[PeerName], bool] = lambda _: False
+        self._reads_deltas = lookups.reads_deltas
         state = LocalState(options.name, universe, options.reuse_delay_s, rests=options.in_cluster)
         #: Addresses in use, here and on other hosts, that their host does not own in the ring.
         self.outside = OutsideLists(
-            state, peers, self._out, rng, self.counters, options.uid, self._lists_changed
+            state,
+            peers,
+            self._out,
+            rng,
+            self.counters,
+            options.uid,
+            self._lists_changed,
+            lookups.container_at,
+            names_remedy=not options.in_cluster,
         )
         #: The owner of an address has denied a claim; :meth:`refused` may have changed.
         self.claim_denied = Signal[[]]()
-        self.outside.names_remedy = not options.in_cluster
         self._context = Context(
             options,
             rng,
@@ -91,7 +106,7 @@ class Allocator:
         self._donations = Donations(self._context, self.counters)
         self.shares = Shares(self._context, self._donations)
         self._peer_states = PeerStates(self._context, self._donations, self.shares, self.counters)
-        self._requests = Requests(self._context, self._donations)
+        self._requests = Requests(self._context, self._donations, lookups.container_at)
         self._lifecycle = Lifecycle(self._context, self._requests, self._donations)
         self._encoded: bytes | None = None
         self._digest: bytes | None = None
@@ -349,10 +364,6 @@ class Allocator:
         """Replace the named networks; waiting requests notice that at the next tick."""
         self._context.subnets = NamedSubnets(networks)
         self.shares.follow_networks()
-
-    def set_container_names(self, container_at: Callable[[PeerName, int], str]) -> None:
-        """Set the look-up of a peer's container by address, for errors; "" means unknown."""
-        self._requests.container_at = self.outside.container_at = container_at
 
     def network_around(self, subnet: Cidr) -> NamedNetwork | None:
         """Return the isolated network that contains a subnet."""
@@ -619,7 +630,7 @@ class Allocator:
 
     def _state_event(self, peer: PeerName | None, ranges: list[Range] | None) -> Event:
         state, delta = self._context.state, b""
-        if ranges is not None and (peer is None or self.reads_deltas(peer)):
+        if ranges is not None and (peer is None or self._reads_deltas(peer)):
             shown = Ring(state.universe, state.peer, state.shown.entries, state.shown.seeds)
             delta = Delta.of(shown, ranges).encode()
         if peer is None:

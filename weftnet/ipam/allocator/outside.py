@@ -48,6 +48,7 @@ from weftnet.base.names import PeerName, format_peer
 from weftnet.base.signals import Signal
 from weftnet.ipam.address import ADDRESS_MAX, format_address
 from weftnet.ipam.allocator.event_buffer import EventBuffer
+from weftnet.ipam.allocator.lookups import ContainerAt
 from weftnet.ipam.allocator.peers import PeerRegistry
 from weftnet.ipam.allocator.state import LocalState
 
@@ -139,6 +140,9 @@ class OutsideLists:
         counters: Counter[str],
         run: int,
         on_lists: Callable[[], None],
+        container_at: ContainerAt,
+        *,
+        names_remedy: bool,
     ) -> None:
         self._state, self._peers, self._out, self._rng = state, peers, out, rng
         self._counters = counters
@@ -160,9 +164,8 @@ class OutsideLists:
         #: The result of :meth:`lists` may have changed.
         self.changed = Signal[[]]()
         #: False in a pod, whose warnings have remedies of their own.
-        self.names_remedy = True
-        #: Returns the name of a peer's container at an address, or "".
-        self.container_at: Callable[[PeerName, int], str] = lambda _peer, _addr: ""
+        self._names_remedy = names_remedy
+        self._container_at = container_at
 
     # --- announcing ------------------------------------------------------------------------------
 
@@ -320,9 +323,9 @@ class OutsideLists:
             held = self._state.allocations.at(addr)
             address, holder = format_address(addr), held.ident if held else "?"
         if ":" in holder:  # an ident such as docker:ID, which no runtime shows
-            holder = self.container_at(PeerName.from_int(self._state.peer), addr) or holder
+            holder = self._container_at(PeerName.from_int(self._state.peer), addr) or holder
         who = format_peer(PeerName.from_int(peer), self._peers.nick(peer))
-        remedy = "; detach one of the two" if self.names_remedy else ""
+        remedy = "; detach one of the two" if self._names_remedy else ""
         return f"{address} of {holder} is in use at {who}, too{remedy}"
 
     def conflicts(self, refused: Iterable[tuple[int, int]] = ()) -> list[str]:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
 from weftnet.base.names import PeerName
+from weftnet.ipam.allocator.lookups import ListedNick
 from weftnet.ipam.options import KnownPeer
 from weftnet.ipam.ring.paxos import NodeId
 
@@ -23,16 +24,14 @@ _NICKS_MAX: Final = 16_384
 class PeerRegistry:
     """The registry of peers, which are 48-bit numbers; ``peer``, ``nick`` and ``uid`` are ours."""
 
-    def __init__(self, peer: int, nick: str, uid: int) -> None:
+    def __init__(self, peer: int, nick: str, uid: int, listed_nick: ListedNick) -> None:
         self.peer = peer
         self._nick = nick
         self._node = NodeId(peer, uid)
         self.known: dict[int, KnownPeer] = {}
         #: The number of configured peers other than this node; None until it is set.
         self.targets: int | None = None
-        #: Returns a peer's nickname by the member list, which outlasts a restart and no gossip
-        #: changes; "" if the peer is not listed.
-        self.listed_nick: Callable[[PeerName], str] = lambda _: ""
+        self._listed_nick = listed_nick
         self._gossiped: dict[int, str] = {}
         #: Those peers in ``_gossiped`` whose nickname comes from the topology.
         self._seen: set[int] = set()
@@ -79,7 +78,7 @@ class PeerRegistry:
     def nick(self, peer: int) -> str:
         """Return the nickname of a peer; "" if it is unknown."""
         is_down = peer != self.peer and peer not in self.known
-        return (is_down and self.listed_nick(PeerName.from_int(peer))) or self._announced(peer)
+        return (is_down and self._listed_nick(PeerName.from_int(peer))) or self._announced(peer)
 
     def _announced(self, peer: int) -> str:
         if peer == self.peer:

@@ -34,6 +34,7 @@ from weftnet.ipam.allocator.borrowing import borrowable
 from weftnet.ipam.allocator.context import Context
 from weftnet.ipam.allocator.donations import REQUEST_TIMEOUT_S, Donations
 from weftnet.ipam.allocator.event_buffer import Redo
+from weftnet.ipam.allocator.lookups import ContainerAt
 from weftnet.ipam.allocator.subnets import subnet_of, unlikely_fixed
 from weftnet.ipam.events import RequestResult
 from weftnet.ipam.idents import NETWORK_IDENT
@@ -117,7 +118,7 @@ class AddressRequest(msgspec.Struct):
 class Requests:
     """The requests for addresses. ``dead`` are containers reported dead, with the time."""
 
-    def __init__(self, context: Context, donations: Donations) -> None:
+    def __init__(self, context: Context, donations: Donations, container_at: ContainerAt) -> None:
         self._context = context
         self._donations = donations
         options = context.options
@@ -126,7 +127,7 @@ class Requests:
         self.claims: dict[int, AddressRequest] = {}
         self.allocates: dict[int, AddressRequest] = {}
         self.dead: dict[str, float] = {}
-        self.container_at: Callable[[PeerName, int], str] = lambda _peer, _addr: ""
+        self._container_at = container_at
         self._deadlines: list[tuple[float, int]] = []
         self._previous = PreviousAddresses()
         self._universe = options.universe.range
@@ -337,7 +338,7 @@ class Requests:
 
     def _claim_borrowed(self, one: AddressRequest, cidr: Cidr, user: int, now: float) -> bool:
         """Refuse an address that a peer has borrowed; return False if its host may give it up."""
-        is_container = self.container_at(PeerName.from_int(user), cidr.addr)
+        is_container = self._container_at(PeerName.from_int(user), cidr.addr)
         if is_container or not self._context.state.ring or self._context.state.is_mine(cidr.addr):
             self._fail_as_used(one, cidr, user)
             return True
@@ -385,7 +386,7 @@ class Requests:
         options = self._context.options
         if held.ident == NETWORK_IDENT:
             return f"the host {options.nick}, as the gateway of its containers on that network"
-        name = self.container_at(options.name, held.addr)
+        name = self._container_at(options.name, held.addr)
         if not name or held.ident.startswith(name):
             return held.ident
         container = f"container {name} on {options.nick}"
@@ -406,7 +407,7 @@ class Requests:
 
     def _fail_as_used(self, one: AddressRequest, cidr: Cidr, peer: int) -> None:
         text = f"{self._owned_by(cidr, peer)} - it is in use there"
-        if name := self.container_at(PeerName.from_int(peer), cidr.addr):
+        if name := self._container_at(PeerName.from_int(peer), cidr.addr):
             text += f" by container {name}"
         self._fail(one, ClaimConflictError(text))
 

@@ -82,7 +82,6 @@ class AnnotatedPods:
         self._has_waited = False
         nodes.follow(self._node_changed)
         mesh.signals.directory_changed.connect(owners.records_changed)
-        ipam.guard = self._guard
 
     async def run(self) -> None:
         """Watch the annotations and keep the Leases until cancelled."""
@@ -108,7 +107,7 @@ class AnnotatedPods:
                 await self._cache.synced.wait()
             self._has_waited = True
 
-    async def _guard(self, addr: int | None) -> None:
+    async def guard(self, addr: int | None) -> None:
         """Keep the ring from giving away a leased address, as to a runtime that requests it."""
         await self._await_watches()
         if addr is None or addr in self._keeper.taking:
