@@ -95,3 +95,9 @@ def split_host_port(text: str) -> tuple[str, str]:
     if host.startswith("[") and host.endswith("]"):
         return host[1:-1], port
     return (host, port) if colon and ":" not in host else (text, "")
+
+
+def checksum(data: bytes) -> int:
+    """Return the Internet checksum (RFC 1071) of ``data``."""
+    # The ones' complement sum of the 16-bit words equals the whole number modulo 0xffff.
+    return -int.from_bytes(data + bytes(len(data) % 2)) % 0xFFFF

@@ -29,7 +29,7 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
 from weftnet.base.errors import NetlinkError
-from weftnet.base.ip import Address, Family
+from weftnet.base.ip import Address, Family, checksum
 from weftnet.base.names import Mac
 from weftnet.linux import uapi
 
@@ -54,9 +54,8 @@ def announcement(mac: Mac, address: Address) -> bytes:
     ends = address.packed + _ALL_NODES
     body = _OVERRIDE + address.packed + _TARGET_MAC + mac.octets
     length = 4 + len(body)
-    # modulo 0xffff, a number is the ones' complement sum of its 16-bit words
-    total = int.from_bytes(ends + body) + length + socket.IPPROTO_ICMPV6 + (_ADVERTISEMENT << 8)
-    icmp = struct.pack("!BxH", _ADVERTISEMENT, -total % 0xFFFF) + body
+    summed = struct.pack("!HHBx", length, socket.IPPROTO_ICMPV6, _ADVERTISEMENT) + ends + body
+    icmp = struct.pack("!BxH", _ADVERTISEMENT, checksum(summed)) + body
     ethernet = b"\x33\x33" + _ALL_NODES[-4:] + mac.octets + Family.IPV6.ethertype.to_bytes(2)
     return ethernet + _IPV6_HEAD.pack(6 << 28, length, socket.IPPROTO_ICMPV6, 255) + ends + icmp
 

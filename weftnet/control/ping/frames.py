@@ -16,7 +16,7 @@ import struct
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
-from weftnet.base.ip import Address
+from weftnet.base.ip import Address, checksum
 from weftnet.base.names import PeerName
 from weftnet.contract.overlays import FAST, SLEEVE, TCP
 
@@ -128,9 +128,3 @@ def _decode_ping(frame: bytes) -> Reply | None:
 def _hop(source: bytes, target: bytes, flags: int) -> Hop:
     overlay = TCP if flags & _TCP else FAST if flags & _VXLAN else SLEEVE
     return Hop(PeerName(source), PeerName(target), overlay, bool(flags & _ENCRYPTED))
-
-
-def checksum(data: bytes) -> int:
-    """Return the Internet checksum of an even number of bytes."""
-    # modulo 0xffff, a number is the ones' complement sum of its 16-bit words
-    return -int.from_bytes(data) % 0xFFFF

@@ -18,12 +18,11 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Final, NamedTuple
 
-from weftnet.base.ip import Address, Interface, Network
+from weftnet.base.ip import Address, Interface, Network, checksum
 from weftnet.base.text import list_some
 from weftnet.containers.inventory import container_end
 from weftnet.containers.records import Attachment
 from weftnet.containers.verify import host_problems
-from weftnet.control.ping import frames
 from weftnet.control.proofs.exchange import (
     DISCARD_PORT,
     Probe,
@@ -188,8 +187,8 @@ def _echo(sock: socket.socket, target: Address, size: int) -> Probe:
     token = os.urandom(_TOKEN_LEN)  # in place of ID and sequence number, and in the data
     _, request_type, reply_type, headers_len = _ICMP[target.version]
     body = token.ljust(size - headers_len + 4, b"\0")
-    checksum = frames.checksum(bytes((request_type, 0)) + body + bytes(len(body) % 2))
-    request = struct.pack("!BxH", request_type, checksum) + body  # for IPv6 the kernel sums it
+    summed = checksum(bytes((request_type, 0)) + body)
+    request = struct.pack("!BxH", request_type, summed) + body  # for IPv6 the kernel sums it
 
     def is_reply(packet: bytes) -> bool:
         icmp = packet[(packet[0] & 0xF) * 4 :] if target.version == 4 else packet
