@@ -126,7 +126,7 @@ class RouterOptions(NodeOptions):
         envvar="WEAVE_MTU",
         chart=Chart(
             "mtu",
-            "The pods' MTU. With 0 it follows from the hosts' interfaces.",
+            "The pods' MTU. With 0 it is derived from the hosts' interfaces.",
             _MTU_SCHEMA,
             unset=0,
         ),
@@ -319,7 +319,11 @@ class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
         "has had either needs this once to start with neither.",
         envvar="WEFT_NO_PASSWORD",
         pod_term="WEFT_NO_PASSWORD",
-        chart=Chart("encryption.disabled"),
+        chart=Chart(
+            "encryption.disabled",
+            "Start without a password. Traffic is then unencrypted, unless host keys are on. Set "
+            "this once to turn encryption off on nodes that have had a password or host keys.",
+        ),
     )
     no_host_keys: bool = _security(
         "--no-host-keys",
@@ -392,8 +396,8 @@ class IpamOptions:
         pod="IPALLOC_RANGE",
         chart=Chart(
             "range",
-            f"The pods' addresses, by default {DEFAULT_RANGE}; kube-proxy's clusterCIDR has to be "
-            "the same.",
+            f"The pods' address range, by default {DEFAULT_RANGE}. kube-proxy's clusterCIDR must "
+            "be the same.",
             {"pattern": _RANGE},
         ),
     )
@@ -406,8 +410,8 @@ class IpamOptions:
         pod="IPALLOC_RANGE6",
         chart=Chart(
             "range6",
-            "An IPv6 prefix of /96 or shorter, as fd00:32::/56, from which pods get addresses "
-            "too; add it to clusterCIDR.",
+            "The pods' IPv6 prefix, such as fd00:32::/56. It must be /96 or shorter. Add it to "
+            "kube-proxy's clusterCIDR.",
             {"pattern": _RANGE6},
         ),
     )
@@ -421,8 +425,8 @@ class IpamOptions:
         pod="IP_FAMILIES",
         chart=Chart(
             "ipFamilies",
-            "The families of pods' addresses: ipv4, ipv6 or both. By default both with range6, "
-            "else ipv4.",
+            "The IP families of the pods' addresses: ipv4, ipv6 or both. The default is both if "
+            "range6 is set, and ipv4 otherwise.",
         ),
     )
     allow_overlap: list[str] | None = _addresses(
@@ -565,7 +569,11 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
         min=1,
         max=2**31 - 1,
         pod="POLICY_DOMAIN_MIN_TTL",
-        chart=Chart("policy.domainMinTTL"),
+        chart=Chart(
+            "policy.domainMinTTL",
+            "Minimum time in seconds for which a rule with domainNames allows an address, even if "
+            "its DNS TTL is shorter. It counts from when a pod last resolved or used the address.",
+        ),
     )
     docker_bridge: str = _host(
         "--docker-bridge",

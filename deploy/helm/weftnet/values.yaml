@@ -11,13 +11,13 @@ image:
 imagePullSecrets: [] # [{name: ...}], Secrets in kube-system
 
 # Begin values, generated from weftnet/options by `make reference`.
-# The pods' addresses, by default 10.32.0.0/12; kube-proxy's clusterCIDR has to be the same.
+# The pods' address range, by default 10.32.0.0/12. kube-proxy's clusterCIDR must be the same.
 range: ""
-# An IPv6 prefix of /96 or shorter, as fd00:32::/56, from which pods get addresses too; add it to clusterCIDR.
+# The pods' IPv6 prefix, such as fd00:32::/56. It must be /96 or shorter. Add it to kube-proxy's clusterCIDR.
 range6: ""
-# The families of pods' addresses: ipv4, ipv6 or both. By default both with range6, else ipv4.
+# The IP families of the pods' addresses: ipv4, ipv6 or both. The default is both if range6 is set, and ipv4 otherwise.
 ipFamilies: ""
-# The pods' MTU. With 0 it follows from the hosts' interfaces.
+# The pods' MTU. With 0 it is derived from the hosts' interfaces.
 mtu: 0
 # The most threads that forward and encrypt frames. With 0, one for each CPU, within the container's CPU limit.
 workers: 0
@@ -38,8 +38,8 @@ encryption:
   # While the password changes, the one that is accepted as well.
   oldPassword: ""
   # Begin encryption, generated from weftnet/options by `make reference`.
-  # Start without a password, and so unencrypted unless the node has host keys. A node that has had either needs this once
-  # to start with neither.
+  # Start without a password. Traffic is then unencrypted, unless host keys are on. Set this once to turn encryption off on
+  # nodes that have had a password or host keys.
   disabled: false
   # Encrypt all traffic, with a key for each Node and without a Secret.
   hostKeys: false
@@ -56,8 +56,8 @@ policy:
   endConnections: false
   # DNS servers besides the cluster's whose responses count for rules with domainNames.
   resolvers: []
-  # Seconds for which rules with domainNames allow an address after a pod has last resolved or used it, however short its
-  # TTL.
+  # Minimum time in seconds for which a rule with domainNames allows an address, even if its DNS TTL is shorter. It counts
+  # from when a pod last resolved or used the address.
   domainMinTTL: null
   # End of generated part.
 
