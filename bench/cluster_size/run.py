@@ -121,7 +121,7 @@ class _Node:
             raise WeftError("a pod has got no address")
         took_ms = (anyio.current_time() - begun) * 1e3
         if delete:
-            self._kubelets.call(self.host, "DEL", sandbox, args=args).nothing()
+            self._kubelets.call(self.host, "DEL", sandbox, args=args).assert_empty()
         return took_ms
 
     async def run_pod(self, turn: int) -> float:

@@ -142,7 +142,7 @@ async def test_what_is_refused() -> None:
             ),
             ("POST", "/expose?addr=net:10.2.0.1/16", 400, "has host bits set"),
             ("POST", "/expose?color=red", 400, "unknown field 'color'"),
-            ("POST", "/expose?addr=10.32.0.1/12", 400, "in use by somebody"),
+            ("POST", "/expose?addr=10.32.0.1/12", 400, "already owned by somebody"),
             ("DELETE", "/expose?addr=%1b", 400, "has no prefix length"),
             ("PUT", "/expose", 405, ""),
         ):
@@ -165,15 +165,15 @@ class Patient(FakeAddresses):
 
     def __init__(self) -> None:
         super().__init__()
-        self.waiting = 0
+        self.pending = 0
         self.consensus = anyio.Event()
 
     async def allocate(self, *args: Any, **kwargs: Any) -> Any:
-        self.waiting += 1
+        self.pending += 1
         try:
             await self.consensus.wait()
         finally:
-            self.waiting -= 1
+            self.pending -= 1
         return await super().allocate(*args, **kwargs)
 
 
@@ -184,13 +184,13 @@ async def test_a_client_that_disconnects_withdraws_its_request() -> None:
         with anyio.move_on_after(20):
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(it.client.post, "/expose")
-                await until(lambda: addresses.waiting == 1, "it waits")
+                await until(lambda: addresses.pending == 1, "it waits")
                 # what needs no allocation goes on meanwhile
                 assert (await it.client.post("/expose?addr=10.2.0.1/16")).status_code == 200
                 assert (await it.client.delete("/expose?addr=10.2.0.1/16")).status_code == 200
                 assert (await it.client.delete("/expose")).status_code == 200
                 tasks.cancel_scope.cancel()
-        await until(lambda: addresses.waiting == 0, "withdrawn")
+        await until(lambda: addresses.pending == 0, "withdrawn")
         assert on_bridge() == set()
 
 
@@ -226,7 +226,10 @@ async def test_commands_that_fail() -> None:
             assert done.stderr.count("\n") == 1
         await it.addresses.allocate("somebody")
         done = await it.weft("expose", "10.32.0.1/12")
-        assert (done.returncode, done.stderr) == (1, "weft: 10.32.0.1/12 is in use by somebody\n")
+        assert (done.returncode, done.stderr) == (
+            1,
+            "weft: address 10.32.0.1 is already owned by somebody\n",
+        )
 
 
 @pytest.mark.slow

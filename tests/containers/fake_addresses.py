@@ -1,4 +1,7 @@
-"""Address allocation of one lone peer, in memory; what others use is set beforehand."""
+"""An in-memory stand-in for ``IpamService`` that allocates like a node without peers.
+
+A test that needs further behaviour, such as a fault, derives a class from it.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,19 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 import anyio
 
 from weftnet.base.address_plan import IPV4_ONLY
-from weftnet.base.errors import ClaimConflictError, NotHeldError
+from weftnet.base.errors import (
+    ClaimConflictError,
+    NotHeldError,
+    PoolExhaustedError,
+)
 
 
 class FakeAddresses:
-    """Keeps the promises of :class:`weftnet.ipam.service.IpamService`."""
+    """The interface of :class:`weftnet.ipam.service.IpamService`, on a dictionary.
+
+    ``held`` maps each owner to its addresses. Tests may read and change it. Unlike the real
+    service, this class also allocates in subnets outside of ``universe``.
+    """
 
     def __init__(self, universe: str = "10.32.0.0/12", default: str | None = None) -> None:
         self.plan = IPV4_ONLY
@@ -24,6 +35,10 @@ class FakeAddresses:
 
     async def take_share(self, *subnets: object) -> None:
         """Do nothing: there is no peer."""
+
+    def waiting(self) -> tuple[()]:
+        """Report that no request is waiting."""
+        return ()
 
     def check_subnet(self, ident: str, subnet: IPv4Network) -> None:
         """Accept every subnet."""
@@ -41,7 +56,9 @@ class FakeAddresses:
         if found := await self.lookup(ident, where):
             return found[0]
         used = {each.ip for several in self.held.values() for each in several}
-        address = next(each for each in where.hosts() if each not in used)
+        address = next((each for each in where.hosts() if each not in used), None)
+        if address is None:
+            raise PoolExhaustedError(f"no free address in {where}")
         cidr = IPv4Interface((address, where.prefixlen))
         self.held.setdefault(ident, []).append(cidr)
         return cidr
@@ -57,7 +74,7 @@ class FakeAddresses:
     ) -> None:
         for other, several in self.held.items():
             if other != ident and any(each.ip == cidr.ip for each in several):
-                raise ClaimConflictError(f"{cidr} is in use by {other}")
+                raise ClaimConflictError(f"address {cidr.ip} is already owned by {other}")
         if cidr not in self.held.setdefault(ident, []):
             self.held[ident].append(cidr)
 

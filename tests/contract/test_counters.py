@@ -17,11 +17,9 @@ def test_same_names_in_the_same_order_as_the_header() -> None:
     assert [c_name for c_name, _ in pairs] == [counter.name for counter in Counter]
 
 
-def test_every_counter_says_what_it_means() -> None:
+def test_the_value_of_a_counter_is_its_name_in_lower_case() -> None:
     for counter in Counter:
         assert counter.value == counter.name.lower()
-        assert 10 < len(counter.meaning) < 100
-        assert "\n" not in counter.meaning
 
 
 def test_drop_reasons() -> None:

@@ -142,7 +142,7 @@ async def test_host_local_and_the_reference_plugin_share_a_directory(short: Path
         assert podman.address("three", "local") == "10.60.0.4"
         podman.remove("two")
         podman.remove("three")
-        reference(node, "DEL", config).nothing()
+        reference(node, "DEL", config).assert_empty()
         assert list((node.data / "local").glob("10.*")) == []
         assert await node.attached() == {}
 

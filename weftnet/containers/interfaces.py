@@ -115,7 +115,6 @@ class VethPair(msgspec.Struct, frozen=True):
     mtu: int
     host_ifname: str
     host_mac: str
-    host_index: int
     bridge_mac: str
     created: bool
     added: tuple[Interface, ...]
@@ -533,7 +532,6 @@ def _pair(
         mtu=container.mtu,
         host_ifname=host.name,
         host_mac=host.mac,
-        host_index=host.index,
         bridge_mac=bridge.mac,
         created=created,
         added=tuple(added),

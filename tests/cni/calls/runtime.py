@@ -1,4 +1,8 @@
-"""A container runtime as small as can be: calls the executable, and inspects what it created."""
+"""A minimal container runtime for tests: it calls the CNI plugins and inspects what they created.
+
+The plugins, the CNI service and the network namespaces are real. Only address allocation is
+simulated; see ``tests/cni/calls/serve.py``.
+"""
 
 from __future__ import annotations
 
@@ -43,10 +47,9 @@ class Outcome:
 
     @property
     def error(self) -> dict[str, Any]:
-        """The error object of one that failed."""
-        assert self.status != 0, self.stdout
+        """The error object of a call that failed."""
+        self.assert_failed()
         shape: dict[str, Any] = json.loads(self.stdout)
-        assert set(shape) <= {"cniVersion", "code", "msg", "details"}
         return shape
 
     @property
@@ -54,9 +57,16 @@ class Outcome:
         """The code of the error."""
         return int(self.error["code"])
 
-    def nothing(self) -> None:
+    def assert_failed(self) -> None:
+        """Check that the call failed and printed a CNI error object."""
+        assert self.status != 0, self.stdout
+        assert set(json.loads(self.stdout)) <= {"cniVersion", "code", "msg", "details"}
+
+    def assert_empty(self) -> None:
         """Check that the call succeeded without output."""
         assert (self.status, self.stdout) == (0, b""), (self.stdout, self.stderr)
+
+    nothing = assert_empty  # the earlier name, for scripts outside of this repository
 
 
 class Pod:
@@ -239,6 +249,16 @@ class Node:
             environment |= {"CNI_CONTAINERID": pod.container, "CNI_NETNS": pod.netns}
         environment |= variables
         return run_plugin(self.executable(name), stdin, environment, self.host.netns)
+
+    def add(
+        self, pod: Pod, config: Mapping[str, Any] | None = None, **options: Any
+    ) -> dict[str, Any]:
+        """Call ADD, check that it succeeds, and return its result. ``options`` go to ``call``."""
+        return self.call("ADD", config, pod, **options).result
+
+    def delete(self, pod: Pod, config: Mapping[str, Any] | None = None, **options: Any) -> None:
+        """Call DEL, and check that it succeeds without output. ``options`` go to ``call``."""
+        self.call("DEL", config, pod, **options).assert_empty()
 
     def executable(self, name: str) -> Path:
         """Return the path of the plugin: ours if there is one, else the reference plugin."""

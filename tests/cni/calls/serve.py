@@ -1,22 +1,32 @@
-"""A node's CNI service in its own network namespace: ``DIRECTORY [UNIVERSE [DEFAULT]]``.
+"""This program runs a node's real CNI service, with simulated address allocation.
 
-Prints a line when it serves. ``not-ready`` in the directory is the problem for STATUS. While there
-is a file ``hang`` the disk hangs.
+``tests/cni/calls/runtime.py`` starts it in a network namespace, with the arguments
+``DIRECTORY [UNIVERSE [DEFAULT_SUBNET]]``. It prints ``ready`` when it accepts calls. A test injects
+a fault by creating a file in the directory:
+
+- ``not-ready``: STATUS fails, with the text of the file as its message.
+- ``hang``: changes of the state file block.
+- ``wait``: allocating an address blocks.
+- ``refuse``: releasing an address fails.
+- ``forget``: address lookups find nothing.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import sqlite3
 import sys
 import time
 from collections.abc import Iterator
+from ipaddress import IPv4Interface
 from pathlib import Path
 
 import anyio
 
-from tests.cni.calls.file_ipam import FileIpam
+from tests.containers.fake_addresses import FakeAddresses
 from weftnet.base import log
+from weftnet.base.errors import NotStoredError, OutOfBoundsError
 from weftnet.cni.codes import Code
 from weftnet.cni.orphans import CniAddresses
 from weftnet.cni.readiness import Problem
@@ -31,7 +41,7 @@ from weftnet.host.service import HostService, HostSettings
 from weftnet.state.store import StateStore
 
 
-class Disk(StateStore):
+class HangingStateStore(StateStore):
     """A state file on a disk that may hang."""
 
     @contextlib.contextmanager
@@ -42,15 +52,66 @@ class Disk(StateStore):
                 time.sleep(0.02)
 
 
+class FileBackedAddresses(FakeAddresses):
+    """Adds a range check and the injected faults, and keeps the allocations across restarts."""
+
+    def __init__(self, directory: Path, universe: str, default: str) -> None:
+        super().__init__(universe, default)
+        self._directory = directory
+        self._file = directory / "allocations.json"
+        self._load()
+
+    async def allocate(self, ident, subnet=None, **options):
+        if subnet is not None and not subnet.subnet_of(self.universe):
+            raise OutOfBoundsError(f"{subnet} is outside of {self.universe}")
+        while (self._directory / "wait").exists():  # noqa: ASYNC110 - another process removes it
+            await anyio.sleep(0.02)
+        address = await super().allocate(ident, subnet, **options)
+        self._commit()
+        return address
+
+    async def claim(self, *args, **options):
+        await super().claim(*args, **options)
+        self._commit()
+
+    async def lookup(self, *args):
+        return [] if (self._directory / "forget").exists() else await super().lookup(*args)
+
+    async def free(self, ident, address):
+        await super().free(ident, address)
+        self._commit(is_release=True)
+
+    async def delete(self, ident):
+        await super().delete(ident)
+        self._commit(is_release=True)
+
+    def _load(self) -> None:
+        stored = json.loads(self._file.read_text()) if self._file.exists() else {}
+        self.held = {ident: list(map(IPv4Interface, cidrs)) for ident, cidrs in stored.items()}
+
+    def _commit(self, *, is_release: bool = False) -> None:
+        """Write the allocations to the file. On failure, undo the change and raise."""
+        stored = {ident: list(map(str, cidrs)) for ident, cidrs in self.held.items() if cidrs}
+        draft = self._file.with_suffix(".new")
+        try:
+            if is_release and (self._directory / "refuse").exists():
+                raise OSError("the disk is full")
+            draft.write_text(json.dumps(stored))
+            draft.replace(self._file)
+        except OSError as err:
+            self._load()
+            raise NotStoredError(str(err)) from err
+
+
 async def main(directory: Path, universe: str, default: str) -> None:
     def readiness() -> Problem | None:
         with contextlib.suppress(FileNotFoundError):
             return Problem(Code.UNAVAILABLE, (directory / "not-ready").read_text().strip(), True)
         return None
 
-    allocator = FileIpam(directory, universe, default)
+    allocator = FileBackedAddresses(directory, universe, default)
     with contextlib.ExitStack() as held:
-        state = held.enter_context(Disk.open(f"{directory}/weft-"))
+        state = held.enter_context(HangingStateStore.open(f"{directory}/weft-"))
         store = AttachmentStore(state)
         attacher = Attacher(has_flow_cache=lambda: True)
         held.callback(attacher.close)

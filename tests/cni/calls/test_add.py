@@ -36,20 +36,20 @@ def bridge_address(node: Node, bridge: str = "weave") -> str:
 @pytest.mark.parametrize("version", SUPPORTED)
 def test_result_format_of_every_version(node: Node, pod: Pod, version: str) -> None:
     config = node.config(cniVersion=version)
-    result = node.call("ADD", config, pod).result
+    result = node.add(pod, config)
     check_result(result, version)
     given = result["ip4"]["ip"] if "ip4" in result else result["ips"][0]["address"]
     assert pod.addresses() == [given]
-    node.call("DEL", config, pod).nothing()
+    node.delete(pod, config)
 
 
 def test_missing_version_means_the_oldest(node: Node, pod: Pod) -> None:
-    check_result(node.call("ADD", node.config(cniVersion=None), pod).result, "0.1.0")
-    node.call("DEL", node.config(cniVersion=None), pod).nothing()
+    check_result(node.add(pod, node.config(cniVersion=None)), "0.1.0")
+    node.delete(pod, node.config(cniVersion=None))
 
 
 def test_interfaces_are_bridge_host_end_and_container_end(node: Node, pod: Pod) -> None:
-    result = node.call("ADD", node.config(cniVersion="1.1.0"), pod).result
+    result = node.add(pod, node.config(cniVersion="1.1.0"))
     bridge, host_end, inner = result["interfaces"]
     (shown,) = json.loads(node.host.run("ip", "-j", "link", "show", "weave"))
     assert bridge == {"name": "weave", "mac": shown["address"]}
@@ -64,13 +64,13 @@ def test_interfaces_are_bridge_host_end_and_container_end(node: Node, pod: Pod) 
         "sandbox": pod.netns,
     }
     assert [ip["interface"] for ip in result["ips"]] == [2]
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_dns_is_passed_on(node: Node, pod: Pod) -> None:
     dns = {"nameservers": ["10.32.0.10"], "search": ["weave.local"], "options": ["ndots:2"]}
-    assert node.call("ADD", node.config(dns=dns), pod).result["dns"] == dns
-    node.call("DEL", None, pod).nothing()
+    assert node.add(pod, node.config(dns=dns))["dns"] == dns
+    node.delete(pod)
 
 
 # --- keys -----------------------------------------------------------------------------------------
@@ -78,24 +78,24 @@ def test_dns_is_passed_on(node: Node, pod: Pod) -> None:
 
 @pytest.mark.parametrize(("given", "found"), [(True, True), (False, False), (None, True)])
 def test_hairpin(node: Node, pod: Pod, given: bool | None, found: bool) -> None:
-    result = node.call("ADD", node.config(hairpinMode=given), pod).result
+    result = node.add(pod, node.config(hairpinMode=given))
     assert hairpin_of(node, pod, result) is found
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_mtu(node: Node, pod: Pod) -> None:
-    node.call("ADD", node.config(mtu=1300), pod).result  # noqa: B018 - asserts
+    node.add(pod, node.config(mtu=1300))
     (shown,) = json.loads(pod.run("ip", "-j", "link", "show", "eth0"))
     assert shown["mtu"] == 1300
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 @pytest.mark.parametrize("mtu", [0, 1500])
 def test_mtu_is_the_bridges_by_default_and_at_most(node: Node, pod: Pod, mtu: int) -> None:
-    node.call("ADD", node.config(mtu=mtu), pod).result  # noqa: B018
+    node.add(pod, node.config(mtu=mtu))
     (shown,) = json.loads(pod.run("ip", "-j", "link", "show", "eth0"))
     assert shown["mtu"] == 1376
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_an_mtu_too_small_for_ip_is_refused(node: Node, pod: Pod) -> None:
@@ -122,33 +122,33 @@ def test_bandwidth_is_left_to_its_plugin(node: Node, pod: Pod) -> None:
 
 def test_mac_of_podman(node: Node, pod: Pod) -> None:
     args = "IgnoreUnknown=1;K8S_POD_NAME=web;MAC=02:00:00:00:07:07"
-    result = node.call("ADD", None, pod, CNI_ARGS=args).result
+    result = node.add(pod, CNI_ARGS=args)
     assert result["interfaces"][2]["mac"] == "02:00:00:00:07:07"
     assert "02:00:00:00:07:07" in pod.run("ip", "link", "show", "eth0")
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_mac_of_the_runtime(node: Node, pod: Pod) -> None:
     config = node.config(runtimeConfig={"mac": "0A:58:0a:20:00:09"})
-    result = node.call("ADD", config, pod).result
+    result = node.add(pod, config)
     assert result["interfaces"][2]["mac"] == "0a:58:0a:20:00:09"
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_multicast_route_only_when_asked_for(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
+    node.add(pod)
     assert "224.0.0.0/4" not in pod.routes()
-    node.call("DEL", None, pod).nothing()
-    node.call("ADD", node.config(multicastRoute=True), pod).result  # noqa: B018
+    node.delete(pod)
+    node.add(pod, node.config(multicastRoute=True))
     assert "224.0.0.0/4" in pod.routes()
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_unknown_keys_are_ignored(node: Node, pod: Pod) -> None:
     config = node.config(isGW=True, weaveMTU=1, ipam={"ips": ["10.32.0.222/16"]})
-    node.call("ADD", config, pod).result  # noqa: B018
+    node.add(pod, config)
     assert pod.addresses() != ["10.32.0.222/16"]
-    node.call("DEL", config, pod).nothing()
+    node.delete(pod, config)
 
 
 @pytest.mark.parametrize("ask", ["runtime", "args", "variable"])
@@ -160,31 +160,31 @@ def test_static_address(node: Node, pod: Pod, ask: str) -> None:
         keys = {"runtimeConfig": {"ips": [f"{address}/16"]}}
     elif ask == "args":
         keys = {"args": {"cni": {"ips": [address]}}}
-    result = node.call("ADD", node.config(**keys), pod, **variables).result
+    result = node.add(pod, node.config(**keys), **variables)
     assert result["ips"][0]["address"] == f"{address}/16"
     assert node.allocations()[pod.container] == [f"{address}/16"]
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_static_address_in_use(node: Node, pod: Pod) -> None:
     other = node.pod("static-other")
     config = node.config(runtimeConfig={"ips": ["10.32.200.8/16"]})
-    node.call("ADD", config, other).result  # noqa: B018
+    node.add(other, config)
     assert node.call("ADD", config, pod).code == 104
     assert pod.links() == {"lo"}
-    node.call("DEL", None, other).nothing()
+    node.delete(other)
 
 
 def test_pod_is_recorded(node: Node, pod: Pod) -> None:
     args = "IgnoreUnknown=1;K8S_POD_NAMESPACE=default;K8S_POD_NAME=web-0;K8S_POD_UID=u1"
-    result = node.call("ADD", None, pod, CNI_ARGS=args).result
+    result = node.add(pod, CNI_ARGS=args)
     (record,) = node.attachments()
     assert record["label"] == "default/web-0"
     memo = json.loads(record["memo"])
     assert memo["pod"]["K8S_POD_NAME"] == "web-0"
     host_end = result["interfaces"][1]["name"]
     assert "default/web-0" in node.host.run("ip", "link", "show", host_end)
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 # --- IPAM keys, gateway and routes ----------------------------------------------------------------
@@ -192,74 +192,74 @@ def test_pod_is_recorded(node: Node, pod: Pod) -> None:
 
 @pytest.mark.parametrize("ipam", [None, {}, {"type": ""}, {"type": "weave-ipam"}])
 def test_weave_ipam_is_the_default(node: Node, pod: Pod, ipam: dict[str, Any] | None) -> None:
-    node.call("ADD", node.config(ipam=ipam), pod).result  # noqa: B018
+    node.add(pod, node.config(ipam=ipam))
     assert node.allocations()[pod.container] == pod.addresses()
-    node.call("DEL", node.config(ipam=ipam), pod).nothing()
+    node.delete(pod, node.config(ipam=ipam))
 
 
 def test_first_container_gives_the_bridge_an_address(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
+    node.add(pod)
     assert bridge_address(node) != pod.addresses()[0].partition("/")[0]
     assert node.allocations()["weave:expose"] == [f"{bridge_address(node)}/16"]
     assert pod.routes()["default"] == bridge_address(node)
     pod.run("ping", "-n", "-c1", "-W2", bridge_address(node))
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_two_containers_reach_each_other(node: Node, pod: Pod) -> None:
     other = node.pod("neighbour")
-    node.call("ADD", None, pod).result  # noqa: B018
-    there = node.call("ADD", None, other).result["ips"][0]["address"].partition("/")[0]
+    node.add(pod)
+    there = node.add(other)["ips"][0]["address"].partition("/")[0]
     pod.run("ping", "-n", "-c1", "-W2", there)
-    node.call("DEL", None, pod).nothing()
-    node.call("DEL", None, other).nothing()
+    node.delete(pod)
+    node.delete(other)
 
 
 def test_empty_routes_are_none(node: Node, pod: Pod) -> None:
     config = node.config(ipam={"type": "weave-ipam", "routes": []})
-    result = node.call("ADD", config, pod).result
+    result = node.add(pod, config)
     assert "routes" not in result
     assert pod.routes() == {"10.32.0.0/16": ""}
-    node.call("DEL", config, pod).nothing()
+    node.delete(pod, config)
 
 
 def test_listed_routes_replace_the_default(node: Node, pod: Pod) -> None:
     routes = [{"dst": "10.96.0.0/12"}, {"dst": "192.0.2.0/24", "gw": "10.32.0.77"}]
     config = node.config(ipam={"gateway": "10.32.0.99", "routes": routes})
-    result = node.call("ADD", config, pod).result
+    result = node.add(pod, config)
     assert result["ips"][0]["gateway"] == "10.32.0.99"
     assert pod.routes() == {
         "10.32.0.0/16": "",
         "10.96.0.0/12": "10.32.0.99",
         "192.0.2.0/24": "10.32.0.77",
     }
-    node.call("DEL", config, pod).nothing()
+    node.delete(pod, config)
 
 
 def test_a_route_that_is_there_already_is_ignored(node: Node, pod: Pod) -> None:
     config = node.config(ipam={"gateway": "10.32.0.99", "routes": [{"dst": "10.32.0.0/16"}]})
-    node.call("ADD", config, pod).result  # noqa: B018
+    node.add(pod, config)
     assert pod.routes() == {"10.32.0.0/16": ""}
-    node.call("DEL", config, pod).nothing()
+    node.delete(pod, config)
 
 
 def test_given_gateway_is_the_default(node: Node, pod: Pod) -> None:
     config = node.config(ipam={"gateway": "10.32.0.99"})
-    node.call("ADD", config, pod).result  # noqa: B018
+    node.add(pod, config)
     assert pod.routes()["default"] == "10.32.0.99"
-    node.call("DEL", config, pod).nothing()
+    node.delete(pod, config)
 
 
 def test_gateway_off_link_gets_a_route_first(node: Node, pod: Pod) -> None:
     config = node.config(ipam={"type": "weave-ipam", "subnet": "10.32.7.0/24"})
     other = node.pod("whole-range")
-    node.call("ADD", None, other).result  # noqa: B018 - so that the bridge has its address
-    result = node.call("ADD", config, pod).result
+    node.add(other)  # so that the bridge has its address
+    result = node.add(pod, config)
     gateway = bridge_address(node)
     assert result["ips"][0]["address"].endswith("/24")
     assert pod.routes() == {"10.32.7.0/24": "", gateway: "", "default": gateway}
-    node.call("DEL", config, pod).nothing()
-    node.call("DEL", None, other).nothing()
+    node.delete(pod, config)
+    node.delete(other)
 
 
 @pytest.mark.parametrize(
@@ -282,10 +282,10 @@ def test_bad_record_keys(node: Node, pod: Pod, ipam: dict[str, Any]) -> None:
 
 
 def test_repeated_add_returns_the_same_result(node: Node, pod: Pod) -> None:
-    first = node.call("ADD", None, pod).result
-    assert node.call("ADD", None, pod).result == first
+    first = node.add(pod)
+    assert node.add(pod) == first
     assert len(node.host_links()) == 1
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_an_unmanaged_interface_is_a_conflict(node: Node, pod: Pod) -> None:
@@ -299,34 +299,34 @@ def test_second_network_second_interface(node: Node, pod: Pod) -> None:
     node.bridge("second", "10.40.0.1/16")
     other = node.config(name="other", bridge="second", ipam={"subnet": "10.32.64.0/24"})
     try:
-        first = node.call("ADD", None, pod).result
-        second = node.call("ADD", other, pod, ifname="net1").result
+        first = node.add(pod)
+        second = node.add(pod, other, ifname="net1")
         assert pod.links() == {"lo", "eth0", "net1"}
         assert first["interfaces"][1] != second["interfaces"][1]
         assert set(node.allocations()) >= {pod.container, f"{pod.container}:net1"}
-        node.call("DEL", other, pod, ifname="net1").nothing()
+        node.delete(pod, other, ifname="net1")
         assert pod.links() == {"lo", "eth0"}
-        node.call("DEL", None, pod).nothing()
+        node.delete(pod)
     finally:
         node.host.run("ip", "link", "del", "second")
 
 
 def test_second_network_of_the_same_subnet_has_another_address(node: Node, pod: Pod) -> None:
     other = node.config(name="other", ipam={"routes": []})
-    first = node.call("ADD", None, pod).result["ips"][0]["address"]
-    second = node.call("ADD", other, pod, ifname="net1").result["ips"][0]["address"]
+    first = node.add(pod)["ips"][0]["address"]
+    second = node.add(pod, other, ifname="net1")["ips"][0]["address"]
     assert first != second
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
     assert node.allocations()[f"{pod.container}:net1"] == [second]
-    node.call("DEL", other, pod, ifname="net1").nothing()
+    node.delete(pod, other, ifname="net1")
 
 
 def test_an_address_is_not_reused_until_del(node: Node, pod: Pod) -> None:
-    first = node.call("ADD", None, pod).result["ips"][0]["address"]
+    first = node.add(pod)["ips"][0]["address"]
     others = [node.pod(f"reuse{number}") for number in range(3)]
-    assert first not in [node.call("ADD", None, one).result["ips"][0]["address"] for one in others]
+    assert first not in [node.add(one)["ips"][0]["address"] for one in others]
     for one in (pod, *others):
-        node.call("DEL", None, one).nothing()
+        node.delete(one)
 
 
 def test_previous_result_is_kept_and_ours_added(node: Node, pod: Pod) -> None:
@@ -336,11 +336,11 @@ def test_previous_result_is_kept_and_ours_added(node: Node, pod: Pod) -> None:
         "ips": [{"address": "127.0.0.1/8", "interface": 0}],
         "dns": {"domain": "a.example"},
     }
-    result = node.call("ADD", node.config(prevResult=before), pod).result
+    result = node.add(pod, node.config(prevResult=before))
     assert [link["name"] for link in result["interfaces"]][0::3] == ["lo", "eth0"]
     assert [ip["interface"] for ip in result["ips"]] == [0, 3]
     assert result["dns"] == {"domain": "a.example"}
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_subnets_that_overlap_are_warned_of(node: Node, pod: Pod) -> None:
@@ -358,9 +358,9 @@ def test_subnets_that_overlap_are_warned_of(node: Node, pod: Pod) -> None:
         assert third.status == 0
         assert "subnet 10.32.99.0/24 of net2 overlaps with 10.32.0.0/16 of eth0: " in third.stderr
         assert "net1" not in third.stderr
-        node.call("DEL", inside, pod, ifname="net2").nothing()
-        node.call("DEL", node.config(name="apart", ipam=apart), pod, ifname="net1").nothing()
-        node.call("DEL", None, pod).nothing()
+        node.delete(pod, inside, ifname="net2")
+        node.delete(pod, node.config(name="apart", ipam=apart), ifname="net1")
+        node.delete(pod)
     finally:
         node.host.run("ip", "link", "del", "storage")
 
@@ -397,8 +397,8 @@ def test_bridge_of_a_node_that_is_starting(node: Node, pod: Pod) -> None:
     maker = threading.Timer(0.3, node.bridge, ["late"])
     maker.start()
     try:
-        node.call("ADD", config, pod).result  # noqa: B018
-        node.call("DEL", config, pod).nothing()
+        node.add(pod, config)
+        node.delete(pod, config)
         assert node.call("ADD", node.config(bridge="never", timeout=0.2), pod).code == 102
     finally:
         maker.join()
@@ -415,10 +415,10 @@ def test_pool_exhausted(node: Node, pod: Pod) -> None:
     config = node.config(ipam={"subnet": "10.32.80.0/30", "routes": []})
     fillers = [node.pod(f"filler{number}") for number in range(2)]
     for one in fillers:
-        node.call("ADD", config, one).result  # noqa: B018
+        node.add(one, config)
     assert node.call("ADD", config, pod).code == 103
     for one in fillers:
-        node.call("DEL", config, one).nothing()
+        node.delete(one, config)
 
 
 @pytest.mark.parametrize("obstacle", ["wait", "hang"])
@@ -434,13 +434,13 @@ def test_a_timeout_names_its_cause(node: Node, pod: Pod, obstacle: str) -> None:
     assert error["code"] == 11
     assert error["msg"] == "ADD was not done within 0.3 s"
     assert error["details"] == "as the node says"
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
     assert "eth0" not in pod.links()
 
 
 def test_waiting_for_an_address_blocks_no_other_call(node: Node, pod: Pod) -> None:
     others = [node.pod(f"waiter{number}") for number in range(12)]
-    node.call("ADD", None, pod).result  # noqa: B018
+    node.add(pod)
     (node.directory / "wait").touch()
     environment = {**os.environ, "CNI_COMMAND": "ADD", "CNI_IFNAME": "eth0", "CNI_PATH": "/"}
     waiting = []
@@ -456,7 +456,7 @@ def test_waiting_for_an_address_blocks_no_other_call(node: Node, pod: Pod) -> No
             process.stdin.write(json.dumps(node.config()).encode())
             process.stdin.close()
             waiting.append(process)
-        node.call("DEL", None, pod).nothing()
+        node.delete(pod)
         assert pod.container not in node.allocations()
         for process in waiting:  # the runtime gives up: the requests are withdrawn
             process.kill()
@@ -464,7 +464,7 @@ def test_waiting_for_an_address_blocks_no_other_call(node: Node, pod: Pod) -> No
     finally:
         (node.directory / "wait").unlink()
     for one in others:
-        node.call("DEL", None, one).nothing()
+        node.delete(one)
 
 
 @pytest.mark.parametrize(
@@ -527,7 +527,7 @@ def test_a_killed_add_leaves_nothing_behind_del(node: Node, pod: Pod) -> None:
             stdout=subprocess.DEVNULL,
         )
         process.communicate(json.dumps(node.config()).encode())
-        node.call("DEL", None, pod).nothing()
+        node.delete(pod)
         until_sync(lambda: not node.host_links(), "everything gone")
         node.audit()
 
@@ -538,9 +538,9 @@ def test_no_descriptor_stays_open(node: Node, pod: Pod) -> None:
     directory = Path(f"/proc/{node.process.pid}/fd")
 
     def cycle() -> None:
-        node.call("ADD", None, pod).result  # noqa: B018
+        node.add(pod)
         node.call("ADD", node.config(bridge="gone", name="other"), pod, ifname="net1")
-        node.call("DEL", None, pod).nothing()
+        node.delete(pod)
 
     cycle()
     before = len(list(directory.iterdir()))

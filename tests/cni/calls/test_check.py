@@ -17,7 +17,7 @@ pytestmark = pytest.mark.netns
 @pytest.fixture
 def result(node: Node, pod: Pod) -> dict[str, Any]:
     """Return the result of ADD for the container, which the test removes."""
-    return node.call("ADD", None, pod).result
+    return node.add(pod)
 
 
 def checked(node: Node, pod: Pod, result: dict[str, Any], **keys: Any) -> Any:
@@ -50,16 +50,16 @@ def test_version_without_the_service(node: Node) -> None:
 
 
 def test_check_right_after_add(node: Node, pod: Pod, result: dict[str, Any]) -> None:
-    checked(node, pod, result).nothing()
-    node.call("DEL", None, pod).nothing()
+    checked(node, pod, result).assert_empty()
+    node.delete(pod)
 
 
 @pytest.mark.parametrize("version", ["0.4.0", "1.1.0"])
 def test_check_of_other_versions(node: Node, pod: Pod, version: str) -> None:
     config = node.config(cniVersion=version)
-    result = node.call("ADD", config, pod).result
-    node.call("CHECK", {**config, "prevResult": result}, pod).nothing()
-    node.call("DEL", config, pod).nothing()
+    result = node.add(pod, config)
+    node.call("CHECK", {**config, "prevResult": result}, pod).assert_empty()
+    node.delete(pod, config)
 
 
 @pytest.mark.parametrize("version", ["0.1.0", "0.3.1", None])
@@ -69,7 +69,7 @@ def test_check_needs_a_version(node: Node, pod: Pod, version: str | None) -> Non
 
 def test_check_needs_a_previous_result(node: Node, pod: Pod, result: dict[str, Any]) -> None:
     assert node.call("CHECK", None, pod).code == 7
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 @pytest.mark.parametrize("missing", ["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"])
@@ -93,7 +93,7 @@ def test_check_sees_the_container(
 ) -> None:
     pod.run(*damage.split())
     assert checked(node, pod, result).code == 100
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 @pytest.mark.slow
@@ -107,7 +107,7 @@ def test_check_sees_the_hosts_end(
     host_end = result["interfaces"][1]["name"]
     node.host.run(*damage.format(host_end).split())
     assert checked(node, pod, result).code == 100
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_check_asks_ipam(node: Node, pod: Pod, result: dict[str, Any]) -> None:
@@ -116,7 +116,7 @@ def test_check_asks_ipam(node: Node, pod: Pod, result: dict[str, Any]) -> None:
         assert "address" in checked(node, pod, result).error["msg"]
     finally:
         (node.directory / "forget").unlink()
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_check_of_what_was_never_added(node: Node, pod: Pod) -> None:
@@ -128,8 +128,8 @@ def test_check_tolerates_more(node: Node, pod: Pod, result: dict[str, Any]) -> N
     pod.run("ip", "route", "add", "198.51.100.0/24", "via", "192.0.2.1")
     changed = {**result, "interfaces": [*result["interfaces"][:2]]}
     changed["interfaces"].append({**result["interfaces"][2], "mac": "02:00:00:00:00:01"})
-    checked(node, pod, changed).nothing()
-    node.call("DEL", None, pod).nothing()
+    checked(node, pod, changed).assert_empty()
+    node.delete(pod)
 
 
 def test_check_compares_with_the_previous_result(
@@ -137,7 +137,7 @@ def test_check_compares_with_the_previous_result(
 ) -> None:
     other = {**result, "ips": [{**result["ips"][0], "address": "10.32.99.99/16"}]}
     assert checked(node, pod, other).code == 100
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 @pytest.mark.slow
@@ -145,14 +145,14 @@ def test_check_without_the_service(node: Node, pod: Pod, result: dict[str, Any])
     node.stop()
     assert checked(node, pod, result).code == 11
     node.start()
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 # --- STATUS ---------------------------------------------------------------------------------------
 
 
 def test_status(node: Node) -> None:
-    node.call("STATUS", node.config(cniVersion="1.1.0")).nothing()
+    node.call("STATUS", node.config(cniVersion="1.1.0")).assert_empty()
 
 
 def test_status_needs_a_version(node: Node) -> None:
@@ -171,12 +171,12 @@ def test_status_not_ready(node: Node) -> None:
 @pytest.mark.slow
 def test_status_succeeds_within_the_grace_period(node: Node) -> None:
     config = node.config(cniVersion="1.1.0")
-    node.call("STATUS", config).nothing()
+    node.call("STATUS", config).assert_empty()
     (node.directory / "not-ready").write_text("the router is not ready")
     try:
-        node.call("STATUS", config).nothing()
+        node.call("STATUS", config).assert_empty()
         node.stop()
-        node.call("STATUS", config).nothing()
+        node.call("STATUS", config).assert_empty()
         assert node.call("STATUS", config | {"statusGrace": 0}).code == 50
         served = node.directory / "cni.sock.served"
         os.utime(served, (1, time.time() - 61))
@@ -212,59 +212,59 @@ def collect(
 def test_gc_removes_what_is_not_valid(node: Node, pod: Pod) -> None:
     stays = node.pod("gc-stays")
     for one in (pod, stays):
-        node.call("ADD", None, one).result  # noqa: B018
-    collect(node, (stays.container, "eth0")).nothing()
+        node.add(one)
+    collect(node, (stays.container, "eth0")).assert_empty()
     assert pod.links() == {"lo"}
     assert stays.links() == {"lo", "eth0"}
     assert pod.container not in node.allocations()
     assert stays.container in node.allocations()
-    node.call("DEL", None, stays).nothing()
+    node.delete(stays)
 
 
 def test_gc_of_nothing_valid_takes_everything_of_this_network(node: Node, pod: Pod) -> None:
     other = node.pod("gc-other")
-    node.call("ADD", None, pod).result  # noqa: B018
-    node.call("ADD", node.config(name="other"), other).result  # noqa: B018
-    collect(node).nothing()
+    node.add(pod)
+    node.add(other, node.config(name="other"))
+    collect(node).assert_empty()
     assert pod.links() == {"lo"}
     assert other.links() == {"lo", "eth0"}
     assert "weave:expose" in node.allocations()
-    node.call("DEL", node.config(name="other"), other).nothing()
+    node.delete(other, node.config(name="other"))
 
 
 def test_gc_of_a_runtime_without_containers(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
+    node.add(pod)
     # libcni's way to write an empty list
     config = node.config(cniVersion="1.1.0") | {"cni.dev/valid-attachments": None}
-    node.call("GC", config).nothing()
+    node.call("GC", config).assert_empty()
     assert pod.links() == {"lo"}
 
 
 def test_gc_knows_the_other_key(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
-    collect(node, (pod.container, "eth0"), key="cni.dev/attachments").nothing()
+    node.add(pod)
+    collect(node, (pod.container, "eth0"), key="cni.dev/attachments").assert_empty()
     assert pod.links() == {"lo", "eth0"}
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_gc_without_its_key_does_nothing(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
+    node.add(pod)
     assert node.call("GC", node.config(cniVersion="1.1.0")).code == 7
     assert pod.links() == {"lo", "eth0"}
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_gc_continues_after_errors(node: Node, pod: Pod) -> None:
     other = node.pod("gc-second")
     for one in (pod, other):
-        node.call("ADD", None, one).result  # noqa: B018
+        node.add(one)
     (node.directory / "refuse").touch()
     try:
         assert collect(node).code == 100
     finally:
         (node.directory / "refuse").unlink()
     assert pod.links() == other.links() == {"lo"}
-    collect(node).nothing()
+    collect(node).assert_empty()
 
 
 def test_gc_needs_a_version_and_a_path(node: Node) -> None:
@@ -276,8 +276,8 @@ def test_gc_needs_a_version_and_a_path(node: Node) -> None:
 @pytest.mark.slow
 def test_gc_of_one_interface_of_two(node: Node, pod: Pod) -> None:
     config = node.config(ipam={"routes": []})
-    node.call("ADD", None, pod).result  # noqa: B018
-    node.call("ADD", config, pod, ifname="net1").result  # noqa: B018
-    collect(node, (pod.container, "eth0")).nothing()
+    node.add(pod)
+    node.add(pod, config, ifname="net1")
+    collect(node, (pod.container, "eth0")).assert_empty()
     assert pod.links() == {"lo", "eth0"}
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)

@@ -18,78 +18,78 @@ pytestmark = pytest.mark.netns
 
 @pytest.mark.slow
 def test_del_removes_interface_address_and_record(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
-    node.call("DEL", None, pod).nothing()
+    node.add(pod)
+    node.delete(pod)
     assert pod.links() == {"lo"}
     node.audit()
 
 
 def test_repeated_del(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
-    node.call("DEL", None, pod).nothing()
-    node.call("DEL", None, pod).nothing()
+    node.add(pod)
+    node.delete(pod)
+    node.delete(pod)
 
 
 def test_unknown_container(node: Node, pod: Pod) -> None:
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 @pytest.mark.parametrize("netns", [None, "", "/var/run/netns/gone"])
 def test_without_netns(node: Node, pod: Pod, netns: str | None) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
-    node.call("DEL", None, pod, CNI_NETNS=netns).nothing()
+    node.add(pod)
+    node.delete(pod, CNI_NETNS=netns)
     assert pod.links() == {"lo"}
 
 
 def test_netns_is_destroyed_before(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
+    node.add(pod)
     pod.close()
-    node.call("DEL", None, pod, CNI_NETNS="").nothing()
+    node.delete(pod, CNI_NETNS="")
 
 
 @pytest.mark.parametrize("stdin", ["no name", "no version"])
 def test_unreadable_configuration_is_success(node: Node, pod: Pod, stdin: str) -> None:
     config = node.config(name=None) if stdin == "no name" else node.config(cniVersion="9.9.9")
-    node.call("DEL", config, pod).nothing()
+    node.delete(pod, config)
 
 
 def test_configuration_of_another_ipam(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
+    node.add(pod)
     config = node.config(ipam={"type": "host-local", "dataDir": str(node.directory / "none")})
-    node.call("DEL", config, pod).nothing()
+    node.delete(pod, config)
 
 
 def test_del_of_one_network_leaves_the_others_interface(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
+    node.add(pod)
     outcome = node.call("DEL", node.config(name="other"), pod)
-    outcome.nothing()
+    outcome.assert_empty()
     assert "network weave" in outcome.stderr
     assert pod.links() == {"lo", "eth0"}
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_without_previous_result_or_ipam(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
-    node.call("DEL", {**node.config(), "ipam": None}, pod).nothing()
+    node.add(pod)
+    node.delete(pod, {**node.config(), "ipam": None})
 
 
 @pytest.mark.slow
 def test_records_of_a_lost_disk(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
+    node.add(pod)
     node.stop()
     for path in node.directory.glob("weft-*"):
         path.unlink()
     node.start()
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 @pytest.mark.slow
 def test_a_failed_release_is_retried(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
+    node.add(pod)
     (node.directory / "refuse").touch()
     try:
         outcome = node.call("DEL", None, pod)
-        outcome.nothing()
+        outcome.assert_empty()
         assert "the release is pending" in outcome.stderr
         assert pod.links() == {"lo"}
         assert pod.container in node.allocations()
@@ -99,8 +99,8 @@ def test_a_failed_release_is_retried(node: Node, pod: Pod) -> None:
         (node.directory / "refuse").unlink()
     # the next release wakes the one that waits
     other = node.pod("waker")
-    node.call("DEL", None, pod).nothing()
-    node.call("DEL", None, other).nothing()
+    node.delete(pod)
+    node.delete(other)
     node.stop(signal.SIGKILL)
     node.start()
     assert list(node.pending.iterdir()) == []
@@ -108,10 +108,10 @@ def test_a_failed_release_is_retried(node: Node, pod: Pod) -> None:
 
 @pytest.mark.slow
 def test_service_is_down(node: Node, pod: Pod) -> None:
-    first = node.call("ADD", None, pod).result["ips"][0]["address"]
+    first = node.add(pod)["ips"][0]["address"]
     node.stop()
     outcome = node.call("DEL", None, pod)
-    outcome.nothing()
+    outcome.assert_empty()
     assert "the release is pending" in outcome.stderr
     (entry,) = node.pending.iterdir()
     assert entry.stat().st_mode & 0o777 == 0o600
@@ -126,7 +126,7 @@ def test_stub_and_service_name_the_file_alike(node: Node, pod: Pod) -> None:
     node.stop()
     for plugin in ("weave-net", "weave-ipam"):
         config = node.config(name="a.b-c")
-        node.call("DEL", config, pod, plugin=plugin).nothing()
+        node.delete(pod, config, plugin=plugin)
         variables = {"CNI_CONTAINERID": pod.container, "CNI_IFNAME": "eth0"}
         request = Request(plugin, variables, b'{"name":"a.b-c"}')
         assert (node.pending / file_name(request)).exists()
@@ -135,27 +135,27 @@ def test_stub_and_service_name_the_file_alike(node: Node, pod: Pod) -> None:
 
 
 def test_file_that_appears_while_the_service_runs(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
+    node.add(pod)
     config = node.config(routerSocket=str(node.directory / "nobody.sock"))
-    node.call("DEL", config, pod).nothing()
+    node.delete(pod, config)
     until_sync(lambda: pod.links() == {"lo"}, "released")
     until_sync(lambda: not list(node.pending.iterdir()), "taken up")
 
 
 @pytest.mark.slow
 def test_add_runs_the_pending_release_first(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
+    node.add(pod)
     node.stop()
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
     (entry,) = node.pending.iterdir()
     kept = entry.read_bytes()
     node.start()
-    node.call("ADD", None, pod).result  # noqa: B018
+    node.add(pod)
     assert node.allocations()[pod.container] == pod.addresses()
     # were the file to come back now, it would take away what is in use: so it must be gone
     assert not entry.exists()
     assert kept
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 def test_del_fails_if_the_node_is_down_and_the_disk_unwritable(node: Node, pod: Pod) -> None:
@@ -181,18 +181,18 @@ def test_unrelated_files_in_the_pending_directory_stay(node: Node, pod: Pod) -> 
 
 @pytest.mark.slow
 def test_an_add_waits_for_a_pending_del_that_would_undo_it(node: Node, pod: Pod) -> None:
-    node.call("ADD", None, pod).result  # noqa: B018
+    node.add(pod)
     (node.directory / "refuse").touch()
     try:
-        node.call("DEL", None, pod).nothing()
+        node.delete(pod)
         error = node.call("ADD", None, pod).error
     finally:
         (node.directory / "refuse").unlink()
     assert (error["code"], pod.links()) == (11, {"lo"})
     assert "still pending" in error["msg"]
-    node.call("ADD", None, pod).result  # noqa: B018
+    node.add(pod)
     assert list(node.pending.iterdir()) == []
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)
 
 
 @pytest.mark.slow
@@ -205,5 +205,5 @@ def test_a_node_starts_without_its_directories_and_its_socket(tmp_path: Path) ->
         for each in blockers:
             each.unlink()
         pod = node.pod("late")
-        assert node.call("ADD", None, pod).result["ips"]
-        node.call("DEL", None, pod).nothing()
+        assert node.add(pod)["ips"]
+        node.delete(pod)

@@ -68,8 +68,8 @@ def test_add_and_del(node: Node, pod: Pod, recorder: Recorder, config: dict[str,
     assert "a word of the plugin" in outcome.stderr
     assert pod.addresses() == ["10.50.0.5/24"]
     assert json.loads((recorder.directory / "stdin").read_bytes()) == config
-    node.call("CHECK", {**config, "prevResult": outcome.result}, pod, path=path).nothing()
-    node.call("DEL", config, pod, path=path).nothing()
+    node.call("CHECK", {**config, "prevResult": outcome.result}, pod, path=path).assert_empty()
+    node.delete(pod, config, path=path)
     assert recorder.calls() == [
         f"ADD {pod.container} eth0 A=b none",
         f"CHECK {pod.container} eth0 none none",
@@ -112,11 +112,11 @@ def test_its_errors_of_del_are_passed_up(
     node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]
 ) -> None:
     path = str(recorder.directory)
-    node.call("ADD", config, pod, path=path).result  # noqa: B018
+    node.add(pod, config, path=path)
     recorder.answer("DEL", {"cniVersion": "1.0.0", "code": 99, "msg": "not now"}, 1)
     assert node.call("DEL", config, pod, path=path).code == 99
     recorder.answer("DEL", "")
-    node.call("DEL", config, pod, path=path).nothing()
+    node.delete(pod, config, path=path)
 
 
 def test_failing_attachment_calls_its_del(
@@ -148,11 +148,11 @@ def test_result_of_an_old_plugin(
 ) -> None:
     old = {**config, "cniVersion": "0.2.0"}
     recorder.answer("ADD", {"ip4": {"ip": "10.50.0.9/24", "routes": [{"dst": "10.60.0.0/16"}]}})
-    result = node.call("ADD", old, pod, path=str(recorder.directory)).result
+    result = node.add(pod, old, path=str(recorder.directory))
     check_result(result, "0.2.0")
     assert pod.addresses() == ["10.50.0.9/24"]
     assert "10.60.0.0/16" in pod.routes()
-    node.call("DEL", old, pod, path=str(recorder.directory)).nothing()
+    node.delete(pod, old, path=str(recorder.directory))
 
 
 def test_gateway_of_the_bridge_is_asked_for_once(node: Node, pod: Pod, recorder: Recorder) -> None:
@@ -160,19 +160,19 @@ def test_gateway_of_the_bridge_is_asked_for_once(node: Node, pod: Pod, recorder:
     config = node.config(name="fresh", bridge="fresh", ipam={"type": "recorder"})
     path = str(recorder.directory)
     try:
-        result = node.call("ADD", config, pod, path=path, CNI_ARGS="IP=10.50.0.5").result
+        result = node.add(pod, config, path=path, CNI_ARGS="IP=10.50.0.5")
         assert result["routes"] == [{"dst": "0.0.0.0/0", "gw": "10.50.0.5"}]
         assert recorder.calls() == [
             f"ADD {pod.container} eth0 IP=10.50.0.5 none",
             "ADD weave-expose eth0 none none",
         ]
         valid = {"cni.dev/valid-attachments": [{"containerID": pod.container, "ifname": "eth0"}]}
-        node.call("GC", {**config, "cniVersion": "1.1.0", **valid}, path=path).nothing()
+        node.call("GC", {**config, "cniVersion": "1.1.0", **valid}, path=path).assert_empty()
         passed = json.loads((recorder.directory / "stdin").read_bytes())[
             "cni.dev/valid-attachments"
         ]
         assert {"containerID": "weave-expose", "ifname": "eth0"} in passed
-        node.call("DEL", config, pod, path=path).nothing()
+        node.delete(pod, config, path=path)
     finally:
         node.host.run("ip", "link", "del", "fresh")
         for entry in (node.directory / "state" / "cni").glob("weave-expose*"):
@@ -181,7 +181,7 @@ def test_gateway_of_the_bridge_is_asked_for_once(node: Node, pod: Pod, recorder:
 
 def test_status_is_delegated(node: Node, recorder: Recorder, config: dict[str, Any]) -> None:
     newest = {**config, "cniVersion": "1.1.0"}
-    node.call("STATUS", newest, path=str(recorder.directory)).nothing()
+    node.call("STATUS", newest, path=str(recorder.directory)).assert_empty()
     recorder.answer("STATUS", {"cniVersion": "1.1.0", "code": 50, "msg": "full"}, 1)
     assert node.call("STATUS", newest, path=str(recorder.directory)).code == 50
 
@@ -195,12 +195,12 @@ def test_weave_ipam_behind_bridge(node: Node, pod: Pod, version: str) -> None:
         cniVersion=version, type="bridge", bridge="theirs", ipam={"type": "weave-ipam"}
     )
     try:
-        result = node.call("ADD", config, pod).result
+        result = node.add(pod, config)
         check_result(result, version)
         assert [result["ips"][0]["address"]] == pod.addresses() == node.allocations()[pod.container]
         if version != "0.3.0":
-            node.call("CHECK", {**config, "prevResult": result}, pod).nothing()
-        node.call("DEL", config, pod).nothing()
+            node.call("CHECK", {**config, "prevResult": result}, pod).assert_empty()
+        node.delete(pod, config)
         assert pod.container not in node.allocations()
     finally:
         node.host.run("ip", "link", "del", "theirs", check=False)
@@ -214,13 +214,12 @@ def test_one_container_of_both_plugins(node: Node, pod: Pod, bridge_first: bool)
     calls = calls if bridge_first else calls[::-1]
     try:
         given = [
-            node.call("ADD", config, pod, ifname=ifname).result["ips"][0]["address"]
-            for config, ifname in calls
+            node.add(pod, config, ifname=ifname)["ips"][0]["address"] for config, ifname in calls
         ]
         assert len(set(given)) == 2
         assert sorted(pod_addresses(node, pod)) == sorted(given)
         for config, ifname in calls:
-            node.call("DEL", config, pod, ifname=ifname).nothing()
+            node.delete(pod, config, ifname=ifname)
     finally:
         node.host.run("ip", "link", "del", "theirs", check=False)
 
@@ -238,15 +237,15 @@ def pod_addresses(node: Node, pod: Pod) -> list[str]:
 def test_weave_ipam_alone(node: Node, pod: Pod) -> None:
     ipam = {"type": "weave-ipam", "gateway": "10.32.0.77", "routes": [{"dst": "0.0.0.0/0"}]}
     config = node.config(type="weave-net", ipam=ipam)
-    result = node.call("ADD", config, pod, plugin="weave-ipam").result
+    result = node.add(pod, config, plugin="weave-ipam")
     check_result(result, "1.0.0")
     assert "interfaces" not in result
     assert result["ips"][0]["gateway"] == "10.32.0.77"
     assert result["routes"] == [{"dst": "0.0.0.0/0"}]
-    again = node.call("ADD", config, pod, plugin="weave-ipam").result
+    again = node.add(pod, config, plugin="weave-ipam")
     assert again == result
-    node.call("DEL", config, pod, plugin="weave-ipam").nothing()
-    node.call("DEL", config, pod, plugin="weave-ipam").nothing()
+    node.delete(pod, config, plugin="weave-ipam")
+    node.delete(pod, config, plugin="weave-ipam")
 
 
 @pytest.mark.parametrize("chained", ["portmap", "bandwidth", "tuning", "firewall"])
@@ -258,7 +257,7 @@ def test_reference_plugins_take_our_result(
     (node.directory / "net.d").mkdir(exist_ok=True)
     listed = node.directory / "net.d" / "10-weave.conflist"
     listed.write_text(json.dumps(network))
-    result = node.call("ADD", node.config(cniVersion=version), pod).result
+    result = node.add(pod, node.config(cniVersion=version))
     listed.unlink()
     # the flow cache's qdisc would exclude the one that limits a pod's egress
     qdiscs = [
@@ -279,8 +278,8 @@ def test_reference_plugins_take_our_result(
     second = node.config(**keys)
     outcome = node.call("ADD", second, pod)
     assert outcome.result["ips"] == result["ips"]
-    node.call("DEL", second, pod).nothing()
-    node.call("DEL", node.config(cniVersion=version), pod).nothing()
+    node.delete(pod, second)
+    node.delete(pod, node.config(cniVersion=version))
     for link in json.loads(node.host.run("ip", "-j", "link")):
         if link["ifname"].startswith("bwp"):
             node.host.run("ip", "link", "del", link["ifname"])

@@ -24,4 +24,4 @@ def test_a_call_waits_until_descriptors_are_free(node, pod):
         finally:
             resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
         assert call.result().result["ips"]
-    node.call("DEL", None, pod).nothing()
+    node.delete(pod)

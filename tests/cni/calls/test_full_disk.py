@@ -46,7 +46,7 @@ def test_full_disk(small: Path) -> None:
 
 def _add_and_remove(node: Node, disk: Path) -> None:
     first, second = node.pod("first"), node.pod("second")
-    node.call("ADD", None, first).result  # noqa: B018
+    node.add(first)
     filler = fill(disk)
     refused = node.call("ADD", None, second)
     assert refused.code == 5
@@ -57,6 +57,6 @@ def _add_and_remove(node: Node, disk: Path) -> None:
         assert outcome.code == 11
         assert "cannot be stored" in outcome.error["details"]
     filler.unlink()
-    node.call("DEL", None, first).nothing()
-    node.call("DEL", None, second).nothing()
+    node.delete(first)
+    node.delete(second)
     node.audit()

@@ -49,7 +49,7 @@ def test_whichever_network_is_first_all_are_served_alike(node: Node, first: int)
     names = list(NETWORKS)
     for name in names[first:] + names[:first]:
         pod = node.pod(name)
-        node.call("ADD", node.config(name=name, ipam=NETWORKS[name]), pod).result  # noqa: B018
+        node.add(pod, node.config(name=name, ipam=NETWORKS[name]))
         reaches(node, pod, pod.routes()["default"])
     assert sorted(one.partition("/")[2] for one in addresses(node)) == ["17", "20"]
     assert list(node.allocations()["weave:expose"]) == list(addresses(node))
@@ -63,7 +63,7 @@ def test_a_network_of_host_local_has_a_gateway_of_its_own(node: Node) -> None:
     }
     for name, keys in (("weave", {}), ("local", ipam), ("again", {})):
         pod = node.pod(name)
-        node.call("ADD", node.config(name=name, ipam=keys), pod).result  # noqa: B018
+        node.add(pod, node.config(name=name, ipam=keys))
         reaches(node, pod, pod.routes()["default"])
     assert len(addresses(node)) == 2
 
@@ -78,7 +78,7 @@ def test_the_gateway_that_host_local_names(node: Node, chosen: bool) -> None:
     for name in ("c1", "c2"):
         pod = node.pod(name)
         config = node.config(name="local", bridge="storage", ipam=ipam)
-        shape = node.call("ADD", config, pod).result
+        shape = node.add(pod, config)
         assert shape["ips"][0]["gateway"] == pod.routes()["default"] == "10.99.5.1"
         if not chosen:
             reaches(node, pod, "10.99.5.1")
@@ -120,7 +120,7 @@ def test_bridges_of_the_user_have_marked_gateways(node: Node) -> None:
         ipam = {"subnet": f"10.32.{200 + number}.0/24"}
         pod = node.pod(bridge)
         config = node.config(name=bridge, bridge=bridge, ipam=ipam)
-        node.call("ADD", config, pod).result  # noqa: B018
+        node.add(pod, config)
         reaches(node, pod, pod.routes()["default"])
         assert list(addresses(node, bridge).values()) == [f"{bridge}:weft"]
         assert node.allocations()[f"weave:expose:{bridge}"] == list(addresses(node, bridge))
@@ -134,10 +134,10 @@ def test_no_default_route_where_no_gateway_can_be(node: Node, routes: list[Any] 
     pod, other = node.pod("c1"), node.pod("c2")
     ipam = {} if routes is None else {"routes": routes}
     config = node.config(name="storage", bridge="storage", ipam=ipam)
-    node.call("ADD", config, pod).result  # noqa: B018
+    node.add(pod, config)
     assert list(pod.routes()) == ["10.32.0.0/17"]
     assert addresses(node, "storage") == {}
-    node.call("ADD", None, other).result  # noqa: B018
+    node.add(other)
     reaches(node, other, other.routes()["default"])
 
 
@@ -148,7 +148,7 @@ def test_an_address_asked_for_by_hand(node: Node) -> None:
     ):
         pod = node.pod(f"c{number}")
         config = node.config(runtimeConfig={"ips": [address]})
-        node.call("ADD", config, pod).result  # noqa: B018
+        node.add(pod, config)
         assert pod.addresses() == [address]
         assert ("default" in pod.routes()) == gateway
 
@@ -156,7 +156,7 @@ def test_an_address_asked_for_by_hand(node: Node) -> None:
 def test_a_default_route_without_gateway_has_the_bridges(node: Node) -> None:
     pod = node.pod("c1")
     config = node.config(ipam={"routes": [{"dst": "0.0.0.0/0"}, {"dst": "224.0.0.0/4"}]})
-    node.call("ADD", config, pod).result  # noqa: B018
+    node.add(pod, config)
     (gateway,) = addresses(node)
     assert pod.routes()["default"] == gateway.partition("/")[0]
     reaches(node, pod, pod.routes()["default"])

@@ -113,5 +113,5 @@ def test_a_netns_is_watched_from_add_to_del(node: Node, pod: Pod) -> None:
     config = node.config(type="weave-net", ipam={"type": "weave-ipam"})
     assert node.call("ADD", config, pod, plugin="weave-ipam").status == 0
     assert len(list(directory.iterdir())) == 1
-    node.call("DEL", config, pod, plugin="weave-ipam").nothing()
+    node.delete(pod, config, plugin="weave-ipam")
     assert not list(directory.iterdir())

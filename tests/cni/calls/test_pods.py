@@ -114,7 +114,7 @@ def test_without_a_uid_cri_dockerd_is_watched_and_podman_3_is_not(
     args = f"K8S_POD_NAMESPACE={namespace};K8S_POD_NAME=web;K8S_POD_INFRA_CONTAINER_ID=1"
     assert node.call("ADD", None, pod, CNI_ARGS=args).status == 0
     assert len(list((node.directory / "state" / "cni-pods").iterdir())) == count
-    node.call("DEL", None, pod, CNI_ARGS=args).nothing()
+    node.delete(pod, CNI_ARGS=args)
 
 
 @pytest.mark.slow
@@ -123,7 +123,7 @@ def test_a_pod_is_watched_from_add_to_del(node: Node, pod: Pod) -> None:
     directory = node.directory / "state" / "cni-pods"
     assert node.call("ADD", None, pod, CNI_ARGS=POD).status == 0
     (file,) = directory.iterdir()
-    node.call("DEL", None, pod, CNI_ARGS=POD).nothing()
+    node.delete(pod, CNI_ARGS=POD)
     assert not list(directory.iterdir())
     # one whose DEL was lost, as the node finds it
     assert node.call("ADD", None, pod, CNI_ARGS=POD).status == 0

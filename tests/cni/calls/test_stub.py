@@ -184,7 +184,7 @@ def test_status_of_a_hung_node_returns_before_the_kubelet_gives_up(tmp_path: Pat
     (tmp_path / "cni.sock.served").touch()
     begin_s = time.monotonic()
     with control(tmp_path, serve) as path:
-        call(config(path, timeout=25), CNI_COMMAND="STATUS").nothing()
+        call(config(path, timeout=25), CNI_COMMAND="STATUS").assert_empty()
     assert time.monotonic() - begin_s < 20
 
 
@@ -199,7 +199,7 @@ def test_add_waits_for_a_node_that_is_being_launched(tmp_path: Path) -> None:
         adding = pool.submit(call, given)
         # no other command waits: a DEL is stored as pending, and STATUS returns at once
         begin_s = time.monotonic()
-        call(given, CNI_COMMAND="DEL", CNI_IFNAME="eth0").nothing()
+        call(given, CNI_COMMAND="DEL", CNI_IFNAME="eth0").assert_empty()
         assert call(given, CNI_COMMAND="STATUS").code == 50
         assert time.monotonic() - begin_s < 12
         with pytest.raises(TimeoutError):
@@ -246,13 +246,13 @@ def test_del_stores_the_whole_request(tmp_path: Path) -> None:
     directory = tmp_path / "a" / "b"
     given = config(tmp_path / "none", pendingDir=str(directory))
     outcome = call(given, CNI_COMMAND="DEL", CNI_IFNAME="eth0")
-    outcome.nothing()
+    outcome.assert_empty()
     (path,) = directory.iterdir()
     assert path.name.startswith("c@eth0.")
     request = decode_request(path.read_bytes())
     assert request.config == given
     assert request.variables["CNI_COMMAND"] == "DEL"
-    call(given, CNI_COMMAND="DEL", CNI_IFNAME="eth0").nothing()
+    call(given, CNI_COMMAND="DEL", CNI_IFNAME="eth0").assert_empty()
     assert list(directory.iterdir()) == [path]
 
 

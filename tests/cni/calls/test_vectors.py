@@ -76,7 +76,7 @@ def test_calls_in_order(node: Node) -> None:
         if name in ("other fields", "unsupported version"):
             assert (outcome.status == 0) is (name == "unsupported version"), sample
             if outcome.status == 0:
-                node.call("DEL", config, pod, plugin=sample["plugin"]).nothing()
+                node.delete(pod, config, plugin=sample["plugin"])
             else:
                 assert outcome.code == 2
             continue
@@ -90,7 +90,7 @@ def test_calls_in_order(node: Node) -> None:
         if sample["command"] == "ADD":
             same_result(json.loads(sample["stdout"]), outcome, config.get("cniVersion", "0.1.0"))
         elif sample["command"] == "DEL":
-            outcome.nothing()
+            outcome.assert_empty()
 
 
 @pytest.mark.slow

@@ -61,7 +61,7 @@ class SlowNode:
         await self.host.start_weft(peers=[], attach=False)
         first = self.pods("first", 1)  # it seeds the ring, and gives the bridge its address
         assert (await self.burst("ADD", first))[0].result
-        (await self.burst("DEL", first))[0].nothing()
+        (await self.burst("DEL", first))[0].assert_empty()
 
     def pods(self, prefix: str, count: int) -> list[Pod]:
         return [self._held.enter_context(closing(Pod(f"{prefix}{n}"))) for n in range(count)]

@@ -71,7 +71,7 @@ class Container:
         """Make a random call that a runtime may make in the present state."""
         command = dice.choice(["ADD", "ADD", "DEL", "CHECK", "killed ADD"])
         if command == "DEL" or self.state == "unknown":
-            self.call("DEL").nothing()
+            self.call("DEL").assert_empty()
             self.state = "absent"
         elif command == "ADD":
             self.add()

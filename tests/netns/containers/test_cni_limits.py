@@ -25,7 +25,7 @@ async def test_small_range_and_lonely_peer(tmp_path: Path) -> None:
         first, second = lab.hosts
         # alone, a range of six addresses: one is the bridge's
         await first.start_weft("--ipalloc-range", "10.32.0.0/29", peers=[], attach=False)
-        call(plugin, first, "STATUS", pods[0]).nothing()
+        call(plugin, first, "STATUS", pods[0]).assert_empty()
         for pod in pods[:5]:
             assert call(plugin, first, "ADD", pod).result["ips"]
         full = call(plugin, first, "ADD", pods[5], timeout=1).error
@@ -35,10 +35,10 @@ async def test_small_range_and_lonely_peer(tmp_path: Path) -> None:
         assert call(plugin, first, "ADD", pods[5], ipam=outside).code == 7
         taken = call(plugin, first, "ADD", pods[5], args={"cni": {"ips": ["10.32.0.3"]}}).error
         assert taken["code"] == 104
-        call(plugin, first, "DEL", pods[0]).nothing()
+        call(plugin, first, "DEL", pods[0]).assert_empty()
         assert call(plugin, first, "ADD", pods[5]).result["ips"]
         for pod in pods:
-            call(plugin, first, "DEL", pod).nothing()
+            call(plugin, first, "DEL", pod).assert_empty()
         # one of three that have to agree
         await second.start_weft("--ipalloc-init", "consensus=3", peers=[], attach=False)
         alone = call(plugin, second, "ADD", pods[6], timeout=1).error

@@ -59,7 +59,7 @@ class Runtime:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self("DEL").nothing()
+        self("DEL").assert_empty()
         self.pod.close()
 
 
@@ -115,12 +115,12 @@ async def test_cni(lab: Lab, tmp_path: Path, index: int, everywhere: list[str]) 
             cni.pod.run("ping", "-c", "1", "-W", "5", gateway)
         assert bool(cni.pod.run("ip", "-4", "address", "show", "dev", "eth0")) == (index == 0)
         assert cni("ADD").result == result
-        cni("CHECK", prevResult=result).nothing()
+        cni("CHECK", prevResult=result).assert_empty()
         assert clean(await host.audit())
         mapped = result["ips"][-1]["address"]
         cni.pod.run("ip", "address", "del", mapped, "dev", "eth0")
         assert cni("CHECK", prevResult=result).error["msg"] == f"address {mapped} is missing"
-        cni("GC", **{"cni.dev/valid-attachments": []}).nothing()
+        cni("GC", **{"cni.dev/valid-attachments": []}).assert_empty()
         assert cni.pod.links() == {"lo"}
         assert cni.pod.container not in await owned(host)
 
@@ -135,8 +135,8 @@ async def test_cni_takes_addresses_of_either_family(lab: Lab, tmp_path: Path, pl
                 ("10.33.0.7/16", "10.33.0.254"),
                 ("fd00:32::a21:7/112", "fd00:32::a21:fe"),
             ]
-            cni("CHECK", ipam=ipam, prevResult=result).nothing()
-            cni("DEL").nothing()
+            cni("CHECK", ipam=ipam, prevResult=result).assert_empty()
+            cni("DEL").assert_empty()
         assert cni.pod.container not in await owned(lab.hosts[0])
         assert cni("ADD", ipam={"subnet": "fd00:99::/64"}).code == 7
         assert cni("ADD", runtimeConfig={"ips": ["fe80::5/64"]}).code == 7

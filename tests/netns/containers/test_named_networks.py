@@ -92,7 +92,7 @@ async def test_cni_with_a_gateway(lab: Lab, tmp_path: Path) -> None:
         for address in ("fd00:32::a21:401", dual["ips"][1]["address"].partition("/")[0]):
             two.run("ping", "-c1", "-w10", address)
         one.run("ping", "-c1", "-w10", lab.hosts[1].address)
-        call(plugin, lab.hosts[0], "CHECK", one, prevResult=dual, **keys).nothing()
+        call(plugin, lab.hosts[0], "CHECK", one, prevResult=dual, **keys).assert_empty()
 
 
 @pytest.mark.parametrize(("ifname", "prefix"), [("ethwe", "10.33.9"), ("eth1", "10.33.10")])

@@ -112,7 +112,7 @@ async def test_no_pod_starts_without_the_rules(crash: anyio.Path, tmp_path: Path
             refused = cluster.call(host, "ADD", pod, args=names)
             assert refused.code == Code.TRY_AGAIN
             assert "SIGSEGV" in str(refused)
-            cluster.call(host, "DEL", pod).nothing()
+            cluster.call(host, "DEL", pod).assert_empty()
             assert pod.links() == {"lo"}
             assert "SIGSEGV" in await filter_warning(host)
             await crash.unlink()

@@ -138,7 +138,7 @@ class Changing:
         """Start the ended containers again, which the present policies have to hold for."""
         ended, self._ended = self._ended, []
         for each in ended:
-            self._cluster.call(each.host, "DEL", each.sandbox).nothing()
+            self._cluster.call(each.host, "DEL", each.sandbox).assert_empty()
         for each in reversed(ended):
             self._start(replace(each, born=len(self.versions) - 1, former=""))
 
@@ -248,7 +248,7 @@ class Changing:
     def _stop(self, each: Container) -> None:
         self.log.append(f"stopped {each}")
         self.running.remove(each)
-        self._cluster.call(each.host, "DEL", each.sandbox).nothing()
+        self._cluster.call(each.host, "DEL", each.sandbox).assert_empty()
 
     def _edit(self, key: str, **parts: dict[str, Any]) -> None:
         shape = self._api[PODS].objects[key]

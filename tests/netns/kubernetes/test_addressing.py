@@ -181,7 +181,7 @@ async def test_a_namespace_keeps_its_subnet_without_policy_watch_or_api(
             await host.stop_weft()
             cluster.start(host, "--expect-npc")
             await until(lambda: not fixed.call("STATUS", statusGrace=0).status, "it serves")
-            fixed.call("DEL").nothing()
+            fixed.call("DEL").assert_empty()
             for each in (fixed, pod(host, "shop/d")):
                 assert each.call("ADD").code == Code.TRY_AGAIN
             assert IPv4Address(pod(host, "default/plain").start()) not in subnet
@@ -311,7 +311,7 @@ async def test_leases_and_the_ring_exclude_each_other(tmp_path: Path, pod: Workl
             assert pod(first, "default/db-0", fixed).start() == fixed
             cluster.start(second, "--expect-npc")
             await until(lambda: old.sandbox.links() == {"lo"}, "the old pod is detached")
-            old.call("DEL").nothing()
+            old.call("DEL").assert_empty()
             assert holders(cluster)[fixed] == first.name
 
             # the Leases of a node that is gone for good

@@ -74,15 +74,15 @@ async def test_the_api_is_unreachable(tmp_path: Path, pods: list[Pod]) -> None:
             cluster.api.is_silent = True
             cluster.api.abort_watches()
             for host in lab.hosts:
-                cluster.call(host, "STATUS", pods[0]).nothing()
+                cluster.call(host, "STATUS", pods[0]).assert_empty()
                 await host.stop_weft()
-                cluster.call(host, "STATUS", pods[0]).nothing()
+                cluster.call(host, "STATUS", pods[0]).assert_empty()
                 cluster.start(host)
             for host in lab.hosts:
                 await until(lambda host=host: bool(host.pids("router")), "a router")
                 await host.wait_established(1)
             addresses.append(add(cluster, first, pods[2]))
-            cluster.call(second, "DEL", pods[1]).nothing()
+            cluster.call(second, "DEL", pods[1]).assert_empty()
             addresses[1] = add(cluster, second, pods[1])
             reach(pods[:3], addresses)
             cluster.api.is_silent = False

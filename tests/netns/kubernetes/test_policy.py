@@ -278,7 +278,7 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
     await second.wait_established(1)
     # no pod starts under the saved policies, not even one that the last run has verified
     name = f"other-{second.name}"
-    cluster.call(second, "DEL", strangers[1]).nothing()
+    cluster.call(second, "DEL", strangers[1]).assert_empty()
     for each in (name, "late"):
         with pytest.raises(AssertionError, match="the policies of this new pod cannot be read"):
             shop.start(second, each, "other")

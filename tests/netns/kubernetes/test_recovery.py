@@ -82,7 +82,7 @@ async def test_nodes_that_return_give_their_ring_up_and_name_their_pods(tmp_path
             lab.heal()
             await have_one_ring(cluster, new.peer_name)
             await event(cluster, seed, "have to be restarted", "node: shop/twice;")
-            cluster.call(seed, "DEL", twice).nothing()
+            cluster.call(seed, "DEL", twice).assert_empty()
             for pod in (kept, shop.start(seed, "again", "web")):
                 await until(lambda pod=pod: reaches(pod, shop.addresses["server"]), "one network")
             assert len({shop.addresses[each] for each in ("kept", "server", "again")}) == 3
@@ -126,7 +126,7 @@ async def test_a_duplicate_address_gives_no_rights_and_takes_no_traffic(tmp_path
             assert not has_carrier()
 
             lab.heal()
-            cluster.call(new, "DEL", client).nothing()
+            cluster.call(new, "DEL", client).assert_empty()
             await until(lambda: reaches(stranger, shop.addresses["open"]), "a grant", timeout_s=90)
 
 
@@ -158,7 +158,7 @@ async def test_an_update_heals_the_two_rings_of_an_earlier_release(tmp_path: Pat
             await have_one_ring(cluster, large[0].peer_name)
             await event(cluster, small[0], "have to be restarted", "shop/twice")
             assert not [each for each in cluster.api.events if "shop/client" in each["message"]]
-            cluster.call(small[0], "DEL", twice).nothing()
+            cluster.call(small[0], "DEL", twice).assert_empty()
             await until(lambda: reaches(client, shop.addresses["server"]), "its pods go on")
 
 

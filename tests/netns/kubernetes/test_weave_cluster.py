@@ -117,5 +117,5 @@ async def test_a_cluster_is_taken_over_node_by_node(tmp_path: Path, pods: list[P
             }
             # pods that Weave Net has attached end like any other
             for host, own in zip(lab.hosts, pods, strict=False):
-                cluster.call(host, "DEL", own).nothing()
+                cluster.call(host, "DEL", own).assert_empty()
                 assert own.container not in await held(host)

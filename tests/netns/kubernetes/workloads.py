@@ -41,7 +41,7 @@ class Workload:
     def start(self, **keys: Any) -> str:
         """Attach the pod, report its address as a kubelet does, and return it."""
         result = self.call("ADD", **keys).result
-        self.call("CHECK", prevResult=result).nothing()
+        self.call("CHECK", prevResult=result).assert_empty()
         address: str = result["ips"][0]["address"].partition("/")[0]
         self._cluster.api.collections[PODS].put(self._shape | {"status": {"podIP": address}})
         return address
@@ -55,7 +55,7 @@ class Workload:
         return str(event["message"])
 
     def delete(self) -> None:
-        self.call("DEL").nothing()
+        self.call("DEL").assert_empty()
         self._cluster.api.collections[PODS].remove(self.key)
 
     def reaches(self, address: str) -> None:

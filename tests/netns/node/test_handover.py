@@ -104,7 +104,7 @@ async def test_a_pod_of_kubernetes_is_replaced(tmp_path: Path) -> None:
             await until(ready.exists, "the second pod stands by")
             old.kill(signal.SIGTERM)
             while old.returncode is None:
-                cluster.call(host, "STATUS", two).nothing()
+                cluster.call(host, "STATUS", two).assert_empty()
                 await anyio.sleep(0.2)
             assert old.returncode == 0, old.describe()
             old.close()

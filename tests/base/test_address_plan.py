@@ -1,0 +1,63 @@
+"""Tests of the address plan, which maps each IPv4 address of the ring to an IPv6 address."""
+
+from __future__ import annotations
+
+from ipaddress import ip_address, ip_interface, ip_network
+
+import pytest
+
+from weftnet.base.address_plan import IPV4_ONLY, parse_plan
+from weftnet.base.errors import OptionError
+
+PLAN = parse_plan("fd00:32::/56")
+
+
+@pytest.mark.parametrize(
+    ("kind", "number", "mapped"),
+    [
+        (ip_address, "10.32.0.5", "fd00:32::a20:5"),
+        (ip_interface, "10.32.0.5/12", "fd00:32::a20:5/108"),
+        (ip_network, "10.32.7.0/24", "fd00:32::a20:700/120"),
+    ],
+)
+def test_a_mapped_address_is_the_prefix_and_the_number(kind, number, mapped):
+    assert PLAN.mapped(kind(number)) == kind(mapped)
+    assert PLAN.number(kind(mapped)) == PLAN.number(kind(number)) == kind(number)
+    assert IPV4_ONLY.number(kind(mapped)) is None
+
+
+def test_the_rest_of_the_prefix_has_no_numbers():
+    assert PLAN.number(ip_address("fd00:32::1:a20:5")) is None
+    assert PLAN.number(ip_network("fd00:32::/64")) is None
+
+
+@pytest.mark.parametrize(
+    ("families", "expected"),
+    [
+        ("", ["10.32.0.5/12", "fd00:32::a20:5/108"]),
+        ("ipv4", ["10.32.0.5/12"]),
+        ("IPv6", ["fd00:32::a20:5/108"]),
+    ],
+)
+def test_the_families_choose_the_addresses(families, expected):
+    plan, number = parse_plan("fd00:32::/96", families), ip_interface("10.32.0.5/12")
+    assert list(map(str, plan.addresses(number))) == expected
+    assert plan.networks(number.network) == tuple(ip_interface(e).network for e in expected)
+
+
+@pytest.mark.parametrize(
+    ("range6", "families", "remedy"),
+    [
+        ("fd00::/97", "", "/96 or shorter"),
+        ("fd00::1/64", "", "write fd00::/64"),
+        ("fd00::", "", "write one as"),
+        ("10.0.0.0/8", "", "write one as"),
+        ("fe80::/64", "", "unique local or global"),
+        ("::/0", "", "unique local or global"),
+        ("", "both", "give --ipalloc-range6"),
+        ("fd00::/64", "dual", "ipv4, ipv6, both"),
+    ],
+)
+def test_a_wrong_value_gets_its_remedy(range6, families, remedy):
+    with pytest.raises(OptionError, match=remedy):
+        parse_plan(range6, families)
