@@ -1,1 +1,1 @@
-"""Egress by domain name: the addresses that pods learn from the cluster's DNS."""
+"""Egress rules with ``domainNames``: a pod may reach the addresses that it has resolved by DNS."""

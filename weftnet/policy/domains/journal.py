@@ -1,8 +1,9 @@
-"""The learned addresses on disk, so that a restart changes no verdict.
+"""Saves the addresses that pods have resolved by DNS, so that they stay allowed after a restart.
 
-The file has lines of JSON: a header, then entries in the order of their changes. Appended lines are
-not synced: they have to outlast this process, but not the host, whose pods end with it. Times are
-those of the monotonic clock, so a file of another boot is ignored.
+The file has one JSON value on each line: a header, and then the entries in the order in which they
+changed. Appended lines are not synced to disk. They must survive the end of this process, but not a
+crash of the host, because the pods end with the host. Times are from the monotonic clock, so the
+entries of an earlier boot are ignored.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from weftnet.policy.saved_file import SavedFile
 log = logging.getLogger(__name__)
 
 FILE: Final = "policy-domains.state"
-#: So many lines beyond twice the live entries make the file due for compaction.
+#: The file is compacted when its lines exceed twice the number of live entries by this many.
 _SLACK: Final = 1000
 _encoder: Final = msgspec.json.Encoder()
 
@@ -36,11 +37,11 @@ class _Header(msgspec.Struct):
 
 
 class Journal:
-    """The :class:`SavedFile` in a directory. Methods block, and only log errors."""
+    """The journal file in ``directory``. All methods block, and log errors instead of raising."""
 
     def __init__(self, directory: Path, socket: Path | None = None) -> None:
         self._file = SavedFile(directory / FILE, socket)
-        #: The header's content, None while the file cannot be appended to.
+        #: The resolvers in the file's header. None means that the file must be rewritten entirely.
         self._resolvers: Resolvers | None = None
         self._lines = 0
         self._problem = ""

@@ -1,13 +1,16 @@
-"""The addresses that each pod of this host has resolved, and the rights that follow. Sans-IO.
+"""Tracks the addresses that each local pod has resolved by DNS, and may therefore reach. Sans-IO.
 
-A pod may reach an address under a peer ``domainNames`` while one of the peer's names stands for it
-here. Each pod has its own entries and its own limit, and gains nothing from another's queries.
-Entries outlast a change of the pod's policies, but not the pod. They are kept under the pod's
-address of their own family, whichever family the response came by.
+An *entry* records that a pod has resolved a name to an address. If the name matches a
+``domainNames`` peer in the pod's rules, the entry gives the pod a *right* to reach the address.
 
-Programs keep addresses for far longer than their TTL. So an entry lasts until its TTL is over and
-the pod has neither resolved nor used it for a minimum time. A pod's limit shortens that time, but
-never the TTL: a pod without room learns nothing new.
+Each pod has its own entries and its own limit, and gains nothing from another pod's queries.
+Entries survive a change of the pod's policies, and end with the pod. An entry for an IPv4 address
+is stored under the pod's IPv4 address, and likewise for IPv6, whichever family the response used.
+
+Programs cache addresses far longer than the TTL allows. An entry therefore lasts until its TTL is
+over and the pod has neither resolved nor used it for a minimum time. If a pod has too many entries,
+idle ones are evicted before that minimum time, but never before the end of their TTL. A pod that
+has reached its hard limit learns no new addresses.
 """
 
 from __future__ import annotations
@@ -25,25 +28,27 @@ from weftnet.policy.domains.responses import Resolution
 from weftnet.policy.rules.addresses import of_family
 from weftnet.policy.rules.model import Domains
 
-#: A TTL is taken as at most this, and the grace is added.
+#: A record's TTL is capped at TTL_MAX_S, and GRACE_S is then added.
 TTL_MAX_S, GRACE_S = 86400, 30
+#: Default for how long an entry lasts after it was last resolved or used.
 MINIMUM_S: Final = 3600
-#: Pairs of name and address for each pod: beyond the first number idle ones are evicted. A pod may
-#: have the second number while all pods together have fewer than the third.
+#: If a pod has more than ENTRIES_KEPT entries, idle ones are evicted. ENTRIES_MAX is a pod's hard
+#: limit. That limit is lower while all pods together have TOTAL_MAX entries or more.
 ENTRIES_KEPT, ENTRIES_MAX, TOTAL_MAX = 2000, 10_000, 50_000
 #: An entry that was resolved or used within this time is not idle.
 IDLE_S: Final = 60
-#: A use so long after the TTL, beyond conntrack's TIME_WAIT, shows a client that keeps addresses.
+#: If an address is still used this long after its TTL, the client evidently caches addresses. The
+#: time is longer than conntrack's TIME_WAIT, so a connection that has just closed does not count.
 _CACHED_S: Final = 180
-#: A smaller extension is not worth a write to disk.
+#: An entry's lifetime is extended only by at least this much, since each change is written to disk.
 _CHANGE_MIN_S: Final = 5
 
-#: A peer, the address of a pod, and an address that the pod may reach under this peer.
+#: A ``domainNames`` peer, the address of a pod, and an address that the peer lets this pod reach.
 Right = tuple[Domains, str, str]
 
 
 class Subject(msgspec.Struct, frozen=True):
-    """A pod of this host and the peers of its rules. No later pod has the same ``identity``."""
+    """A local pod with the ``domainNames`` peers of its rules. ``identity`` is never reused."""
 
     identity: str
     peers: frozenset[Domains] = frozenset()
@@ -51,10 +56,11 @@ class Subject(msgspec.Struct, frozen=True):
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """An address of a name, for the pod with the address ``pod``; ``until`` 0 deletes it.
+    """A line of the journal: the pod with the address ``pod`` has resolved ``name`` to ``address``.
 
-    Its TTL ends at ``valid_until``, and it was last resolved or used at ``seen_at``. Older releases
-    neither write nor read these two.
+    The entry expires at ``until``; the value 0 records its deletion. Its TTL ends at
+    ``valid_until``, and it was last resolved or used at ``seen_at``. Earlier releases neither write
+    nor read these last two fields.
     """
 
     pod: str
@@ -81,8 +87,8 @@ class _Pod:
 class LearnedAddresses:
     """The entries of all pods.
 
-    ``saved`` is the journal of the last run. Nobody has seen the pods' connections since then, so
-    each of its entries lasts at least ``minimum_s`` from ``now``.
+    ``saved`` is the journal of the last run. The use of addresses was not tracked while the node
+    was down, so each saved entry lasts at least ``minimum_s`` from ``now``.
     """
 
     def __init__(
@@ -93,7 +99,7 @@ class LearnedAddresses:
         self._pods: dict[str, _Pod] = {}
         self._changes: dict[Right, bool] = {}
         self._unsaved: list[Entry] = []
-        #: How many entries the limit of their pod has pushed out.
+        #: The number of entries that were evicted because their pod had too many.
         self.evicted = 0
         for each in saved:
             pod = self._pods.get(each.pod)
@@ -137,7 +143,7 @@ class LearnedAddresses:
         return self._pods[address].subject.identity if address in self._pods else ""
 
     def missing(self, address: str, resolution: Resolution) -> set[str]:
-        """Return the addresses in a response to this pod that it should have, and has not."""
+        """Return the addresses that the pod at ``address`` would newly learn from a response."""
         return {
             target
             for each in self._learners(address, resolution)
@@ -152,7 +158,7 @@ class LearnedAddresses:
         return all(len(self._pods[each].entries) < limit for each in learners)
 
     def learn(self, address: str, resolution: Resolution, now: float) -> bool:
-        """Note a response to the pod with this address; return whether it gave a new entry."""
+        """Record a response to the pod at ``address``. Return whether it has added an entry."""
         name, is_new = resolution.name, False
         for each in self._learners(address, resolution):
             pod = self._pods[each]
@@ -169,10 +175,10 @@ class LearnedAddresses:
         return {target for pod in self._pods.values() for _, target in pod.rights}
 
     def note_use(self, pairs: Container[tuple[str, str]], now: float) -> None:
-        """Note that pods use addresses; each pair has a pod's own address, then the other.
+        """Extend the entries that are in use. ``pairs`` are (pod address, destination address).
 
-        Only the latest name of an address is extended for each peer, or a busy address of a CDN
-        would keep all the names that it ever had.
+        If several names have resolved to one address, only the latest name is extended for each
+        peer. Otherwise a busy address of a CDN would keep alive all the names that it ever had.
         """
         for address, pod in self._pods.items():
             used = (key for key in pod.entries if (address, key[1]) in pairs)
@@ -185,7 +191,7 @@ class LearnedAddresses:
                 self._extend(address, key, 0, now)
 
     def expire(self, now: float) -> bool:
-        """Delete the entries whose time is over, and evict; return whether there were any."""
+        """Delete expired entries, and evict excess idle ones. Return whether any were removed."""
         before = len(self)
         for address, pod in self._pods.items():
             for key in [key for key, times in pod.entries.items() if self._until(*times) <= now]:
@@ -196,7 +202,7 @@ class LearnedAddresses:
                     for key, (valid_until, seen_at) in pod.entries.items()
                     if max(valid_until, seen_at + IDLE_S) <= now
                 )
-                # those that a client keeps go only if they alone exceed the limit
+                # entries that a client caches are evicted only if they alone exceed the limit
                 kept = min(sum(is_cached for is_cached, _, _ in idle), ENTRIES_KEPT)
                 for _, _, key in idle[: min(excess, len(idle) - kept)]:
                     self._delete(address, *key)
@@ -204,7 +210,7 @@ class LearnedAddresses:
         return len(self) < before
 
     def names_of(self, address: str) -> dict[str, tuple[str, ...]]:
-        """Return the names that the pod with this address has resolved, by their addresses."""
+        """Map each address that the pod at ``address`` has learned to the names that led to it."""
         found: dict[str, list[str]] = {}
         for name, target in self._pods[address].entries if address in self._pods else ():
             found.setdefault(target, []).append(name)
@@ -221,7 +227,7 @@ class LearnedAddresses:
         return unsaved
 
     def _learners(self, address: str, resolution: Resolution) -> list[str]:
-        """Return the addresses of a pod under which a response to it is kept."""
+        """Return the pod's addresses under which a response is stored; none if no rule matches."""
         if address not in self._pods:
             return []
         own: tuple[str, ...] = (address,)
@@ -261,5 +267,5 @@ class LearnedAddresses:
                 self._change((peer, address, target), is_granted=step > 0)
 
     def _change(self, right: Right, *, is_granted: bool) -> None:
-        if self._changes.pop(right, None) is None:  # else it undoes a change that nobody has seen
+        if self._changes.pop(right, None) is None:  # otherwise the two changes cancel out
             self._changes[right] = is_granted

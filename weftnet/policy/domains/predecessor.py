@@ -1,7 +1,12 @@
-"""The diversion of DNS responses during an update from a release whose tables end with its control.
+"""Keeps DNS responses diverted during an upgrade from a release that stops diverting when it exits.
 
-Responses would pass unread until the next control has made its own tables. So a standby makes them
-early, from the sets of the running node, which then reads each of these responses twice.
+For rules with ``domainNames``, nftables tables divert DNS responses to a queue, where the node
+reads them. In earlier releases these tables disappear with the control process. During an upgrade,
+responses would then pass unread until the new process has installed its own tables.
+
+The standby (the new node that waits to take over) therefore installs its tables in advance. It
+copies the pods and resolvers from the nftables sets of the running node, its *predecessor*. Until
+the takeover, both sets of tables divert, so the predecessor reads each response twice.
 """
 
 from __future__ import annotations
@@ -82,12 +87,15 @@ def _keys(name: str) -> Iterator[bytes]:
 
 @contextmanager
 def following_predecessor(state: Path) -> Iterator[None]:
-    """Divert what such a release diverts, if one runs; ``state`` is the directory of its files."""
+    """Within this context, divert the same responses as a predecessor of such a release, if any.
+
+    ``state`` is the directory of the predecessor's saved files.
+    """
     with closing(Diversion()) as tables:
         follower, done = _Follower(tables, state), threading.Event()
         follower.poll()
         thread = threading.Thread(target=follower.run, args=(done,), name="dns-diversion")
-        with suppress(RuntimeError):  # without a free process ID, the first poll has to do
+        with suppress(RuntimeError):  # if no thread can be started, the first poll must suffice
             thread.start()
         try:
             yield

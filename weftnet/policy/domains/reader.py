@@ -1,14 +1,16 @@
-"""The order in which queued DNS responses are read, and the verdict on each. Sans-IO.
+"""Reads the DNS responses in the netfilter queue, and decides when each passes. Sans-IO.
 
     queued ─▶ waiting ─▶ read ─▶ nothing new ────────────────────────▶ passes
        │         │         ├───▶ held ─▶ saved, and in the kernel ───▶ passes
        └─────────┴─────────┴──────┴───── beyond a limit, or too late ─▶ dropped
 
-A pod repeats a query without a response, but it would cache an address that it cannot reach. So a
-response with new addresses never passes unless they are allowed. If its TCP stream cannot teach
-them, the pod gets a reset, and connects again.
+A response with new addresses is held until a *commit* has saved these addresses and allowed them in
+the kernel. If that is not possible, the response is dropped. The pod then repeats its query, which
+is better than caching an address that it cannot reach. If the addresses cannot be learned from a
+TCP stream, the pod gets a reset instead, and connects again.
 
-Pods take turns, so that a busy one delays another's response by one of its own.
+The pods are served in round-robin order, one packet each. A busy pod therefore delays each response
+for another pod by at most one packet.
 """
 
 from __future__ import annotations
@@ -31,20 +33,21 @@ from weftnet.policy.domains.transport import (
 
 #: A response that cannot pass within this time is dropped. Most resolvers have given up by then.
 HOLD_S: Final = 5.0
-#: The packets without a verdict that each pod may have; the share applies while all pods together
-#: have CROWDED, so that the kernel's queue keeps room for the others.
+#: Each pod may have QUEUED_MAX packets without a verdict. While all pods together have CROWDED or
+#: more, the limit is QUEUED_SHARE, so that the kernel's queue keeps room for the other pods.
 QUEUED_MAX, QUEUED_SHARE, CROWDED = 1024, 32, 16384
-#: A queued datagram from this host still occupies the send buffer of its resolver, which blocks
-#: until half of that is free (sock_def_write_space; 208 KiB by default). So pods whose queues have
-#: not been empty for BURST_S share less than that half.
+#: If the resolver runs on this host, each queued datagram still occupies its send buffer (208 KiB
+#: by default). Once that buffer is full, the resolver blocks until half of it is free
+#: (sock_def_write_space). So the pods whose queues have not been empty for BURST_S together may
+#: occupy only SEND_BUFFER_BYTES, which is less than that half.
 BURST_S, SEND_BUFFER_BYTES = 1.0, 96 << 10
 
-#: A packet's ID, and the time at which it is dropped.
+#: A packet's ID in the queue, and the deadline after which it is dropped.
 _Ticket = tuple[int, float]
 
 
 class ResponseReader:
-    """A reader that feeds ``learned``.
+    """Parses queued DNS responses, adds their addresses to ``learned``, and issues the verdicts.
 
     ``namespace_at`` returns the namespace of the pod that has an address, "" if none has it.
     """
@@ -53,20 +56,21 @@ class ResponseReader:
         self._learned = learned
         self._namespace_at = namespace_at
         self.resolvers = Resolvers()
-        #: By the address of a pod: its streams, its unread packets with whether this host sends
-        #: them, and the packets that wait for the commit with a number.
+        #: Pod address → the TCP streams from resolvers to this pod.
         self._streams: dict[str, Reassembler] = {}
+        #: Pod address → its unread packets, each with a flag that is true if this host sent it.
         self._waiting: dict[str, deque[tuple[_Ticket, Packet, bool]]] = {}
+        #: Pod address → its packets that were read, each with the number of the commit it awaits.
         self._held: dict[str, deque[tuple[_Ticket, int]]] = {}
         #: Since when each pod has had unread packets without a break.
         self._busy_since: dict[str, float] = {}
         #: The number of the next commit.
         self._commit = 0
-        #: By a pod's identity, the names and addresses that wait for a commit, with its number.
+        #: Pod identity → a name and address that is not committed yet → the number of its commit.
         self._pending: dict[str, dict[tuple[str, str], int]] = {}
         self._is_commit_due = False
         self._verdicts: list[Verdict] = []
-        #: The packets that were read, and those that were dropped for a limit or for their age.
+        #: Counters of packets: read, dropped for exceeding a limit, and dropped after HOLD_S.
         self.read = self.over_limit = self.late = 0
 
     @property
@@ -80,7 +84,7 @@ class ResponseReader:
         return bool(self._pending)
 
     def keep(self, pods: Collection[str]) -> None:
-        """Forget the streams of all pods but those with these addresses."""
+        """Forget the TCP streams of all pods except those with these addresses."""
         self._streams = {pod: each for pod, each in self._streams.items() if pod in pods}
 
     def add(self, packets: Iterable[QueuedPacket], now: float) -> None:
@@ -144,7 +148,7 @@ class ResponseReader:
             )
             return
         pending = self._pending.get(self._learned.identity_at(pod), {})
-        if is_tcp and packet.payload:  # it may repeat a segment that was read, and then dropped
+        if is_tcp and packet.payload:  # this may retransmit a segment that was read but dropped
             needed = max(pending.values(), default=-1)
         else:
             keys = ((each.name, address) for each in found for address in each.ttls_s)
@@ -169,12 +173,12 @@ class ResponseReader:
         return True
 
     def begin_commit(self) -> int:
-        """Note that all that was learned until now is being committed; return the number."""
+        """Begin a commit of everything that was learned so far, and return the commit's number."""
         self._commit += 1
         return self._commit - 1
 
     def end_commit(self, number: int) -> None:
-        """Note that a commit, and so each earlier one, is saved and in the kernel."""
+        """Pass the packets that waited for this commit or an earlier one, which is now complete."""
         self._pending = {
             identity: later
             for identity, pending in self._pending.items()

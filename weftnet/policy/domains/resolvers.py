@@ -1,7 +1,8 @@
-"""The DNS servers whose responses count, from the Services of kube-system and a setting. Sans-IO.
+"""Finds the DNS servers (resolvers) whose responses are trusted for ``domainNames`` rules. Sans-IO.
 
-The cluster's DNS is the Service that has the name or the label ``k8s-app`` of ``kube-dns``. Some
-distributions give it another name, but keep the label.
+These are the cluster's DNS servers, and the addresses in the setting ``POLICY_RESOLVERS``. The
+cluster's DNS is the Service in ``kube-system`` that is named ``kube-dns`` or has the label
+``k8s-app=kube-dns``. Some distributions give the Service another name, but keep the label.
 """
 
 from __future__ import annotations
@@ -70,10 +71,10 @@ class Slice(msgspec.Struct, frozen=True):
 
 
 class Resolvers(msgspec.Struct, frozen=True):
-    """The sources of responses that count.
+    """The source addresses and ports from which DNS responses are trusted.
 
-    ``backends`` are those of the Services, and ``configured`` those of the setting. ``node_local``
-    count only if this host itself sends the response.
+    ``backends`` are the endpoints of the DNS Services. ``configured`` come from the setting.
+    ``node_local`` are trusted only if this host itself sends the response.
     """
 
     backends: frozenset[Endpoint] = frozenset()
@@ -82,13 +83,14 @@ class Resolvers(msgspec.Struct, frozen=True):
 
     @property
     def all(self) -> frozenset[Endpoint]:
-        """Every source that may count."""
+        """Every source that may be trusted."""
         return self.backends | self.configured | self.node_local
 
     def trusts(self, source: Endpoint, namespace: str, *, is_local: bool) -> bool:
-        """Return whether a response counts; ``namespace`` is that of the pod at ``source``, or "".
+        """Return whether to trust a response from ``source``.
 
-        A slice still lists an address for a moment after another pod has got it.
+        ``namespace`` is that of the pod which has the source address, or "" if no pod has it. It is
+        checked because an EndpointSlice may briefly list an address that another pod has got.
         """
         if source in self.configured or (is_local and source in self.node_local):
             return True
@@ -99,7 +101,7 @@ def read_service(raw: msgspec.Raw | bytes) -> Service | None:
     """Read a Service's JSON; return None unless it has port 53.
 
     Raises:
-        msgspec.DecodeError: it is no such object.
+        msgspec.DecodeError: ``raw`` is not a Service.
     """
     found = msgspec.json.decode(raw, type=_ServiceObject)
     meta, spec = found.metadata, found.spec
@@ -113,7 +115,7 @@ def read_slice(raw: msgspec.Raw | bytes) -> Slice:
     """Read an EndpointSlice's JSON.
 
     Raises:
-        msgspec.DecodeError: it is no such object.
+        msgspec.DecodeError: ``raw`` is not an EndpointSlice.
     """
     found = msgspec.json.decode(raw, type=_SliceObject)
     addresses = (address for each in found.endpoints or () for address in each.addresses or ())
@@ -131,7 +133,7 @@ def read_slice(raw: msgspec.Raw | bytes) -> Slice:
 def find_resolvers(
     services: Iterable[Service], slices: Iterable[Slice], configured: Collection[str]
 ) -> Resolvers:
-    """Return the resolvers; a configured address of a Service stands for its backends, too."""
+    """Return the resolvers. If a configured address is a Service's, include its backends too."""
     chosen = {
         each.name: each
         for each in services

@@ -1,11 +1,14 @@
-"""The addresses that a DNS response gives for the name in its question. Sans-IO.
+"""Extracts from a DNS response the addresses of the name that was queried. Sans-IO.
 
-Only the question's name counts, and only the A or AAAA records that it asks for, at the end of its
-chain of CNAME records. The owner of one zone thus cannot speak for a name in another, whatever
-records it adds.
+The parser follows the chain of CNAME records from the queried name. It returns only the records at
+the end of that chain that have the queried type, A or AAAA. The addresses count for the queried
+name alone. The owner of one zone therefore cannot assign addresses to a name in another zone,
+whatever records it adds to its responses.
 
-dnspython decodes the names. Its parser of whole messages takes many times as long, and builds
-every record of every section. Ref: RFC 1035 §4.1; RFC 2181 §8.
+Only the names are decoded by dnspython. Its parser for whole messages takes many times as long as
+this one, because it builds every record of every section.
+
+Ref: RFC 1035 §4.1; RFC 2181 §8.
 """
 
 from __future__ import annotations
@@ -21,13 +24,14 @@ import msgspec
 
 from weftnet.base.ip import Family, unpack
 
-#: Resolvers give up on much shorter chains.
+#: Maximum number of CNAME records that are read. Resolvers give up on much shorter chains.
 ALIASES_MAX: Final = 64
-#: A response with more spellings of owner names is malformed; each takes long to decode.
+#: Maximum number of differently encoded owner names in a response, since each is slow to decode.
+#: A response with more is treated as malformed.
 _OWNERS_MAX: Final = 256
 #: Flags, and the numbers of questions and answers.
 _HEADER: Final = struct.Struct("!2xHHH4x")
-#: The bits of QR, opcode and RCODE, and their values in a successful response to a query.
+#: The mask of the QR, opcode and RCODE bits, and their value in a successful response to a query.
 _KIND, _SUCCESS = 0xF80F, 0x8000
 #: Type, class, TTL, length. A TTL with its first bit set stands for 0.
 _RECORD: Final = struct.Struct("!HHiH")

@@ -1,10 +1,14 @@
-"""Egress by domain name on one node: from DNS responses to the elements of sets.
+"""The service that enforces ``domainNames`` rules on one node, by reading pods' DNS responses.
 
     kernel's queue ─▶ reader ─▶ learned addresses ─▶ journal ─▶ a round of the policy service
            ▲                                                                  │
            └──────────────────────── the response passes ◀────────────────────┘
 
-Nothing is diverted, watched or saved while no pod of this host is under a rule with domain names.
+The kernel diverts DNS responses to a netfilter queue. The reader extracts their addresses, which
+are saved in the journal file. A *round* of the policy service then adds them to nftables sets. Only
+after that is the response passed on, so the pod's first packet to such an address is allowed.
+
+While no local pod has a rule with domain names, nothing is diverted, watched or saved.
 """
 
 from __future__ import annotations
@@ -56,21 +60,21 @@ from weftnet.policy.status import DomainCounts
 
 log = logging.getLogger(__name__)
 
-#: Interval at which extensions are saved, and a failed diversion is tried again.
+#: Interval at which extended lifetimes of addresses are saved, and a failed diversion is retried.
 _RETRY_S: Final = 5.0
-#: Interval at which the use of addresses is read, and entries expire. The kernel's set of used
-#: addresses has a longer timeout.
+#: Interval at which the service checks which addresses are in use, and expires the others. It must
+#: be shorter than the timeout of the kernel's set of recently used addresses.
 SWEEP_S: Final = 30.0
 _DNS_PORT: Final = 53
-#: How long the first pod that needs the resolvers waits for their lists.
+#: How long the first pod with a ``domainNames`` rule waits for the list of DNS servers.
 _FIRST_LIST_S: Final = 2.0
 
 
 class ResolverCache:
-    """The resolvers, kept up to date once they are needed.
+    """The DNS servers whose responses are trusted. They are watched only once a pod needs them.
 
-    Those ``saved`` by the last run are used until the lists are complete. ``on_change`` is called
-    when :attr:`current` or :attr:`is_awaited` has changed.
+    The servers ``saved`` by the last run are used until the API server has listed the current ones.
+    ``on_change`` is called when :attr:`current` or :attr:`is_awaited` has changed.
     """
 
     def __init__(
@@ -90,14 +94,14 @@ class ResolverCache:
         self._announced = self.current, self.is_awaited
 
     async def run(self) -> None:
-        """Watch the API from the first :meth:`require` on, until cancelled."""
+        """Wait for the first call of :meth:`require`, then watch the API until cancelled."""
         await self._needed.wait()
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(reflect, self._api, self._services, self._update)
             tasks.start_soon(reflect, self._api, self._slices, self._update)
 
     async def require(self) -> None:
-        """Begin to watch; the first call waits briefly if no resolvers were saved."""
+        """Begin to watch. If no resolvers were saved, the first call waits briefly for them."""
         if not self._needed.is_set():
             self._needed.set()
             with anyio.move_on_after(0 if self.current.backends else _FIRST_LIST_S):
@@ -110,7 +114,7 @@ class ResolverCache:
 
     @property
     def is_forbidden(self) -> bool:
-        """True while the API server refuses this account the lists."""
+        """True while this service account may not list the Services or EndpointSlices."""
         return HTTPStatus.FORBIDDEN in (self._services.failure_status, self._slices.failure_status)
 
     def problem(self) -> str:
@@ -128,10 +132,11 @@ class ResolverCache:
 
 
 def read_usage(pods: Collection[str], learned: Collection[str]) -> set[tuple[str, str]]:
-    """Return at least the recent and the open connections from these pods to learned addresses.
+    """Return the (pod address, learned address) pairs that are in use, and possibly other pairs.
 
-    The rules with domain names record each new connection in a set. Conntrack has the connections
-    that stay open, after which a client may reconnect without another query.
+    There are two sources. The ``domainNames`` rules record each new connection in an nftables set.
+    Conntrack has the connections that have been open for longer. These count because a client may
+    later reconnect to the same address without a new DNS query.
 
     Raises:
         OSError: the kernel refused.
@@ -157,11 +162,12 @@ class Enforcement(msgspec.Struct, frozen=True):
 
 
 class DomainService:
-    """The addresses that pods may reach by their names. The construction blocks for a moment.
+    """Allows pods to reach the addresses that they have resolved. The constructor reads a file.
 
-    Each round updates ``sets`` while it computes the tables, calls :meth:`divert` before it
-    installs them, and :meth:`intercept` afterwards. ``resolvers`` are the addresses of further DNS
-    servers whose responses count. An address stays allowed for ``minimum_s`` after its last use.
+    Each round of the policy service updates ``sets`` while it computes the tables. It calls
+    :meth:`divert` before it installs the tables, and :meth:`intercept` afterwards. ``resolvers``
+    are the addresses of DNS servers to trust in addition to the cluster's. An address stays allowed
+    for ``minimum_s`` after its last use.
     """
 
     def __init__(
@@ -180,7 +186,7 @@ class DomainService:
         self.sets = DomainSets(self._learned)
         self._reader = ResponseReader(self._learned, policy.namespace_at)
         self._interception: Interception | None = None
-        #: None while the tables of an earlier process may be in the kernel.
+        #: What the tables divert. None means unknown: an earlier process may have left tables.
         self._diverted: Diverted | None = None
         #: Held while the tables are changed, opened or closed.
         self._changing = anyio.Lock()
@@ -202,7 +208,7 @@ class DomainService:
             )
             await Reconciler("expire learned addresses", self._sweep, interval_s=SWEEP_S).run()
 
-    # --- for the rounds --------------------------------------------------------------------------
+    # --- called by the policy service in each round ----------------------------------------------
 
     async def intercept(self) -> None:
         """Wait briefly for the resolvers if they are needed, and divert their responses."""
@@ -221,7 +227,7 @@ class DomainService:
                 if wanted.pods and self._interception is None:
                     self._interception = await run_in_thread(Interception)
                     self._opened.set()
-                if (interception := self._interception) is None:  # a stop clears the attribute
+                if (interception := self._interception) is None:  # _serve may clear the attribute
                     await run_in_thread(delete_tables)
                 else:
                     await run_in_thread(interception.divert, wanted)
@@ -241,9 +247,9 @@ class DomainService:
 
     async def _repair(self, interception: Interception) -> None:
         if await run_in_thread(interception.repair):
-            self._reader.keep(())  # parts of their streams may have passed unread
+            self._reader.keep(())  # forget all TCP streams, since segments may have passed unread
 
-    # --- for operators ---------------------------------------------------------------------------
+    # --- status and queries ----------------------------------------------------------------------
 
     def resolved(self) -> Resolved:
         """Return what the pods under rules with domain names have resolved."""
@@ -260,7 +266,7 @@ class DomainService:
         )
 
     async def read_counter(self) -> None:
-        """Update the number that the kernel counts.
+        """Read the nftables counter of DNS responses that were dropped for exceeding a rate limit.
 
         Raises:
             NftError: the counter cannot be listed.
@@ -271,10 +277,10 @@ class DomainService:
             self._over_limit = sum(each.get(UNREAD, 0) for each in found)
 
     def warnings(self) -> Iterator[NodeWarning]:
-        """Yield the reasons why rules with domain names may allow nothing new."""
+        """Yield warnings that say why ``domainNames`` rules may fail to allow new addresses."""
         if not self.sets.pods:
             return
-        if in_user_namespace():  # the kernel may drop a packet whose verdict replaces it
+        if in_user_namespace():  # there the kernel may drop a queued packet that was rewritten
             text = "in a user namespace, DNS over TCP may time out where domainNames would reset it"
             yield NodeWarning(WarningCode.USER_NAMESPACE, text, subject="domainNames")
         known = self._resolvers.current
@@ -318,7 +324,7 @@ class DomainService:
                             await run_in_thread(delete_tables)
             except Exception:
                 self._reader.release()
-                self._reader.take_verdicts()  # their packets end with this queue
+                self._reader.take_verdicts()  # discard them: closing the queue drops the packets
                 self._diverted = None
                 self._policy.request()  # the round opens another queue
                 raise
@@ -355,7 +361,7 @@ class DomainService:
                 self._problem = err.strerror or str(err)
 
     async def _commit(self) -> None:
-        """Save what was learned, have it enforced, and let the responses pass."""
+        """Save the learned addresses, wait until the kernel allows them, and pass the responses."""
         number, is_awaited = self._reader.begin_commit(), self._reader.has_pending
         await self._save()
         if not is_awaited:
@@ -381,12 +387,12 @@ class DomainService:
     async def _retry(self) -> None:
         if self.sets.pods:
             self._commits.request()
-        # a list of the resolvers that was refused causes no round by itself
+        # if the API server refuses to list the resolvers, nothing else requests a round
         if self._problem or self._diverted not in (None, self._wanted()):
             self._policy.request()
 
     async def _sweep(self) -> None:
-        """Extend the entries that pods use, and only then let others expire."""
+        """Extend the lifetime of the addresses that pods are using, and then expire the others."""
         with self.sets.lock:
             targets = self._learned.targets()
         used = set[tuple[str, str]]()

@@ -1,4 +1,8 @@
-"""The learned addresses as sets: pairs of pod and destination, by peer and family. Without I/O."""
+"""Turns the addresses that pods have resolved by DNS into the elements of nftables sets. Sans-IO.
+
+There is one set for each ``domainNames`` peer of a rule and each address family. Its elements are
+the pairs of pod address and destination address that the peer allows.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,11 @@ from weftnet.policy.rules.model import Domains
 
 
 class DomainSets:
-    """The sets, which only the thread of a round changes. Others use ``learned`` under ``lock``."""
+    """The sets of all ``domainNames`` peers.
+
+    Only the thread that runs a round of the policy service changes the sets. Any thread may use
+    ``learned`` while it holds ``lock``.
+    """
 
     def __init__(self, learned: LearnedAddresses | None = None) -> None:
         self.learned = LearnedAddresses() if learned is None else learned
@@ -27,7 +35,7 @@ class DomainSets:
         return self._sets[key]
 
     def set_subjects(self, subjects: Mapping[str, Subject]) -> None:
-        """Set all pods of this host, by their addresses, and keep a set for each of their peers."""
+        """Set all local pods by address, and keep sets for their ``domainNames`` peers."""
         with self.lock:
             self.learned.set_subjects(subjects)
         self.pods = frozenset(address for address, each in subjects.items() if each.peers)

@@ -1,7 +1,8 @@
-"""The DNS messages in the IP packets for one pod: UDP datagrams, and TCP streams. Sans-IO.
+"""Extracts DNS messages from the UDP datagrams and TCP segments that are sent to a pod. Sans-IO.
 
-A stream is read only from its SYN on. A pod can choose where segments begin, and may control bytes
-inside a response, so a guess at the start of a message could be made to find a forged one.
+A TCP stream is parsed only if it was seen from its SYN on. Guessing where a message begins would be
+unsafe: a pod can influence where segments begin, and may control some bytes inside a response. It
+could thus make those bytes look like the start of a message, and forge a response.
 
 Ref: RFC 7766 §8.
 """
@@ -19,10 +20,12 @@ import msgspec
 from weftnet.base.ip import pack
 from weftnet.linux.packet_filter.ip_header import decode_header
 
-#: A stream without a segment for this long is forgotten, before any can have passed unread.
+#: A stream is forgotten after this idle time. That is sooner than the diversion can time out
+#: (``interception.ALIVE_S``), so no segment of a known stream can have passed unread.
 IDLE_S: Final = 100
-#: The limits of each pod; ended streams are forgotten first, then the one idle for longest.
+#: Maximum number of streams for each pod. Ended streams are evicted first, then the longest idle.
 STREAMS_MAX: Final = 256
+#: Maximum number of bytes of incomplete messages in all streams of a pod.
 BUFFERED_LEN_MAX: Final = 128 << 10
 _EARLY_SEGMENTS_MAX: Final = 64
 _DNS_HEADER_LEN: Final = 12
@@ -44,7 +47,7 @@ class Packet(msgspec.Struct, frozen=True):
 
 
 def decode_packet(data: bytes) -> Packet | None:
-    """Decode an IP packet; return None unless it is a whole one of UDP or TCP."""
+    """Decode an IP packet. Return None unless it is a complete, unfragmented UDP or TCP packet."""
     header = decode_header(data)
     if header is None or header.is_fragment or header.end > len(data):
         return None
@@ -64,7 +67,7 @@ def decode_packet(data: bytes) -> Packet | None:
 
 
 def whole_messages(packet: Packet) -> list[bytes] | None:
-    """Return the messages that a packet seems to consist of; None if it has a part of one."""
+    """Return the messages in a packet, assuming that it begins with one; None if one is partial."""
     if packet.sequence is None:
         return [packet.payload]
     stream = _Stream(0, 0, data=bytearray(packet.payload))
@@ -73,7 +76,7 @@ def whole_messages(packet: Packet) -> list[bytes] | None:
 
 
 def encode_reset(packet: Packet) -> bytes:
-    """Return an IP packet that takes the place of a TCP segment, and resets its receiver."""
+    """Return a TCP reset, as an IP packet, that replaces a segment on the way to its receiver."""
     (source, source_port), (destination, port) = packet.source, packet.destination
     ends = pack(source) + pack(destination)
     tcp = _TCP.pack(source_port, port, packet.sequence, 5 << 4, _RST) + bytes(2)
@@ -90,7 +93,7 @@ def _checksum(words: bytes) -> bytes:
 
 @dataclass(slots=True)
 class _Stream:
-    #: The sequence numbers of the first byte, and of the next.
+    #: The sequence numbers of the stream's first byte, and of the next byte that is expected.
     first: int
     expected: int
     seen_at: float = 0.0
@@ -127,7 +130,7 @@ class Reassembler:
         self._streams: dict[tuple[tuple[str, int], int], _Stream] = {}
 
     def follows(self, packet: Packet, now: float) -> bool:
-        """Return whether the place of a packet's bytes in their messages is known."""
+        """Return whether a packet can be parsed: it is UDP, a SYN, or part of a known stream."""
         if packet.sequence is None or packet.flags & _SYN:
             return True
         stream = self._streams.get((packet.source, packet.destination[1]))

@@ -1,1 +1,1 @@
-"""Policies, pods and namespaces from files, for queries that need no cluster."""
+"""Reads policies, pods and namespaces from manifests, for policy queries without a cluster."""

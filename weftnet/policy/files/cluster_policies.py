@@ -1,9 +1,9 @@
-"""A ClusterNetworkPolicy in a file, checked against the schema of its definition. Sans-IO.
+"""Reads a ClusterNetworkPolicy from a manifest, and validates it against its CRD's schema. Sans-IO.
 
-The schema leaves some mistakes to the nodes, such as an unknown operator. Those are taken with a
-remark, and fail closed as they do on a node.
+The schema does not catch every mistake: it accepts an unknown selector operator, for example. Such
+a policy is accepted with a note for the user, and its faulty part fails closed, as on a node.
 
-Source of truth: kubernetes-sigs/network-policy-api 0.3.1, the experimental channel's definition.
+Ref: kubernetes-sigs/network-policy-api 0.3.1, the experimental channel's definition.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ def _check_peer(peer: ClusterPeer, allowed: Sequence[str], path: Path) -> str:
 
 
 def _check_addresses(peer: ClusterPeer, path: Path, *, is_stored: bool) -> None:
-    """Check ``networks`` and ``domainNames``, which are sets."""
+    """Check ``networks`` and ``domainNames``. Neither list may have duplicates."""
     for name, texts in (("networks", peer.networks), ("domainNames", peer.domain_names)):
         if texts is None:
             continue

@@ -1,4 +1,4 @@
-"""The parsed parts of a file, and errors that name a place in them. Sans-IO."""
+"""A parsed YAML or JSON document, and errors that name a file, a line and a field. Sans-IO."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Path = tuple[str | int, ...]
 
 
 class MarkedDict(dict[str, Any]):
-    """A mapping with the line of each key, and with a key that it had twice."""
+    """A mapping that records the line of each key, and in ``repeated`` a duplicate key."""
 
     __slots__ = ("lines", "repeated")
     lines: dict[str, int]
@@ -38,12 +38,15 @@ class FieldError(Exception):
 
 
 class Document(msgspec.Struct, frozen=True):
-    """A document of a file, or one item of a List, which begins in ``line``.
+    """A document of a file, or one item of a Kubernetes List. It begins at ``line``.
 
-    ``value`` is made of JSON's types. ``marked`` returns it with the lines of its parts, if they
-    are known. An item has its ``path`` in the List, and in ``parent`` the List's other fields as
-    far as they have been read. A List follows its items, and no longer holds them. A document
-    ``is_joined`` if it follows another one without ``---``.
+    ``value`` consists of JSON's types. ``marked`` returns the same value with the line numbers of
+    its parts, if they are known. ``is_joined`` means that the document follows another one without
+    a ``---`` between them.
+
+    The items of a List are yielded one by one, each with its ``path`` in the List. Its ``parent``
+    has the other fields of the List, as far as they have been read. The List itself is yielded
+    after its items, and without them.
     """
 
     value: Any
@@ -62,11 +65,11 @@ class Document(msgspec.Struct, frozen=True):
         return ConfigError(f"{self.file}, line {self._line_of(path)}: {place}{reason}")
 
     def repeated_keys(self) -> Iterator[Path]:
-        """Yield the path of a key for each mapping that has one twice."""
+        """Yield the path of one repeated key for each mapping that has a repeated key."""
         return _repeated(self.marked(), ())
 
     def _line_of(self, path: Path) -> int:
-        """Return the line of a part, or of the nearest part around it that exists."""
+        """Return the line of the field at ``path``, or of its nearest ancestor that exists."""
         value, line = self.marked(), self.line
         for step in path:
             try:

@@ -1,8 +1,8 @@
-"""The API server's rules for names, labels, ports and networks. Sans-IO.
+"""Validates names, labels, ports and networks by the rules of the Kubernetes API server. Sans-IO.
 
-Each function raises :class:`FieldError` for a value that breaks them.
+Each check raises :class:`FieldError` for an invalid value.
 
-Source of truth: k8s.io/apimachinery, pkg/util/validation.
+Ref: k8s.io/apimachinery, pkg/util/validation.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _WORD_RULE: Final = f"up to {_LABEL_LEN_MAX} letters, digits, '-', '_' and '.', 
 
 
 def quoted(text: str) -> str:
-    """Return a user's text for a message."""
+    """Quote a user's text for an error message, and shorten it if it is long."""
     return f'"{text[:80]}{"..." if text[80:] else ""}"'
 
 
@@ -42,7 +42,7 @@ def check_dns_label(name: str, path: Path) -> None:
 
 
 def check_subdomain(name: str, path: Path) -> None:
-    """Check the name of another object: a subdomain of RFC 1123."""
+    """Check the name of any other kind of object: a subdomain of RFC 1123."""
     if not _is_subdomain(name):
         rule = f"up to {_SUBDOMAIN_LEN_MAX} lowercase letters, digits, '-' and '.', {_ENDS}"
         raise FieldError(path, f"{quoted(name)} is not a valid name; use {rule}")
@@ -98,7 +98,7 @@ def check_protocol(protocol: str, path: Path) -> None:
 
 
 def parse_cidr(text: str, path: Path, *, host_bits: bool) -> IPv4Network | IPv6Network:
-    """Parse a network; ``host_bits`` allows an address such as that of 10.1.2.3/8."""
+    """Parse a CIDR. With ``host_bits``, bits beyond the prefix may be set, as in 10.1.2.3/8."""
     try:
         found = ip_interface(text if _CIDR.fullmatch(text) else "")
     except ValueError as err:

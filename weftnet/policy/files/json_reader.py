@@ -1,8 +1,8 @@
-"""The documents of a file in JSON or YAML, one object at a time. Sans-IO.
+"""Reads the documents of a manifest file in JSON or YAML, one object at a time. Sans-IO.
 
-As in kubectl, a file that begins with ``{`` is read as a stream of JSON objects, and as YAML from
-where it turns out not to be JSON. YAML alone would not do: it lacks such streams, and the escapes
-by which JSON writes an emoji.
+As in kubectl, a file that begins with ``{`` is read as a stream of JSON objects. If the text turns
+out not to be JSON, the YAML reader continues from there. The YAML reader alone would not suffice:
+YAML has neither such streams nor the surrogate pairs by which JSON escapes an emoji.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from weftnet.policy.files.stream import CHUNK_LEN, TextStream
 from weftnet.policy.files.yaml_reader import read_yaml
 
 _NOT_SPACE: Final = re.compile(r"[^ \t\r\n]")
-#: No token but a string is longer, so an error further from the end of the text is a real one.
+#: No JSON token except a string is longer than this. So an error that is further from the end of
+#: the buffered text is a real error, and is not caused by a token that was cut off.
 _TOKEN_LEN_MAX: Final = 64
 _decode: Final = json.JSONDecoder().raw_decode
 
@@ -42,9 +43,10 @@ def read_documents(file: str, chunks: Iterable[bytes]) -> Iterator[Document]:
 
 
 class _Scanner:
-    """The outermost object of JSON and its ``items``; Python's decoder reads all that is in them.
+    """Scans the outermost JSON object and its ``items``. Python's decoder reads the values in them.
 
-    The text before ``_start`` has been yielded. ``_opening`` stands for it, if YAML takes over.
+    The text before ``_start`` has already been yielded. ``_opening`` has the fields of an
+    unfinished List from that text, so that they can be passed on if the YAML reader takes over.
     """
 
     def __init__(self, stream: TextStream) -> None:
@@ -77,7 +79,7 @@ class _Scanner:
             yield self._document(found, self._at)
 
     def rest(self) -> tuple[str, int, int]:
-        """Return the text that has been read but not yielded, with its first line and item."""
+        """Return what the YAML reader needs: the text not yet yielded, its line and item index."""
         opening = ""
         if self._opening is not None:
             opening = json.dumps(self._opening | {"items": []}, ensure_ascii=False)
@@ -119,7 +121,7 @@ class _Scanner:
                 if not (is_cut and self._fill()):
                     raise
             else:
-                # a number may go on in the next piece
+                # a number may continue in the next piece
                 length = end - self._at
                 if len(self._text) - end >= _TOKEN_LEN_MAX or not self._fill():
                     self._at += length
@@ -145,7 +147,10 @@ class _Scanner:
         return found[0]
 
     def _fill(self) -> bool:
-        """Read on; return False at the end. The text grows by half, as each attempt starts anew."""
+        """Read more text, and return False at the end of the file.
+
+        The buffer grows by at least half, because each attempt to decode starts from the beginning.
+        """
         pieces = [self._text[self._start :]]
         missing = max(len(pieces[0]) // 2, CHUNK_LEN)
         while missing > 0 and (piece := self._stream.read()):

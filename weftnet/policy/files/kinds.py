@@ -1,7 +1,8 @@
-"""Which kinds of objects are read, skipped or refused. Sans-IO.
+"""Decides which kinds of Kubernetes objects in manifests are read, skipped or refused. Sans-IO.
 
-A kind is known by its name and its API group: Calico has a NetworkPolicy, and Knative a Service. A
-misspelt kind is refused where its group is known, since skipping a policy would allow too much.
+A kind is identified by its name together with its API group. The name alone is not enough: Calico
+also has a NetworkPolicy, and Knative has a Service. A misspelt kind in a known group is refused,
+because silently skipping a policy would make a query allow too much.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ VERSIONS: Final = {
     **dict.fromkeys(("CronJob", "Job"), "batch/v1"),
 }
 KUSTOMIZATION: Final = "a kustomization is not applied; give the output of `kubectl kustomize`"
-#: This version has the same schema.
+#: This version of ClusterNetworkPolicy is read too, since it has the same schema.
 _CLUSTER_POLICY_BETA: Final = (cluster_policy.KIND, "policy.networking.k8s.io/v1beta1")
 _BY_LOWER: Final = {kind.lower(): kind for kind in VERSIONS}
 _SUPERSEDED: Final = ("AdminNetworkPolicy", "BaselineAdminNetworkPolicy")
-#: The other kinds of the groups that have a kind of policy.
+#: For each API group with a kind of policy, the group's other valid kinds, which are not read.
 _NEIGHBOURS: Final = {
     "networking.k8s.io": ("Ingress", "IngressClass", "IPAddress", "ServiceCIDR"),
     "policy.networking.k8s.io": _SUPERSEDED,
@@ -76,7 +77,7 @@ def is_read(api_version: str, kind: str) -> bool:
 
 
 def describe_skipped(api_version: str, kind: str) -> str:
-    """Return what the user has to know about a kind that is not read; mostly ""."""
+    """Return a note for the user about a kind that is skipped, or "" if it needs none."""
     if kind in _SUPERSEDED:
         return f"Weftnet does not enforce {kind}, so it is left out; use {cluster_policy.KIND}"
     if kind.endswith("NetworkPolicy") or kind in _FILTERS:

@@ -1,8 +1,9 @@
-"""Policies and the objects that they refer to, from manifests that users apply or export. Sans-IO.
+"""Reads policies, and the objects that they refer to, from Kubernetes manifests. Sans-IO.
 
-Files are read as ``kubectl apply`` and the API server read them: with the same defaults, the later
-of two objects with one name, and an error with the line for what they would refuse. Objects of
-other kinds are skipped, so a file may hold a whole application.
+Files are read as ``kubectl apply`` and the API server would read them. The same defaults apply, and
+of two objects with the same name the later one wins. Anything that they would refuse causes an
+error that names the line. Objects of irrelevant kinds are skipped, so a file may contain a whole
+application.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ _READERS: Final[dict[str, Callable[[Object], Record]]] = {
 
 
 class ManifestReader:
-    """The objects of files, laid over those of ``base``; ``namespace`` is for those without one."""
+    """Collects objects from files on top of ``base``. ``namespace`` is the default namespace."""
 
     def __init__(self, namespace: str = "", base: Manifests | None = None) -> None:
         """Start with the objects of ``base``, which is not changed.
@@ -59,7 +60,7 @@ class ManifestReader:
         self._objects = dict(base.objects)
         self._defaulted = base.defaulted
         self._earlier_notes = base.notes
-        #: What a note says → the note with the first place that it is about.
+        #: The text of a note → the full note, which names the first place where it applied.
         self._notes: dict[str, str] = {}
         self._counts: Counter[str] = Counter()
 
@@ -76,7 +77,7 @@ class ManifestReader:
                 raise document.error((), "it is nested too deeply") from err
 
     def note(self, text: str, place: Callable[[], ConfigError]) -> None:
-        """Add a note, as the one line of ``place()``. Further ones with this text are counted."""
+        """Add the message of ``place()`` as a note. Repeats of ``text`` are only counted."""
         if text not in self._notes and len(self._notes) < _NOTES_MAX:
             self._notes[text] = str(place())
         if text in self._notes:
@@ -93,7 +94,7 @@ class ManifestReader:
     def _take(
         self, document: Document, value: Any, path: Path, parent: dict[str, Any] | None
     ) -> None:
-        """Take the object at ``path``; ``parent`` is the List that it is an item of."""
+        """Add the object at ``path``. If it is an item of a List, ``parent`` is that List."""
         if not isinstance(value, dict):
             raise document.error(path, "this is not an object of Kubernetes; it has no kind")
         if parent is not None and not value.get("kind"):
@@ -168,7 +169,10 @@ class ManifestReader:
 
 
 def _with_kinds(documents: Iterable[Document]) -> Iterator[Document]:
-    """Hold back items without a kind until their List's is known; sorted keys put it last."""
+    """Hold back List items that lack a kind until the List's kind has been read.
+
+    In a file with sorted keys, ``kind`` comes after ``items``.
+    """
     waiting: list[Document] = []
     for each in documents:
         if each.parent is None:
@@ -181,7 +185,7 @@ def _with_kinds(documents: Iterable[Document]) -> Iterator[Document]:
             and "kind" not in each.value
             and not each.parent.keys() >= {"apiVersion", "kind"}
         ):
-            # as text it takes a tenth of the memory
+            # as JSON text, a waiting item takes a tenth of the memory
             text = json.dumps(each.value, separators=(",", ":"))
             waiting.append(msgspec.structs.replace(each, value=text, marked=lambda: None))
             continue

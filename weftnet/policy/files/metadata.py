@@ -1,6 +1,6 @@
-"""What all objects have in common: their outermost fields and their metadata. Sans-IO.
+"""Reads and validates the top-level fields and the metadata of an object in a manifest. Sans-IO.
 
-Source of truth: k8s.io/apimachinery, pkg/api/validation/objectmeta.go.
+Ref: k8s.io/apimachinery, pkg/api/validation/objectmeta.go.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class ObjectMeta(Meta, rename="camel"):
 
 
 class Object(msgspec.Struct, rename="camel"):
-    """An object whose specification and status have not been looked at."""
+    """An object of any kind, whose ``spec`` and ``status`` are not decoded yet."""
 
     api_version: str = ""
     kind: str = ""
@@ -62,12 +62,15 @@ class Object(msgspec.Struct, rename="camel"):
 
     @property
     def is_stored(self) -> bool:
-        """True for an export, which may have what earlier versions took, such as 10.1.2.3/8."""
+        """True if the object was exported from a cluster.
+
+        It may then have values that only earlier API servers accepted, such as the CIDR 10.1.2.3/8.
+        """
         return bool(self.metadata.uid)
 
 
 def read_object(value: dict[str, Any]) -> Object:
-    """Read the outermost fields and the metadata, and check all but name and namespace.
+    """Read the top-level fields and the metadata, and validate all except name and namespace.
 
     Raises:
         FieldError: the API server would refuse them.
@@ -78,7 +81,7 @@ def read_object(value: dict[str, Any]) -> Object:
     for number, name in enumerate(meta.finalizers or ()):
         where = ("metadata", "finalizers", number)
         check_key(name, where)
-        # the API server only warns of this in a custom resource
+        # in a custom resource, the API server only warns of a finalizer without a domain
         if "/" not in name and name not in _FINALIZERS and found.kind != cluster_policy.KIND:
             raise FieldError(where, f"{quoted(name)} needs a domain, as in example.org/name")
     if meta.creation_timestamp is not None and not _TIME.fullmatch(meta.creation_timestamp):

@@ -1,9 +1,9 @@
-"""A NetworkPolicy in a file, which is refused where the API server would refuse it. Sans-IO.
+"""Reads a NetworkPolicy from a manifest, and refuses it if the API server would. Sans-IO.
 
-A node reads what the API server has stored, and refuses nothing; see
-:mod:`weftnet.policy.rules.network_policy`.
+A running node needs no such validation. It reads only what the API server has already accepted, and
+refuses nothing (:mod:`weftnet.policy.rules.network_policy`).
 
-Source of truth: Kubernetes, pkg/apis/networking/validation/validation.go.
+Ref: Kubernetes, pkg/apis/networking/validation/validation.go.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from weftnet.policy.rules.network_policy import (
     convert,
 )
 
-#: Takes a remark about a field that is valid, but may not do what its author expects.
+#: A callback for a note about a field that is valid, but may not do what its author expects.
 Remark = Callable[[Path, str], None]
 
 
@@ -57,7 +57,7 @@ def read_network_policy(given: Object, remark: Remark) -> Policy:
     policy = _convert(given, spec)
     for direction, rules in written.items():
         if direction not in policy.rules and (rules or (rules == [] and not spec.policy_types)):
-            # rules without an effect have to be valid, too
+            # these rules have no effect, but the API server validates them anyway
             _convert(given, msgspec.structs.replace(spec, policy_types=[direction.title()]))
             remedy = f"policyTypes has to name {direction.title()}"
             remark(("spec", direction), f"it has no effect, and {direction} stays open; {remedy}")
@@ -65,7 +65,7 @@ def read_network_policy(given: Object, remark: Remark) -> Policy:
 
 
 def first_problem(policy: Policy) -> FieldError:
-    """Return the first of the parts that a node would not understand."""
+    """Return an error for the first part of a policy that a node would not understand."""
     where, _, reason = policy.problem.partition(": ")
     steps = re.findall(r"\w+", where)
     path = tuple(int(step) if step.isdecimal() else step for step in steps)

@@ -1,4 +1,4 @@
-"""What files say about a cluster: policies, and the objects that policies refer to. Sans-IO."""
+"""The records that are read from manifests: policies, and the objects they refer to. Sans-IO."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _T = TypeVar("_T")
 
 
 class Key(NamedTuple):
-    """The identity of an object; ``namespace`` is empty for one of the whole cluster."""
+    """The identity of an object. ``namespace`` is empty for a cluster-scoped object."""
 
     kind: str
     namespace: str
@@ -25,7 +25,7 @@ class Key(NamedTuple):
 
 
 class ManifestPod(KnownPod, frozen=True):
-    """A Pod, or the pods of a workload as one pod with the workload's name.
+    """A Pod, or the pod template of a workload, which then has the workload's name.
 
     ``replicas`` is None where the manifest does not fix the number. ``owner`` is the controller of
     the object, as ``Kind/name``.
@@ -108,7 +108,7 @@ class Manifests(msgspec.Struct):
 
     @property
     def namespaces(self) -> dict[str, Labels]:
-        """The labels of the namespaces that have an object."""
+        """The labels of each namespace for which the files have a Namespace object."""
         return {key.name: each.labels for key, each in self._all(Namespace).items()}
 
     def _all(self, kind: type[_T]) -> dict[Key, _T]:

@@ -1,8 +1,12 @@
-"""Conversion of a document's values to structures, as the API server decodes them. Sans-IO.
+"""Converts parsed YAML or JSON to typed structures, as kubectl and the API server do. Sans-IO.
 
-kubectl drops a field or a label that is null, so ``matchLabels: {app: }`` selects everything. Null
-in a list is the empty value of its type: a lone ``-`` below ``ingress`` is a rule that allows
-everything. Custom resources have no such empty values. Names of fields are case-sensitive.
+Their treatment of null is surprising, and is reproduced here:
+
+- A field or a label whose value is null is dropped. So ``matchLabels: {app: }`` selects everything.
+- A null item in a list becomes the empty value of its type. So a lone ``-`` below ``ingress`` is a
+  rule that allows everything. In a custom resource, a null item is an error instead.
+
+Field names are case-sensitive.
 """
 
 from __future__ import annotations
@@ -43,11 +47,11 @@ _KNOWN_SHOWN_MAX: Final = 6
 class Schema(Enum):
     """How much of an object a structure describes."""
 
-    #: All of it, so any other field is refused.
+    #: The whole of a built-in object. Any other field is refused.
     BUILT_IN = auto()
-    #: All of a custom resource.
+    #: The whole of a custom resource. Null items in lists are refused too.
     CUSTOM = auto()
-    #: Some fields. Only a field that differs from one of these in case is refused.
+    #: Only some fields. Others are ignored, unless they differ from one of these only in case.
     PARTIAL = auto()
 
 
@@ -71,7 +75,7 @@ _type_info: Final[Callable[[Any], inspect.Type]] = cache(inspect.type_info)
 
 
 def _checked(value: Any, wanted: inspect.Type, path: Path, schema: Schema) -> Any:
-    """Return a value without its nulls and, with a partial schema, without its other fields."""
+    """Check a value's type, and return it without nulls and without ignored fields."""
     if isinstance(wanted, inspect.AnyType):
         return value
     choices = wanted.types if isinstance(wanted, inspect.UnionType) else (wanted,)
@@ -117,7 +121,7 @@ def _struct(
 
 
 def _text(value: str) -> str:
-    """Replace halves of surrogate pairs, which JSON can write but UTF-8 cannot."""
+    """Replace unpaired surrogates, which JSON can express but UTF-8 cannot."""
     return value if value.isascii() else value.encode(errors="replace").decode()
 
 

@@ -1,7 +1,7 @@
-"""The files that ``--file`` names, found as ``kubectl apply -f`` finds them.
+"""Finds and opens the manifests that ``--file`` names, in the same way as ``kubectl apply -f``.
 
-A file that is named is read whatever its name is. Of a directory, the files that end in ``.json``,
-``.yaml`` or ``.yml`` are read in the order of their names.
+A file that is named explicitly is always read, whatever its suffix. In a directory, the files that
+end in ``.json``, ``.yaml`` or ``.yml`` are read in the order of their names.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ FILE_LEN_MAX: Final = 4 << 30
 _SUFFIXES: Final = (".json", ".yaml", ".yml")
 _SCHEMES: Final = ("http://", "https://")
 _TIMEOUT_S: Final = 30
-#: How many files of a subdirectory are looked at to tell whether it has manifests.
+#: Maximum number of files that are checked to find out whether a subdirectory has manifests.
 _PEEK_MAX: Final = 1000
 _SUBDIRECTORY: Final = "the manifests of this subdirectory are left out; --recursive reads them"
 
@@ -42,9 +42,9 @@ def load_manifests(
     namespace: str = "",
     base: Manifests | None = None,
 ) -> Manifests:
-    """Read files, directories, URLs and standard input, and lay their objects over ``base``.
+    """Read files, directories, URLs and standard input, and return ``base`` with their objects.
 
-    ``namespace`` is for objects that name none. ``base`` is not changed.
+    ``namespace`` is the default for objects without a namespace. ``base`` itself is not changed.
 
     Raises:
         ConfigError: a file cannot be read, or Kubernetes would refuse it.
@@ -70,10 +70,11 @@ def load_manifests(
 
 
 def is_manifest_path(word: str) -> bool:
-    """Return whether an argument is one more file of ``-f app/*``, rather than a pod or a port.
+    """Return whether a positional argument is a manifest rather than a pod or a port.
 
-    That is so for a file that exists and has a manifest's suffix, and for a directory that is
-    written with a slash at its end. ``shop/db`` is a pod, even if there is such a directory.
+    The shell expands ``-f app/*`` to several paths, of which only the first belongs to ``-f``. An
+    argument counts as a path if it is an existing file with a manifest's suffix, or a directory
+    written with a trailing slash. ``shop/db`` is a pod, even if there is such a directory.
     """
     path = Path(word)
     try:
@@ -94,7 +95,7 @@ def _expand(given: str) -> list[Path]:
 
 
 def _files(path: Path, reader: ManifestReader, *, recursive: bool) -> list[Path]:
-    """Return a file, or the manifests of a directory; note those that are left out."""
+    """Return a file, or the manifests in a directory. Add a note for any that are left out."""
     if not path.is_dir():
         return [path]
     found = []
@@ -102,7 +103,7 @@ def _files(path: Path, reader: ManifestReader, *, recursive: bool) -> list[Path]
         if each.is_dir():
             if _has_manifests(each):
                 reader.note(_SUBDIRECTORY, partial(ConfigError, f"{each}: {_SUBDIRECTORY}"))
-        elif each.stem == "kustomization":  # it needs no kind
+        elif each.stem == "kustomization":  # recognised by its name, since it need not have a kind
             reader.note(KUSTOMIZATION, partial(ConfigError, f"{each}: {KUSTOMIZATION}"))
         else:
             found.append(each)
@@ -147,7 +148,7 @@ def _chunks(name: str, file: BinaryIO) -> Iterator[bytes]:
         length += len(chunk)
         _check_length(name, length)
         yield chunk
-    # unlike a whole read, a partial one does not report a response that ends early
+    # read(n), unlike read(), does not raise if an HTTP response ends early
     if getattr(file, "length", None):
         raise ConfigError(f"--file: {name}: the response is incomplete")
 

@@ -1,7 +1,7 @@
-"""The text of a file, decoded piece by piece so that no file is in memory as a whole. Sans-IO.
+"""Decodes a manifest file to text piece by piece, so that it is never in memory whole. Sans-IO.
 
-As in kubectl, a byte order mark selects UTF-16, and bytes that are not UTF-8 are replaced. These
-can only stand in comments and free text, since every name and label is ASCII.
+As in kubectl, a byte order mark selects UTF-16, and bytes that are not valid UTF-8 are replaced.
+That is harmless: names and labels are ASCII, so such bytes occur only in comments and free text.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from typing import Final
 from weftnet.base.errors import ConfigError
 from weftnet.base.text import EncodingError, without_mark
 
-#: Maximum length of one object. The API server takes 3 MiB, but without indentation.
+#: Maximum length of one object. The API server's limit is 3 MiB, but that is without indentation.
 OBJECT_LEN_MAX: Final = 16 << 20
 CHUNK_LEN: Final = 1 << 16
 _UTF16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
 class TextStream:
-    """A file's text, which ends with an error if one object in it is too long."""
+    """The text of a file. Reading fails if a single object in it exceeds OBJECT_LEN_MAX."""
 
     def __init__(self, file: str, chunks: Iterable[bytes]) -> None:
         self.file = file
@@ -58,6 +58,6 @@ class TextStream:
             except EncodingError as err:
                 raise ConfigError(f"{self.file}: {err}") from err
         for piece in codecs.iterdecode(chain([head], chunks), encoding, "replace"):
-            # files that were concatenated have their marks in the middle
+            # concatenated files have byte order marks in the middle
             if text := piece.replace("\ufeff", ""):
                 yield text

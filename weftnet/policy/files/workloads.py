@@ -1,8 +1,9 @@
-"""Pods, workloads, Services, Namespaces and Nodes in a file. Sans-IO.
+"""Reads Pods, workloads, Services, Namespaces and Nodes from manifests. Sans-IO.
 
-Only the fields that decide about a connection are read and checked, with the API server's defaults.
+Only the fields that affect policy decisions are read and validated. Missing fields get the API
+server's defaults.
 
-Source of truth: Kubernetes, pkg/apis/core, validation/validation.go and v1/defaults.go.
+Ref: Kubernetes, pkg/apis/core, validation/validation.go and v1/defaults.go.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ class _ServiceSpec(msgspec.Struct):
 
 
 def read_namespace(given: Object) -> Namespace:
-    """Read a Namespace; the API server sets the label with its name."""
+    """Read a Namespace, and add the label with its name, as the API server does."""
     return Namespace((given.metadata.labels or {}) | {NAME_LABEL: given.metadata.name})
 
 
@@ -106,7 +107,7 @@ def read_pod(given: Object) -> ManifestPod:
 
 
 def read_workload(given: Object) -> ManifestPod:
-    """Read the pods of a workload as one pod with the workload's name.
+    """Read a workload's pod template, as one pod with the workload's name.
 
     Raises:
         FieldError: the API server would refuse its selector, or its pods' labels or ports.

@@ -1,10 +1,11 @@
-"""YAML as Kubernetes reads it, one object at a time. Sans-IO.
+"""Reads YAML the way Kubernetes does, one object at a time. Sans-IO.
 
-libyaml parses. The values are built here from its events, since PyYAML's loader holds a whole
-document, and an export of a cluster is one document. Its scalars also differ from those of
-Kubernetes, for which ``y`` is true, ``1e3`` is a number, and ``=``, ``1:30`` and dates are text.
+libyaml parses the text, and this module builds the values from its events. PyYAML's own loader is
+unsuitable for two reasons. It holds a whole document in memory, and the export of a cluster is a
+single document. It also interprets scalars differently: for Kubernetes, ``y`` is true, ``1e3`` is a
+number, and ``=``, ``1:30`` and dates are text.
 
-Source of truth: go.yaml.in/yaml/v2, resolve.go and decode.go; sigs.k8s.io/yaml, yaml.go.
+Ref: go.yaml.in/yaml/v2, resolve.go and decode.go; sigs.k8s.io/yaml, yaml.go.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.policy.files.documents import Document, MarkedDict, MarkedList, Path
 from weftnet.policy.files.stream import TextStream
 
-#: Maximum number of values in one object, and of those that a file has in anchors and aliases.
+#: Maximum number of values in one object, and also in all anchors and aliases of one file.
 VALUES_MAX: Final = 1_000_000
 
 _Parser: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
@@ -48,9 +49,10 @@ _CONTROL: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x84\x86-\x9f\ufff
 def read_yaml(
     stream: TextStream, head: str = "", line: int = 1, item: int = 0
 ) -> Iterator[Document]:
-    """Yield the documents of ``head``, which begins in ``line``, and of the rest of the stream.
+    """Yield the documents in the text ``head``, followed by the rest of the stream.
 
-    If ``head`` continues a List, ``item`` is the index of its first item.
+    ``line`` is the line of the file at which ``head`` begins. If ``head`` continues a List,
+    ``item`` is the index of its first item.
 
     Raises:
         ConfigError: the text is not YAML, or is beyond a limit.
@@ -100,13 +102,13 @@ class _Source:
 
 
 class _Builder:
-    """Values from the parser's events."""
+    """Builds documents from the parser's events."""
 
     def __init__(self, source: _Source, stream: TextStream, line: int) -> None:
         self._next = _Parser(source).get_event
         self._stream = stream
         self._first_line = line
-        #: Name → the value, and the number of values in it.
+        #: The name of an anchor → its value, and the number of values nested in it.
         self._anchors: dict[str, tuple[Any, int]] = {}
         self._values = 0
         self._shared = 0
@@ -122,7 +124,7 @@ class _Builder:
                 yield self._document(value, self._line(event))
 
     def _objects(self, line: int, first_item: int) -> Iterator[Document]:
-        """Yield a document's mapping; before it, its items one by one."""
+        """Yield the ``items`` of a top-level mapping one by one, and then the mapping itself."""
         found, is_joined = _empty(), False
         while type(event := self._next()) is not MappingEndEvent:
             key = self._key(event)
@@ -213,7 +215,7 @@ class _Builder:
         return value
 
     def _share(self, event: Any, size: int) -> int:
-        """Count the values of an anchor or an alias, by which a short file can be a huge one."""
+        """Count an anchor's or alias's values, so that a short file cannot expand to a huge one."""
         self._shared += size
         if self._shared > VALUES_MAX:
             raise self._error(event, f"it is too large; aliases may have {VALUES_MAX:,} values")
@@ -233,7 +235,7 @@ def _empty() -> MarkedDict:
 
 
 def _is_complete(found: MarkedDict) -> bool:
-    """Return whether a mapping has what an object or a List needs."""
+    """Return whether a mapping already has the required fields of an object or a List."""
     return found.keys() >= set(_HEADER) and ("metadata" in found or "items" in found)
 
 

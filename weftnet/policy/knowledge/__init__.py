@@ -1,1 +1,1 @@
-"""A node's view of the cluster: from the API, from peers, and from the last run."""
+"""What a node knows about the cluster: from the API server, from gossip, and from its last run."""

@@ -1,10 +1,12 @@
-"""The hosts' addresses in the pod network. Without I/O.
+"""Maps each host's address in the pod network, its *alias*, to the address of its Node. Sans-IO.
 
-A host's programs reach pods from such an *alias*, while policies identify the host by its Node's
-address. Each node writes its aliases on its Node; old nodes announce theirs by gossip.
+Programs on a host reach pods from the host's alias, but policies identify a host by its Node's
+address. Each node publishes its aliases in an annotation on its Node. Nodes of earlier releases
+announce their aliases by gossip instead.
 
-Neither address is unique: a Node may outlive its host, and a restore of etcd brings deleted ones
-back. So what each Node shows is kept under its name, and the map is derived from that.
+Two Nodes can show the same alias, or the same Node address: a Node object may outlive its host, and
+a restore of etcd brings deleted Nodes back. This module therefore stores the addresses under the
+name of each Node, and derives the map from them.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from typing import Final
 from weftnet.base.ip import Family
 from weftnet.policy.rules.addresses import preferred
 
-#: Most aliases that are kept without a Node that shows them.
+#: Maximum number of aliases that are kept although no Node shows them.
 _UNLISTED_MAX: Final = 1 << 18
 #: A Node's address in each family, and its host's aliases.
 Host = tuple[tuple[str, ...], tuple[str, ...]]
@@ -26,9 +28,10 @@ class Aliases:
 
     def __init__(self) -> None:
         self._nodes: dict[str, Host] = {}
-        #: By the name of a Node that shows aliases, its address for each of them.
+        #: Name of a Node that shows aliases → each of its aliases → the Node's address.
         self._listed: dict[str, dict[str, str]] = {}
-        #: The same of Nodes that show none: from gossip, the last run, or a removed annotation.
+        #: Alias → Node's address, for Nodes that show no aliases. These entries come from gossip,
+        #: from the last run, or from an annotation that has since been removed.
         self._unlisted: dict[str, str] = {}
         self._own: dict[str, str] = {}
         self._removed = frozenset[str]()
@@ -36,7 +39,7 @@ class Aliases:
         self.has_changes = False
 
     def current(self) -> Mapping[str, str]:
-        """Return the Node's address for each alias; the same object until it changes."""
+        """Return the map from alias to Node address. It is the same object until it changes."""
         if self.has_changes:
             self.has_changes = False
             if (derived := self._derive()) != self._derived:
@@ -44,7 +47,7 @@ class Aliases:
         return self._derived
 
     def _derive(self) -> dict[str, str]:
-        """Join all sources. An alias that two Nodes show for different addresses is neither's."""
+        """Merge all sources. Leave out an alias that Nodes with different addresses both show."""
         listed: dict[str, str] = {}
         for name, aliases in self._listed.items():
             for alias, node in () if name in self._removed else aliases.items():
@@ -55,7 +58,7 @@ class Aliases:
         return {at: node for at, node in (self._unlisted | listed | self._own).items() if node}
 
     def change_nodes(self, nodes: Mapping[str, Host | None]) -> None:
-        """Apply changed Nodes by name, None for a deleted one. The first change has all Nodes."""
+        """Apply changed Nodes by name, with None for a deleted Node. The first call has all."""
         for name, host in nodes.items():
             if host == self._nodes.get(name):
                 continue
@@ -70,7 +73,7 @@ class Aliases:
                 self._unlisted |= before
 
     def set_removed(self, names: frozenset[str]) -> None:
-        """Set the Nodes whose addresses were taken over, so that their aliases are free."""
+        """Set the Nodes whose IPAM ranges other nodes have reclaimed. Their aliases are ignored."""
         self.has_changes |= names != self._removed
         self._removed = names
 
@@ -80,13 +83,13 @@ class Aliases:
             self._own, self.has_changes = own, True
 
     def set_host(self, node: tuple[str, ...], aliases: Collection[str]) -> None:
-        """Set the aliases that an old node has announced for itself, unless there are none."""
+        """Set the aliases that a node of an earlier release has announced. Ignore an empty list."""
         if announced := _paired(node, aliases):
             others = {at: each for at, each in self._unlisted.items() if each not in node}
             self._set_unlisted(others | announced)
 
     def add_missing(self, aliases: Iterable[tuple[str, str]]) -> None:
-        """Add saved aliases, or those that a neighbour repeats; known ones are not replaced."""
+        """Add (alias, Node address) pairs from the last run or a neighbour; keep known ones."""
         if given := list(aliases):
             known = set(self._unlisted.values())
             self._set_unlisted({at: one for at, one in given if one not in known} | self._unlisted)

@@ -1,15 +1,25 @@
-"""The messages by which nodes announce and withdraw their pods' addresses. Sans-IO.
+"""The gossip messages by which nodes announce and withdraw their pods' addresses. Sans-IO.
 
-A message is an array in msgpack: the number 1; pods as ``[key, uid, [address, …], [address, …]]``;
-the address of the Node; the host's addresses in the pod network; the number of a request for
-confirmation, or 0; other hosts as ``[address, Node's address]``; Node, host and other hosts again;
-its :class:`Kind`; and the pods that have left their addresses. Each second field is for IPv6, since
-release 0.2 drops a message with IPv6 in a first one. Later versions may append more. A confirmation
-is a unicast: the number 1 and the request's number. Weave Net forwards these messages unread.
+An announcement is a msgpack array with these fields:
 
-Hosts, requests and confirmations are for :mod:`weftnet.policy.knowledge.old_nodes`.
+    form       the version of the format, 1
+    pods       pods that have addresses, each as [key, uid, [IPv4 address, …], [IPv6 address, …]]
+    node4      the IPv4 address of the sender's Node
+    hosts4     the IPv4 addresses of the sender's host in the pod network
+    request    the number of a request for confirmation, or 0
+    others4    other hosts, each as [address in the pod network, address of its Node]
+    node6, hosts6, others6    the same three fields for IPv6
+    kind       a :class:`Kind`
+    withdrawn  pods that have released addresses, in the same form as ``pods``
 
-Source of truth: docs/protocol/mesh.md#gossip.
+IPv6 has separate fields because release 0.2 drops a message with an IPv6 address in an IPv4 field.
+Later versions may append more fields. A confirmation is a unicast message with two fields: the
+version, and the number of the request. Weave Net routers forward all these messages unread.
+
+The fields about hosts, the requests and the confirmations serve nodes of earlier releases
+(:mod:`weftnet.policy.knowledge.old_nodes`).
+
+Ref: docs/protocol/mesh.md#gossip.
 """
 
 from __future__ import annotations
@@ -37,13 +47,13 @@ _Number = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Kind(IntEnum):
-    """What the pods in a message stand for."""
+    """How recent the information about the pods in a message is."""
 
-    #: The sender is an old node, and does not say.
+    #: The sender runs an earlier release, which does not send this field.
     OLD = 0
-    #: The sender's state, which may be outdated, as after a partition.
+    #: The message repeats the sender's state. It may be outdated, for example after a partition.
     STATE = 1
-    #: They have just been attached or detached.
+    #: The pods have just been attached or detached.
     EVENT = 2
 
 
@@ -60,7 +70,10 @@ class _Pod(msgspec.Struct, array_like=True):
 
 
 class Announcement(msgspec.Struct, array_like=True):
-    """A message; see the module. In ``others6``, at least one address of each pair is IPv6."""
+    """One message, as described in the module's docstring.
+
+    In ``others6``, at least one address of each pair is IPv6.
+    """
 
     form: int
     pods: list[_Pod]
@@ -85,7 +98,7 @@ class Announcement(msgspec.Struct, array_like=True):
         return self.hosts4 + self.hosts6
 
     def claims(self) -> Iterator[tuple[str, PodRef, bool]]:
-        """Yield each address with a pod, and whether the pod has it or has left it."""
+        """Yield (address, pod, has) for each address. ``has`` is False for a withdrawal."""
         for pods, has in ((self.withdrawn, False), (self.pods, True)):
             for pod in pods:
                 yield from ((each, PodRef(pod.key, pod.uid), has) for each in pod.addresses)
@@ -105,7 +118,7 @@ def encode(
     kind: Kind = Kind.STATE,
     withdrawn: Iterable[Attached] = (),
 ) -> list[bytes]:
-    """Encode announcements, in as many messages as their number needs; the last has the request."""
+    """Encode an announcement, split into several messages if needed. The last has the request."""
     node4, node6 = (next(iter(each), "") for each in _by_family(node))
     hosts4, hosts6 = (each[:_ITEMS_MAX] for each in _by_family(hosts))
     empty = Announcement(FORM, [], node4, hosts4, node6=node6, hosts6=hosts6, kind=kind)
@@ -127,7 +140,7 @@ def _by_family(addresses: Collection[str]) -> tuple[list[str], list[str]]:
 
 
 def decode(data: bytes) -> Announcement | None:
-    """Decode a message; return None if it has another form, which a later version may send.
+    """Decode a message. Return None if it has another format version, as from a later release.
 
     Raises:
         RemoteProtocolError: the message is malformed, or too long.
@@ -154,7 +167,7 @@ def decode(data: bytes) -> Announcement | None:
 
 
 def _check(addresses: Collection[str], *families: Family) -> None:
-    """Raise ValueError unless all are of these families, and in the spelling that is compared."""
+    """Raise ValueError unless all addresses are of these families, and in canonical spelling."""
     if len(addresses) > 2 * _ITEMS_MAX:
         raise ValueError("too many addresses")
     for each in addresses:

@@ -1,7 +1,12 @@
-"""Caches of the API objects that policies need.
+"""Watches and caches the Kubernetes objects that network policy needs on this node.
 
-Which pods are watched depends on the policies of this node's pods. No change waits for their lists:
-until one arrives, the pods in it are unattributed.
+All namespaces and policies are watched, and all pods of this Node. Pods of other Nodes are watched
+only if the policies of local pods refer to them. Each such watch covers one *scope*: a namespace, a
+label selector, a Node or the whole cluster (:mod:`weftnet.policy.knowledge.scopes`).
+
+A changed policy is enforced at once, even if it needs a scope that is not listed yet. Until the
+list arrives, the addresses of those pods are *unattributed*: they get only the rights that every
+pod would get.
 """
 
 from __future__ import annotations
@@ -44,19 +49,21 @@ from weftnet.policy.rules.objects import KnownPod, read_pod
 
 log = logging.getLogger(__name__)
 
-#: A list that takes longer counts as late.
+#: A list of pods that takes longer than this is reported as a problem.
 LIST_S: Final = 3.0
 #: How long a scope is watched after its last use, so that short-lived pods cause no lists.
 LINGER_S: Final = 300.0
-#: Time for a relabelled pod to appear in one selector's watch after it has left another's.
+#: A pod that leaves one label selector's watch is kept for this time. If it was relabelled, it can
+#: meanwhile appear in the watch of another selector.
 MOVE_S: Final = 0.25
 
 
 class WatchedPods:
-    """The stores of pods. ``saved`` are the pods of the last run.
+    """The pods from all watches, merged into one view. ``saved`` are the pods of the last run.
 
-    Scopes overlap, and each watch has its own lag. So a pod's record always comes from the first
-    of: this node's pods, the whole cluster, the pod's namespace, any other scope, the last run.
+    Scopes overlap, and each watch has its own lag, so several watches may disagree about a pod. Its
+    record is always taken from the first available source in this order: this Node's pods, the
+    whole cluster, the pod's namespace, any other scope, the last run.
     """
 
     def __init__(self, node: str, saved: Mapping[str, KnownPod]) -> None:
@@ -64,18 +71,18 @@ class WatchedPods:
         self.own.replace_items({key: each for key, each in saved.items() if each.node == node})
         #: The stores that the caller has to keep up to date, besides ``own``.
         self.stores: dict[Scope, Store[KnownPod]] = {}
-        #: Those of them that policies need now.
+        #: The stores that the current policies need.
         self.needed: list[Store[KnownPod]] = []
         self._saved = {key: each for key, each in saved.items() if each.node != node}
         self._changed = set(saved)
         self._removed = frozenset[str]()
-        #: The ends of the scopes that are not needed any more, the first one first.
+        #: Scope that is no longer needed → the time at which its watch ends, the earliest first.
         self._unused: dict[Scope, float] = {}
-        #: The times at which pods that have left a selector count as gone, likewise.
+        #: Pod that has left a selector's watch → the time when it counts as gone, earliest first.
         self._moving: dict[str, float] = {}
 
     def require(self, scopes: Collection[Scope], now: float) -> None:
-        """Set the scopes that are needed; once all pods are listed, no other scope is."""
+        """Set the needed scopes. Once a needed CLUSTER scope is listed, no other is needed."""
         if CLUSTER in scopes and CLUSTER in self.stores and self.stores[CLUSTER].synced:
             scopes = [CLUSTER]
         for scope in scopes:
@@ -93,7 +100,7 @@ class WatchedPods:
         self.needed = [self.stores[each] for each in scopes]
 
     def set_removed(self, nodes: frozenset[str]) -> None:
-        """Set the Nodes whose addresses were taken over, so that their pods count as gone."""
+        """Set the Nodes whose IPAM ranges other nodes have reclaimed. Their pods count as gone."""
         changed, self._removed = nodes ^ self._removed, nodes
         for items in (
             (self._saved, *(each.items for each in self.stores.values())) if changed else ()
@@ -101,9 +108,10 @@ class WatchedPods:
             self._changed.update(key for key, each in items.items() if each.node in changed)
 
     def expire(self, now: float, *, is_synced: bool) -> float:
-        """Drop what is due; return the next such time.
+        """Drop the pods and unused scopes whose time is over. Return the time of the next expiry.
 
-        Until all ``is_synced``, saved pods and unused scopes stand in for the missing lists.
+        Until ``is_synced`` is true, the saved pods and the unused scopes are kept, because they
+        substitute for the lists that are still missing.
         """
         for key in [key for key, end in self._moving.items() if end <= now]:
             del self._moving[key]
@@ -118,7 +126,7 @@ class WatchedPods:
 
     @property
     def has_saved(self) -> bool:
-        """True while pods of the last run stand in for missing lists."""
+        """True while pods of the last run substitute for lists that are still missing."""
         return bool(self._saved)
 
     def drop_saved(self) -> None:
@@ -161,7 +169,7 @@ class WatchedPods:
 
     @property
     def has_changes(self) -> bool:
-        """True if :meth:`take_changes` has something."""
+        """True if :meth:`take_changes` would return any pod."""
         return bool(self._changed)
 
     def take_changes(self) -> dict[str, KnownPod | None]:
@@ -171,10 +179,11 @@ class WatchedPods:
 
 
 class ApiChanges(msgspec.Struct, frozen=True):
-    """Changed objects by their names, None for a deleted one; ``policies`` has both kinds.
+    """The objects that have changed, by name. None stands for a deleted object.
 
-    ``is_partial`` says that pods may be missing which the policies of this node's pods select.
-    ``has_own`` says that some of the changed pods are or were on this Node.
+    ``policies`` has both NetworkPolicies and ClusterNetworkPolicies. ``is_partial`` means that some
+    peers which the policies of local pods select may not be known yet. ``has_own`` means that some
+    of the changed pods are or were on this Node.
     """
 
     pods: Mapping[str, KnownPod | None] = {}
@@ -189,7 +198,7 @@ class ApiCache:
     """The namespaces and policies of the cluster, and the pods that concern the Node ``node``.
 
     ``on_change`` is called after each change. The snapshot saved by the last run is used until the
-    first lists are complete. Nodes count only once a policy selects some.
+    first lists are complete. Nodes are tracked only after a policy has selected some.
     """
 
     def __init__(
@@ -206,13 +215,14 @@ class ApiCache:
         self._nodes = Store(store.NODES, objects.read_node, journal=True)
         self._nodes_selected = anyio.Event()
         self._scopes = Scopes(self._namespaces.items)
-        #: False if the scopes may not fit the policies any more.
+        #: False if the needed scopes must be recomputed, because policies or pods have changed.
         self._is_planned = False
         self._denies_unwatched = True
         self._coverage = Coverage()
         self._uses_records = False
-        #: Since when lists are missing, and a policy that needs each scope.
+        #: The time since which the list of a needed scope has been missing.
         self._missing_since = math.inf
+        #: Scope → the name of one policy that needs it.
         self._needed_by: dict[Scope, str] = {}
         self._wake = Trigger()
         self._was_known = saved is not None
@@ -226,7 +236,7 @@ class ApiCache:
             if any(map(selects_nodes, self.cluster_policies)):
                 self._nodes_selected.set()
         self.verifier = Verifier(api, self._pods.own)
-        #: The stores that other parts of the node list too.
+        #: The stores whose watches are shared with other parts of the node, with their callbacks.
         self._shared: dict[Store[Any], Callable[[], None]] = {
             self._pods.own: partial(self._on_pods, self._pods.own),
             self._namespaces: self._on_namespaces,
@@ -271,7 +281,11 @@ class ApiCache:
                 await self._wake.wait(due - now)
 
     def set_coverage(self, coverage: Coverage, *, denies_unwatched: bool) -> None:
-        """Set what the Nodes' records say, and whether Deny rules match all unwatched pods."""
+        """Set what the Nodes' records say about unwatched pods.
+
+        ``denies_unwatched`` is true if a Deny rule for all pods matches every unwatched pod by its
+        address alone.
+        """
         if (coverage, denies_unwatched) != (self._coverage, self._denies_unwatched):
             self._coverage, self._denies_unwatched = coverage, denies_unwatched
             self._pods.set_removed(coverage.removed)
@@ -306,7 +320,7 @@ class ApiCache:
         self._replan()
 
     def _on_cluster_policies(self) -> None:
-        """Handle changed ClusterNetworkPolicies; one that selects Nodes needs their list."""
+        """Handle changed ClusterNetworkPolicies. Begin to track Nodes if a policy selects some."""
         if not self._nodes_selected.is_set() and any(map(selects_nodes, self.cluster_policies)):
             self._nodes_selected.set()
             self._was_known &= self._nodes.synced
@@ -319,7 +333,7 @@ class ApiCache:
         )
 
     def _missing(self) -> list[Store[KnownPod]]:
-        """Return the needed stores that lack their list."""
+        """Return the needed stores that are not listed yet. Recompute the scopes if necessary."""
         if not self._is_planned:
             self._is_planned = True
             needs = self._needs(self.own.values())
@@ -338,7 +352,7 @@ class ApiCache:
         return bool(self._missing()) or (self._uses_records and not self._coverage.is_settled)
 
     def awaits_list(self, pod: PodRef) -> bool:
-        """Return whether a list is under way that the policies of an own pod need."""
+        """Return whether a list that the policies of a local pod need is still in progress."""
         missing = [each for each in self._missing() if not each.problem]
         if not missing or (known := self.own.get(pod.pod)) is None:
             return False
@@ -347,10 +361,10 @@ class ApiCache:
         return any(stores.get(each, stores.get(CLUSTER)) in missing for each in scopes)
 
     def needs_saved(self, pod: PodRef) -> bool:
-        """Return whether the rules of an own pod would still name pods of the last run.
+        """Return whether the rules of a local pod would still rely on pods of the last run.
 
-        Those may be gone, and others may have their addresses. Once they stand in for no list any
-        more, this call drops them.
+        Those pods may be gone, and other pods may have their addresses. If no needed list is
+        missing any more, this call drops the saved pods and returns False.
         """
         known = self.own.get(pod.pod)
         if not self._pods.has_saved or known is None or not self._needs([known]):
@@ -394,14 +408,14 @@ class ApiCache:
         return ""
 
     def stale_s(self) -> float:
-        """Return for how long there has been a :meth:`problem`, with the silence before it."""
+        """Return the duration of the current :meth:`problem`, including the silence before it."""
         if not self.problem():
             return 0.0
         since = min((each.stale_at for each in self._failing()), default=self._missing_since)
         return round(anyio.current_time() - since, 3)
 
     def take_past_problem(self) -> tuple[float, str]:
-        """Return seconds and text of the longest problem of a watch that has ended since."""
+        """Return duration and text of the longest watch problem that ended since the last call."""
         stores = (*self._inputs, *self._pods.stores.values())
         longest = max(each.past_problem for each in stores)
         for each in stores:
@@ -424,17 +438,17 @@ class ApiCache:
         return self._pods.own.items
 
     def lacks(self, pod: PodRef) -> bool:
-        """Return whether the labels of an own pod, or of its namespace, are not known."""
+        """Return whether the labels of a local pod, or of its namespace, are not known."""
         known = self.own.get(pod.pod)
         is_same = known is not None and pod.uid in ("", known.uid)
         return not (is_same and pod.pod.partition("/")[0] in self._namespaces.items)
 
     def is_deleted(self, pod: PodRef) -> bool:
-        """Return whether an API server that responds has no such pod on this Node."""
+        """Return whether the API lacks this pod on this Node, although the watches are working."""
         return self.lacks(pod) and not (self._pods.own.problem or self._namespaces.problem)
 
     async def refresh_own(self) -> None:
-        """Replace the watch of this Node's pods, which is behind the kubelet's."""
+        """Restart the watch of this Node's pods, because it lags behind the kubelet."""
         await refresh(self._api, self._pods.own)
 
     def take_changes(self) -> ApiChanges:

@@ -1,4 +1,11 @@
-"""The mesh's channel on which nodes announce and withdraw their pods' addresses."""
+"""The gossip channel on which nodes announce and withdraw the addresses of their pods.
+
+The API server shows a pod's address only seconds after the pod has got it, and keeps showing it
+after the pod has released it. Policies must follow faster, so each node broadcasts these changes.
+Such a statement about one pod and one address is a *claim*. This module sends the claims for local
+pods, and passes all claims to :mod:`weftnet.policy.knowledge.claims`. It also receives the hosts'
+addresses in the pod network, their *aliases*, from nodes of earlier releases.
+"""
 
 from __future__ import annotations
 
@@ -30,27 +37,27 @@ from weftnet.policy.rules.objects import KnownPod
 
 log = logging.getLogger(__name__)
 
-#: Most withdrawals that are repeated to a new neighbour.
+#: Maximum number of recent withdrawals that are sent to a new neighbour.
 _WITHDRAWN_MAX: Final = 256
 #: An address, a pod, and whether the pod has the address.
 _Fact = tuple[str, PodRef, bool]
 
 
 class Listener(Protocol):
-    """The user of a channel."""
+    """The callbacks by which the channel notifies and queries the policy service."""
 
     def on_knowledge(self) -> None:
         """Handle changed aliases, or changed claims of watched pods."""
 
     def on_claim(self, address: str, pod: PodRef, *, has: bool) -> None:
-        """Handle that any pod has just got an address, or has left it."""
+        """Handle the announcement that a pod has just been given an address, or has released it."""
 
     def holder(self, address: str) -> PodRef | None:
         """Return the watched pod that has an address."""
 
 
 class PodChannel:
-    """The connection between the mesh and what this node knows of pods and hosts."""
+    """Sends and receives announcements, and keeps ``claims`` and ``aliases`` up to date."""
 
     def __init__(
         self, mesh: Mesh, old_peers: Callable[[], frozenset[PeerName]], listener: Listener
@@ -60,7 +67,7 @@ class PodChannel:
         self.claims = ClaimStore()
         self.aliases = Aliases()
         self._own: tuple[Attached, ...] | None = None
-        #: Pod → its addresses among ``_own`` → the UID under which each was attached.
+        #: Key of a local pod → each of its addresses → the pod UID under which it was attached.
         self._addresses: dict[str, dict[str, str]] = {}
         #: The addresses of containers without a pod's name, such as Weave Net's pods.
         self._unnamed: set[str] = set()
@@ -74,7 +81,8 @@ class PodChannel:
     def set_pods(self, attached: Sequence[Attached], is_deleted: Callable[[PodRef], bool]) -> None:
         """Set the containers of this host, and announce which pods have come and gone.
 
-        A pod that ``is_deleted`` from the API may have lost its address to another long ago.
+        If a detached pod ``is_deleted`` from the API, another pod may have taken its address long
+        ago. Its withdrawal is therefore sent as state, not as an event that has just happened.
         """
         kind = Kind.STATE if self._own is None else Kind.EVENT
         before, self._own = self._own or (), tuple(each for each in attached if each.pod)
@@ -96,9 +104,10 @@ class PodChannel:
     def correct(
         self, pods: Iterable[KnownPod], is_in_range: Callable[[str], bool], *, repeat: bool = False
     ) -> None:
-        """Broadcast where API or claims differ from what this Node's ``pods`` have.
+        """Broadcast claims for local ``pods`` whose addresses the API or the gossip has wrong.
 
-        With ``repeat``, persistent claims go to all nodes too, since some may have missed them.
+        With ``repeat``, also broadcast the *persistent* claims again, since some nodes may have
+        missed them. These are the claims that must stay in force because the API contradicts them.
         """
         if self._own is None:
             return
@@ -118,7 +127,7 @@ class PodChannel:
                 for address in (has | said.keys()) - self._unnamed
                 if said.get(address, address in shown) != (address in has)
             )
-            # the claim of a further interface would expire, since the status has the first
+            # the pod's status shows only its first interface, so keep claiming the other addresses
             kept = self.claims.persistent(pod) | dict.fromkeys(has.difference(shown), True)
             persistent += (
                 (address, ref, address in has) for address in kept.keys() - self._unnamed
@@ -134,7 +143,7 @@ class PodChannel:
             self._receive(message, now)
 
     def restore(self, saved: ClusterSnapshot) -> None:
-        """Take over what an earlier process knew."""
+        """Restore the claims and aliases that an earlier process has saved."""
         for claims, has in ((saved.withdrawn, False), (saved.announced.items(), True)):
             for address, pod in claims:
                 self.claims.put(address, pod, self._mesh.now() + BRIEF_S, has=has)
@@ -183,10 +192,11 @@ class PodChannel:
             if each and not each.is_same(pod)
         ]
         if has and is_event:
-            # the address was free a moment ago, so a withdrawal was lost or never sent
+            # The address was free a moment ago. If other pods still seem to have it, their
+            # withdrawals were lost or never sent.
             self.aliases.discard(address)
             for each in rivals:
-                # when a pod moves with its address, the two nodes' messages may overtake each other
+                # if a pod moves with its address, the two nodes' messages may arrive out of order
                 is_guess = each.pod == pod.pod
                 until = now + (BRIEF_S if is_guess else KEEP_S)
                 self.claims.put(address, each, until, has=False, is_guess=is_guess)
@@ -220,7 +230,7 @@ class PodChannel:
         return Blobs((*self._persistent, *encode(own, *self._host, withdrawn=gone)))
 
     def next_part(self, _rng: random.Random) -> GossipData | None:
-        """Return None: the API and :meth:`correct` repair what gets lost."""
+        """Return None: the API and :meth:`correct` repair losses without periodic gossip."""
         return None
 
 
@@ -233,7 +243,7 @@ def _encoded(facts: Collection[_Fact]) -> list[bytes]:
 
 
 def _without(pods: Iterable[Attached], others: Iterable[Attached]) -> list[Attached]:
-    """Return pods with those of their addresses that they do not have among ``others``."""
+    """Return ``pods`` with only those addresses that the same pod does not have in ``others``."""
     others = set(others)
     pods = [each for each in pods if each not in others]
     keys = {each.pod for each in pods}

@@ -1,10 +1,14 @@
-"""The addresses that nodes have announced or withdrawn for their pods. Without I/O.
+"""Stores what nodes have announced by gossip about the addresses of their pods. Sans-IO.
 
-A claim of a watched pod is *persistent* while the API shows that pod otherwise. Its node repeats it
-meanwhile. Any other claim is only kept for a while, in case the API reports the pod after its node
-has, or this node begins to watch the pod.
+A *claim* says either that a pod has an address (an announcement), or that it has released the
+address (a withdrawal). A pod is *watched* if this node follows it through the API server.
 
-Source of truth: docs/reference/policy.md#reused-addresses.
+A claim about a watched pod is *persistent* for as long as the API shows something else for that
+pod. A persistent claim does not expire, and the pod's node repeats it. Every other claim expires
+after a while. It is kept until then because the API may report the pod later than the gossip does,
+and because this node may begin to watch the pod.
+
+Ref: docs/reference/policy.md#reused-addresses.
 """
 
 from __future__ import annotations
@@ -20,10 +24,11 @@ from weftnet.policy.rules.objects import KnownPod
 
 #: Lifetime of a claim that is not persistent.
 KEEP_S: Final = 180.0
-#: The same if it was restored, or is a guess.
+#: Lifetime of a claim that was restored from the last run, or that this node has only inferred.
 BRIEF_S: Final = 20.0
-#: Most pods with claims, unless they are watched, and most claims of one pod or for one address.
+#: If this many pods have claims, further claims are stored only for watched pods.
 _PODS_MAX: Final = 1 << 15
+#: Maximum number of claims about one pod, and about one address.
 _EACH_MAX: Final = 64
 
 
@@ -33,7 +38,7 @@ class _Claim(msgspec.Struct, frozen=True, gc=False):
     until: float
     is_event: bool
     is_guess: bool
-    #: A withdrawal came before this announcement, and other nodes may have missed the latter.
+    #: This announcement has replaced a withdrawal. Other nodes may have seen only the withdrawal.
     has_returned: bool
 
 
@@ -62,7 +67,11 @@ class ClaimStore:
         is_event: bool = False,
         is_guess: bool = False,
     ) -> None:
-        """Record that a pod has an address, or has left it; with ``is_event``, just now."""
+        """Record that a pod has an address or has released it, in a claim that lasts ``until``.
+
+        ``is_event`` means that this has just happened. ``is_guess`` means that no node has said so:
+        this node has inferred the withdrawal from another announcement.
+        """
         claims = self._by_address.get(address, ())
         old = next((each for each in claims if each.ref == ref), None)
         has_returned = has and old is not None and (old.has_returned or not old.has)
@@ -85,20 +94,20 @@ class ClaimStore:
         self._by_pod.setdefault(ref.pod, []).append(address)
 
     def holders(self, address: str) -> list[PodRef]:
-        """Return the pods that are said to have an address."""
+        """Return the pods that have an address according to the claims."""
         return [each.ref for each in self._by_address.get(address, ()) if each.has]
 
     def last_attached(self, address: str) -> str:
-        """Return the key of the pod, watched or not, that has lately got an address; else ""."""
+        """Return the key of the last pod, watched or not, that was just given an address; or ""."""
         claims = reversed(self._by_address.get(address, ()))
         return next((each.ref.pod for each in claims if each.has and each.is_event), "")
 
     def of_pod(self, pod: KnownPod) -> dict[str, bool]:
-        """Return for each address whether a pod is said to have it, or to have left it."""
+        """Map each claimed address of a pod to True if it is announced, False if withdrawn."""
         return {address: claim.has for address, claim in self._claims_of(pod)}
 
     def only_confirms(self, key: str, shown: Container[str]) -> bool:
-        """Return whether all claims under a pod's name only repeat the addresses ``shown``."""
+        """Return whether all claims about the pod ``key`` just confirm the addresses ``shown``."""
         for address in self._by_pod.get(key, ()):
             if address not in shown:
                 return False
@@ -108,7 +117,7 @@ class ClaimStore:
         return True
 
     def persistent(self, pod: KnownPod) -> dict[str, bool]:
-        """Return those claims of a pod that the API cannot replace yet."""
+        """Like :meth:`of_pod`, but return only the claims that the API does not reflect yet."""
         claims, shown = dict(self._claims_of(pod)), pod.pod.addresses
         left = {at for at, each in claims.items() if not (each.has or each.is_guess)}
         is_outdated = left.issuperset(shown)
@@ -140,7 +149,7 @@ class ClaimStore:
                 self._remove(address, claim)
 
     def take_changes(self, pods: Mapping[str, KnownPod | None]) -> dict[str, Claims]:
-        """Return the changed claims of watched pods by address, given the API's changed pods."""
+        """Apply the API's changed ``pods``; return watched pods' changed claims by address."""
         changed, self._changed = self._changed, set()
         for key, pod in pods.items():
             if (key in self._watched) is (pod is None):
@@ -152,7 +161,10 @@ class ClaimStore:
         return {each: self._of_watched(each) for each in changed}
 
     def watched(self, *, has: bool) -> Iterator[tuple[str, PodRef]]:
-        """Yield the announcements of watched pods, or their withdrawals, also overruled ones."""
+        """Yield address and pod for the announcements (``has``) or withdrawals of watched pods.
+
+        An announcement that has replaced a withdrawal is yielded in both cases.
+        """
         keys = self._by_pod.keys() & self._watched.keys()
         for address in {address for key in keys for address in self._by_pod[key]}:
             for each in self._by_address[address]:

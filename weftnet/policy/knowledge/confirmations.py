@@ -1,4 +1,9 @@
-"""Requests that other nodes apply something to their rules, and their confirmations."""
+"""Lets a node wait until other nodes confirm that they have applied a change to their policy rules.
+
+The node sends the change with a request number, and each peer replies with that number. The start
+of a container waits for these replies in two cases: nodes of earlier releases must learn of a new
+pod, and all nodes must learn of a new address in the pods' range that does not belong to a pod.
+"""
 
 from __future__ import annotations
 
@@ -24,25 +29,26 @@ _OWED_MAX: Final = 4096
 
 
 class Confirmations:
-    """The confirmations that this node awaits, and those that it owes."""
+    """Sends this node's requests for confirmation, and confirms the requests of other nodes."""
 
     def __init__(self, gossip: GossipChannel) -> None:
         self._gossip = gossip
         self._number = 0
         self._missing: dict[int, set[PeerName]] = {}
-        #: By subject, the peers that have missed a request. They delay one start, not all.
+        #: Subject → the peers that have failed to confirm a request in time. Later requests do not
+        #: wait for them until they respond again, so that they delay only one container's start.
         self._silent = defaultdict[str, set[PeerName]](set)
         self._confirmed = Notification()
         self._owed: deque[tuple[PeerName, int, list[str]]] = deque(maxlen=_OWED_MAX)
         self._asked = Trigger()
 
     def owe(self, peer: PeerName, number: int, addresses: list[str]) -> None:
-        """Note a peer's request, with the addresses whose connections have to be deleted."""
+        """Queue a peer's request, with the addresses whose conntrack entries must be deleted."""
         self._owed.append((peer, number, addresses))
         self._asked.set()
 
     async def confirm(self, apply: Callable[[list[str]], Awaitable[None]]) -> None:
-        """Confirm requests, each after ``apply`` for its addresses, until cancelled."""
+        """Await ``apply`` for the addresses of queued requests, then confirm; until cancelled."""
         while True:
             await self._asked.wait()
             owed = [self._owed.popleft() for _ in range(len(self._owed))]
@@ -63,7 +69,7 @@ class Confirmations:
         try:
             send(number)
             with anyio.move_on_after(CONFIRM_S):
-                while not missing.isdisjoint(peers()):  # a peer may turn out not to be concerned
+                while not missing.isdisjoint(peers()):  # the set of peers may shrink meanwhile
                     with anyio.move_on_after(_RECHECK_S):
                         await self._confirmed.wait()
                 return

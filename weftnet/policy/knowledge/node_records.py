@@ -1,10 +1,15 @@
-"""What each Node says about its addresses, so that others need no list of all pods. Sans-IO.
+"""The records by which Nodes let each other tell pod addresses from other addresses. Sans-IO.
 
-An address in a Node's part of the IPAM ring is a pod's or free, unless the Node's *record* says
-otherwise. The record is the key ``pods`` of its peer information. A part of the ring whose owner
-has no record counts as no pod's.
+A policy rule for all pods must match every pod's address, but watching all pods is expensive. So a
+node uses the IPAM ring, the table of which peer owns which part of the address range. An address in
+a Node's part of the ring either belongs to a pod or is free, unless that Node's *record* lists it
+as an exception. If the owner of a part has no record, none of its addresses counts as a pod's.
 
-Source of truth: docs/design/cluster.md#all-pods, docs/protocol/mesh.md#records-of-nodes.
+Each node publishes its record by gossip, under the key ``pods`` of its peer information.
+
+A *ring address* is the IPv4 address under which the ring records an address of either family.
+
+Ref: docs/design/cluster.md#all-pods, docs/protocol/mesh.md#records-of-nodes.
 """
 
 from __future__ import annotations
@@ -22,19 +27,19 @@ from weftnet.base.ip import pack
 from weftnet.policy.rules.addresses import Range, number_of
 from weftnet.policy.rules.fields import merged, subtract
 
-#: Stands for the record of a node that is starting, whose last one still holds.
+#: A starting node publishes this instead of a record. It means that its last record still applies.
 PENDING: Final = msgspec.msgpack.encode(None)
 _NUMBER: Final = struct.Struct("!I")
 _Name = Annotated[str, msgspec.Meta(pattern=r"^[-a-z0-9]{1,63}\Z")]
 
 
 class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The exceptions of one Node.
+    """What one Node publishes about its addresses and named ports.
 
-    ``others`` are the addresses of its host and of containers that are no pods, as numbers of the
-    ring, in 4 bytes each. ``strays`` are the packed addresses of pods outside of its part of the
-    ring. ``ports`` has name and namespace of its pods' ports, for the names that rules need.
-    A new ``request`` asks all nodes for a confirmation.
+    ``others`` are the ring addresses of its host and of containers that are not pods, in 4 bytes
+    each. ``strays`` are the packed addresses of its pods that lie outside its part of the ring.
+    ``ports`` has a (port name, namespace) pair for each named port of its pods that an egress rule
+    needs. A new number in ``request`` asks all nodes to confirm that they have applied the record.
     """
 
     others: bytes = b""
@@ -52,9 +57,10 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         plan: AddressPlan,
         allocated: Iterable[int] = (),
     ) -> NodeRecord:
-        """Make the record of a Node with the ranges ``owned``.
+        """Make the record of a Node that owns the ranges ``owned`` in the ring.
 
-        ``allocated`` are further ``others``, as numbers of the ring. Both may include ``pods``.
+        ``others`` are addresses as text, and ``allocated`` are further ones as ring addresses. Any
+        of them that are also in ``pods`` count as addresses of pods.
         """
         numbers, foreign = _in_ring(pods, plan)
         not_pods = _in_ring(others, plan)[0].union(allocated) - numbers
@@ -76,7 +82,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         return found if is_valid and not len(found.others) % _NUMBER.size else None
 
     def other_numbers(self) -> Iterator[int]:
-        """Yield the numbers in ``others``."""
+        """Yield the ring addresses in ``others``, as integers."""
         return (each for (each,) in _NUMBER.iter_unpack(self.others))
 
 
@@ -84,7 +90,7 @@ _decoder: Final = msgspec.msgpack.Decoder(NodeRecord)
 
 
 def _in_ring(addresses: Iterable[str], plan: AddressPlan) -> tuple[set[int], set[bytes]]:
-    """Return the ring's numbers for addresses, and those that have no number, packed."""
+    """Convert addresses to ring addresses. Also return, packed, those that have no ring address."""
     numbers, foreign = set(), set()
     for packed in map(pack, addresses):
         if len(packed) == _NUMBER.size:
@@ -97,7 +103,7 @@ def _in_ring(addresses: Iterable[str], plan: AddressPlan) -> tuple[set[int], set
 
 
 def _outside(numbers: list[int], ranges: Iterable[Range]) -> Iterator[int]:
-    """Yield the numbers that are in no range; both are in order."""
+    """Yield the ring addresses that are in none of the ranges. Both arguments must be sorted."""
     start = 0
     for first, last in ranges:
         yield from numbers[start : bisect_left(numbers, first)]
@@ -108,9 +114,10 @@ def _outside(numbers: list[int], ranges: Iterable[Range]) -> Iterator[int]:
 class Coverage(msgspec.Struct, frozen=True):
     """What the records of all Nodes say about the pods that a node does not watch.
 
-    ``unrecorded`` are the Nodes whose pods have to be watched instead; None stands for all.
-    ``ports`` has the namespaces in which pods have a port of some name. Pods of the
-    ``removed`` Nodes have lost their addresses. Until it ``is_settled``, records may be missing.
+    ``unrecorded`` are the Nodes without a record, whose pods must be watched instead; None means
+    all Nodes. ``ports`` maps a port name to the namespaces in which pods have such a port.
+    ``removed`` are the Nodes whose ranges were reclaimed, so that their pods have lost their
+    addresses. While ``is_settled`` is false, some records may not have arrived yet.
     """
 
     unrecorded: frozenset[str] | None = None
@@ -120,10 +127,11 @@ class Coverage(msgspec.Struct, frozen=True):
 
 
 class PodRanges(msgspec.Struct, frozen=True):
-    """What ring and peers say about the addresses that no watched pod has.
+    """The address ranges of pods, as derived from the IPAM ring and the Nodes' records.
 
-    ``possible`` are those that pods may have: all but the parts of the ``outside_peers``, which are
-    no Nodes. ``only_pods`` are those that nothing else has. ``records`` are by peer.
+    ``outside_peers`` are the mesh peers that are not Nodes. ``possible`` are the addresses that
+    pods may have: the whole range except the parts of those peers. ``only_pods`` are the addresses
+    that nothing but a pod can have. ``records`` are keyed by peer.
     """
 
     possible: tuple[Range, ...] = ()
@@ -134,7 +142,7 @@ class PodRanges(msgspec.Struct, frozen=True):
 
 
 class OwnAddresses(msgspec.Struct, frozen=True):
-    """The addresses of this host's pods and other containers, and ``ports`` for its record."""
+    """The inputs for this Node's record: addresses of pods and other containers, and port names."""
 
     pods: Collection[str]
     others: Collection[str]
@@ -144,7 +152,7 @@ class OwnAddresses(msgspec.Struct, frozen=True):
 def only_pods(
     pieces: Iterable[tuple[int, Range]], records: Mapping[int, NodeRecord], plan: AddressPlan
 ) -> tuple[Range, ...]:
-    """Return the addresses that only pods have, given the ring's pieces with their owners."""
+    """Return the addresses that only pods can have. ``pieces`` are the ring's (owner, range)."""
     owned = merged(piece for peer, piece in pieces if peer in records)
     others = merged((each, each) for one in records.values() for each in one.other_numbers())
     strays = [ip_address(each) for one in records.values() for each in one.strays]
@@ -154,7 +162,7 @@ def only_pods(
 
 
 def port_namespaces(records: Iterable[NodeRecord]) -> dict[str, frozenset[str]]:
-    """Return the namespaces for each name of a port."""
+    """Map each port name in the records to the namespaces in which pods have such a port."""
     found: dict[str, set[str]] = {}
     for name, namespace in (each for one in records for each in one.ports):
         found.setdefault(name, set()).add(namespace)
@@ -162,7 +170,7 @@ def port_namespaces(records: Iterable[NodeRecord]) -> dict[str, frozenset[str]]:
 
 
 def in_families(numbers: Iterable[Range], plan: AddressPlan) -> tuple[Range, ...]:
-    """Return the addresses of both families for ranges of the ring."""
+    """Convert ranges of ring addresses to the corresponding ranges in both address families."""
     found = merged(numbers)
     offsets = [0, *([number_of(str(plan.mapped(IPv4Address(0))))] if plan.prefix else [])]
     return tuple((first + each, last + each) for each in offsets for first, last in found)

@@ -1,11 +1,16 @@
-"""What nodes of releases without the feature ``WeftWithdrawals`` need from the others.
+"""Keeps network policy safe in a cluster that still has nodes of earlier Weftnet releases.
 
-Such an *old node* lets an unattributed address pass its Deny rules, and deletes the connections of
-a reused one only on request. So a new pod still waits for the confirmations of old nodes, and
-theirs are confirmed. They do not read hosts' addresses from the Nodes, so these are broadcast.
-Without old nodes nothing is sent.
+An *old node* is one that lacks the mesh feature ``WeftWithdrawals``. It differs in three ways:
 
-Source of truth: docs/reference/policy.md#from-the-first-packet.
+- Its Deny rules do not match an address until it knows which pod has that address.
+- It deletes the conntrack entries of a reused address only when another node asks it to.
+- It does not read the hosts' addresses in the pod network from the Node objects.
+
+Because of the first two, a new pod waits until all old nodes have confirmed it, and this node
+confirms the new pods of old nodes in turn. Because of the third, this node broadcasts its host's
+addresses. If the cluster has no old nodes, none of these messages is sent.
+
+Ref: docs/reference/policy.md#from-the-first-packet.
 """
 
 from __future__ import annotations
@@ -22,13 +27,13 @@ from weftnet.policy.knowledge.announcements import Announcement, encode
 from weftnet.policy.knowledge.confirmations import Confirmations
 from weftnet.policy.knowledge.pod_addresses import Attached
 
-#: Interval at which old nodes repeat their hosts' addresses, and expect ours.
+#: Interval at which old nodes repeat their hosts' addresses. They expect the same of this node.
 REPEAT_S: Final = 60.0
 _ADDRESSES_MAX: Final = 64
 
 
 class OldNodes:
-    """The exchange with old nodes; ``peers`` returns the reachable peers that may be such."""
+    """The messages to and from old nodes. ``peers`` returns the reachable peers that may be old."""
 
     def __init__(
         self,
@@ -50,14 +55,14 @@ class OldNodes:
             self._confirmations.owe(source, found.request, addresses)
 
     def repeat_host(self, host: Host, now: float) -> None:
-        """Broadcast this host's addresses if old nodes are there, and lack or may forget them."""
+        """Broadcast this host's addresses if old nodes exist, and a change or repetition is due."""
         is_due = host != self._sent or now - self._sent_at >= REPEAT_S
         if is_due and all(host) and (now - self._heard_at < 3 * REPEAT_S or self._is_new(host)):
             self._sent, self._sent_at = host, now
             self._gossip.broadcast(Blobs(tuple(encode((), *host))))
 
     def _is_new(self, host: Host) -> bool:
-        """Return whether old nodes that have not been heard yet may lack these addresses."""
+        """Return whether these addresses are unsent, and a reachable peer may be an old node."""
         return host != self._sent and bool(self._peers())
 
     async def until_confirmed(self, pods: Iterable[Attached]) -> None:

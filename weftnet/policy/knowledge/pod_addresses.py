@@ -1,16 +1,17 @@
-"""The mapping of addresses to pods. Without I/O.
+"""Determines which pod has which IP address. Sans-IO.
 
-The API reports pods' addresses seconds late, and keeps showing those of pods that have ended. So
-three sources are combined, in this order:
+The API server reports a pod's addresses seconds late, and keeps showing them after the pod has
+ended. So this module combines the API with this node's own records and with the gossip of other
+nodes. An address belongs to the first of these that exists:
 
-1. this node's own records of attached pods
-2. a pod that its node has announced, and that the API knows by its UID but shows without addresses
-3. the API: of several running pods with one address, the newest has it, unless its node has
-   withdrawn the address
-4. any other announced pod that the API knows by its UID, as one with a new sandbox
+1. The pod that this node has attached with that address.
+2. A pod that its node has announced with that address, and that the API shows without any address.
+3. A running pod that the API shows with that address, unless its node has withdrawn the address.
+   If there are several, the newest has it.
+4. Any other pod that its node has announced with that address, such as a pod with a new sandbox.
 
-Labels always come from the API. If the API knows an older pod of the same name, the new one's
-labels are not known yet.
+In 2 and 4, the API must know the announced pod by its UID. Labels always come from the API. If the
+API knows only an older pod of the same name, the new pod's labels count as unknown.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ class PodRef(msgspec.Struct, frozen=True, gc=False):
     uid: str
 
     def is_same(self, other: PodRef) -> bool:
-        """Return whether both may be one pod; some runtimes pass no UID."""
+        """Return whether both may refer to the same pod. Some runtimes pass no UID."""
         return self.pod == other.pod and (self.uid == other.uid or not (self.uid and other.uid))
 
 
-#: What nodes have said about one address, the latest last: whether a pod has it, or has left it.
+#: The gossip about one address, oldest first: True if a pod has it, False if it has released it.
 Claims = Mapping[PodRef, bool]
 #: An address, and its pods before and after a change.
 Move = tuple[str, PodRef | None, PodRef | None]
@@ -64,7 +65,7 @@ class Attached(msgspec.Struct, frozen=True):
 
 
 class PodAddresses:
-    """The assignment of addresses to pods; a change costs only as much as the pods it concerns."""
+    """The assignment of addresses to pods. An update touches only the pods that it concerns."""
 
     def __init__(self) -> None:
         #: All pods as the API shows them.
@@ -79,11 +80,11 @@ class PodAddresses:
         self._attached: tuple[Attached, ...] = ()
         #: The addresses of this host's interfaces.
         self._here: frozenset[str] = frozenset()
-        #: The pods of this host; the same object as long as they are the same.
+        #: The pods of this host. The tuple stays the same object for as long as they do not change.
         self.local: tuple[LocalPod, ...] = ()
-        #: Each of these with its interfaces, so that an unchanged pod stays the same object too.
+        #: Each local pod with its interfaces. An unchanged pod is reused from here.
         self._joined: dict[str, tuple[list[Attached], LocalPod]] = {}
-        #: Collected until the caller takes them.
+        #: The addresses whose pod has changed. They accumulate until the caller takes them.
         self.moves: list[Move] = []
 
     def change(
@@ -94,8 +95,9 @@ class PodAddresses:
     ) -> dict[str, Pod | None]:
         """Apply changes; return the pods that may have changed, with their current addresses.
 
-        ``announced`` is by address. None stands for what is gone, in the result also for a pod
-        without a network of its own. ``attached`` is complete.
+        ``known`` has the changed pods from the API, with None for a deleted pod. ``announced`` has
+        the changed claims by address. ``attached`` has all interfaces, not only the changed ones.
+        In the result, None stands for a pod that is deleted, has ended or is on the host's network.
         """
         is_attached = attached != self._attached
         own = _own_changes(self._own, attached) if is_attached else {}
@@ -122,7 +124,7 @@ class PodAddresses:
     def owner(self, address: str) -> str:
         """Return the key of the pod that has an address, "" for none.
 
-        If the API knows only an older pod of that name, the key is one that no pod has.
+        If the API knows only an older pod of that name, return ``key@uid``, which no known pod has.
         """
         if claim := self._own.get(address):
             pod = self.known.get(claim.pod)

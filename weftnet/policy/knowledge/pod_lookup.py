@@ -1,4 +1,7 @@
-"""Requests for pods that the node does not watch, to name them to operators."""
+"""Requests pods from the API server on demand, for policy queries and reports of denials.
+
+A node watches only the pods that its own policies need, but its output should name any pod.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +15,12 @@ from weftnet.kube_api.watching import list_once
 from weftnet.policy.rules.objects import KnownPod, read_pod
 
 _TIMEOUT_S: Final = 3.0
-#: Time for all pods of the largest cluster.
+#: Timeout for listing all pods, which must suffice in the largest cluster.
 _CLUSTER_TIMEOUT_S: Final = 240.0
 
 
 class PodLookup:
-    """The requests of one node; each raises ApiError if it fails."""
+    """Finds pods by address or namespace. Each request raises ApiError if it fails."""
 
     def __init__(self, api: Api, pod_range: str, plan: AddressPlan) -> None:
         self._api = api
@@ -25,7 +28,7 @@ class PodLookup:
         self._plan = plan
 
     def is_in_range(self, address: str) -> bool:
-        """Return whether a pod may have an address."""
+        """Return whether an address is in the pods' range."""
         ring_address = self._plan.ring_address(ip_address(address))
         return ring_address is not None and ring_address in self._range
 
@@ -33,7 +36,7 @@ class PodLookup:
         """Request the newest running pod that has an address."""
         if not self.is_in_range(address):
             return None
-        # the field has only the pod's first address, which may be of the other family
+        # status.podIP has only the pod's first address, which may be of the other family
         for each in self._plan.addresses(
             IPv4Interface(self._plan.ring_address(ip_address(address)))
         ):

@@ -1,4 +1,4 @@
-"""The task that keeps the saved snapshot up to date."""
+"""Writes the snapshot of the cluster to disk after each change, at a limited rate."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from weftnet.policy.knowledge import snapshot
 from weftnet.policy.knowledge.snapshot import ClusterSnapshot
 from weftnet.policy.saved_file import SavedFile
 
-#: Minimum time between two writes. In large clusters, where something changes all the time, it
-#: grows so that a disk gets at most 1 MB a minute.
+#: Minimum time between two writes. It grows with the size of the file, so that a large cluster with
+#: constant changes causes at most 1 MB of writes a minute.
 _PAUSE_S: Final = 5.0
 _PAUSE_S_PER_BYTE: Final = 60e-6
-#: The same after a change that may deny something, which a crash should not take back.
+#: The shorter minimum after a change that may deny connections. A crash should not undo a denial.
 _URGENT_PAUSE_S: Final = 0.1
 _URGENT_PAUSE_S_PER_BYTE: Final = 2e-6
 
 
 class Saver:
-    """The writer of a file; ``current`` returns the state, None while it is not worth saving."""
+    """The task that writes the file. ``current`` returns the snapshot, or None if there is none."""
 
     def __init__(self, file: SavedFile, current: Callable[[], ClusterSnapshot | None]) -> None:
         self._file = file
@@ -57,11 +57,11 @@ class Saver:
         if (state := self._current()) is None:
             return
         self._is_unsaved = False
-        with anyio.CancelScope(shield=True):  # the request is taken
+        with anyio.CancelScope(shield=True):  # _is_unsaved is cleared, so this write must finish
             content = await run_in_thread(snapshot.encode, state)
             error, length = await run_in_thread(self._file.replace, content), len(content)
         del state, content
         await anyio.sleep(max(_URGENT_PAUSE_S, length * _URGENT_PAUSE_S_PER_BYTE))
         await self._urgent.wait(max(_PAUSE_S, length * _PAUSE_S_PER_BYTE))
-        if error is not None:  # only the substitute is up to date
+        if error is not None:  # the disk has refused, and only the substitute file is up to date
             raise error

@@ -1,10 +1,15 @@
-"""The pods of other nodes that a node has to watch for the policies of its own. Without I/O.
+"""Computes which pods of other nodes this node must watch to enforce its pods' policies. Sans-IO.
 
-The address of a pod that is not watched is unattributed: it matches each rule that denies some
-pods, and no rule that allows some. The records of the Nodes let it match a rule for all pods. A pod
-need not be watched if that gives the same verdicts as its labels.
+Watching all pods is expensive in a large cluster. So the policies are first reduced to *needs*, the
+groups of pods on which their decisions depend. The needs are then covered by *scopes*, each of
+which is one watch at the API server.
 
-Source of truth: docs/design/cluster.md#watched-pods.
+The address of an unwatched pod is *unattributed*. It matches every rule that denies some pods, and
+no rule that allows only some pods. It does match a rule for all pods, because the Nodes publish
+*records* of which addresses only pods can have (:mod:`weftnet.policy.knowledge.node_records`).
+A pod need not be watched if these defaults lead to the same decisions as its labels would.
+
+Ref: docs/design/cluster.md#watched-pods.
 """
 
 from __future__ import annotations
@@ -32,13 +37,13 @@ from weftnet.policy.rules.model import (
     Tier,
 )
 
-#: Each scope takes a connection. A full node may run the pods of 110 namespaces.
+#: Maximum number of scopes. Each takes a connection, and a node may run pods of 110 namespaces.
 SCOPES_MAX: Final = 128
-#: Pods with certain labels in more namespaces than this are watched by their labels.
+#: If a selector of pod labels spans more namespaces than this, one watch by label replaces theirs.
 _NAMESPACES_MAX: Final = 3
-#: Most namespaces that are compared with selectors at a time, since that blocks all other tasks.
+#: Maximum number of namespaces tested against selectors in one go, since that blocks other tasks.
 _COMPARED_MAX: Final = 200_000
-#: Most Nodes without a record whose pods are watched Node by Node.
+#: Maximum number of Nodes without a record whose pods are watched separately for each Node.
 _NODES_MAX: Final = 16
 
 _NAME: Final = r"[A-Za-z0-9]([-\w.]{0,61}[A-Za-z0-9])?"
@@ -57,7 +62,8 @@ class Scope(msgspec.Struct, frozen=True):
 
 
 CLUSTER: Final = Scope()
-#: The selected pods, the pods that have a port, or CLUSTER for the labels of all.
+#: A group of pods that must be known: those that a selector matches, those that have a named port,
+#: or CLUSTER if the labels of all pods are needed.
 Need = PodSelector | NamedPort | Scope
 
 
@@ -68,7 +74,10 @@ def peers_of(
     *,
     denies_unwatched: bool = True,
 ) -> dict[Need, str]:
-    """Return all pods that the verdicts of ``own`` depend on, each with a policy."""
+    """Return the needs of the local pods ``own``, each with the name of a policy that causes it.
+
+    ``denies_unwatched`` is true if a Deny rule for all pods matches every unwatched pod.
+    """
     own = {(each.namespace, *each.labels.items()): each for each in own}.values()  # no replicas
     spaces = {"", *(each.namespace for each in own)}
     near = [each for each in policies if each.subject.namespace in spaces]
@@ -81,7 +90,7 @@ def peers_of(
 
     @cache
     def add(at: int, direction: Direction, denies_others: bool) -> bool:
-        """Add the peers of a policy; return ``denies_others`` for the policy before it."""
+        """Add the needs of a policy. Return ``denies_others`` for the policy before it."""
         name = str(near[at])
         for rule in reversed(near[at].rules.get(direction, ())):
             found.update(dict.fromkeys(_needs(rule, direction, denies_others=denies_others), name))
@@ -94,7 +103,7 @@ def peers_of(
         return denies_others
 
     for selection, tier, direction in product(selections, Tier, Direction):
-        # whether the later rules of the tier deny everything to the pods that none of them names
+        # True if the later rules of the tier deny all traffic of the pods that they do not select
         denies_others = False
         for at in reversed(selection):
             if near[at].tier is tier:
@@ -103,19 +112,19 @@ def peers_of(
 
 
 def has_range_rule(policy: Policy) -> bool:
-    """Return whether a policy lets all pods pass, by their addresses."""
+    """Return whether a policy has an Accept or Pass rule for all pods. It matches by address."""
     rules = (rule for each in policy.rules.values() for rule in each)
     return any(each.action is not Action.DENY and ALL_PODS in (each.peers or ()) for each in rules)
 
 
 def unbound_ports(policy: Policy) -> set[str]:
-    """Return the names of the ports to which a policy allows egress, whichever pod has them."""
+    """Return the named ports to which a policy allows egress without selecting pods by label."""
     rules = policy.rules.get(Direction.EGRESS, ())
     return {one.name for rule in rules for one in _unbound_ports(rule, Direction.EGRESS)}
 
 
 def _has_addresses(rule: Rule) -> bool:
-    """Return whether a rule may match a pod without its labels."""
+    """Return whether a rule can match a pod by its address alone, without its labels."""
     peers = (ALL_PODS,) if rule.peers is None else rule.peers
     return any(each == ALL_PODS or not isinstance(each, PodSelector) for each in peers)
 
@@ -140,11 +149,11 @@ def _needs(rule: Rule, direction: Direction, *, denies_others: bool) -> Sequence
         return [ALL_PODS] if rule.action is Action.PASS else []
     if denies_others or not selectors:
         return selectors
-    return [CLUSTER]  # any other pod must be distinguished from a new one that is selected
+    return [CLUSTER]  # otherwise an unselected pod would be denied like a new, unknown one
 
 
 class Scopes:
-    """The scopes of selectors, which are computed once for a state of the namespaces."""
+    """Maps needs to scopes, and caches the results. Make a new object when namespaces change."""
 
     def __init__(self, namespaces: Namespaces) -> None:
         self._namespaces = namespaces
@@ -160,9 +169,9 @@ class Scopes:
         return found
 
     def covering(self, needs: Mapping[Need, str], coverage: Coverage) -> dict[Scope, str]:
-        """Return scopes that have all needed pods, each with a policy that needs it.
+        """Return scopes that cover all needed pods, each with the name of a policy that needs it.
 
-        CLUSTER does not displace the others, which can be listed sooner.
+        If the result includes CLUSTER, it keeps the other scopes too, as their lists arrive sooner.
         """
         before, self._known, self._compared = self._known, {}, 0
         found: dict[Scope, str] = {}
@@ -213,7 +222,7 @@ def _of_records(need: Need, coverage: Coverage) -> list[Scope]:
 
 
 def _query(selector: Selector) -> Iterator[str]:
-    """Yield the requirements that fit into a query; leaving one out only selects more pods."""
+    """Yield the requirements that fit into an API query. Omitting one only selects more pods."""
     room = _QUERY_LEN_MAX
     for each in selector.requirements:
         text = _FORMS[each.operator].format(each.key, ",".join(each.values))

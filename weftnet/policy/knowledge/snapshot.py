@@ -1,10 +1,11 @@
-"""The last known cluster state on disk, for a start while the API server is unreachable.
+"""The file with the last known state of the cluster, for a start without the API server.
 
-The file is only a cache: if it is missing or unreadable, the node waits for the API.
+The file is only a cache: if it is missing or unreadable, the node waits for the API server.
 
-Release 0.2 takes every address in the file for IPv4. So IPv6 addresses are in a field of their own,
-which it skips. Blocks are saved with their IPv4 ranges, and those of IPv6 are parsed from their
-text, which that release has saved, too.
+After a rollback, release 0.2 must be able to read the file, and it assumes that every address is
+IPv4. IPv6 addresses are therefore saved in a separate field, which that release skips. An address
+block of a policy is saved with its IPv4 ranges only. Its IPv6 ranges are restored by parsing the
+block's text, which release 0.2 saves too.
 """
 
 from __future__ import annotations
@@ -32,18 +33,21 @@ log = logging.getLogger(__name__)
 
 FILE: Final = "policy.state"
 FORM: Final = 1
-#: A file that lacks pods which a rule may deny. Older releases would let these pods pass. They
-#: ignore this form, and leave the kernel's rules alone until they have listed all pods.
+#: The format number of a file that lacks some pods which a Deny rule may select. With such a file,
+#: earlier releases would let those pods pass. They do not know this number, so they ignore the file
+#: and leave the kernel's rules alone until they have listed all pods.
 PARTIAL_FORM: Final = 2
 _Snapshot = TypeVar("_Snapshot", bound="ClusterSnapshot")
 
 
 class ClusterSnapshot(msgspec.Struct, frozen=True):
-    """The state of the cluster, with the objects by the names that the API gives them.
+    """The state of the cluster. API objects are keyed by the names that the API gives them.
 
-    The API lacks the rest: the ``announced`` pod and the Node of ``hosts`` by address, the
-    addresses of this host's Node, those that pods have left, the peers that are no Nodes, and the
-    ``records`` of those that are.
+    The last six fields come from gossip and from this host. ``announced`` maps an address to the
+    pod that has it, and ``withdrawn`` lists the addresses that pods have released. ``hosts`` maps
+    each host's address in the pod network to that of its Node. ``node_addresses`` are those of this
+    host's Node. ``outside_peers`` are the mesh peers that are not Nodes, and ``records`` has the
+    :class:`NodeRecord` of each peer that is a Node.
     """
 
     pods: Mapping[str, KnownPod]
@@ -71,7 +75,10 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
 
 
 class _Ipv6(msgspec.Struct, frozen=True):
-    """The IPv6 addresses of pods and Nodes by their names, and the entries that have one."""
+    """The IPv6 part of a snapshot, which is saved separately. The fields are as in the snapshot.
+
+    ``pods`` and ``nodes`` have only the IPv6 addresses of each object.
+    """
 
     pods: Mapping[str, tuple[str, ...]] = {}
     nodes: Mapping[str, tuple[str, ...]] = {}
@@ -145,9 +152,10 @@ def _changed(
     addresses: Callable[[tuple[str, ...], tuple[str, ...]], tuple[str, ...]],
     block: Callable[[Block], Block],
 ) -> _Snapshot:
-    """Return a state with other blocks, and other addresses of pods and Nodes, where IPv6 occurs.
+    """Return a copy of ``state`` in which the parts that involve IPv6 are converted.
 
-    ``addresses`` gets the present addresses, and those in ``ipv6``.
+    ``addresses`` converts the addresses of a pod or Node. It gets the object's addresses in
+    ``state``, and those in ``ipv6``. ``block`` converts each address block with an IPv6 network.
     """
     pods, nodes = dict(state.pods), dict(state.nodes)
     for key in ipv6.pods.keys() & pods.keys():

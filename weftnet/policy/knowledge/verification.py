@@ -1,12 +1,14 @@
-"""The proof that a node has the policies that existed when one of its pods was created.
+"""Verifies, before a pod starts, that this node has all policies that existed at its creation.
 
-No watch can give that proof, since each has its own lag and may be dead. So once a pod is seen, the
-node reads the versions of what decides about it from the API server's current state: the policies
-of its namespace, the ClusterNetworkPolicies, and the Namespace. The pod is *verified* when the
-watches have delivered these versions, or later ones. That usually happens before the kubelet starts
-the pod. The proof is not saved, since policies change while a node is down.
+A watch alone cannot prove that, because it may lag or may have died silently. So when a new local
+pod appears, the node asks the API server for the current resource versions of the objects that
+affect the pod: the NetworkPolicies of its namespace, the ClusterNetworkPolicies, and its Namespace.
+The pod is *verified* once the watches have delivered these versions or later ones. This usually
+happens before the kubelet starts the pod.
 
-Source of truth: docs/design/cluster.md#new-pods.
+The result is not saved across restarts, because policies can change while a node is down.
+
+Ref: docs/design/cluster.md#new-pods.
 """
 
 from __future__ import annotations
@@ -39,10 +41,11 @@ POLICIES: Final = Source(network_policy.PATH)
 CLUSTER_POLICIES: Final = Source(cluster_policy.PATH, optional=True)
 #: How long a watch may be behind before it is replaced.
 LAG_S: Final = 1.0
-#: While a pod's start waits: the first time-out of a request, and the pauses between attempts.
+#: For a pod whose start is waiting: the timeout of the first request, and the shortest and longest
+#: pause between attempts.
 _URGENT_TIMEOUT_S: Final = 2.0
 _URGENT_PAUSES_S: Final = (0.1, 2.0)
-#: The revision of a collection that is not served, which no watch passes.
+#: The revision that stands in for a collection which is not served. No watch ever exceeds it.
 _NEVER: Final = 1 << 64
 
 
@@ -59,7 +62,7 @@ def _read_version(raw: msgspec.Raw) -> str:
 
 
 def is_current(watched: Mapping[str, str], revision: int, listed: Listed[str]) -> bool:
-    """Return whether a watch at ``revision`` has the versions of a list, or what came after it."""
+    """Return whether a watch at ``revision`` has each object of a list in that or a later state."""
 
     def agrees(key: str) -> bool:
         if (version := watched.get(key)) is None:
@@ -70,17 +73,17 @@ def is_current(watched: Mapping[str, str], revision: int, listed: Listed[str]) -
 
 
 class Verifier:
-    """The verification of the pods in ``own``."""
+    """Verifies the new pods in ``own``, the store of this Node's pods."""
 
     def __init__(self, api: Api, own: Store[KnownPod]) -> None:
         self._api = api
         self._own = own
         self._verified: set[PodRef] = set()
-        #: The pods whose start has given up waiting, and will be repeated.
+        #: The pods whose start has timed out waiting. The kubelet will try to start them again.
         self._refused: set[PodRef] = set()
-        #: The pods whose start waits; the watch may not have reported them.
+        #: The pods whose start is waiting now. The watch may not have reported them yet.
         self._starting = Counter[PodRef]()
-        #: The namespaces that a start is comparing.
+        #: The namespaces for which a call of :meth:`wait` is making an attempt.
         self._busy: set[str] = set()
         self._changed = Notification()
         self._pods_changed = Trigger()
@@ -97,10 +100,10 @@ class Verifier:
         self._pods_changed.set()
 
     def unverified(self) -> set[PodRef]:
-        """Return the pods that are about to start, and may not yet.
+        """Return the pods that are about to start, but are not verified yet.
 
-        A pod that has an address is verified only if it needs a new sandbox, so that the restart of
-        a node costs no requests.
+        A pod that already has an address is included only if it needs a new sandbox. A restart of
+        the node therefore causes no requests for its running pods.
         """
         own = self._own.items.items()
         new = {
@@ -128,9 +131,9 @@ class Verifier:
                 await self._api.backoff.sleep(backoff.next_delay())
 
     async def identify(self, pod: PodRef) -> PodRef:
-        """Return a pod with its UID, which some runtimes do not pass; without if the API lacks it.
+        """Fill in a pod's UID, which some runtimes do not pass, if the API has the pod.
 
-        The watch may still show an earlier pod of that name, so the pod is requested.
+        The pod is requested directly, because the watch may still show an earlier pod of that name.
         """
         namespace, _, name = pod.pod.partition("/")
         source = Source(store.pods(namespace).path, f"metadata.name={name}")
@@ -145,7 +148,7 @@ class Verifier:
                 return pod if found is None else PodRef(pod.pod, found.uid)
 
     async def wait(self, pod: PodRef) -> None:
-        """Return once a pod is verified; try for that at once, whatever has failed before."""
+        """Wait until a pod is verified. Try at once, ignoring the back-off of earlier failures."""
         namespace = _namespace(pod)
         pauses, timeouts = Backoff(*_URGENT_PAUSES_S), Backoff(_URGENT_TIMEOUT_S, TIMEOUT_S)
         self._starting[pod] += 1
@@ -165,14 +168,14 @@ class Verifier:
                     self._changed.notify_all()
         finally:
             self._starting -= Counter([pod])
-            if not pod.uid:  # the next pod of that name would look the same
+            if not pod.uid:  # without a UID, the next pod of that name would count as verified
                 self._verified.discard(pod)
             elif pod not in self._verified:  # a slow server may need longer than a start waits
                 self._refused.add(pod)
                 self._pods_changed.set()
 
     async def _attempt(self, namespace: str, timeout_s: float) -> bool:
-        """Verify the present pods of a namespace; return False if a watch is behind.
+        """Verify the unverified pods of a namespace. Return False if a watch is behind.
 
         Raises:
             ApiError: a request has failed.
@@ -203,9 +206,9 @@ class Verifier:
     async def _compare(
         self, watched: Store[str], part: Source, namespace: str, timeout_s: float
     ) -> bool:
-        """Return whether a watch has the current state of a part; else have it replaced.
+        """Return whether a watch agrees with a fresh list of ``part``. If not, restart the watch.
 
-        The part has the objects of a ``namespace``, or with "" all.
+        ``part`` is the watched collection restricted to ``namespace``, or all of it if that is "".
         """
         try:
             listed = await list_once(self._api, part, _read_version, timeout_s)

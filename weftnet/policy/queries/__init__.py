@@ -1,1 +1,1 @@
-"""Queries about policies: who may reach whom, and why."""
+"""The queries ``weft policy explain`` and ``weft policy matrix``: who may reach whom, and why."""

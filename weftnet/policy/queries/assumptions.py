@@ -1,6 +1,7 @@
-"""What a result rests on beyond the known objects, as lines for the user. Without I/O.
+"""Lists the assumptions behind the result of a policy query, as lines for the user. Sans-IO.
 
-A line is given only where a policy asks for what is missing.
+A query often lacks some facts, such as the labels of a namespace that is not in the files. The
+evaluation then assumes a default. An assumption is reported only if some policy depends on it.
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ _OPTIONS = {Family.IPV4: "--ipalloc-range", Family.IPV6: "--ipalloc-range6"}
 
 
 class Assumptions:
-    """The assumptions of one query, each with the policies that it matters to.
+    """Collects the assumptions of one query, each with the policies that depend on it.
 
-    ``made_up`` are the pods that the query itself has assumed.
+    ``made_up`` are hypothetical pods, which the query has invented because no real pod matched.
     """
 
     def __init__(self, cluster: Cluster, made_up: Iterable[Member] = ()) -> None:
@@ -42,11 +43,11 @@ class Assumptions:
         self._seen: set[tuple[str, Direction]] = set()
 
     def lines(self) -> list[str]:
-        """Return what was assumed."""
+        """Return one line for each assumption."""
         return [f"{text} (it matters to {some(names)})" for text, names in self._found.items()]
 
     def check_subject(self, member: Member, direction: Direction) -> None:
-        """Note the missing labels by which policies might select a pod."""
+        """Record the unknown labels of a pod that decide whether policies select it."""
         if member.host_network or (member.pod.key, direction) in self._seen:
             return
         self._seen.add((member.pod.key, direction))
@@ -55,7 +56,7 @@ class Assumptions:
                 self._add(policy, self._missing_labels(policy.subject, member))
 
     def check_case(self, case: Case, ports: Ports) -> None:
-        """Note what the policies of both ends ask for, and is not known."""
+        """Record the unknown facts on which the policies of a connection's two ends depend."""
         for direction, own, other in (
             (Direction.EGRESS, case.source, case.destination),
             (Direction.INGRESS, case.destination, case.source),
@@ -68,7 +69,7 @@ class Assumptions:
                     self._add(policy, self._of_rule(rule, other, case.destination, ports))
 
     def check_all(self) -> None:
-        """Note what any policy asks for, and is not known of some pod."""
+        """Record the unknown facts on which any policy of the cluster depends."""
         cluster = self._cluster
         pods = [each for each in cluster.members if not each.host_network]
         bare = some({each.pod.namespace for each in pods} - cluster.namespaces.keys())
@@ -117,7 +118,11 @@ class Assumptions:
             yield from self._missing_labels(peer, other.member)
 
     def _of_block(self, block: Block, unplaced: Collection[Family], *, host: bool) -> Iterator[str]:
-        """Yield what a block asks of a host, or of pods whose addresses are not known."""
+        """Yield the assumptions on which matching an address block depends.
+
+        ``unplaced`` are the families in which a pod's address is unknown. ``host`` means that the
+        block may be matched against a host.
+        """
         cluster = self._cluster
         if block.nodes is not None:
             if host and not any(each.labels for each in cluster.nodes.values()):
@@ -132,7 +137,10 @@ class Assumptions:
                 yield f"pods get no IPv6 addresses; {_OPTIONS[Family.IPV6]} gives them some"
 
     def _missing_labels(self, selector: PodSelector, member: Member) -> Iterator[str]:
-        """Yield the unknown labels that a selector asks for, unless a known one rules it out."""
+        """Yield a line for each unknown label that a selector tests.
+
+        Yield nothing if the known labels already show that the selector does not match.
+        """
         pod = member.pod
         if selector.namespace not in ("", pod.namespace):
             return

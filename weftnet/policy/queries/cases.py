@@ -1,7 +1,11 @@
-"""The connections that a query may mean, one for each class that policies tell apart. Without I/O.
+"""Expands a policy query into the concrete connections (*cases*) to evaluate. Sans-IO.
 
-What is not known is not guessed: a pod without an address is tried in each part of the pods' range,
-and a pod without a Node both on the other end's Node and on another.
+Each end of a query, a *party*, may stand for many pods or addresses. Those that no policy
+distinguishes form one class, and there is one case for each pair of classes.
+
+Unknown facts are not guessed; each possibility becomes a case. A pod without an address is tried in
+each part of the pods' range that policies treat differently. If the other end is a Node, a pod
+whose Node is unknown is tried both on that Node and on another one.
 """
 
 from __future__ import annotations
@@ -21,17 +25,18 @@ from weftnet.policy.rules.addresses import families_of, of_family, preferred
 from weftnet.policy.rules.evaluator import End, Rules
 from weftnet.policy.rules.model import Direction
 
-#: Most connections that one query evaluates.
+#: Maximum number of cases that one query evaluates.
 CASES_MAX: Final = 1000
 
 
 class Candidate(msgspec.Struct, frozen=True):
-    """One thing that a party may be.
+    """One concrete pod or host that a party may stand for.
 
-    ``is_host`` says that it is a Node, or in a Node's network; ``node`` is "" if the Node is not
-    known. ``is_sample`` says that the address is one of many that it may have, and ``place``
-    names it if policies tell them apart. With ``has_all_names`` the source is known to have
-    resolved no other domain names to it than those of ``end``.
+    ``is_host`` means that it is a Node, or a pod on a Node's network. ``node`` is "" if its Node is
+    not known. ``is_sample`` means that its real address is unknown, and that ``end`` has an example
+    address. If policies distinguish several such examples, ``place`` describes this one for the
+    user. ``has_all_names`` means that ``end`` has all the domain names that the source has resolved
+    to this address.
     """
 
     name: str
@@ -45,7 +50,10 @@ class Candidate(msgspec.Struct, frozen=True):
 
 
 class Case(msgspec.Struct, frozen=True):
-    """A connection with its rules. ``condition`` says when it is the one that was meant."""
+    """One connection to evaluate, with the relevant policies.
+
+    ``condition`` tells the user when this case applies, such as "on the same Node".
+    """
 
     source: Candidate
     destination: Candidate
@@ -55,16 +63,16 @@ class Case(msgspec.Struct, frozen=True):
 
 
 def distinct(cluster: Cluster, members: Iterable[Member]) -> list[Member]:
-    """Return one of each class of pods, whatever their addresses."""
+    """Return one pod of each class that policies distinguish, ignoring the pods' addresses."""
     classes = PodClasses(cluster.policies)
     return _first_of((each, (classes.of(each.pod), each.host_network)) for each in members)
 
 
 def common_families(cluster: Cluster, source: Party, destination: Party) -> list[Family]:
-    """Return the families by which one party may connect to another.
+    """Return the address families in which one party can connect to another.
 
     Raises:
-        ConfigError: there is none.
+        ConfigError: the parties have no family in common.
     """
     ours, theirs = _families(cluster, source, destination), _families(cluster, destination, source)
     if found := [each for each in Family if each in ours and each in theirs]:
@@ -87,7 +95,10 @@ def _families(cluster: Cluster, party: Party, other: Party) -> set[Family]:
 
 
 def _possible(cluster: Cluster, member: Member, *parties: Party) -> Collection[Family]:
-    """Return a pod's families; for files without a prefix, a template has those that are asked."""
+    """Return the address families that a pod may have.
+
+    Files may say nothing about that. If the query then names one family, the pod gets that family.
+    """
     asked = {family for each in parties for family in each.families}
     node = cluster.nodes.get(member.node) if member.host_network else None
     is_known = cluster.is_live or cluster.prefix or (node or member.pod).addresses
@@ -95,7 +106,7 @@ def _possible(cluster: Cluster, member: Member, *parties: Party) -> Collection[F
 
 
 def find_cases(cluster: Cluster, source: Party, destination: Party, family: Family) -> list[Case]:
-    """Return the connections from one party to another by one of their common families.
+    """Return the cases for connections from one party to another, in one of their common families.
 
     Raises:
         ConfigError: there are more than CASES_MAX.
@@ -124,7 +135,7 @@ def find_cases(cluster: Cluster, source: Party, destination: Party, family: Fami
                 found += _from_bridge(cluster, placed, senders)
             if len(found) > CASES_MAX:
                 raise too_many
-    if destination.service is not None:  # it may send a pod's connection back to that pod
+    if destination.service is not None:  # a Service may send a pod's connection back to that pod
         return found
     return [each for each in found if not _is_itself(each)] or found
 
@@ -218,7 +229,7 @@ def _node_address(cluster: Cluster, name: str, family: Family) -> str:
 
 
 def _paired(case: Case, source: Party, destination: Party) -> Case:
-    """Make two pods of one that stands at both ends, unless it was named itself."""
+    """If both ends are the same pod, treat them as two replicas, unless the user named that pod."""
     one, other = case.source.end.pod, case.destination.end.pod
     if one is None or other is None or one.key != other.key:
         return case
@@ -229,7 +240,7 @@ def _paired(case: Case, source: Party, destination: Party) -> Case:
 
 
 def _placed(case: Case) -> Iterator[Case]:
-    """Yield the case for each way in which a pod and a host can be placed."""
+    """For a pod and a host, yield a case for each possible placement: same or different Node."""
     source, destination = case.source, case.destination
     host, other = (source, destination) if source.is_host else (destination, source)
     if not host.is_host or other.end.pod is None:
@@ -245,7 +256,7 @@ def _placed(case: Case) -> Iterator[Case]:
 
 
 def _from_bridge(cluster: Cluster, case: Case, addresses: AddressClasses) -> Iterator[Case]:
-    """Let a host reach the pods of other Nodes from the address of its bridge."""
+    """If a host connects to a pod on another Node, use its bridge's address as the source."""
     source, end = case.source, case.source.end
     if not source.is_host or end.is_node or case.destination.end.pod is None:
         yield case

@@ -1,7 +1,7 @@
-"""Classes of pods and of addresses that no policy tells apart. Without I/O.
+"""Groups pods, and addresses, into equivalence classes that all policies treat alike. Sans-IO.
 
-A query about thousands of pods, or about an address that is not known, is evaluated once for each
-class.
+A policy query about thousands of pods, or about a pod whose address is unknown, then needs only one
+evaluation for each class.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from weftnet.policy.rules.fields import merged, subtract
 from weftnet.policy.rules.labels import Selector
 from weftnet.policy.rules.model import Block, Pod, PodSelector, Policy, Rule
 
-#: The addresses that hosts outside may have: unicast, without special and link-local IPv6 ones.
+#: The addresses that external hosts may have: unicast, without special and link-local IPv6 ones.
 _UNICAST: Final = {
     Family.IPV4: [(number_of("1.0.0.0"), number_of("223.255.255.255"))],
     Family.IPV6: [range_of(ip_network(each)) for each in ("2000::/3", "fc00::/7", "64:ff9b::/32")],
@@ -31,7 +31,7 @@ def rules_of(policies: Iterable[Policy]) -> Iterator[Rule]:
 
 
 class PodClasses:
-    """The labels and values that these policies mention."""
+    """Classifies pods by namespace, named ports, and the labels that these policies mention."""
 
     def __init__(self, policies: Iterable[Policy]) -> None:
         selectors: set[Selector] = set()
@@ -54,7 +54,7 @@ class PodClasses:
 
 
 class AddressClasses:
-    """The address space, split at the edges of these rules' blocks."""
+    """Classifies addresses: two are in one class if the blocks of each rule treat them alike."""
 
     def __init__(self, rules: Iterable[Rule]) -> None:
         sets: set[tuple[tuple[int, int], ...]] = set()

@@ -1,4 +1,4 @@
-"""What a query knows of a cluster, from files or from a node. Without I/O."""
+"""The model of a cluster on which policy queries run, built from files or by a node. Sans-IO."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _HASH: Final = "pod-template-hash"
 _JOB: Final = "job-name"
 #: Labels that the controllers of StatefulSets and DaemonSets add to their pods.
 _OF_SETS: Final = ("statefulset.kubernetes.io/pod-name", "pod-template-generation")
-#: Labels that pods may have though their template does not.
+#: Labels that controllers add to pods, and that the pod template therefore lacks.
 CONTROLLER_LABELS: Final = frozenset(
     (
         *(_HASH, _JOB, *_OF_SETS, "controller-revision-hash", "apps.kubernetes.io/pod-index"),
@@ -33,12 +33,15 @@ CONTROLLER_LABELS: Final = frozenset(
 #: A CronJob names each Job by its time in minutes since 1970.
 _SCHEDULED: Final = re.compile(r"-\d{8}$")
 _MEMBERS_PER_LINE: Final = 1000
-#: The prefix that is assumed if nothing shows the real one.
+#: The IPv6 prefix that is assumed if the real one is not known.
 _PREFIX: Final = "fd00:32::/56"
 
 
 class Member(msgspec.Struct, frozen=True, gc=False):
-    """A pod, or with ``is_template`` any pod of a workload. ``node`` is "" if it is not known."""
+    """A pod of the cluster, or with ``is_template`` a workload's pod template.
+
+    ``node`` is the name of its Node, or "" if that is not known.
+    """
 
     pod: Pod
     node: str = ""
@@ -47,7 +50,7 @@ class Member(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def workload(self) -> str:
-        """The workload as ``namespace/name``, by the names and labels that controllers give."""
+        """The pod's workload as ``namespace/name``, inferred from the pod's name and labels."""
         name, labels = self.pod.name, self.pod.labels
         if self.is_template:
             return self.pod.key
@@ -61,12 +64,13 @@ class Member(msgspec.Struct, frozen=True, gc=False):
 
 
 class Cluster(msgspec.Struct, frozen=True):
-    """The objects that queries refer to; ``origin`` says where they come from.
+    """The objects that queries refer to. ``origin`` names their source, for use in messages.
 
-    ``namespaces`` has only those whose labels are known. ``services`` is None if they are not
-    known. With ``is_live`` no pod or Node is missing, and the settings are the real ones.
-    ``notes`` belong under every result. ``resolved`` has only pods of the node that is asked.
-    ``prefix`` and ``ip_families`` are the values of the options for IPv6.
+    ``namespaces`` has only the namespaces whose labels are known. ``services`` is None if the
+    Services are not known. ``is_live`` means that the data come from a running node, so no pod or
+    Node is missing and the settings are the real ones. ``notes`` are printed below every result.
+    ``resolved`` has the DNS results of that node's own pods only. ``prefix`` and ``ip_families``
+    are the values of ``--ipalloc-range6`` and ``--ip-families``.
     """
 
     origin: str
@@ -83,9 +87,9 @@ class Cluster(msgspec.Struct, frozen=True):
     resolved: Resolved = {}
     prefix: str = ""
     ip_families: str = "ipv4"
-    #: The addresses that a node takes for those of unknown pods.
+    #: The addresses that, for a node, may belong to pods which it does not know.
     pod_ranges: tuple[Range, ...] = ()
-    #: Those of them that nothing else has.
+    #: The addresses that nothing but a pod can have.
     only_pods: tuple[Range, ...] = ()
 
     @property
@@ -114,14 +118,14 @@ class Cluster(msgspec.Struct, frozen=True):
         return replace(self, prefix=str(plan.prefix or ""), ip_families=name)
 
     def rules(self, pods: Iterable[Pod]) -> Rules:
-        """Return the rules for these pods, whose namespaces have at least their names as labels."""
+        """Return the rules for evaluating these pods. An unknown namespace gets its name label."""
         names = {pod.namespace for pod in pods}
         namespaces = {**{name: {NAME_LABEL: name} for name in names}, **self.namespaces}
         rules = Rules.of(self.policies, namespaces, self.aliases, self.nodes.values(), self.modes)
         return replace(rules, pod_ranges=self.pod_ranges, only_pods=self.only_pods)
 
     def applied(self, files: Manifests, *, prune: bool = False) -> Cluster:
-        """Return the cluster after files were applied. ``prune`` deletes all other policies."""
+        """Return the cluster with these files applied. ``prune`` deletes policies not in them."""
         policies = {
             str(each): each for each in (*(() if prune else self.policies), *files.policies)
         }
@@ -140,7 +144,10 @@ class Cluster(msgspec.Struct, frozen=True):
 
 
 def encode_cluster(cluster: Cluster) -> Iterator[bytes]:
-    """Yield a cluster as lines of JSON: itself without members and names, then lists of them."""
+    """Yield a cluster as lines of JSON: first all but its members, then the members in batches.
+
+    ``resolved`` is left out.
+    """
     yield msgspec.json.encode(replace(cluster, members=(), resolved={})) + b"\n"
     for start in range(0, len(cluster.members), _MEMBERS_PER_LINE):
         yield msgspec.json.encode(cluster.members[start : start + _MEMBERS_PER_LINE]) + b"\n"
@@ -164,10 +171,14 @@ def _shown_plan(members: Iterable[Member]) -> AddressPlan | None:
 
 
 def _rolled_out(before: Iterable[Member], given: Iterable[ManifestPod]) -> tuple[Member, ...]:
-    """Add pods and templates. A template replaces the pods of its workload if it differs."""
+    """Apply manifests to the members, as a rollout would.
+
+    A template replaces those pods of its workload that differ from it. If any pod matches the
+    template, the pods are kept instead of the template.
+    """
     members = {(each.pod.key, each.is_template): each for each in before}
     for each in given:
-        # an export has the ReplicaSets of a Deployment's former versions, too
+        # skip owned templates: an export also has the ReplicaSets of a Deployment's old versions
         if (each.has_network or each.host_network) and not (each.is_template and each.owner):
             member = Member(each.pod, each.node, each.host_network, each.is_template)
             members[each.pod.key, each.is_template] = member
@@ -188,7 +199,7 @@ def _is_current(member: Member, template: Member | None) -> bool:
         {key: value for key, value in each.pod.labels.items() if key not in CONTROLLER_LABELS}
         for each in (member, template)
     )
-    # webhooks add labels and sidecars
+    # a pod may have more labels and ports than its template, since webhooks add labels and sidecars
     return (
         wanted.items() <= given.items()
         and set(template.pod.ports) <= set(member.pod.ports)

@@ -1,7 +1,11 @@
-"""Policy queries: may this pod connect to that one, on which ports, and why? Without I/O.
+"""Implements ``weft policy explain``: may this pod connect to that one, and why? Sans-IO.
 
-For the ends of a connection see :mod:`weftnet.policy.queries.parties`. A port is ``5432``,
-``53/udp``, a name that the receiving pod or Service gives it, or a protocol (``udp``, ``icmp``).
+:mod:`weftnet.policy.queries.parties` describes how users name the two ends. A port is given as
+``5432``, as ``53/udp``, by the name that the receiving pod or Service gives it, or as a protocol
+(``udp``, ``icmp``). Without a port, the result lists all the ports that are allowed.
+
+A query can stand for several concrete connections, its *cases*. Each case is evaluated separately,
+and the results are then merged.
 """
 
 from __future__ import annotations
@@ -38,7 +42,7 @@ from weftnet.policy.rules.describe import describe_pods, describe_rule, describe
 from weftnet.policy.rules.evaluator import Connection, Rules, Verdict, decide
 from weftnet.policy.rules.model import TCP, Direction, Policy, Tier
 
-#: Most cases that a result shows.
+#: Maximum number of cases that a result shows.
 _SHOWN_MAX: Final = 6
 _AUDITED: Final = "denied, but passes in audit mode"
 
@@ -46,9 +50,10 @@ _AUDITED: Final = "denied, but passes in audit mode"
 def explain(
     cluster: Cluster, source: str, destination: str = "", port: str = "", namespace: str = ""
 ) -> Explanation:
-    """Explain whether ``source`` reaches ``destination``, or which policies select it.
+    """Explain whether ``source`` may reach ``destination``.
 
-    ``namespace`` is for ends that name none.
+    Without a destination, list the policies that select ``source``. ``namespace`` is the default
+    for an end that names no namespace.
 
     Raises:
         ConfigError: an end or the port is not known, or the query is too wide.
@@ -78,7 +83,7 @@ def _in_host_network(party: Party) -> Iterator[str]:
 
 
 def _merged(subject: str, results: Sequence[Explanation]) -> Explanation:
-    """Return the result that all cases have, or else show how they differ."""
+    """Merge the results of several cases. If they differ, include examples of the differences."""
     firsts = {each.result: each for each in reversed(results)}
     if len(firsts) == 1:
         return replace(results[0], subject=subject)
@@ -93,7 +98,7 @@ def _merged(subject: str, results: Sequence[Explanation]) -> Explanation:
 
 
 def _of_families(subject: str, results: Mapping[Family, Sequence[Explanation]]) -> Explanation:
-    """Return the result that all families have, or else show each family's."""
+    """Merge the results of IPv4 and IPv6. If they differ, include the result of each family."""
     first, *_ = found = [_merged(f"{subject}, by {key}", one) for key, one in results.items()]
     if len({frozenset(each.result for each in one) for one in results.values()}) == 1:
         return replace(first, subject=subject)
@@ -203,7 +208,7 @@ def _problems(rules: Rules) -> Iterator[str]:
 
 
 def _offered(service: Service | None, text: str) -> list[ServicePort] | None:
-    """Return the ports of a Service that a query is about; None where none is translated."""
+    """Return the Service ports that a query means, or None if no port translation takes place."""
     if service is None or service.is_headless or not service.ports:
         return None
     if not text:
@@ -217,7 +222,7 @@ def _offered(service: Service | None, text: str) -> list[ServicePort] | None:
 
 
 def _targets(offered: Sequence[ServicePort], pod: Candidate) -> dict[ServicePort, int]:
-    """Return the pod's port for each port of a Service that it serves."""
+    """Map each port of a Service to its target port on a pod. Skip names that the pod lacks."""
     named = () if pod.member is None else pod.member.pod.ports
     numbers = {(each.name, each.protocol): each.number for each in named}
     found = {}

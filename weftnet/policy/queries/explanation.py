@@ -1,4 +1,4 @@
-"""The result of ``weft policy explain``, whose fields are the keys of its JSON."""
+"""The result of ``weft policy explain``. The fields of these records are the keys of its JSON."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ class SelectingPolicy(msgspec.Struct, rename="pascal", frozen=True):
 class Side(msgspec.Struct, rename="pascal", frozen=True):
     """The decision about one end of a connection, or what is known about one direction of a pod.
 
-    ``policies`` is empty if ``reason`` says everything. With ``audited``, what is denied passes.
+    ``policies`` is empty if ``reason`` is a sufficient explanation. ``audited`` means that audit
+    mode lets the denied traffic pass.
     """
 
     name: str
@@ -44,8 +45,9 @@ class Side(msgspec.Struct, rename="pascal", frozen=True):
 class Explanation(msgspec.Struct, rename="pascal", frozen=True):
     """The result of a query; ``subject`` repeats the query.
 
-    ``allowed`` is true if policies allow every case. If the cases' results differ, ``cases`` has
-    examples, and ``sides`` are those of the first. Nodes of release 0.2 send no ``outcome``.
+    A query can stand for several concrete connections, its cases. ``allowed`` is true if policies
+    allow all of them. If their results differ, ``cases`` has examples, and ``sides`` belong to the
+    first case. Nodes of release 0.2 send no ``outcome``.
     """
 
     subject: str
@@ -58,7 +60,7 @@ class Explanation(msgspec.Struct, rename="pascal", frozen=True):
     notes: list[str] = []
 
     def lines(self) -> Iterator[str]:
-        """Yield the result as text; names in it may have any characters."""
+        """Yield the result as lines of text. Names in them are not escaped."""
         yield f"{self.subject}: {self.result}"
         yield from (f"  {line}" for case in self.cases for line in case.lines())
         for side in () if self.cases else self.sides:
@@ -72,6 +74,6 @@ class Explanation(msgspec.Struct, rename="pascal", frozen=True):
 
 
 def remarks(assumed: Iterable[str], notes: Iterable[str]) -> Iterator[str]:
-    """Yield the lines below a result."""
+    """Yield the lines for assumptions and notes, which are printed below a result."""
     yield from (f"assumed: {line}" for line in assumed)
     yield from (f"note: {line}" for line in notes)

@@ -1,6 +1,6 @@
-"""A matrix, or the changes of one, as a table and as a picture. Without I/O.
+"""Renders the result of ``weft policy matrix`` as a text table or an SVG picture. Sans-IO.
 
-Each cell has a short mark, and a legend says which ports it stands for.
+Each cell of the matrix has a short mark, and a legend says which ports each mark stands for.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class _Grid:
 
 
 def _ports(cell: Cell) -> str:
-    """Return a cell's ports; those of each family if they differ."""
+    """Return a cell's ports as text, separately for each address family if these differ."""
     if not cell.families:
         return cell.ports
     return "; ".join(f"{ports} by {family}" for family, ports in cell.families.items())

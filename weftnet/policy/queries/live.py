@@ -1,7 +1,10 @@
-"""Queries on a running node. Those of each kind run one at a time, in a worker thread.
+"""Answers policy queries on a running node, from the cluster's current state.
 
-The node does not compute a matrix. It streams its state to the command, which does. The pods that a
-query concerns are requested for it, since the node watches only some.
+The node evaluates ``weft policy explain`` itself, in a worker thread. It does not compute a matrix:
+for ``weft policy matrix`` it streams its state to the command, which does the computation. Only one
+request of each of these two kinds runs at a time.
+
+A node watches only some pods, so it requests the pods that a query concerns from the API server.
 """
 
 from __future__ import annotations
@@ -41,17 +44,18 @@ from weftnet.policy.rules.model import Node, Pod, Resolved, UnknownPod
 from weftnet.policy.rules.objects import KnownPod
 
 SERVICES: Final = "/api/v1/services"
-#: How long a list of Services is used, so that queries cannot flood the API server.
+#: How long a list of Services is cached, so that queries cannot flood the API server.
 _SERVICES_S: Final = 5.0
-#: Less than the command waits for the node.
+#: Timeout for listing the Services. It is shorter than the command's timeout for the node.
 _TIMEOUT_S: Final = 5.0
 _WATCHED: Final = "the part of the cluster that this node watches"
 
 
 class Knowledge(msgspec.Struct, frozen=True):
-    """What the enforcement works with; ``pods`` have their current addresses.
+    """The policy service's view of the cluster.
 
-    ``nodes`` is empty unless a policy selects some. ``unknown`` are local pods that the API lacks.
+    ``pods`` have their current addresses, whereas ``api_pods`` are as the API shows them. ``nodes``
+    is empty unless a policy selects Nodes. ``unknown`` are the local pods that the API lacks.
     """
 
     rules: Rules
@@ -86,15 +90,15 @@ class LiveQueries:
         self._nodes = nodes
         self._empty = Cluster("the cluster", pod_range, is_live=True).with_plan(plan)
         self._turn = anyio.Lock()
-        #: A lock of its own, since the list of all pods may take minutes.
+        #: Exports have a separate lock, since listing all pods may take minutes.
         self._exporting = anyio.Lock()
         self._listing = anyio.Lock()
-        #: The last list of Services with its time, or why there is none.
+        #: The last list of Services, and the error if the request for it has failed.
         self._services: tuple[tuple[Service, ...], str] = (), ""
         self._listed_at = -math.inf
 
     async def explain(self, *query: str) -> Explanation:
-        """Answer as :func:`weftnet.policy.queries.explain.explain`; list Services if needed."""
+        """Run :func:`weftnet.policy.queries.explain.explain`; list the Services if needed."""
         try:
             return await self._explain(None, query)
         except UnknownServicesError:
@@ -135,7 +139,7 @@ class LiveQueries:
     async def _cluster(
         self, services: tuple[Service, ...] | None, query: tuple[str, ...] | None
     ) -> Cluster:
-        """Return the cluster with the pods that a query concerns, or with all."""
+        """Return the cluster with the pods that ``query`` concerns, or all pods if it is None."""
         if (known := self._known()) is None:
             raise ConfigError("the node does not know the policies yet; see 'weft status'")
         empty = replace(self._empty, services=services)
@@ -149,7 +153,8 @@ class LiveQueries:
             empty = replace(empty, origin=_WATCHED)
             known = replace(known, notes=(*known.notes, note))
         else:
-            # watched pods first and as they are enforced, since an address may have moved to them
+            # Watched pods keep their records and come first, because an address may have moved to
+            # one of them.
             known = replace(known, api_pods={**known.api_pods, **pods, **known.api_pods})
         cluster = await run_in_thread(_filled, empty, known, list(self._nodes()))
         unknown = () if query is None else map(self._as_member, known.unknown)

@@ -1,8 +1,9 @@
-"""Who may reach whom in a cluster, and what a change opens and closes. Without I/O.
+"""Implements ``weft policy matrix``: who may reach whom, and what a change would alter. Sans-IO.
 
-Pods are grouped by workload or by namespace. Every class of pods in a group is evaluated, so a cell
-says so if its pods differ, and no change is hidden by a group's other pods. Each family is
-evaluated by itself.
+The rows and columns of the matrix are *groups* of pods, either workloads or namespaces. The pods of
+a group can differ in ways that matter to policies. Each such *class* of pods is evaluated
+separately, and so is each address family. A cell can therefore show that only some pods of a group
+are allowed, and the other pods of a group cannot hide a change.
 """
 
 from __future__ import annotations
@@ -38,21 +39,22 @@ from weftnet.policy.rules.model import (
     Rule,
 )
 
-#: Most rows of a matrix, and the number beyond which workloads are summarised by namespace.
+#: Maximum number of rows of a matrix.
 GROUPS_MAX: Final = 500
+#: With more workloads than this, a matrix of all namespaces is grouped by namespace by default.
 WORKLOADS_SHOWN: Final = 50
-#: Most classes of pods and addresses; time and memory grow with the square.
+#: Maximum number of classes of pods and addresses. Time and memory grow with its square.
 CLASSES_MAX: Final = 6000
-#: Most pairs in a list of changes.
+#: Maximum number of pairs of groups in a list of changes.
 CHANGES_MAX: Final = 10_000
 OTHERS: Final = "(other namespaces)"
 OUTSIDE: Final = "(outside)"
-#: The numbers of the empty set and of the set of all ports.
+#: The numbers that :class:`PortSets` gives to the empty set and to the set of all ports.
 CLOSED, OPEN = 0, 1
 
 
 class PortSets:
-    """Numbers for sets of ports, which are too large to be compared often."""
+    """Gives each distinct set of ports a small number, since the sets are slow to compare."""
 
     def __init__(self) -> None:
         self.sets: list[Ports] = [0, ALL_PORTS]
@@ -67,7 +69,7 @@ class PortSets:
         return number
 
     def common(self, one: int, other: int) -> int:
-        """Return the intersection of two sets."""
+        """Return the number of the intersection of two numbered sets."""
         if min(one, other) <= OPEN:
             return max(one, other) if min(one, other) == OPEN else CLOSED
         if (one, other) not in self._common:
@@ -75,7 +77,7 @@ class PortSets:
         return self._common[one, other]
 
     def union(self, numbers: Iterable[int]) -> int:
-        """Return the union of some sets."""
+        """Return the number of the union of some numbered sets."""
         found = set(numbers) - {CLOSED}
         if OPEN in found or len(found) < 2:
             return min(found, default=CLOSED)
@@ -86,13 +88,15 @@ class PortSets:
 
 
 class Reachability:
-    """The verdicts of a cluster's policies about these ends; None stands for one that is absent.
+    """The ports that a cluster's policies allow between each pair of ``ends``.
 
-    Ends with the same policies share one row of results. Within a row, the peers that the same
-    rules match share one evaluation. So the evaluator runs about once for each rule, not for each
-    pair.
+    Ends are identified by their index. None stands for an end that does not exist in this cluster.
 
-    An end and itself are taken as two replicas.
+    Ends with the same policies share one row of results. Within a row, all peers that the same
+    rules match share one evaluation. The evaluator therefore runs about once for each rule, not
+    once for each pair.
+
+    A connection from an end to itself is evaluated as one between two replicas.
     """
 
     def __init__(self, cluster: Cluster, ends: Sequence[End | None], sets: PortSets) -> None:
@@ -113,7 +117,7 @@ class Reachability:
         self._ingress = self._rows(Direction.INGRESS)
 
     def from_end(self, source: int) -> tuple[Sequence[int], Sequence[int]]:
-        """Return for each destination the ports that egress allows, and those that ingress does."""
+        """Return two rows of port sets by destination: one for egress, and one for ingress."""
         return self._egress[source], array("I", [row[source] for row in self._ingress])
 
     def _rows(self, direction: Direction) -> list[Sequence[int]]:
@@ -154,7 +158,7 @@ class Reachability:
         return row
 
     def _told_apart(self, rule: Rule, direction: Direction) -> dict[int, Hashable]:
-        """Return the peers that a rule singles out, each with the ports that it has named."""
+        """Return the ends that a rule singles out, each with its ports that the rule names."""
         found = (at for peer in rule.peers or () for at in self._matching(peer))
         names = {each.name for each in rule.ports or () if isinstance(each, NamedPort)}
         if direction is Direction.INGRESS or not names:
@@ -187,16 +191,16 @@ class Reachability:
 
 
 class Grouping(StrEnum):
-    """What one row stands for."""
+    """What each row and column of a matrix stands for."""
 
     WORKLOAD = "workload"
     NAMESPACE = "namespace"
 
 
 class Cell(msgspec.Struct, rename="pascal", frozen=True):
-    """The ports from one group to another; ``partly`` if not between all their members alike.
+    """The ports from one group to another. ``partly`` means that not all their members are alike.
 
-    If IPv4 and IPv6 differ, these are the ports of either, and ``families`` has those of each.
+    If IPv4 and IPv6 differ, ``ports`` is the union of both, and ``families`` has the ports of each.
     """
 
     source: str
@@ -232,7 +236,7 @@ class _TooManyChangesError(ConfigError):
 
 
 class _Unit(NamedTuple):
-    """One class of a group, with its end in each state of the cluster."""
+    """One class of pods or addresses in a group, with an example end for each cluster state."""
 
     group: str
     ends: tuple[End | None, ...]
@@ -246,14 +250,14 @@ class _Cells:
         self._text = functools.cache(lambda number: describe_ports(sets.sets[number]))
         self._groups = {family: {one.group for one in each} for family, each in units.items()}
         self._places = {name: at for at, name in enumerate(_groups(units))}
-        #: The set of ports for each pair and family, and whether it holds only partly.
+        #: Pair of groups → family → the set of ports, and whether only some members have them all.
         self._found: dict[tuple[str, str], dict[Family, tuple[int, bool]]] = {}
 
     def __len__(self) -> int:
         return len(self._found)
 
     def add(self, pair: tuple[str, str], family: Family, numbers: set[int]) -> None:
-        """Add the different sets of ports between the members of two groups."""
+        """Add a cell. ``numbers`` are the distinct sets of ports between the groups' members."""
         if numbers != {CLOSED}:
             self._found.setdefault(pair, {})[family] = self._sets.union(numbers), len(numbers) > 1
 
@@ -313,7 +317,7 @@ def find_matrix(
 def find_changes(
     before: Cluster, after: Cluster, namespaces: Collection[str] = (), by: Grouping | None = None
 ) -> Changes:
-    """Return what is allowed in only one of two states. Raises as :func:`find_matrix`."""
+    """Return the ports that a change opens and closes. Raise the errors of :func:`find_matrix`."""
     if by is not None:
         return _changes(before, after, namespaces, by)
     try:
@@ -364,9 +368,10 @@ def _differences(cells: Iterable[Cell]) -> Iterator[str]:
 def _pairs(
     states: Sequence[Cluster], units: Sequence[_Unit], sets: PortSets
 ) -> Iterator[tuple[tuple[str, str], set[tuple[int, ...]]]]:
-    """Yield pairs of groups with the different results of their members, each for all states.
+    """Yield each pair of groups, with the distinct results between their members.
 
-    Of two states, sources whose results are the same in both are left out.
+    A result is a tuple with one numbered set of ports for each state. If two states are compared,
+    pairs whose rules give the same results in both are left out.
     """
     verdicts = [
         Reachability(state, [each.ends[at] for each in units], sets)
@@ -458,7 +463,7 @@ def _check_classes(count: int) -> None:
 
 
 def _matched(states: Sequence[Cluster]) -> Iterator[tuple[Member | None, ...]]:
-    """Yield each pod as it is in each state; a new template succeeds the pods that it replaces."""
+    """Yield each pod as it is in each state. A replaced pod is paired with its new template."""
     if len(states) == 1:
         yield from ((each,) for each in _pods(states[0]))
         return

@@ -1,4 +1,4 @@
-"""The ends of a connection as users name them, and what they stand for. Without I/O.
+"""Resolves the names that users give for the two ends (*parties*) of a policy query. Sans-IO.
 
 shop/web                      a pod, else the pods of a workload, else a Service
 shop/app=web,tier=front       the pods that have these labels
@@ -36,15 +36,16 @@ _NAMED_MAX: Final = 5
 
 
 class UnknownServicesError(ConfigError):
-    """An end that may be a Service, asked of a cluster whose Services were not read."""
+    """An end of the query may be a Service, but the cluster's Services have not been listed."""
 
 
 class Party(msgspec.Struct, frozen=True):
-    """One end of a query: ``members``, or else a host with an ``address`` or a ``domain`` name.
+    """One end of a query: the pods in ``members``, or a host with an ``address`` or a ``domain``.
 
-    ``is_assumed`` says that the only member is made up, ``is_exact`` that it was named itself.
-    ``node`` is the Node that has the address. ``assumed`` and ``notes`` are lines for the user.
-    ``families`` are those of an address or a Service; else the members or the Node decide.
+    ``is_assumed`` means that no real pod matched, and that the only member is hypothetical.
+    ``is_exact`` means that the user has named exactly this pod. ``node`` is the Node that has
+    ``address``. ``assumed`` and ``notes`` are lines for the user. ``families`` is set if the user
+    has named an address or a Service; otherwise the members or the Node determine the families.
     """
 
     name: str
@@ -61,10 +62,10 @@ class Party(msgspec.Struct, frozen=True):
 
 
 def find_party(cluster: Cluster, text: str, namespace: str = "") -> Party:
-    """Return what a user's word stands for; ``namespace`` is for a word that names none.
+    """Resolve the ``text`` by which a user names an end. ``namespace`` is the default namespace.
 
     Raises:
-        ConfigError: the word is not valid, or nothing has this name.
+        ConfigError: the text is not valid, or nothing has this name.
     """
     namespace = check_namespace(namespace or DEFAULT_NAMESPACE)
     if address := address_of(text):
@@ -74,7 +75,7 @@ def find_party(cluster: Cluster, text: str, namespace: str = "") -> Party:
     if named := _SERVICE_DOMAIN.fullmatch(canonical_name(text)):
         return _named_service(cluster, text, f"{named[2]}/{named[1]}")
     first, slash, name = text.partition("/")
-    # a label's key may have a slash, too, but then nearly always a dot before it
+    # the slash may also be part of a label's key, but then there is nearly always a dot before it
     if slash and not ("=" in first or ("." in first and "=" in name)):
         namespace = check_namespace(first)
     else:
@@ -85,19 +86,19 @@ def find_party(cluster: Cluster, text: str, namespace: str = "") -> Party:
 
 
 def address_of(text: str) -> str:
-    """Return the address that a user's word is; "" if it is none."""
+    """Parse ``text`` as an IP address, with or without brackets. Return "" if it is not one."""
     return canonical_address(text.removeprefix("[").removesuffix("]"))
 
 
 def namespaces_of(text: str, namespace: str, services: Iterable[Service]) -> set[str]:
-    """Return the names of all namespaces whose pods a word may stand for, and perhaps more."""
+    """Return a superset of the namespaces that contain pods which ``text`` may refer to."""
     if address := address_of(text):
         return {each.namespace for each in services if address in each.cluster_ips}
     return {namespace, text.partition("/")[0], *canonical_name(text).split(".")[1:2]}
 
 
 def check_namespace(name: str) -> str:
-    """Return ``name``. Raises ConfigError if no namespace can have it."""
+    """Return ``name``. Raise ConfigError if it is not a valid name for a namespace."""
     if not _NAMESPACE.fullmatch(name):
         raise ConfigError(f"{name[:80]!r} is not the name of a namespace")
     return name
@@ -187,7 +188,7 @@ def _at_address(cluster: Cluster, address: str) -> Party:
 
 
 def _domain(cluster: Cluster, domain: str) -> Party:
-    # as the search list of a pod's resolver does
+    # try "service.namespace" first, as the DNS search list of a pod does
     key = "/".join(reversed(domain.split(".")))
     if key.count("/") == 1:
         for service in _services(cluster, domain):

@@ -1,7 +1,7 @@
-"""Sets of ports, and those on which one end allows connections. Without I/O.
+"""Sets of ports, and the computation of the ports that one end of a connection allows. Sans-IO.
 
-A set is an integer with a bit for each port of each protocol, and one for ICMP, which stands for
-all protocols without ports.
+A set is an integer with one bit for each port of TCP, UDP and SCTP. One more bit stands for ICMP
+and all other protocols without ports.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ EVERYTHING: Final = "everything"
 NOTHING: Final = "nothing"
 _NAMES: Final = (*PROTOCOLS, ICMP)
 ALL_PORTS: Final[Ports] = (1 << len(PROTOCOLS) * PORT_MAX + 1) - 1
-#: Most different lists of ports in the rules between two ends; the time grows with the square.
+#: Maximum number of distinct port lists in the rules between two ends. Time grows with its square.
 _LISTS_MAX: Final = 300
 
 
@@ -46,7 +46,7 @@ def port_range(protocol: str, first: int = 0, last: int = PORT_MAX) -> Ports:
     return (1 << count) - 1 << PROTOCOLS.index(protocol) * PORT_MAX + first - 1
 
 
-#: Blocks match a pod's own node differently on these.
+#: Port 53. Address blocks match a pod's own node differently on this port than on all others.
 _DNS: Final = sum(port_range(each, DNS_PORT, DNS_PORT) for each in PROTOCOLS)
 
 
@@ -82,7 +82,9 @@ def describe_ports(ports: Ports) -> str:
 
 
 def parse_port(text: str) -> tuple[str, int | str]:
-    """Return protocol and number or name of ``5432``, ``53/udp`` or ``http``; 0 for ``icmp``.
+    """Parse ``5432``, ``53/udp`` or ``http`` into a protocol and a port number or name.
+
+    For a bare protocol such as ``icmp``, the port is 0.
 
     Raises:
         ConfigError: there is no such protocol or number.
@@ -103,7 +105,7 @@ def parse_port(text: str) -> tuple[str, int | str]:
 
 
 def open_ports(rules: Rules, direction: Direction, own: End, other: End) -> tuple[Ports, Ports]:
-    """Return the ports that the policies of ``own`` allow, and those that pass in its mode.
+    """Return the ports that the policies of ``own`` allow, and those that pass given audit mode.
 
     Raises:
         ConfigError: the rules between these ends have too many different ports.
@@ -115,7 +117,7 @@ def open_ports(rules: Rules, direction: Direction, own: End, other: End) -> tupl
     matching = (rule for policy in rules.policies for rule in policy.rules[direction])
     allowed = passing = 0
     parts = _split(matching, destination.pod, own.pod)
-    if rules.is_unattributed(destination):  # a named port may be any
+    if rules.is_unattributed(destination):  # on an unknown pod, a named port may be any port
         parts = _cut(parts, ports_of(tuple(map(PortRange, PROTOCOLS)), None))
     for ports in _cut(parts, _DNS) if other.is_node else parts:
         protocol, last = divmod(ports.bit_length() - 1, PORT_MAX)
@@ -127,7 +129,7 @@ def open_ports(rules: Rules, direction: Direction, own: End, other: End) -> tupl
 
 
 def _split(rules: Iterable[Rule], receiver: Pod | None, subject: Pod) -> list[Ports]:
-    """Split all ports into the sets within which no rule makes a difference."""
+    """Partition all ports into sets such that each rule treats all ports of a set alike."""
     lists = {rule.ports for rule in rules}
     if len(lists) > _LISTS_MAX:
         raise ConfigError(

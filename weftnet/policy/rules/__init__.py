@@ -1,1 +1,1 @@
-"""Policy semantics: records of Kubernetes objects, and the decision about a connection."""
+"""What policies mean: parsers for Kubernetes objects, and the decision to allow a connection."""

@@ -1,7 +1,8 @@
-"""Addresses of both families: as text in one spelling, and as numbers on one line. Without I/O.
+"""IPv4 and IPv6 addresses as canonical text, and as integers in one common number space. Sans-IO.
 
-IPv6 begins far behind IPv4 on that line. So one sorted list of ranges holds both families, and no
-range of one touches the other: ``0.0.0.0/0`` has no IPv6 address, and ``::/0`` no IPv4 address.
+An IPv4 address is its usual 32-bit value. An IPv6 address is its 128-bit value plus 2^128. One
+sorted list of ranges can therefore hold both families, and an IPv4 range never overlaps or adjoins
+an IPv6 range: ``0.0.0.0/0`` contains no IPv6 address, and ``::/0`` contains no IPv4 address.
 """
 
 from __future__ import annotations
@@ -13,14 +14,14 @@ from typing import Final
 
 from weftnet.base.ip import Family, Network, pack, unpack
 
-#: A first and a last number.
+#: The first and the last address of a range, as integers from :func:`number_of`.
 Range = tuple[int, int]
 
 _IPV6_START: Final = 1 << Family.IPV6.bits
 
 
 def canonical_address(text: str) -> str:
-    """Return an address in the spelling by which it is compared; "" if the text is none."""
+    """Return the canonical spelling of an address, or "" if the text is not an address."""
     try:
         return unpack(pack(text))
     except (OSError, ValueError):
@@ -28,7 +29,7 @@ def canonical_address(text: str) -> str:
 
 
 def canonical_addresses(texts: Iterable[str]) -> tuple[str, ...]:
-    """Return those of the texts that a host can have as its address, IPv4 first."""
+    """Return the addresses in canonical spelling, IPv4 first; skip invalid and unspecified ones."""
     found = (each for each in map(canonical_address, texts) if each not in ("", "0.0.0.0", "::"))
     return tuple(sorted(found, key=lambda each: Family.of(each).version))
 
@@ -50,24 +51,24 @@ def preferred(addresses: Sequence[str], family: Family) -> str:
 
 
 def number_of(address: str) -> int:
-    """Return an address as a number."""
+    """Convert an address to its integer in the common number space of both families."""
     return _start(Family.of(address)) + int.from_bytes(pack(address), "big")
 
 
 def address_of(number: int) -> str:
-    """Return the address that has a number."""
+    """Convert an integer from :func:`number_of` back to an address."""
     family = Family.IPV4 if number < _IPV6_START else Family.IPV6
     return unpack((number - _start(family)).to_bytes(family.bits // 8, "big"))
 
 
 def range_of(network: Network) -> Range:
-    """Return the numbers of a network."""
+    """Return the first and the last address of a network as integers."""
     first = _start(Family.of(network)) + int(network.network_address)
     return first, first + network.num_addresses - 1
 
 
 def is_within(number: int, ranges: Sequence[Range]) -> bool:
-    """Return whether a number is in one of some ranges, which are disjoint and in order."""
+    """Return whether a number is in one of the ranges, which must be disjoint and sorted."""
     after = bisect_right(ranges, number, key=itemgetter(0))
     return after > 0 and number <= ranges[after - 1][1]
 

@@ -3,7 +3,7 @@
 A rule with a part that cannot be understood fails closed, as the API requires: an Accept rule
 matches nothing, and a Deny or Pass rule denies everything.
 
-Source of truth: kubernetes-sigs/network-policy-api, apis/v1alpha2/clusternetworkpolicy_types.go.
+Ref: kubernetes-sigs/network-policy-api, apis/v1alpha2/clusternetworkpolicy_types.go.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _DOMAIN_NAMES_MAX: Final = 25
 
 
 class NamespacedPods(msgspec.Struct, rename="camel"):
-    """Pods by their own labels and by those of their namespace."""
+    """A selection of pods by their own labels and by the labels of their namespace."""
 
     pod_selector: LabelSelector | None = None
     namespace_selector: LabelSelector | None = None
@@ -159,7 +159,7 @@ _decoder: Final = msgspec.json.Decoder(ClusterNetworkPolicy)
 
 
 def read_cluster_policy(raw: msgspec.Raw | bytes) -> Policy:
-    """Read an object's JSON. If the specification cannot be read, the policy has no rules.
+    """Parse a ClusterNetworkPolicy's JSON. If its spec cannot be read, the policy has no rules.
 
     Raises:
         msgspec.DecodeError: ``raw`` is not an object with metadata.

@@ -1,7 +1,7 @@
-"""Policies and decisions as text for operators. Without I/O.
+"""Describes policies, their rules and their decisions in words, for operators. Sans-IO.
 
-Indentation decides whether two selectors in YAML mean "and" or "or". So these texts say what was
-understood, not what was written.
+In a policy's YAML, indentation alone decides whether two selectors mean "and" or "or", which is
+easy to get wrong. These descriptions therefore spell out the parsed meaning, not the source text.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _ACTIONS = {Action.ACCEPT: "allow", Action.DENY: "deny", Action.PASS: "leave to 
 
 
 def describe_pods(chosen: PodSelector) -> str:
-    """Return the pods that a selector matches, such as ``pods app=web in shop``."""
+    """Describe the pods that a selector matches, such as ``pods app=web in shop``."""
     pods = f"pods {chosen.pods}" if chosen.pods.requirements else "all pods"
     if chosen.namespace:
         return f"{pods} in {chosen.namespace}"
@@ -45,7 +45,7 @@ def _describe_namespaces(chosen: Selector) -> str:
 
 
 def describe_rule(rule: Rule, direction: Direction) -> str:
-    """Return a rule, such as ``allow from pods app=web in shop, on TCP 80``."""
+    """Describe a rule, such as ``allow from pods app=web in shop, on TCP 80``."""
     preposition = "from" if direction is Direction.INGRESS else "to"
     text = f"{_ACTIONS[rule.action]} {preposition} {_describe_peers(rule.peers)}"
     return text if rule.ports is None else f"{text}, on {_describe_ports(rule.ports)}"
@@ -74,7 +74,7 @@ def _describe_ports(ports: tuple[Port, ...]) -> str:
 
 
 def describe_range(ports: PortRange) -> str:
-    """Return the numbers of a range, such as ``80``, ``8000-8010`` or ``(all)``."""
+    """Describe a range of ports, such as ``80``, ``8000-8010`` or ``(all)``."""
     if ports.is_all:
         return "(all)"
     return str(ports.first) if ports.first == ports.last else f"{ports.first}-{ports.last}"

@@ -1,24 +1,25 @@
-"""The decision whether policies allow a connection, and by which rule. A pure function.
+"""Decides whether the network policies allow a connection, and by which rule. Sans-IO.
 
-Both ends must allow a connection: egress of its source, ingress of its destination. Replies and
-ICMP errors of an allowed connection always pass. For each end the tiers are evaluated in order:
+Both ends must allow a connection: the egress policies of its source, and the ingress policies of
+its destination. Replies and ICMP errors of an allowed connection always pass. Each end is evaluated
+in these steps, of which the last three are the *tiers*:
 
-1. Traffic between a pod and its own node is allowed, but see :mod:`weftnet.policy.rules.nodes` and
-   :mod:`weftnet.policy.rules.modes`.
-2. Admin: of the policies that select the pod, in the order of their priorities, the first rule that
-   matches decides. Pass leads to the next tier.
-3. Network: if no policy selects the pod for this direction, the next tier decides. Otherwise the
-   connection is allowed if any rule of any of these policies matches, or if a pod reaches itself;
-   else it is denied.
-4. Baseline: as Admin. Where no rule matches, the connection is allowed.
+1. Traffic between a pod and its own node is allowed. For the exceptions, see
+   :mod:`weftnet.policy.rules.nodes` and :mod:`weftnet.policy.rules.modes`.
+2. Admin (ClusterNetworkPolicy): the policies that select the pod are tried in the order of their
+   priorities. The first rule that matches decides. A Pass rule skips to the next tier.
+3. Network (NetworkPolicy): if no policy selects the pod for this direction, the next tier decides.
+   Otherwise the connection is allowed if any rule of these policies matches, or if the pod connects
+   to itself. Every other connection is denied.
+4. Baseline (ClusterNetworkPolicy): like Admin. If no rule matches, the connection is allowed.
 
-An *unattributed* address is one that a pod may have, though no known pod or host has it. It gets no
-more rights than any pod would: see :func:`denies_unattributed`. If only a pod can have it, it
-matches a selector of all pods.
+An address is *unattributed* if it is in the pods' range, but no known pod or host has it. It may
+belong to a pod with any labels, so it gets only the rights that every pod would get
+(:func:`denies_unattributed`). If nothing but a pod can have it, it matches a selector of all pods.
 
-The rules in the kernel (:mod:`weftnet.policy.kernel.compiler`) must give the same result.
+The nftables rules (:mod:`weftnet.policy.kernel.compiler`) must give the same results.
 
-Source of truth: Kubernetes, "Network Policies"; kubernetes-sigs/network-policy-api, API overview.
+Ref: Kubernetes, "Network Policies"; kubernetes-sigs/network-policy-api, API overview.
 """
 
 from __future__ import annotations
@@ -62,10 +63,11 @@ from weftnet.policy.rules.nodes import (
 class End(msgspec.Struct, frozen=True):
     """One end of a connection.
 
-    ``address`` is "" if it is not known, and ``pod`` is None for an address that no pod has.
-    ``is_node`` says that this is the host on which the pod at the other end runs. ``node_address``
-    is then that of its Node, if it is known. ``names`` are the domain names that the source has
-    resolved to this destination, in the form of :func:`weftnet.policy.rules.model.canonical_name`.
+    ``address`` is "" if it is not known, and ``pod`` is None if no pod has the address. ``is_node``
+    means that this end is the host on which the pod at the other end runs. In that case,
+    ``node_address`` is the address of the host's Node, if it is known. ``names`` are the domain
+    names that the source has resolved to this destination, in the form of
+    :func:`weftnet.policy.rules.model.canonical_name`.
     """
 
     address: str = ""
@@ -76,7 +78,7 @@ class End(msgspec.Struct, frozen=True):
 
     @property
     def known_pod(self) -> Pod | None:
-        """The pod, unless its labels are not known."""
+        """The pod at this end; None if there is none, or if its labels are not known."""
         return None if isinstance(self.pod, UnknownPod) else self.pod
 
 
@@ -104,7 +106,7 @@ class Reason(Enum):
     RULE = auto()
     #: Policies isolate the pod, and none of their rules matches.
     NO_RULE = auto()
-    #: The other end is unattributed, and a rule may be meant for it.
+    #: The other end is unattributed, and may be a pod that a Deny or Pass rule selects.
     UNATTRIBUTED = auto()
     #: The pod's labels are not known, and policies may select it.
     UNKNOWN_POD = auto()
@@ -113,8 +115,8 @@ class Reason(Enum):
 class Verdict(msgspec.Struct, frozen=True):
     """The decision about one end.
 
-    ``policy`` and ``rule`` are set if a rule decided. ``policies`` are all that select this pod for
-    this direction. ``audited`` says that a denial is only reported, and the connection passes.
+    ``policy`` and ``rule`` are set if a rule decided. ``policies`` are all the policies that select
+    the pod for this direction. ``audited`` means that audit mode lets a denied connection pass.
     """
 
     direction: Direction
@@ -139,16 +141,16 @@ class Decision(msgspec.Struct, frozen=True):
 
     @property
     def passes(self) -> bool:
-        """True if each end allows the connection, or only reports its denial."""
+        """True if the connection gets through: each end allows it, or is in audit mode."""
         return all(each.allowed or each.audited for each in (self.egress, self.ingress))
 
 
 class Rules(msgspec.Struct, frozen=True):
-    """All policies of a cluster, in order, with what their selectors need.
+    """All policies of a cluster in the order of evaluation, and the data needed to evaluate them.
 
-    ``aliases`` maps the address of a host in the pod network to that of its Node, by which
-    policies know the host. ``pod_ranges`` are the addresses that unknown pods may have, and
-    ``only_pods`` those that nothing else has.
+    ``aliases`` maps each host's address in the pod network to the address of its Node, which is the
+    address that policies use for the host. ``pod_ranges`` are the addresses that unknown pods may
+    have. ``only_pods`` are the addresses that nothing but a pod can have.
     """
 
     policies: tuple[Policy, ...]
@@ -173,11 +175,14 @@ class Rules(msgspec.Struct, frozen=True):
         return cls(filled, namespaces, aliases or {}, modes or Modes())
 
     def audited_tiers(self, namespace: str) -> frozenset[Tier]:
-        """Return the tiers that only report their denials for the pods of a namespace."""
+        """Return the tiers that are in audit mode for the pods of a namespace."""
         return self.modes.audited_tiers(self.namespaces.get(namespace, {}))
 
     def selecting(self, pod: Pod, direction: Direction) -> tuple[Policy, ...]:
-        """Return the policies that select a pod for this direction, or may, if it is unknown."""
+        """Return the policies that select a pod for this direction.
+
+        For a pod with unknown labels, return all policies that could select it.
+        """
         found = (policy for policy in self.policies if direction in policy.rules)
         if isinstance(pod, UnknownPod):
             return tuple(
@@ -186,7 +191,7 @@ class Rules(msgspec.Struct, frozen=True):
         return tuple(one for one in found if one.subject.matches(pod, self.namespaces))
 
     def is_unattributed(self, end: End) -> bool:
-        """Return whether an end may be a pod whose labels, or whose namespace's, are not known."""
+        """Return whether an end may be a pod whose labels or namespace labels are not known."""
         if end.is_node or not end.address or end.address in self.aliases:
             return False
         is_known = (pod := end.known_pod) is not None and pod.namespace in self.namespaces
@@ -194,11 +199,16 @@ class Rules(msgspec.Struct, frozen=True):
 
 
 def denies_unattributed(rule: Rule, tier: Tier, direction: Direction) -> Rule | None:
-    """Return what a rule denies to unattributed addresses, as a rule; None for nothing.
+    """Return the Deny rule that applies to unattributed addresses in addition to ``rule``, or None.
 
-    A Deny rule holds if it would for some pod. Skipping a Pass rule is safe unless a later rule of
-    the Admin tier accepts the address itself, so there it denies, too. An egress rule can accept
-    any address, an ingress rule only one that is certainly a pod's.
+    An unattributed address may belong to any pod. A Deny rule that would match some pod therefore
+    also denies such an address.
+
+    A Pass rule for some pods does not match an unattributed address. In the Admin tier this is
+    unsafe, because a later rule might accept the address, although the Pass rule would have skipped
+    that rule. So in this tier a Pass rule denies the address too. For egress this holds for every
+    unattributed address, since a later rule can accept any address. For ingress it holds only for
+    addresses that nothing but a pod can have, since a later rule can accept no others.
     """
     is_egress = direction is Direction.EGRESS
     is_unsafe_pass = rule.action is Action.PASS and tier is Tier.ADMIN
@@ -222,7 +232,7 @@ def decide(rules: Rules, connection: Connection) -> Decision:
 
 
 def narrowed(rules: Rules, pod: Pod, direction: Direction, other: End) -> Rules:
-    """Return only the policies of a pod for this direction, and their rules about ``other``."""
+    """Reduce ``rules`` to one pod's policies for a direction, and to what can match ``other``."""
     policies, is_unattributed = [], rules.is_unattributed(other)
     for policy in rules.selecting(pod, direction):
         found = tuple(

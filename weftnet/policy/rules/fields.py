@@ -1,7 +1,7 @@
-"""Fields shared by several kinds of Kubernetes objects, and their conversion. Sans-IO.
+"""Parsing of the fields that several kinds of Kubernetes objects share, such as selectors. Sans-IO.
 
-A parser never rejects an object as a whole. A part that it cannot understand allows nothing, and is
-recorded in :class:`FieldErrors`. So a field of a later Kubernetes version fails closed.
+The policy parsers never reject a whole object. A part that they cannot understand allows nothing,
+and is recorded in :class:`FieldErrors`. A field of a later Kubernetes version thus fails closed.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ class FieldErrors:
 
     @property
     def text(self) -> str:
-        """All of them in one line."""
+        """All errors on one line."""
         return "; ".join(self.found)
 
 
 class Meta(msgspec.Struct, rename="camel"):
-    """The metadata of an object, as far as policies need them."""
+    """The fields of an object's metadata that policies need."""
 
     name: str = ""
     namespace: str = ""
@@ -69,9 +69,9 @@ class LabelSelector(msgspec.Struct, rename="camel"):
 
 
 def read_selector(given: LabelSelector | None, path: str, errors: FieldErrors) -> Selector | None:
-    """Convert a label selector, None to the one that matches all.
+    """Convert a label selector from the API. A missing selector matches everything.
 
-    Returns None if the selector has a requirement that cannot be understood.
+    Return None if the selector has a requirement that cannot be understood.
     """
     if given is None:
         return ALL
@@ -115,14 +115,18 @@ def block(wanted: Iterable[Network], without: Iterable[Network] = ()) -> Block:
 
 
 def parse_block(text: str) -> Block:
-    """Return the block to which :func:`block` has given this text. Raises ValueError."""
+    """Rebuild a block from the ``text`` that :func:`block` gave it.
+
+    Raises:
+        ValueError: the text is malformed.
+    """
     wanted, _, without = text.partition(" except ")
     holes = without.split(", ") if without else []
     return block(map(ip_network, wanted.split(" and ")), map(ip_network, holes))
 
 
 def merged(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Return the same addresses as the fewest ranges, in order."""
+    """Merge overlapping and adjacent ranges, and return them sorted."""
     found: list[tuple[int, int]] = []
     for first, last in sorted(ranges):
         if found and first <= found[-1][1] + 1:
@@ -135,7 +139,7 @@ def merged(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
 def subtract(
     ranges: Iterable[tuple[int, int]], holes: Sequence[tuple[int, int]]
 ) -> Iterator[tuple[int, int]]:
-    """Yield what is left of ranges without the holes; both are disjoint and in order."""
+    """Yield the parts of ``ranges`` outside of ``holes``. Each must be disjoint and sorted."""
     for first, last in ranges:
         start, at = first, bisect_left(holes, first, key=itemgetter(1))
         while at < len(holes) and holes[at][0] <= last:

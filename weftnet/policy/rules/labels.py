@@ -1,9 +1,10 @@
-"""Label selectors of Kubernetes. Without I/O.
+"""Kubernetes label selectors, and how they match the labels of an object. Sans-IO.
 
-A selector is a list of requirements, all of which an object's labels have to meet. The empty
-selector matches everything. ``NotIn`` and ``DoesNotExist`` also match objects without the key.
+A selector is a list of requirements. It matches an object whose labels meet all of them, so the
+empty selector matches everything. ``NotIn`` and ``DoesNotExist`` also match an object that lacks
+the label.
 
-Source of truth: Kubernetes, "Labels and Selectors".
+Ref: Kubernetes, "Labels and Selectors".
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ OPERATORS: Final = (IN, NOT_IN, EXISTS, MISSING)
 
 
 class Requirement(msgspec.Struct, frozen=True, order=True):
-    """A condition on one label; ``operator`` is one of OPERATORS, ``values`` are in order."""
+    """A condition on one label. ``operator`` is one of OPERATORS, and ``values`` are sorted."""
 
     key: str
     operator: str

@@ -1,8 +1,11 @@
-"""Records of policies and their subjects, the same for all kinds of policy. Without I/O.
+"""The data model of network policy: policies, rules, peers, ports, pods and Nodes. Sans-IO.
 
-A :class:`Policy` belongs to one of three tiers, which are evaluated in this order: Admin (a
-ClusterNetworkPolicy), Network (a NetworkPolicy), Baseline (a ClusterNetworkPolicy). All parts of a
-policy are records that can be compared, so an unchanged policy needs no work.
+NetworkPolicies and ClusterNetworkPolicies are both parsed into a :class:`Policy`. Each belongs to
+one of three tiers, which are evaluated in this order: Admin (ClusterNetworkPolicy), Network
+(NetworkPolicy), Baseline (ClusterNetworkPolicy). A *peer* is what a rule says about the other end
+of a connection: a pod selector, a block of addresses, or domain names.
+
+All records compare by value, so callers can detect an unchanged policy and skip it.
 """
 
 from __future__ import annotations
@@ -65,7 +68,7 @@ class ContainerPort(msgspec.Struct, frozen=True):
 
 
 class Pod(msgspec.Struct, frozen=True):
-    """A pod with a network of its own; ``addresses`` are those that it has now, as text."""
+    """A pod that is not on the host's network. ``addresses`` are its current IP addresses."""
 
     namespace: str
     name: str
@@ -91,7 +94,10 @@ class Node(msgspec.Struct, frozen=True):
 
 
 class PodSelector(msgspec.Struct, frozen=True, tag=True):
-    """A pod selector: for one namespace, or for all whose labels ``namespaces`` matches."""
+    """A selector of pods by their labels, within ``namespace``.
+
+    If ``namespace`` is "", the pods may be in any namespace whose labels match ``namespaces``.
+    """
 
     pods: Selector = ALL
     namespace: str = ""
@@ -116,10 +122,12 @@ ALL_PODS: Final = PodSelector()
 
 
 class Block(msgspec.Struct, frozen=True, tag=True):
-    """A set of addresses as ranges of their numbers, in order, and the user's text for it.
+    """A set of addresses: the peer ``ipBlock``, ``networks`` or ``nodes``.
 
-    With ``nodes`` these are the addresses of the selected Nodes; :mod:`weftnet.policy.rules.nodes`
-    adds them. ``without`` has the ranges that the user has excepted.
+    ``ranges`` are sorted ranges of integers (:mod:`weftnet.policy.rules.addresses`). ``text``
+    describes them as the user wrote them. ``without`` has the ranges under ``except``, which are
+    already removed from ``ranges``. If the selector ``nodes`` is set, ``ranges`` are the addresses
+    of the selected Nodes, which :mod:`weftnet.policy.rules.nodes` fills in.
     """
 
     ranges: tuple[tuple[int, int], ...]
@@ -132,10 +140,11 @@ class Block(msgspec.Struct, frozen=True, tag=True):
         return is_within(address, self.ranges)
 
     def judge_host(self, node_address: str, family: Family) -> bool | None:
-        """Return whether the set has all addresses of a Node's host in a family, or none of them.
+        """Return whether the block matches a host in one family, judging by its Node's address.
 
-        Returns None if the set does not mention the Node, so that each address stands for itself.
-        Networks speak only for their own family.
+        Return True if the block contains that address, and False if it has it under ``except``.
+        Otherwise return None: each of the host's addresses must then be looked up individually.
+        A block of networks also returns None if the Node's address is of the other family.
         """
         if self.nodes is None and Family.of(node_address) is not family:
             return None
@@ -145,7 +154,7 @@ class Block(msgspec.Struct, frozen=True, tag=True):
 
 
 class Domains(msgspec.Struct, frozen=True, tag=True):
-    """The hosts that have certain domain names, each in the form of :func:`canonical_name`.
+    """The peer ``domainNames``. Each pattern is in the form of :func:`canonical_name`.
 
     ``*.`` at the start of a pattern stands for one or more whole labels.
     """
@@ -153,7 +162,7 @@ class Domains(msgspec.Struct, frozen=True, tag=True):
     patterns: tuple[str, ...]
 
     def matches(self, name: str) -> bool:
-        """Return whether a name, in the form of :func:`canonical_name`, is one of these."""
+        """Return whether a name, in the form of :func:`canonical_name`, matches a pattern."""
         return any(
             name.endswith(each[1:]) if each.startswith("*.") else name == each
             for each in self.patterns
@@ -188,7 +197,7 @@ class NamedPort(msgspec.Struct, frozen=True, tag=True):
     protocol: str = ""
 
     def is_one_of(self, ports: Iterable[ContainerPort], protocol: str, number: int) -> bool:
-        """Return whether a pod with these ports has given this one the name."""
+        """Return whether a pod with ``ports`` has this name for the given protocol and number."""
         return self.protocol in ("", protocol) and any(
             (each.name, each.protocol, each.number) == (self.name, protocol, number)
             for each in ports
@@ -201,8 +210,9 @@ Port = PortRange | NamedPort
 class Rule(msgspec.Struct, frozen=True):
     """A rule for one direction.
 
-    ``peers`` None stands for everybody, an empty tuple for nobody. ``ports`` None stands for all
-    protocols and ports. ``number`` counts from 1; ``name`` is the user's, if there is one.
+    If ``peers`` is None, the rule matches every peer; if it is empty, the rule matches none. If
+    ``ports`` is None, it matches all protocols and ports. ``number`` counts from 1. ``name`` is the
+    name that the user has given the rule, or "".
     """
 
     number: int
@@ -215,10 +225,11 @@ class Rule(msgspec.Struct, frozen=True):
 class Policy(msgspec.Struct, frozen=True):
     """A policy of any tier.
 
-    ``rules`` has an entry for each direction that the policy applies to. With a NetworkPolicy, an
-    empty entry isolates the pods. ``priority`` orders the policies of a cluster's tiers. If a part
-    of the policy cannot be understood, ``problem`` says which, and that part allows nothing.
-    ``condition`` is the message in the policy's status that nodes have written.
+    ``subject`` selects the pods that the policy applies to. ``rules`` has an entry for each
+    direction that the policy covers. In a NetworkPolicy, an empty entry isolates the pods.
+    ``priority`` orders the ClusterNetworkPolicies within a tier. If a part of the policy cannot be
+    understood, ``problem`` names it, and that part allows nothing. ``condition`` is the message of
+    the condition that Weftnet's nodes have written into the policy's status.
     """
 
     tier: Tier

@@ -1,8 +1,9 @@
-"""The settings that change what policies do to a connection. Without I/O.
+"""The two settings that change how policies are enforced: audit mode and ``own_node``. Sans-IO.
 
-In audit mode, a connection that policies deny is counted, logged and let pass. The cluster's
-setting is the default, and a namespace's label overrides it. That label does not lift the Admin
-tier, which is meant to hold whatever the owners of a namespace do.
+In audit mode, a connection that policies deny is counted and logged, but not blocked. The cluster's
+setting is the default, and the label ``weft/policy`` on a namespace overrides it. The label alone
+cannot put the Admin tier into audit mode, because that tier must hold whatever the owners of a
+namespace do.
 """
 
 from __future__ import annotations
@@ -21,18 +22,18 @@ ENFORCE: Final = "enforce"
 
 
 class Modes(msgspec.Struct, frozen=True):
-    """The cluster's settings.
+    """The cluster-wide settings.
 
-    With ``own_node``, a pod's connections to its own node are judged like any other egress.
+    With ``own_node``, a pod's egress policies also apply to its connections to its own node.
     """
 
     audit: bool = False
     own_node: bool = False
 
     def audited_tiers(self, namespace: Labels) -> frozenset[Tier]:
-        """Return the tiers that only report denials for pods of a namespace with these labels.
+        """Return the tiers that are in audit mode for the pods of a namespace with these labels.
 
-        A label with any other value than ``audit`` enforces.
+        If the mode label has any value other than ``audit``, all tiers are enforced.
         """
         mode = namespace.get(MODE_LABEL, AUDIT if self.audit else ENFORCE)
         if mode != AUDIT:

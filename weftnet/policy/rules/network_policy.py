@@ -1,10 +1,11 @@
 """Parsing of NetworkPolicy objects of the group ``networking.k8s.io/v1``. Sans-IO.
 
-Missing and empty fields differ: without ``ingress`` nothing may come in, ``from: []`` and a missing
-``from`` mean everybody, ``{}`` selects all. If a part cannot be understood, it allows nothing, and
-the pods stay isolated.
+What a missing or empty field means depends on the field. Without ``ingress``, nothing may come in.
+A missing or empty ``from`` allows every source. The selector ``{}`` selects everything.
 
-Source of truth: Kubernetes, "Network Policies".
+A part of a policy that cannot be understood allows nothing, and the policy's pods stay isolated.
+
+Ref: Kubernetes, "Network Policies".
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ _TYPES: Final = {"Ingress": Direction.INGRESS, "Egress": Direction.EGRESS}
 
 
 class IpBlock(msgspec.Struct):
-    """A network without some parts of it."""
+    """An ``ipBlock``: a network, except for some of its subnets."""
 
     cidr: str = ""
     without: list[str] | None = msgspec.field(name="except", default=None)
@@ -107,7 +108,7 @@ _decoder: Final = msgspec.json.Decoder(NetworkPolicy)
 
 
 def read_network_policy(raw: msgspec.Raw | bytes) -> Policy:
-    """Read an object's JSON. If the specification cannot be read, it isolates its namespace.
+    """Parse a NetworkPolicy's JSON. If its spec cannot be read, it isolates its whole namespace.
 
     Raises:
         msgspec.DecodeError: ``raw`` is not an object with metadata.
@@ -153,7 +154,7 @@ def convert(given: NetworkPolicy) -> Policy:
 def _directions(spec: Spec, errors: FieldErrors) -> list[Direction]:
     """Return the directions in which the policy isolates pods.
 
-    The API server fills the field in; only objects from files may lack it.
+    The API server always fills in ``policyTypes``. Only objects from files can lack it.
     """
     if not spec.policy_types:
         return [Direction.INGRESS] + ([Direction.EGRESS] if spec.egress else [])

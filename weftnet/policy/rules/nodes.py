@@ -1,11 +1,14 @@
-"""The peer ``nodes`` of ClusterNetworkPolicies, which stands for addresses of Nodes. Without I/O.
+"""The ``nodes`` peer of ClusterNetworkPolicies, and traffic from a pod to its own node. Sans-IO.
 
-A pod always reaches its own node, whatever policies say about addresses. Only a rule that selects
-Nodes can deny that, because isolating pods from their hosts is the purpose of such rules.
+A ``nodes`` peer matches the addresses of the Nodes that it selects.
 
-A host has more addresses than its Node lists, and the kubelet listens on all of them. So a rule
-that selects the pod's own Node, or excepts its address, holds for every address of that host. Only
-DNS is judged by the address alone, since a node-local cache listens on such an address.
+By default, a pod can reach its own node whatever the policies say about addresses. Only a rule with
+a ``nodes`` peer can deny that, because the purpose of such rules is to isolate pods from hosts.
+
+A host has more addresses than its Node object lists, and the kubelet listens on all of them. So if
+a rule selects the pod's own Node, or has that Node's address under ``except``, the same applies to
+every address of that host. DNS is the exception: for port 53 only the actual address counts,
+because a node-local DNS cache listens on one of the unlisted addresses.
 """
 
 from __future__ import annotations
@@ -62,7 +65,8 @@ def with_addresses(policy: Policy, nodes: Collection[Node]) -> Policy:
 def towards_own_node(policies: Collection[Policy]) -> tuple[Policy, ...]:
     """Return those of a pod's egress policies that apply to connections to its own node.
 
-    A NetworkPolicy allows these, so the Baseline tier is not evaluated after one.
+    A NetworkPolicy always allows these connections. So if the pod has a NetworkPolicy, only the
+    Admin tier applies. The result is empty unless one of the policies has a ``nodes`` peer.
     """
     isolated = any(each.tier is Tier.NETWORK for each in policies)
     applicable = tuple(each for each in policies if each.tier is Tier.ADMIN or not isolated)
@@ -70,12 +74,15 @@ def towards_own_node(policies: Collection[Policy]) -> tuple[Policy, ...]:
 
 
 def denying_only_nodes(policy: Policy) -> Policy:
-    """Reduce a policy to what applies to a pod's connections to its own node."""
+    """Adapt a policy for traffic to the pod's own node: Deny rules keep only ``nodes`` peers."""
     return _with_egress(policy, map(_denying_only_nodes, policy.rules[Direction.EGRESS]))
 
 
 def judge_own_host(block: Block, node_address: str, family: Family) -> bool | None:
-    """Return whether a block has all addresses of the pod's own host, or none; else None."""
+    """Return True if a block matches all addresses of the pod's own host, False if it matches none.
+
+    Return None if each address must be looked up in the block individually.
+    """
     judged = block.judge_host(node_address, family)
     return None if judged and block.nodes is None else judged
 

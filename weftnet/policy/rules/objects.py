@@ -54,7 +54,7 @@ class _Status(msgspec.Struct, rename="camel"):
 
 
 class _Notes(msgspec.Struct):
-    #: The UID of a static pod for its kubelet; the object in the API has another one.
+    #: The UID by which the kubelet knows a static pod. Its mirror pod in the API has another UID.
     static_uid: str = msgspec.field(name="kubernetes.io/config.hash", default="")
 
 
@@ -97,10 +97,11 @@ _namespaces: Final = msgspec.json.Decoder(_Namespace)
 class KnownPod(msgspec.Struct, frozen=True):
     """A pod as the API shows it.
 
-    ``pod`` has the addresses in its status. ``uid`` is the one that the kubelet gives to plugins,
-    ``node`` the name of the pod's Node. ``has_network`` is false for pods in the host's network and
-    for pods that have ended; no policy applies to these. ``made_at`` can be compared as text.
-    ``host_network`` is true for the former while they run.
+    ``pod`` has the addresses from the pod's status. ``uid`` is the UID that the kubelet passes to
+    CNI plugins, and ``node`` is the name of the pod's Node. ``has_network`` is false for a pod that
+    is on the host's network or has ended; no policy applies to such a pod. ``host_network`` is true
+    for a pod on the host's network that has not ended. ``made_at`` is the creation timestamp, which
+    sorts correctly as text.
     """
 
     pod: Pod
@@ -154,7 +155,7 @@ def _named(ports: Iterable[_Port]) -> Iterable[ContainerPort]:
 
 
 def read_namespace(raw: msgspec.Raw | bytes) -> Labels:
-    """Read the labels of a Namespace; each has one with its name.
+    """Read the labels of a Namespace. The result always includes the label with its name.
 
     Raises:
         msgspec.DecodeError: ``raw`` is not a Namespace.

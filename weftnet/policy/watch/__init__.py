@@ -1,1 +1,1 @@
-"""The denials of all nodes in one view: their records, and the channel that fetches them."""
+"""Collects the denied connections of all nodes, for ``weft policy watch`` and the web UI."""

@@ -1,8 +1,9 @@
-"""The exchange of denials between nodes. Sans-IO.
+"""Fetches the denied connections of other nodes, and responds to their queries. Sans-IO.
 
-The node at which somebody watches polls the others in turn; nobody sends a denial unasked. So that
-node alone sets the load on the mesh, whatever the size of the cluster and its floods: 200 queries
-and about 1,000 denials a second. A lost message is repaired by the next query.
+The node on which a user runs ``weft policy watch`` polls the other nodes in turn. No node sends
+denials without being asked. The polling node therefore controls the load on the mesh: at most 200
+queries and about 1,000 denials a second, however large the cluster is and however much it denies.
+If a message is lost, the next query asks for the same denials again.
 """
 
 from __future__ import annotations
@@ -22,16 +23,19 @@ from weftnet.policy.watch.fair_log import FairLog
 from weftnet.policy.watch.records import Absence, Denial
 from weftnet.policy.watch.wire import LIMIT_MAX, Contact, Query, Response, Session, sender_of
 
-#: Interval between two calls of :meth:`Collector.poll`, and the queries that one may make.
+#: Interval between two calls of :meth:`Collector.poll`.
 TICK_S: Final = 0.1
+#: Maximum number of queries in one such call.
 _QUERIES_MAX: Final = 20
 #: Shortest interval between two queries to one node.
 _INTERVAL_S: Final = 1.0
-#: Time without a response after which a node is named.
+#: A node that has not responded for this time is reported as missing.
 PATIENCE_S: Final = 3.0
-#: Denials a second that all nodes share; each may always send a few.
+#: Number of denials a second that are fetched from all nodes together.
 RATE: Final = 1000
+#: Number of denials that a query may always ask for, even if RATE is used up.
 _LIMIT_MIN: Final = 5
+#: Number of denials that the merged list keeps.
 KEPT: Final = 2000
 
 Message = tuple[PeerName, bytes]
@@ -39,24 +43,25 @@ Message = tuple[PeerName, bytes]
 
 @dataclass(slots=True)
 class _Node:
-    """Another node, for as long as it has one key."""
+    """The state of the exchange with another node. It is discarded when that node's key changes."""
 
     name: str
     contact: Contact
     session: Session | None = None
-    #: The last sequence numbers of its queries and of its responses; lower ones are replays.
+    #: The highest sequence numbers in its queries and in its responses, used to reject replays.
     queried: int = 0
     responded: int = 0
-    #: The number up to which its denials have arrived.
+    #: The number of the last denial that this node has fetched from it, or skipped.
     number: int = 0
     asked_at: float = -math.inf
     waiting_since: float = math.inf
 
 
 class Collector:
-    """One node's side. ``name`` is its Node's, and ``own`` has its denials.
+    """This node's end of the exchange. ``name`` is its Node's name, and ``own`` has its denials.
 
-    The key lasts as long as the process, like the numbers of the denials.
+    Each process generates a new key pair. So other nodes see a new key exactly when the numbering
+    of this node's denials starts again.
     """
 
     def __init__(self, name: str, peer: PeerName, own: FairLog) -> None:
@@ -81,11 +86,14 @@ class Collector:
 
     @property
     def is_published(self) -> bool:
-        """Whether this node's key is on its Node."""
+        """Whether this node's public key is in the annotation of its Node."""
         return self._annotations.get(self._name) == str(self.contact)
 
     def update_nodes(self, annotations: Mapping[str, str | None]) -> None:
-        """Set the annotations of some Nodes by their names: "" for none, None if it is deleted."""
+        """Update the key annotations of some Nodes, by name.
+
+        The value is "" for a Node without the annotation, and None for a deleted Node.
+        """
         for name, text in annotations.items():
             if text == self._annotations.get(name):
                 continue
@@ -121,7 +129,7 @@ class Collector:
         for node in due:
             try:
                 query = self._session(node).seal(Query(self._sequence, node.number, limit))
-            except RemoteProtocolError:  # it will be named as one that does not respond
+            except RemoteProtocolError:  # its key is unusable; it is reported as not responding
                 continue
             messages.append((node.contact.peer, query))
         return messages
@@ -167,7 +175,7 @@ class Collector:
         return node.session
 
     def _merge(self, name: str, denials: Iterable[Denial], after: int, number: int) -> None:
-        """Keep a node's denials after a number; two responses in flight may overlap."""
+        """Add a node's denials with numbers above ``after``, since two responses may overlap."""
         new = [each for each in denials if each.number > after]
         self.merged.omit(max(0, number - after - len(new)))
         for each in new:

@@ -1,4 +1,8 @@
-"""A bounded list of denials in which no tenant displaces another. Sans-IO."""
+"""A bounded list of denied connections that is shared fairly between tenants. Sans-IO.
+
+A *tenant* is usually the namespace of the sender (:func:`weftnet.policy.watch.records.tenant_of`).
+A tenant that causes a flood of denials displaces its own entries, not those of quieter tenants.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +17,9 @@ from weftnet.policy.watch.records import Denial
 
 
 class FairLog:
-    """The last ``capacity`` denials. When it is full, the tenant with the most loses its oldest.
+    """Up to ``capacity`` numbered denials. When full, it evicts the largest tenant's oldest entry.
 
-    Omitted denials use up numbers too, so a reader can tell how many it has missed.
+    A denial that is omitted uses up a number too, so a reader can tell how many it has missed.
     """
 
     def __init__(self, capacity: int) -> None:
@@ -51,7 +55,10 @@ class FairLog:
 
 
 def fair_selection(denials: Iterable[Denial], limit: int) -> list[Denial]:
-    """Return at most ``limit`` denials, of each tenant the first ones, in no order."""
+    """Return at most ``limit`` denials, shared fairly between tenants, in no particular order.
+
+    If a tenant has more denials than its share, its first ones are chosen.
+    """
     tenants: dict[str, list[Denial]] = {}
     for each in denials:
         tenants.setdefault(each.tenant, []).append(each)
@@ -59,7 +66,7 @@ def fair_selection(denials: Iterable[Denial], limit: int) -> list[Denial]:
 
 
 def _share(tenants: Iterable[list[Denial]], limit: int) -> list[Denial]:
-    """Divide ``limit`` by max-min fairness: the small get all, and the others equal shares."""
+    """Select ``limit`` denials by max-min fairness: small tenants get all, others equal shares."""
     waiting = sorted(filter(None, tenants), key=len)
     found: list[Denial] = []
     for served, denials in enumerate(waiting):

@@ -1,4 +1,4 @@
-"""Denied connections as nodes, the HTTP API and the command exchange them. Without I/O."""
+"""The records of denied connections that nodes, the HTTP API and the CLI exchange. Sans-IO."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ _NAMED_MAX: Final = 10
 class Denial(msgspec.Struct, rename="pascal", frozen=True):
     """A denied connection; with ``audited``, one that audit mode has let pass.
 
-    ``number`` counts them since the start, ``time_s`` is since 1970. ``source`` and ``destination``
-    are pods, or "". ``node`` has decided; it is "" in a node's list of its own denials.
+    ``number`` counts the denials since the process started. ``time_s`` is Unix time. ``source`` and
+    ``destination`` are ``namespace/name`` of a pod, or "" if no pod is known. ``node`` is the Node
+    that has denied the connection; it is "" in a node's list of its own denials.
     """
 
     number: int
@@ -55,7 +56,7 @@ class Denial(msgspec.Struct, rename="pascal", frozen=True):
 
     @property
     def tenant(self) -> str:
-        """The account on which the denial is kept; see :func:`tenant_of`."""
+        """The tenant against whose limits this denial counts; see :func:`tenant_of`."""
         return tenant_of(self.source, self.destination)
 
     def text(self) -> str:
@@ -65,7 +66,7 @@ class Denial(msgspec.Struct, rename="pascal", frozen=True):
         return f"{at} {self.service} {' → '.join(self.ends)}: {self.verdict}; {self.reason}{node}"
 
     def involves(self, namespace: str, pod: str) -> bool:
-        """Return whether one end is such a pod. Both are shell patterns; "" stands for any."""
+        """Return whether the pod at either end matches both shell patterns. "" matches anything."""
         if not namespace and not pod:
             return True
         ends = (each.partition("/") for each in (self.source, self.destination) if each)
@@ -80,10 +81,10 @@ def _place(pod: str, address: str) -> str:
 
 
 def tenant_of(source: str, destination: str) -> str:
-    """Return the tenant that has caused a denial between two pods, of which each may be "".
+    """Return the *tenant* against whose limits a denial counts. Each argument is a pod's key or "".
 
-    That is the sender's namespace, so a flood does not use up the share of its target. All senders
-    that are no pods have one share for each namespace that they send to.
+    The tenant is the sender's namespace, so that a flood does not use up the share of its target.
+    Senders that are not pods form one tenant for each namespace that they send to.
     """
     return source.partition("/")[0] if source else f"to {destination.partition('/')[0]}"
 
@@ -106,10 +107,11 @@ _ABSENCES: Final = {
 
 
 class ClusterDenials(msgspec.Struct, rename="pascal", frozen=True):
-    """The denials of all nodes after some number, in the order of their times.
+    """A batch of denials from all nodes, sorted by time.
 
-    ``cursor`` continues after them. ``omitted`` counts those that a limit has kept out. ``nodes``
-    is the number of Nodes, of which ``missing`` names those whose denials do not arrive.
+    A client passes ``cursor`` in its next request to get the later denials. ``omitted`` counts
+    the denials that were left out because of a limit. ``nodes`` is the number of Nodes. ``missing``
+    names the Nodes whose denials do not arrive, each with the reason.
     """
 
     denials: list[Denial]

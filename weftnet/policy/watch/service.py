@@ -1,4 +1,8 @@
-"""The denials of all nodes: the collector on the mesh."""
+"""Serves the denied connections of the whole cluster to ``weft policy watch`` and the web UI.
+
+This module connects the Sans-IO :class:`Collector` to the mesh and to the Node objects. It polls
+the other nodes only while a client keeps requesting denials.
+"""
 
 from __future__ import annotations
 
@@ -26,20 +30,20 @@ log = logging.getLogger(__name__)
 
 #: How long polling goes on after a request; the web UI may pause for 10 s.
 _LINGER_S: Final = 15.0
-#: Longest wait for a denial, after which a client learns at least which nodes are missing.
+#: Maximum wait for a new denial. After it, the client at least learns which nodes are missing.
 _WAIT_S: Final = 2.0
-#: Time for the first responses, so that the earlier denials are shown in order.
+#: How long a client's first request waits for the nodes, so that past denials appear in order.
 _FIRST_S: Final = 0.5
 
 
 class ClusterWatch(UnicastOnly):
-    """The denials of all nodes, which are fetched while somebody asks. ``own`` has this node's."""
+    """Fetches the denials of all nodes while a client asks for them. ``own`` has this node's."""
 
     def __init__(self, mesh: Mesh, nodes: NodeCache, own: FairLog) -> None:
         self._mesh = mesh
         self._nodes = nodes
         self._collector = Collector(nodes.name, mesh.peers.ourself.name, own)
-        #: Tells the cursors of this process from those of an earlier one.
+        #: The prefix of cursors, which distinguishes this process from an earlier one.
         self._epoch = self._collector.contact.key[:4].hex()
         self._is_following = False
         self._watched = Trigger()
@@ -49,7 +53,7 @@ class ClusterWatch(UnicastOnly):
 
     @property
     def key(self) -> str:
-        """The text by which this node's Node has to list its key."""
+        """The annotation that publishes this node's key, and must be written to its Node."""
         return str(self._collector.contact)
 
     async def run(self) -> None:
@@ -63,7 +67,7 @@ class ClusterWatch(UnicastOnly):
                 await anyio.sleep(TICK_S)
 
     async def after(self, cursor: str) -> ClusterDenials:
-        """Return the denials after a cursor, all for an unknown one; wait briefly for new ones."""
+        """Wait briefly for denials after a cursor, and return them. An unknown cursor gets all."""
         self._keep_polling()
         epoch, _, number = cursor.partition("-")
         if epoch != self._epoch or not number.isdecimal():
@@ -75,7 +79,7 @@ class ClusterWatch(UnicastOnly):
         return self.recent(int(number))
 
     def recent(self, after: int | None = None) -> ClusterDenials:
-        """Return the denials that have arrived, or those after a number, and fetch more."""
+        """Return the denials fetched so far, or those numbered above ``after``; keep polling."""
         self._keep_polling()
         collector = self._current()
         found = collector.merged.after(after or 0, KEPT)
@@ -93,7 +97,7 @@ class ClusterWatch(UnicastOnly):
         self._watched.set()
 
     def _current(self) -> Collector:
-        """Return the collector with the present Nodes, which cost nothing until its first use."""
+        """Return the collector. It follows the Nodes only from the first call on, to save work."""
         if not self._is_following:
             self._is_following = True
             self._nodes.follow(self._node_changed)
@@ -106,7 +110,7 @@ class ClusterWatch(UnicastOnly):
     # --- from the mesh (Gossiper) ----------------------------------------------------------------
 
     def on_unicast(self, source: PeerName, data: bytes, _now: float) -> None:
-        """Handle a query or a response. A bad one is dropped, since its relay is not to blame."""
+        """Handle a query or response. Only drop a bad one, as the relaying peer is not to blame."""
         try:
             response = self._current().receive(data)
         except RemoteProtocolError as err:

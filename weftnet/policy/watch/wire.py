@@ -1,13 +1,16 @@
-"""The messages by which a node fetches the denials of another. Sans-IO.
+"""The encrypted messages by which a node fetches the denied connections of another. Sans-IO.
 
-The mesh also has members that are no Nodes, its relays can read what they forward, and any member
-can claim to be any source. So a message is encrypted and authenticated between the keys that two
-nodes have published on their Node objects:
+The mesh is not trusted with these messages. It can have members that are not Nodes of the cluster,
+a relay can read what it forwards, and any member can forge the source of a message. So each node
+publishes a public key on its Node object, and each message is encrypted and authenticated with the
+keys of its sender and its receiver:
 
-    | 1 u8 | sender's public key, 32 | nonce, 24 | crypto_box(sender's public key, body) |
+    | version = 1 (1 byte) | sender's key (32) | nonce (24) | crypto_box(sender's key, body) |
 
-Both directions have the same shared key; the copy in the box keeps a relay from reflecting a
-message. Source of truth: docs/protocol/mesh.md#denials.
+crypto_box uses the same shared key in both directions. The sender's public key is repeated inside
+the box, so that a relay cannot reflect a message back to its sender.
+
+Ref: docs/protocol/mesh.md#denials.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from weftnet.base.names import PeerName
 from weftnet.policy.watch.records import Denial
 
 CHANNEL: Final = "WeftDenials"
-#: Most denials in one response.
+#: Maximum number of denials in one response.
 LIMIT_MAX: Final = 200
 _FORM: Final = b"\1"
 _KEY_LEN: Final = PublicKey.SIZE
@@ -33,7 +36,7 @@ _Number = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Contact(msgspec.Struct, frozen=True):
-    """A node's name in the mesh and its public key; as text, the annotation of its Node."""
+    """A node's peer name and public key. Their text form is the annotation on its Node."""
 
     peer: PeerName
     key: bytes
@@ -53,7 +56,10 @@ class Contact(msgspec.Struct, frozen=True):
 
 
 class Query(msgspec.Struct, frozen=True, tag=1):
-    """A request for at most ``limit`` denials after a number. ``sequence`` grows with each."""
+    """A request for up to ``limit`` denials numbered above ``after``.
+
+    ``sequence`` increases from one query to the next, so that replays can be rejected.
+    """
 
     sequence: _Number
     after: _Number
@@ -61,7 +67,7 @@ class Query(msgspec.Struct, frozen=True, tag=1):
 
 
 class Response(msgspec.Struct, frozen=True, tag=2):
-    """The response to the query ``sequence``. ``number`` is the ``after`` for the next one."""
+    """The response to the query ``sequence``. The next query passes ``number`` as its ``after``."""
 
     sequence: _Number
     number: _Number
@@ -105,7 +111,7 @@ class Session:
         return _FORM + self._ours + self._box.encrypt(self._ours + msgspec.msgpack.encode(body))
 
     def open(self, message: bytes) -> Query | Response:
-        """Return the body of a message of the other node. Raises RemoteProtocolError."""
+        """Decrypt a message from the other node and return its body. Raises RemoteProtocolError."""
         if len(message) > _MESSAGE_LEN_MAX:
             raise RemoteProtocolError("message about denials: too long")
         try:
