@@ -58,7 +58,7 @@
 #define WN_EVENTS 64u
 #define WN_SLOTS 64u         /* number of send slots */
 #define WN_DGRAMS 64u        /* number of receive slots */
-#define WN_DGRAM_SLOT 65728u /* bytes of a slot: 64 KiB plus three cache lines, against cache aliasing */
+#define WN_DGRAM_SLOT 65728u /* slot size: 64 KiB plus three cache lines, to avoid cache aliasing */
 #define WN_BUFFERS 16u       /* see wn_batch.buffers */
 #define WN_CAPTURE_BUDGET (1024u * 1024u)
 #define WN_SEGMENTS_MAX 1500u       /* maximum number of segments of one super-frame */

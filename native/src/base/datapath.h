@@ -110,6 +110,7 @@ typedef struct wn_streams {
     uint32_t last_number;
 } wn_streams;
 
+/* The state for exchanging datagrams with one peer, over a connection or a direct path. */
 typedef struct wn_forwarder {
     uint16_t in_use;
     uint16_t peer;

@@ -249,9 +249,9 @@ static int send_gso(const unit *u)
     int how = handle_too_long(u, longest);
     if (how == DROP_TOO_BIG)
         return drop(u, u->flooded ? WN_C_DROP_TOO_BIG_FLOODED : WN_C_DROP_TOO_BIG);
+    /* TCP segments can be made shorter, but UDP datagrams must keep their length. */
     if (max_len > plan.header_len)
-        wn_segments_limit(&plan,
-                          max_len - plan.header_len); /* shortens TCP segments; UDP datagrams keep their length */
+        wn_segments_limit(&plan, max_len - plan.header_len);
     if (plan.header_len + plan.gso_size <= max_len)
         return send_segments(u, &plan, channel(u));
     return how == IN_FRAGMENTS ? fragment_segments(u, &plan, longest) : send_segments(u, &plan, 0);

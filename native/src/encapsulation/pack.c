@@ -17,6 +17,7 @@
  * first frame of a datagram only when the last frame has arrived. */
 #define STREAM_AGGREGATE_BYTES 8192u
 
+/* Return true if the batch has room for `recs` more records, `hdr_bytes` bytes of headers, and one more send slot. */
 bool wn_pack_has_room(const wn_batch *batch, uint32_t recs, uint32_t hdr_bytes)
 {
     return batch->n_recs + recs <= WN_RECS && batch->hdr_used + hdr_bytes <= WN_HDR_BYTES &&
@@ -34,6 +35,7 @@ uint8_t *wn_pack_header(wn_batch *batch, uint32_t len)
     return at;
 }
 
+/* Return the neighbour's latest send slot if that is for the channel `df`. Otherwise begin a new slot. */
 wn_slot *wn_pack_slot(wn_batch *batch, uint16_t forwarder, uint8_t df)
 {
     for (uint32_t i = batch->n_slots; i-- > 0;)

@@ -7,6 +7,8 @@
  *   cost    the length of a frame, plus a fixed amount for each frame
  *   link    the TCP stream or the per-peer sockets of one neighbour; it can be throttled (workers/send_limits.c)
  *
+ * A link in this sense is unrelated to the wn_link of echoes/.
+ *
  * A flow is sparse, light or bulk, depending on how much of its fair share it uses; see queues.c.
  */
 #ifndef WN_QUEUES_H

@@ -33,8 +33,7 @@ static uint64_t mix(uint64_t hash, uint64_t word)
 
 static uint32_t finish(uint64_t hash) { return (uint32_t)mix(hash, 0); }
 
-/* Describe the fragment in a frame. For IPv6, assume that the fragment header is the last extension
- * header, as usual. */
+/* Describe the fragment in a frame. Assume that an IPv6 fragment header is the last extension header, as usual. */
 static wn_fragment fragment_of(const uint8_t *ip, const uint8_t *l4, const wn_view *view, uint64_t hash)
 {
     const bool is_ip4 = view->ip_version == 4;

@@ -29,8 +29,9 @@
 #define SHORT_LEN 512u
 /* For this long after shedding, IP datagrams may lack fragments. Shedding starts and stops many times a second. */
 #define GAPS_AFTER_SHEDDING_NS 1000000000u
-/* After this number of frames without an empty port, IP datagrams may lack fragments. A TAP queues 1,000 frames, so
- * that many are read before the gap that an overflow leaves. The datagram with the gap begins a little earlier. */
+/* Once this many frames have been read from a port that never became empty, IP datagrams may lack fragments. A TAP
+ * queues 1,000 frames, so that many are read before the gap that an overflow leaves. The limit is lower, because the
+ * datagram with the gap begins a little earlier. */
 #define GAPS_AFTER_FRAMES 900u
 
 static uint32_t seconds(uint64_t now_ns) { return (uint32_t)(now_ns / 1000000000u); }

@@ -166,6 +166,8 @@ static void fail_source(wn_workers *workers, wn_source *source, int err)
     eventfd_write(workers->events.fd, 1);
 }
 
+/* Queue the runs of a read, and those of later reads that have waited for it. If an earlier read is still being
+ * processed, keep the runs pending instead. */
 static void queue_in_order(wn_workers *workers, wn_source *source, uint32_t ticket, wn_run *runs, uint64_t now_ns)
 {
     source->pending[ticket % WN_TICKETS] = runs;
