@@ -5,8 +5,9 @@ and tables, :mod:`weftnet.native.sockets` the sleeve port.
 ``native/include/weft_native.h`` and ``weft_datapath.h`` describe each call, its result,
 and the ownership of its memory.
 
-``native/src`` has the layout of a batch and of the datapath, and these directories:
+``native/src`` has these directories:
 
+- ``base``: defines the layout of a batch and of the datapath; start with ``batch.h``
 - ``packets``: reads and builds frames, IP packets and sleeve datagrams
 - ``tables``: maps MAC addresses to peers, and peers to next hops; searches conntrack dumps
 - ``floods``: finds the hosts that need an ARP request or a multicast packet
@@ -14,6 +15,9 @@ and the ownership of its memory.
 - ``crypto``: seals and opens datagrams
 - ``io``: reads and writes at the bridge port and at the UDP sockets
 - ``fast_path``: loads and feeds the BPF programs that forward frames in the kernel
+- ``echoes``: detects silent and lossy links by echo requests
+- ``queues``: queues frames by flow, with FQ-CoDel
+- ``workers``: runs the threads that forward frames without Python
 """
 
 from __future__ import annotations
