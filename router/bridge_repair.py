@@ -9,10 +9,7 @@ pipelines.
 
 from __future__ import annotations
 
-import errno
 import logging
-import os
-import socket
 from collections.abc import Callable
 from typing import Final
 
@@ -21,8 +18,7 @@ import anyio.from_thread
 
 from weftnet.base.errors import PlatformError
 from weftnet.base.log import kv
-from weftnet.base.readiness import wait_readable
-from weftnet.base.reconciler import Reconciler, keep_running
+from weftnet.base.reconciler import Reconciler
 from weftnet.base.threads import run_in_thread
 from weftnet.capture.bridge import (
     BridgeLayout,
@@ -37,7 +33,7 @@ from weftnet.capture.renamed import restore_name
 from weftnet.capture.tap import open_tap
 from weftnet.linux import socket_filter, uapi
 from weftnet.linux.devices import PACKET_END, PORT, index_of
-from weftnet.linux.event_socket import TYPE_AT, WITHOUT_PORTS, EventSocket
+from weftnet.linux.event_socket import TYPE_AT, WITHOUT_PORTS, watch_rtnetlink
 from weftnet.router.pipeline.stages import PortRef
 
 log = logging.getLogger(__name__)
@@ -133,18 +129,10 @@ class BridgeRepair:
     async def run(self) -> None:
         """Watch and repair until cancelled."""
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(keep_running, "watch its bridge", self._listen)
-            await self._checks.run()
-
-    async def _listen(self) -> None:
-        with EventSocket(socket.NETLINK_ROUTE, _GROUPS, program=_FILTER) as links:
-            self.request_check()  # A change before the socket was bound has caused no event.
-            while True:
-                await wait_readable(links.fileno())
-                _, lost = links.take()
-                if lost:  # The check below also covers the lost events.
-                    log.debug("link events lost", extra=kv(err=os.strerror(errno.ENOBUFS)))
-                self.request_check()
+            tasks.start_soon(self._checks.run)
+            await watch_rtnetlink(
+                "watch its bridge", _GROUPS, self.request_check, pause_s=0, program=_FILTER
+            )
 
     async def _repair(self) -> None:
         changed = await run_in_thread(self._repair_blocking)

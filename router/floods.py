@@ -30,6 +30,7 @@ import anyio
 import msgspec
 
 from weftnet.base.errors import RemoteProtocolError
+from weftnet.base.ip import checksum
 from weftnet.base.log import kv
 from weftnet.contract.floods import GROUPS_MAX
 from weftnet.contract.ipc import AddressesClaimed, FloodSettings, FloodUpdate, Listeners, ToControl
@@ -53,13 +54,8 @@ _LEARNING: Final = Listeners(None, "the router is asking its containers")
 log = logging.getLogger(__name__)
 
 
-def _checksum(data: bytes) -> bytes:
-    # modulo 0xffff, a number is the ones' complement sum of its 16-bit words
-    return (-int.from_bytes(data) % 0xFFFF).to_bytes(2)
-
-
 def _with_checksum(data: bytes, at: int, pseudo_header: bytes = b"") -> bytes:
-    return data[:at] + _checksum(pseudo_header + data) + data[at + 2 :]
+    return data[:at] + checksum(pseudo_header + data).to_bytes(2) + data[at + 2 :]
 
 
 def igmp_query() -> bytes:

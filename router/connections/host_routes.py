@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 from weftnet.base.ip import RECURSIVE_ROUTE
-from weftnet.linux.event_socket import watch_route_events
+from weftnet.linux.event_socket import route_events
 from weftnet.linux.routes import ADDRESS_GROUP, ROUTING_GROUPS
 from weftnet.router.connections.connections import SleeveConnections
 from weftnet.router.direct_paths.paths import DirectPaths
@@ -44,4 +44,5 @@ async def watch_routes(
             if table.is_recursive(entry.path.remote[0], entry.source):
                 paths.abort(name, RECURSIVE_ROUTE)
 
-    await watch_route_events(ADDRESS_GROUP | ROUTING_GROUPS, check, _INTERVAL_S)
+    with route_events(ADDRESS_GROUP | ROUTING_GROUPS) as events:
+        await events.watch(check, interval_s=_INTERVAL_S)

@@ -18,6 +18,7 @@ import errno
 import logging
 import socket
 from collections.abc import Callable, Set
+from functools import partial
 from typing import Final
 
 import anyio
@@ -118,8 +119,4 @@ async def _watch_ipsec(on_hint: OnHint) -> None:
         log.debug("IPsec not watched", extra=kv(err=str(err)))
         return
     with events:
-        while True:
-            await wait_readable(events.fileno())
-            events.take(length=1)  # Read only one byte, since an XFRM event may contain a key.
-            on_hint(frozenset())
-            await anyio.sleep(_PAUSE_S)
+        await events.watch(partial(on_hint, frozenset()), pause_s=_PAUSE_S)

@@ -35,13 +35,14 @@ from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.verify import guard_port, is_as_desired, repair_host_end
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.linux import link_requests as req
+from weftnet.linux import uapi
 from weftnet.linux.devices import index_of
 from weftnet.linux.event_socket import EventSocket
 from weftnet.linux.interface_names import HOST_PREFIX, Alias
 from weftnet.linux.link_events import is_deletion
 from weftnet.linux.links import Link, read_link
 from weftnet.linux.netlink import split
-from weftnet.linux.rtnetlink import DELLINK, NEWLINK, RouteSocket
+from weftnet.linux.rtnetlink import RouteSocket
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +52,6 @@ OFTEN: Final = 5
 _PERIOD_S: Final = 60.0
 #: Shortest time between two repairs of such a port.
 _REST_S: Final = 5.0
-_LINK_GROUP: Final = 0x1
 #: Enough for notifications about some thousand links at once.
 _BUFFER_LEN: Final = 8 << 20
 #: Time between two checks of all ports.
@@ -140,7 +140,7 @@ class PortEvents(EventSocket):
 
     def __init__(self) -> None:
         try:
-            super().__init__(socket.NETLINK_ROUTE, _LINK_GROUP, buffer_bytes=_BUFFER_LEN)
+            super().__init__(socket.NETLINK_ROUTE, uapi.RTMGRP_LINK, buffer_bytes=_BUFFER_LEN)
         except OSError as err:
             raise _watch_error(err) from err
 
@@ -159,7 +159,7 @@ class PortEvents(EventSocket):
             PortEvent(read_link(message), is_deletion(message))
             for datagram in datagrams
             for kind, _, _, message in split(datagram)
-            if kind in (NEWLINK, DELLINK)
+            if kind in (uapi.RTM_NEWLINK, uapi.RTM_DELLINK)
         )
         return [each for each in events if _is_port(each.link) or each.link.alias]
 

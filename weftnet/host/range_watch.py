@@ -8,20 +8,19 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from functools import partial
 from itertools import islice, product
 from typing import Final
 
 import anyio
 
 from weftnet.base.ip import Network
-from weftnet.base.reconciler import Reconciler, keep_running
+from weftnet.base.reconciler import Reconciler
 from weftnet.base.threads import run_in_thread
 from weftnet.contract.networks import NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.overlap import HostRoute, host_routes, is_allowed, without_gateways
 from weftnet.host.route_checks import bridge_subnets, diversion
-from weftnet.linux.event_socket import watch_route_events
+from weftnet.linux.event_socket import watch_rtnetlink
 from weftnet.linux.routes import ROUTE_AND_RULE_GROUPS
 
 #: The kernel reports no event for the routes of a device that goes down.
@@ -63,11 +62,10 @@ class RangeWatch:
 
     async def run(self) -> None:
         """Check the routes after each change, until cancelled."""
-        checks = self._checks
-        watch = partial(watch_route_events, ROUTE_AND_RULE_GROUPS, checks.request, _INTERVAL_S)
+        name, request = "watch the host's routes", self._checks.request
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(keep_running, "watch the host's routes", watch)
-            await checks.run()
+            tasks.start_soon(self._checks.run)
+            await watch_rtnetlink(name, ROUTE_AND_RULE_GROUPS, request, interval_s=_INTERVAL_S)
 
     async def _check(self) -> None:
         await anyio.sleep(_PAUSE_FACTOR * await run_in_thread(self.check))

@@ -26,7 +26,7 @@ from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import ConfigError, NftError, PlatformError
 from weftnet.base.ip import Family, Interface, Network
 from weftnet.base.log import kv
-from weftnet.base.reconciler import Reconciler, keep_running
+from weftnet.base.reconciler import Reconciler
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
 from weftnet.base.user_namespace import in_user_namespace
@@ -54,7 +54,8 @@ from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Allocation
 from weftnet.linux.devices import PORT
-from weftnet.linux.link_events import LinkEvents
+from weftnet.linux.event_socket import watch_rtnetlink
+from weftnet.linux.link_events import link_groups
 from weftnet.linux.packet_filter import nft, nft_parts
 from weftnet.linux.packet_filter.nft_parts import Part
 from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_HTTP_PORT, DEFAULT_PORT
@@ -252,7 +253,7 @@ class HostService:
             tasks.start_soon(self._advertisements.run)
             await tasks.start(self._lans.run)
             await tasks.start(self.addresses.run)
-            tasks.start_soon(keep_running, "watch the host's links", self._watch_links)
+            tasks.start_soon(self._watch_links)
             tasks.start_soon(partial(self._bridge_check.run, at_once=True))
             task_status.started()
 
@@ -580,12 +581,13 @@ class HostService:
         return {each: str(each.ip) not in plain for each in present}
 
     async def _watch_links(self) -> None:
-        with LinkEvents(ipv6=self.settings.plan.prefix is not None) as links:
-            while True:
-                self._has_new_links = True
-                self._bridge_check.request()
-                await anyio.sleep(_DEBOUNCE_S)
-                await links.wait()
+        def request_check() -> None:
+            self._has_new_links = True
+            self._bridge_check.request()
+
+        name = "watch the host's links"
+        groups = link_groups(ipv6=self.settings.plan.prefix is not None)
+        await watch_rtnetlink(name, groups, request_check, pause_s=_DEBOUNCE_S, program=())
 
     async def _check_bridge(self) -> None:
         """Repair the bridge. Its addresses and ports are kept even if a setting is refused."""

@@ -14,7 +14,6 @@ from weftnet.linux.event_socket import EventSocket
 from weftnet.linux.links import read_link
 from weftnet.linux.netlink import split
 
-_GROUPS: Final = uapi.RTMGRP_LINK | uapi.RTMGRP_IPV4_IFADDR
 _TYPE_AND_FAMILY: Final = struct.Struct("=4xH10xB")
 
 
@@ -32,18 +31,19 @@ class LinkChange(msgspec.Struct, frozen=True):
     gone: bool
 
 
-class LinkEvents(EventSocket):
-    """A socket for notifications about links and their IPv4 addresses.
+def link_groups(*, ipv6: bool) -> int:
+    """Return the mask of the rtnetlink groups for links and their addresses.
 
-    Those about IPv6 addresses come only with ``ipv6``: each router advertisement causes one.
+    The group for IPv6 addresses is optional, because every router advertisement causes an event.
     """
+    return uapi.RTMGRP_LINK | uapi.RTMGRP_IPV4_IFADDR | (uapi.RTMGRP_IPV6_IFADDR if ipv6 else 0)
+
+
+class LinkEvents(EventSocket):
+    """A socket for the notifications of :func:`link_groups`, without a socket filter."""
 
     def __init__(self, *, ipv6: bool = False) -> None:
-        super().__init__(socket.NETLINK_ROUTE, _GROUPS | (uapi.RTMGRP_IPV6_IFADDR if ipv6 else 0))
-
-    async def wait(self) -> None:
-        """Wait until something has changed. A burst of changes ends one call only."""
-        await self.receive()
+        super().__init__(socket.NETLINK_ROUTE, link_groups(ipv6=ipv6))
 
     def read(self) -> list[bytes] | None:
         """Return the notifications that have arrived, for :func:`changes`, without waiting.

@@ -24,7 +24,6 @@ from weftnet.linux import uapi
 
 T = TypeVar("T")
 
-NEWLINK, DELLINK = uapi.RTM_NEWLINK, uapi.RTM_DELLINK
 
 _LISTS: Final = (
     uapi.RTM_GETLINK,

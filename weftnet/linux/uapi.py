@@ -668,6 +668,7 @@ TCP_LISTEN = 10
 SIOCGIFINDEX = 0x8933
 
 # <linux/in.h>
+IP_PKTINFO = 8
 IP_MTU = 14
 
 # <linux/in6.h>

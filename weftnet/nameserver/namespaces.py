@@ -281,7 +281,7 @@ class NamespaceServers:
         served: list[str] = []
         with netns.run(partial(LinkEvents, ipv6=True)) as events:
             async with anyio.create_task_group() as tasks, contextlib.AsyncExitStack() as server:
-                tasks.start_soon(_relay, events, space.changed)
+                tasks.start_soon(partial(events.watch, space.changed.set, pause_s=_PAUSE_S))
                 while await space.changed.wait():
                     gateways, has_outbound = await run_in_thread(
                         lambda: (_gateways(netns, bridge), netns.run(_has_default_route))
@@ -342,13 +342,6 @@ async def _serving(
 
 def _reason(error: BaseException) -> str:
     return _reason(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else str(error)
-
-
-async def _relay(events: LinkEvents, changed: Trigger) -> None:
-    while True:
-        await events.wait()
-        changed.set()
-        await anyio.sleep(_PAUSE_S)
 
 
 def _has_default_route() -> bool:

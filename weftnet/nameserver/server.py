@@ -20,6 +20,7 @@ from anyio.abc import SocketStream, TaskGroup
 from weftnet.base.ip import Family
 from weftnet.base.readiness import Readiness
 from weftnet.base.signals import Signal
+from weftnet.linux import uapi
 from weftnet.nameserver.responder import Responder, error_response, is_query
 from weftnet.nameserver.tcp import MessageStream
 
@@ -35,7 +36,7 @@ QUERIES_MAX: Final = 128
 #: The addresses that stand for all of their family, each with the socket option that reports to
 #: which one a datagram was sent.
 ANYWHERE: Final = {
-    "0.0.0.0": (socket.IPPROTO_IP, 8),  # IP_PKTINFO
+    "0.0.0.0": (socket.IPPROTO_IP, uapi.IP_PKTINFO),
     "::": (socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO),
 }
 #: The place of the interface's index in in_pktinfo and in6_pktinfo, by the level of the option.

@@ -201,7 +201,7 @@ class NameService:
                 for name, task in (
                     ("watch other DNS servers", partial(listeners.watch_others, notify)),
                     ("gossip DNS records", self._gossip_updates),
-                    ("watch links for DNS", partial(self._watch_links, links)),
+                    ("watch links for DNS", partial(links.watch, notify, pause_s=DEBOUNCE_S)),
                 ):
                     tasks.start_soon(keep_running, name, task)
                 tasks.start_soon(self._forwarder.run)
@@ -452,12 +452,6 @@ class NameService:
         ]
         own = {*self._on_bridges[0], *self._on_networks}
         await self._listeners.sync(self._settings.listen or default, own, tasks)
-
-    async def _watch_links(self, links: LinkEvents) -> None:
-        while True:
-            await links.wait()
-            self.reconcile_soon()
-            await anyio.sleep(DEBOUNCE_S)
 
     async def _gossip_updates(self) -> None:
         """Gossip the changes in batches."""

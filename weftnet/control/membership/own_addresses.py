@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from contextlib import suppress
 from typing import Final
 
@@ -10,9 +9,9 @@ import anyio
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Family, pack
-from weftnet.base.reconciler import Reconciler, keep_running
+from weftnet.base.reconciler import Reconciler
 from weftnet.base.threads import run_in_thread
-from weftnet.linux.event_socket import EventSocket
+from weftnet.linux.event_socket import watch_rtnetlink
 from weftnet.linux.routes import ADDRESS_GROUP
 from weftnet.linux.underlay import ADDRESSES_MAX, fit_addresses, underlay_addresses
 from weftnet.mesh.node import MeshNode
@@ -74,12 +73,7 @@ class OwnAddresses:
         if self._node.host:
             return
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(keep_running, "watch the host's addresses", self._watch)
-            await self._updates.run()
-
-    async def _watch(self) -> None:
-        with EventSocket(socket.NETLINK_ROUTE, ADDRESS_GROUP) as events:
-            while True:
-                self._updates.request()  # at first for changes before the socket was open
-                await anyio.sleep(_PAUSE_S)
-                await events.receive()
+            tasks.start_soon(self._updates.run)
+            await watch_rtnetlink(
+                "watch the host's addresses", ADDRESS_GROUP, self._updates.request, pause_s=_PAUSE_S
+            )

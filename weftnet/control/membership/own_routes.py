@@ -13,11 +13,9 @@ import errno
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
-from weftnet.base.reconciler import keep_running
-from weftnet.linux.event_socket import watch_route_events
+from weftnet.linux.event_socket import watch_rtnetlink
 from weftnet.linux.routes import ADDRESS_GROUP, ROUTING_GROUPS, Path, find_route
 from weftnet.mesh import events
 from weftnet.mesh.endpoints import host_of
@@ -50,8 +48,8 @@ class OwnRoutes:
 
     async def run(self) -> None:
         """Follow the host's routes until cancelled."""
-        watch = partial(watch_route_events, ADDRESS_GROUP | ROUTING_GROUPS, self.check, _INTERVAL_S)
-        await keep_running("adapt its connections to the host's routes", watch)
+        name, groups = "adapt its connections to the host's routes", ADDRESS_GROUP | ROUTING_GROUPS
+        await watch_rtnetlink(name, groups, self.check, interval_s=_INTERVAL_S)
 
     def handle_mesh_event(self, event: events.Event) -> None:
         """Handle an event of the mesh."""
