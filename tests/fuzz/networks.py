@@ -8,7 +8,8 @@ from ipaddress import IPv6Network
 from tests.sim.mesh.net import Net, name_of
 from tests.sim.mesh.networks import Node, endpoint
 from weftnet.base.errors import ConfigError
-from weftnet.networks.wire import Message, Record
+from weftnet.mesh.gossip.replication import Message
+from weftnet.networks.wire import CODEC
 
 _SUBNET = "10.40.0.0/24"
 
@@ -17,8 +18,8 @@ def networks(data: bytes) -> None:
     """Give a node a record or a message; it goes on to isolate its own network."""
     node = Node(Net(), 1)
     node.acquire("front", _SUBNET)
-    if (record := Record.decode(data)) is not None:
-        assert Record.decode(record.encode()) == record
+    if (record := CODEC.decode_record(data)) is not None:
+        assert CODEC.decode_record(record.encode()) == record
         node.core.table.merge(record)
     node.core.replication.on_broadcast(name_of(2), data, node.net.now)
     node.core.replication.on_unicast(node.name, data, node.net.now)

@@ -16,10 +16,12 @@ from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.service import IpamService
+from weftnet.mesh.gossip.replication import Message
+from weftnet.mesh.gossip.table import Record
 from weftnet.networks.closed import ClosedAddresses
 from weftnet.networks.service import NetworkService, Node
 from weftnet.networks.store import NetworkStore
-from weftnet.networks.wire import Claim, Kind, Message, Record, Settings, Usage, encode_value
+from weftnet.networks.wire import Claim, Kind, Settings, Usage, encode_value
 from weftnet.state.store import StateStore
 
 pytestmark = pytest.mark.anyio
@@ -39,7 +41,8 @@ def load(state, universe="10.32.0.0/24") -> tuple[NetworkService, IpamService]:
     name = mesh.options.name
     options = AllocatorOptions(name=name, nick="host1", uid=1, universe=Cidr.parse(universe))
     ipam = IpamService(options, IpamStore(state), plan=AddressPlan())
-    return NetworkService(name, ipam, Node(mesh, ipam, NetworkStore(state))), ipam
+    node = Node(mesh, ipam, NetworkStore(state), has_path=lambda _: False)
+    return NetworkService(name, ipam, node), ipam
 
 
 @asynccontextmanager

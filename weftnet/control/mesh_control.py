@@ -269,11 +269,12 @@ class MeshControl(Control):
             return None
         allowed = parse_allowed(options.allow_overlap or ())
         check = partial(check_subnet, bridge=options.bridge, allowed=allowed)
-        networks = NetworkService(node.options.name, ipam, Node(node, ipam, stored, check))
+        networks = NetworkService(
+            node.options.name, ipam, Node(node, ipam, stored, keeper.reaches, check)
+        )
         signals.started.connect(networks.mesh_started)
         signals.topology_changed.connect(lambda _: networks.peers_changed())
         signals.peer_timed_out.connect(networks.peer_timed_out)
-        networks.keep_endpoints_of(keeper.reaches)
         self._add_task(Stage.ADDRESSES, Part(networks.run, stop=networks.stop))
         return networks
 

@@ -14,6 +14,7 @@ Source of truth: docs/protocol/networks.md.
 from __future__ import annotations
 
 import enum
+import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
@@ -21,32 +22,37 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
+from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
+from weftnet.contract.features import Feature
 from weftnet.contract.networks import Endpoint, NamedNetwork, NetworkRequest
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.idents import NETWORK_IDENT, exposed_bridge
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.store import Allocation, Entry
+from weftnet.mesh.gossip.replication import Replication
+from weftnet.mesh.gossip.table import Record, Table
 from weftnet.mesh.interface import Mesh
 from weftnet.networks.admission import admit
 from weftnet.networks.catalogue import Catalogue
 from weftnet.networks.endpoints import Endpoints
-from weftnet.networks.replication import Replication
 from weftnet.networks.subnets import Space, choose, owned_by, subnet_of
-from weftnet.networks.table import Table
 from weftnet.networks.wire import (
+    CHANNEL,
+    CODEC,
     LIST_MAX,
     NAME_LEN_MAX,
     Claim,
     Kind,
-    Record,
     Settings,
     Usage,
     Value,
     printable,
 )
+
+log = logging.getLogger(__name__)
 
 
 class OwnClaim(msgspec.Struct, frozen=True):
@@ -64,7 +70,7 @@ class Stored(msgspec.Struct, frozen=True):
     """What a node keeps across a restart. ``earlier`` has the nicknames of earlier nodes."""
 
     own_claims: list[OwnClaim] = []
-    records: list[Record] = []
+    records: list[Record[Value]] = []
     earlier: dict[PeerName, str] = {}
 
 
@@ -214,6 +220,7 @@ class NetworkCore:
         stored: Stored,
         clock: Callable[[], float],
         wake: Callable[[], None],
+        has_path: Callable[[PeerName], bool],
     ) -> None:
         self.name = mesh.options.name
         self.changed = Signal[[]]()
@@ -240,9 +247,19 @@ class NetworkCore:
         self._is_leaving = False
         self._needs_ranking = self._needs_usages = True
         self._stale_subnets: set[Cidr] = set()
-        self.table = Table(self.name, clock, self._record_changed)
+        self.table = Table(
+            self.name, CODEC, clock=clock, on_change=self._record_changed, on_limit=_log_limit
+        )
         self.table.load(stored.records)
-        self.replication = Replication(mesh, self.table, wake)
+        self.replication = Replication(
+            mesh,
+            self.table,
+            channel=CHANNEL,
+            feature=Feature.NETWORKS,
+            has_path=has_path,
+            wake=wake,
+        )
+        mesh.offer(Feature.CUSTOM_SUBNETS)
         valid = (each for each in stored.own_claims if self.catalogue.is_valid(each.claim))
         self._set_claims({each.claim.key: each for each in valid})
 
@@ -332,7 +349,7 @@ class NetworkCore:
         peers.survey()
         inside = filter(self.catalogue.space.is_own, usages)
         unnamed = [one for one in inside if any(each.unnamed for each in usages[one].values())]
-        earlier = set(map(int, (*peers.earlier, *peers.unknown)))
+        earlier = set(map(int, (*peers.unaware, *peers.unknown)))
         # a host that has just failed stays in the topology for a minute, but not in these routes
         reachable = set(map(int, (self.name, *self._mesh.routes.frame_routes())))
         if is_slot:  # the same on both sides of a partition, so that the ring keeps them apart
@@ -412,7 +429,7 @@ class NetworkCore:
     def _delete_hosts(self, hosts: set[PeerName]) -> None:
         for host in sorted(hosts):
             for record in self.table.of(host):
-                if record.is_durable:
+                if CODEC.is_durable(record):
                     self.table.delete(record)
 
     # --- peers -----------------------------------------------------------------------------------
@@ -438,7 +455,7 @@ class NetworkCore:
             if peer not in peers.capable and int(peer) in self._owners
         }
         earlier |= {
-            each.name: each.nick for each in map(self._mesh.peers.get, peers.earlier) if each
+            each.name: each.nick for each in map(self._mesh.peers.get, peers.unaware) if each
         }
         if earlier != self.earlier:
             self.earlier = earlier
@@ -491,7 +508,7 @@ class NetworkCore:
     def _announce(self, kind: Kind, values: Mapping[str, Value]) -> None:
         self.table.announce(kind, {} if self._is_leaving else values)
 
-    def _record_changed(self, before: Record | None, record: Record) -> None:
+    def _record_changed(self, before: Record[Value] | None, record: Record[Value]) -> None:
         if record.origin != self.name and record.kind == Kind.ENDPOINT:
             endpoint = record.value if isinstance(record.value, Endpoint) else None
             self._endpoints.put(record.origin, record.key, endpoint)
@@ -510,3 +527,7 @@ class NetworkCore:
                     # the text of a conflict names the hosts
                     is_needed = host == self.name or bool(self.catalogue.lost_to)
                     self._needs_ranking = is_needed or self.catalogue.standing(each) != standing
+
+
+def _log_limit(origin: PeerName) -> None:
+    log.warning("networks or endpoints exceed the limits; some are ignored", extra=kv(peer=origin))

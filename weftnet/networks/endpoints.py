@@ -12,8 +12,8 @@ import msgspec
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
 from weftnet.contract.networks import Endpoint
-from weftnet.networks.table import Table
-from weftnet.networks.wire import Kind, printable
+from weftnet.mesh.gossip.table import Table
+from weftnet.networks.wire import Kind, Value, printable
 
 
 class EndpointChange(msgspec.Struct, frozen=True):
@@ -43,7 +43,7 @@ class Endpoints:
         self._unpublished.setdefault(host, {})[key] = endpoint
 
     def announce(
-        self, table: Table, endpoints: Iterable[Endpoint], containers: Collection[str] | None
+        self, table: Table[Value], endpoints: Iterable[Endpoint], containers: Collection[str] | None
     ) -> None:
         """Replace this host's endpoints of some containers, or of all, and publish the change."""
         known = self._by_key.get(self._ourself, {})

@@ -55,6 +55,8 @@ class Node(NamedTuple):
     mesh: Mesh
     ipam: IpamService
     store: NetworkStore
+    #: Returns whether frames still reach a peer that has left the mesh. Its endpoints then stay.
+    has_path: Callable[[PeerName], bool]
     check_routes: CheckRoutes | None = None
 
 
@@ -84,7 +86,10 @@ class NetworkService:
         #: The owner of each token of the ring.
         self._tokens: dict[int, int] = {}
         space = Space(cidr_of(addresses.universe), cidr_of(addresses.default_subnet))
-        core = self._core = NetworkCore(self._mesh, space, stored, time.time, self._work.set)
+        has_path = (lambda _: False) if node is None else node.has_path
+        core = self._core = NetworkCore(
+            self._mesh, space, stored, time.time, self._work.set, has_path
+        )
         for each in stored.own_claims:
             if not core.catalogue.is_valid(each.claim):
                 reason = "its subnet is outside the address range, or contains the default subnet"
@@ -182,7 +187,7 @@ class NetworkService:
     def earlier_peers(self) -> frozenset[PeerName]:
         """Return the peers that know no networks: nodes of earlier releases, and Weave Net's."""
         self._core.replication.survey()
-        return frozenset((*self._core.replication.earlier, *self._core.earlier))
+        return frozenset((*self._core.replication.unaware, *self._core.earlier))
 
     async def may_be_of_earlier_nodes(
         self, name: str, timeout_s: float, *, needs_ring: bool
@@ -213,7 +218,7 @@ class NetworkService:
         """List conflicts of networks and of names, and the nodes that lack a feature."""
         core, mesh = self._core, self._mesh
         core.refresh()
-        peers = (*core.replication.capable, *core.replication.earlier)
+        peers = (*core.replication.capable, *core.replication.unaware)
         return [
             *status.warnings(core.catalogue, core.earlier),
             *status.unfiltered(core.catalogue, mesh),
@@ -253,10 +258,6 @@ class NetworkService:
     def peer_timed_out(self, peer: PeerName) -> None:
         """Handle a peer whose connection has timed out."""
         self._core.replication.peer_timed_out(peer)
-
-    def keep_endpoints_of(self, has_path: Callable[[PeerName], bool]) -> None:
-        """Keep the endpoints of a peer that has left the mesh while frames still reach it."""
-        self._core.replication.has_path = has_path
 
     def mesh_started(self) -> None:
         """Note that the mesh has its peers to dial."""

@@ -23,8 +23,9 @@ from weftnet.base.files import replace_file
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr
+from weftnet.mesh.gossip.table import Record
 from weftnet.networks.core import Changes, OwnClaim, Stored
-from weftnet.networks.wire import Record
+from weftnet.networks.wire import CODEC, Value
 from weftnet.state.store import SET_SETTING, StateStore
 from weftnet.state.table import Table, json_table
 
@@ -75,7 +76,7 @@ class NetworkStore:
     def load(self) -> Stored:
         """Read everything. What peers can send again is left out if it is damaged."""
         stored = Stored(self.own_claims())
-        stored.records.extend(each for each in self._records.load().values() if each.is_durable)
+        stored.records.extend(filter(CODEC.is_durable, self._records.load().values()))
         with suppress(ValueError, msgspec.DecodeError):
             nicks = msgspec.json.decode(self._state.setting(_EARLIER) or "{}", type=dict[str, str])
             stored.earlier.update((PeerName.parse(name), nick) for name, nick in nicks.items())
@@ -84,7 +85,7 @@ class NetworkStore:
     def save(
         self,
         changes: Changes,
-        records: Mapping[bytes, Record | None],
+        records: Mapping[bytes, Record[Value] | None],
         earlier: Mapping[PeerName, str],
     ) -> None:
         """Write changed claims and records, and the earlier nodes, in one transaction."""
@@ -116,11 +117,11 @@ class NetworkStore:
             log.warning("cannot write the copy of the networks", extra=kv(err=str(err)))
 
 
-def _encode_record(record: Record) -> str:
+def _encode_record(record: Record[Value]) -> str:
     return base64.b64encode(record.encode()).decode()
 
 
-def _decode_record(text: str) -> Record:
-    if (record := Record.decode(base64.b64decode(text))) is None:
+def _decode_record(text: str) -> Record[Value]:
+    if (record := CODEC.decode_record(base64.b64decode(text))) is None:
         raise ValueError("not a record")
     return record

@@ -10,29 +10,24 @@ from __future__ import annotations
 
 import enum
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Final
 
 import msgspec
 
 from weftnet.base.custom_subnets import Slot
 from weftnet.base.ip import Network
-from weftnet.base.names import PeerName
 from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint
 from weftnet.ipam.address import Cidr, Range
-from weftnet.mesh.gossip.digests import BUCKETS, SUMS_LEN
+from weftnet.mesh.gossip.table import Codec
 
 CHANNEL: Final = "WeftNetworks"
 NAME_LEN_MAX: Final = 255
-RECORD_LEN_MAX: Final = 96 * 1024
-MESSAGE_LEN_MAX: Final = 4 * 1024 * 1024
 #: The maximum number of foreign addresses, and of ranges, that one host reports for one subnet.
 LIST_MAX: Final = 4096
-VERSION_MAX: Final = (1 << 63) - 1
 
 _Address = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
-_Number = Annotated[int, msgspec.Meta(ge=0, le=VERSION_MAX)]
+_Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 NO_WINDOW: Final = Cidr(0, 0)
-_DAMAGED: Final = (msgspec.DecodeError, ValueError, RecursionError)
 
 
 class Kind(enum.IntEnum):
@@ -118,7 +113,7 @@ class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
     settings: Settings
-    created: _Number
+    created: _Milliseconds
     nick: str = ""
     released: bool = False
 
@@ -168,56 +163,7 @@ class _Endpoint(msgspec.Struct, frozen=True, omit_defaults=True):
     unique: bool = False
 
 
-class _Record(msgspec.Struct, frozen=True, array_like=True):
-    origin: bytes
-    kind: Annotated[int, msgspec.Meta(ge=0, le=255)]
-    key: Annotated[str, msgspec.Meta(max_length=2048)]
-    version: _Number
-    body: bytes
-
-
 Value = Claim | Usage | Endpoint
-
-
-class Record(NamedTuple):
-    """One statement about the peer ``origin``. A record without a ``body`` is a tombstone.
-
-    ``value`` is the decoded body; None also for a kind of a later release.
-    """
-
-    origin: PeerName
-    kind: int
-    key: str
-    version: int
-    body: bytes = b""
-    value: Value | None = None
-
-    @property
-    def ident(self) -> bytes:
-        """What all versions of the record have in common."""
-        return self.origin.octets + bytes((self.kind,)) + self.key.encode()
-
-    @property
-    def is_durable(self) -> bool:
-        """True if the record is stored, and stays while its origin is unreachable."""
-        return self.kind in (Kind.CLAIM, Kind.USAGE)
-
-    def encode(self) -> bytes:
-        """Encode the record."""
-        return msgspec.msgpack.encode((self.origin.octets, *self[1:5]))
-
-    @classmethod
-    def decode(cls, data: bytes) -> Record | None:
-        """Decode a record; return None if it is damaged or too long."""
-        if len(data) > RECORD_LEN_MAX:
-            return None
-        try:
-            raw = msgspec.msgpack.decode(data, type=_Record)
-            value = _decode_value(raw.kind, raw.body) if raw.body else None
-            record = cls(PeerName(raw.origin), raw.kind, raw.key, raw.version, raw.body, value)
-        except _DAMAGED:
-            return None
-        return None if isinstance(value, Claim | Usage) and value.key != raw.key else record
 
 
 def encode_value(value: Value) -> bytes:
@@ -238,13 +184,20 @@ def printable(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else "?" for c in text)
 
 
-def _decode_value(kind: int, body: bytes) -> Value | None:
+def _decode_value(kind: int, key: str, body: bytes) -> Value | None:
+    value: Claim | Usage
     if kind == Kind.CLAIM:
-        return msgspec.msgpack.decode(body, type=Claim)
-    if kind == Kind.USAGE:
-        return msgspec.msgpack.decode(body, type=Usage)
-    if kind != Kind.ENDPOINT:
-        return None
+        value = msgspec.msgpack.decode(body, type=Claim)
+    elif kind == Kind.USAGE:
+        value = msgspec.msgpack.decode(body, type=Usage)
+    else:
+        return _decode_endpoint(body) if kind == Kind.ENDPOINT else None
+    if value.key != key:
+        raise ValueError("the key does not match the body")
+    return value
+
+
+def _decode_endpoint(body: bytes) -> Endpoint:
     raw = msgspec.msgpack.decode(body, type=_Endpoint)
     if not all(map(str.isprintable, (raw.network, raw.container, raw.label, *raw.names))):
         raise ValueError("not printable")
@@ -254,30 +207,4 @@ def _decode_value(kind: int, body: bytes) -> Value | None:
     return Endpoint(raw.network, raw.container, raw.label, addresses, raw.names, raw.unique)
 
 
-class Message(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A broadcast of ``records``, or a step of a repair (:mod:`weftnet.networks.replication`).
-
-    ``ask`` requests the receiver's digest, and ``buckets`` the records that differ, from the bucket
-    ``start`` on. The response to that has all buckets before ``end``.
-    """
-
-    records: tuple[bytes, ...] = ()
-    digest: Annotated[bytes, msgspec.Meta(max_length=8)] = b""
-    ask: bool = False
-    buckets: Annotated[bytes, msgspec.Meta(min_length=SUMS_LEN, max_length=SUMS_LEN)] = b""
-    start: Annotated[int, msgspec.Meta(ge=0, lt=BUCKETS)] = 0
-    end: Annotated[int, msgspec.Meta(ge=0, le=BUCKETS)] = 0
-
-    def encode(self) -> bytes:
-        """Encode the message."""
-        return msgspec.msgpack.encode(self)
-
-    @classmethod
-    def decode(cls, data: bytes) -> Message | None:
-        """Decode a message, but not its records; return None if it is damaged or too long."""
-        if len(data) > MESSAGE_LEN_MAX:
-            return None
-        try:
-            return msgspec.msgpack.decode(data, type=cls)
-        except _DAMAGED:
-            return None
+CODEC: Final = Codec[Value](encode_value, _decode_value, frozenset((Kind.CLAIM, Kind.USAGE)))

@@ -7,6 +7,7 @@ from ipaddress import IPv4Interface, IPv4Network
 
 from tests.sim.mesh.net import Net, name_of
 from weftnet.base.ip import Family
+from weftnet.base.names import PeerName
 from weftnet.contract.networks import Endpoint, NamedNetwork, NetworkRequest
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.store import Entry
@@ -40,13 +41,22 @@ class Node:
         self.own_claims = before.own_claims if before else {}
         self.records = before.records if before else {}
         self.polls = 0
+        #: The peers that frames reach even if they have left the topology.
+        self.paths: set[PeerName] = set()
         self._wake_at = math.inf
         stored = Stored(
             list(filter(None, self.own_claims.values())),
             list(filter(None, self.records.values())),
             before.core.earlier if before else {},
         )
-        self.core = NetworkCore(self.host.mesh, space, stored, lambda: net.now + skew_s, self._wake)
+        self.core = NetworkCore(
+            self.host.mesh,
+            space,
+            stored,
+            lambda: net.now + skew_s,
+            self._wake,
+            self.paths.__contains__,
+        )
         self.core.refresh()
         self.host.on_event = self._on_event
         self.host.connect(*peers)

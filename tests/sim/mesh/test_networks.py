@@ -1,4 +1,7 @@
-"""The channel WeftNetworks: all nodes get all records, at little cost, whatever fails."""
+"""The channel WeftNetworks: all nodes get all records, at little cost, whatever fails.
+
+test_table.py has the tests of the replicated table that do not depend on networks.
+"""
 
 from __future__ import annotations
 
@@ -12,24 +15,9 @@ from tests.sim.mesh.net import Net, name_of
 from tests.sim.mesh.networks import Node, agree, endpoint, ring_of, start
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
+from weftnet.mesh.gossip import table
+from weftnet.mesh.gossip.replication import CATCH_UP_S
 from weftnet.mesh.topology.departures import LEAVE_S
-from weftnet.networks import replication, table
-from weftnet.networks.replication import CATCH_UP_S, Replication
-
-
-@pytest.fixture
-def received(monkeypatch) -> list[int]:
-    """List the sizes of the messages that all nodes receive on the channel."""
-    sizes = []
-    for name in ("on_unicast", "on_broadcast"):
-        handler = getattr(Replication, name)
-
-        def counting(self, source, data, now, handler=handler):
-            sizes.append(len(data))
-            return handler(self, source, data, now)
-
-        monkeypatch.setattr(Replication, name, counting)
-    return sizes
 
 
 def test_nothing_is_sent_without_records_or_changes(received):
@@ -46,21 +34,16 @@ def test_nothing_is_sent_without_records_or_changes(received):
 
 
 @pytest.mark.slow
-def test_a_start_sends_one_endpoint_and_a_newcomer_gets_each_once(received, monkeypatch):
-    monkeypatch.setattr(replication, "PART_BYTES", 20_000)
+def test_the_start_of_a_container_sends_only_its_endpoint(received):
     net = Net()
     nodes = start(net, 4)
     nodes[0].core.set_endpoints(map(endpoint, range(1000)))
     net.run(10)
-    one_copy = sum(received) / 3
     received.clear()
     nodes[0].core.set_endpoints(map(endpoint, range(1001)))
     net.run(10)
     assert sum(received) < 1500
-    nodes.append(Node(net, 5, 2))
-    net.run(5)
     assert agree(nodes)
-    assert sum(received) < 1.3 * one_copy
 
 
 def test_records_cross_legacy_peers_and_come_from_a_host_that_is_down():
@@ -78,28 +61,6 @@ def test_records_cross_legacy_peers_and_come_from_a_host_that_is_down():
     net.run(0.1)
     assert first.core.get("back")
     assert f"{name_of(3)}(host3), {name_of(4)}(host4);" in first.warnings()
-
-
-@pytest.mark.slow
-def test_a_thin_mesh_repairs_a_lost_broadcast():
-    net = Net()
-    nodes = start(net, 20, full_mesh_limit=8)
-    assert nodes[7].host.mesh.is_thin
-    nodes[7].acquire("front")
-    nodes[7].core.table.unsent.clear()
-    net.run(3)
-    assert agree(nodes)
-
-
-def test_a_lost_deletion_of_the_last_record_is_repaired():
-    net = Net()
-    nodes = start(net, 4)
-    nodes[0].acquire("front")
-    net.run(10)
-    nodes[0].drop("front")
-    nodes[0].core.table.unsent.clear()
-    net.run(3)
-    assert agree(nodes)
 
 
 def test_a_newcomer_catches_up_and_waits_only_once_for_an_old_router():
@@ -132,7 +93,7 @@ def test_endpoints_survive_a_restart_and_stay_with_a_direct_path():
     assert net.run_until(lambda: endpoint(1) not in plain.core.endpoints[owner.name], 20) == 20
     assert plain.core.endpoints[owner.name] == (endpoint(1),)
 
-    with_path.core.replication.has_path = lambda _: True
+    with_path.paths.add(owner.name)
     net.stop(owner.host)
     timed_out.core.replication.peer_timed_out(owner.name)
     net.run(3)

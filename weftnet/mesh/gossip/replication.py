@@ -1,16 +1,22 @@
-"""The owner of the channel ``WeftNetworks``: it gives every node the same table. Sans-IO.
+"""The protocol that gives every node the same copy of a table, over one gossip channel. Sans-IO.
 
-Changes are broadcast. Broadcasts are lost while routes change, so after each change a node compares
-digests with its two *partners*, the peers before and after it by name, until they agree:
+A subsystem that needs replicated state creates a :class:`weftnet.mesh.gossip.table.Table` and a
+:class:`Replication` with a channel and a feature of its own. tests/sim/mesh/test_table.py begins
+with a complete example; :mod:`weftnet.networks.core` is a user in the product.
 
-    A ── digest, ask ──▶ B ── digest ──▶ A        whoever finds a difference pulls:
-    A ── buckets ──▶ B ── records, digest ──▶ A
+A node broadcasts each change. Broadcasts can be lost while routes change, so after each change a
+node also compares digests with its two *partners* until the digests agree. The partners are the
+reachable peers with the feature that come before and after the node in the order of names. A node
+that finds a difference *pulls* the records of the buckets that differ:
 
-Partners form a ring, whatever the topology and however many peers without the channel lie between
-them. So all nodes agree when all partners do, and nothing is sent from then on. A node pulls from
-one peer at a time, so a newcomer receives each record once.
+    compare:  A ── digest, ask ──▶ B ── digest ──▶ A
+    pull:     A ── sums of its buckets ──▶ B ── records, digest ──▶ A
 
-Source of truth: docs/protocol/networks.md#repair.
+The partners form a ring, whatever the topology is, and however many peers without the feature relay
+between them. Therefore all nodes agree when all partners agree, and then nothing more is sent. A
+node pulls from one peer at a time, so a new node receives each record only once.
+
+Ref: docs/protocol/networks.md#repair.
 """
 
 from __future__ import annotations
@@ -20,34 +26,71 @@ import itertools
 import math
 import random
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import Annotated, Final, Generic, NamedTuple, TypeVar
+
+import msgspec
 
 from weftnet.base.names import PeerName
 from weftnet.contract.features import Feature
-from weftnet.mesh.gossip.digests import BUCKETS
+from weftnet.mesh.gossip.digests import BUCKETS, SUMS_LEN
 from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, Blobs, GossipData, WithoutGossip
+from weftnet.mesh.gossip.table import DECODE_ERRORS, Record, Table
 from weftnet.mesh.interface import Mesh
 from weftnet.mesh.timers import RateLimits
 from weftnet.mesh.topology.departures import Departures
 from weftnet.mesh.topology.routes import NAME_ORDER
-from weftnet.networks.table import Table
-from weftnet.networks.wire import CHANNEL, MESSAGE_LEN_MAX, Message, Record
 
-#: Pause before the peers are read, since changes of the topology come in bursts.
+MESSAGE_LEN_MAX: Final = 4 * 1024 * 1024
+#: Delay between a change of the topology and the survey of the peers. Changes come in bursts.
 SURVEY_S: Final = 0.1
-#: Pause between a change and the comparison, in which its broadcast arrives.
+#: Delay between a change of the table and the comparison, so that the broadcast can arrive first.
 COMPARE_S: Final = 2.0
-#: The first pause before a comparison is repeated; it doubles.
+#: Delay before a comparison is first repeated. It doubles with each repetition.
 RETRY_S: Final = 0.25
 PULL_TIMEOUT_S: Final = 2.0
-#: Longest wait for peers before a node decides about a network.
+#: Maximum duration of :meth:`Replication.catch_up`.
 CATCH_UP_S: Final = 3.0
-#: Size from which records are sent in several messages.
+#: A message gets no further records once it has reached this size.
 PART_BYTES: Final = 256 * 1024
+#: Interval between surveys while a peer has left and its records have not expired yet.
 _EXPIRY_CHECK_S: Final = 2.0
-#: Peers besides the partners that get the digest after a repair, or are asked to catch up.
+#: Number of peers, besides the partners, that a node sends its digest to after a repair. A node
+#: that catches up also compares its table with this number of its nearest peers.
 _FAN_OUT: Final = 3
+#: Maximum number of requests that wait for a response, and of peers that wait for a pull.
 _WAITING_MAX: Final = 64
+
+_Value = TypeVar("_Value")
+
+
+class Message(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A broadcast of encoded ``records``, or a unicast that is one step of a repair.
+
+    ``ask`` requests the receiver's digest. ``buckets`` has the sender's sums, and requests the
+    records of the buckets that differ, from the bucket ``start`` on. The response covers the
+    buckets before ``end``.
+    """
+
+    records: tuple[bytes, ...] = ()
+    digest: Annotated[bytes, msgspec.Meta(max_length=8)] = b""
+    ask: bool = False
+    buckets: Annotated[bytes, msgspec.Meta(min_length=SUMS_LEN, max_length=SUMS_LEN)] = b""
+    start: Annotated[int, msgspec.Meta(ge=0, lt=BUCKETS)] = 0
+    end: Annotated[int, msgspec.Meta(ge=0, le=BUCKETS)] = 0
+
+    def encode(self) -> bytes:
+        """Encode the message."""
+        return msgspec.msgpack.encode(self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> Message | None:
+        """Decode a message, but not its records; return None if it is damaged or too long."""
+        if len(data) > MESSAGE_LEN_MAX:
+            return None
+        try:
+            return msgspec.msgpack.decode(data, type=cls)
+        except DECODE_ERRORS:
+            return None
 
 
 class _Pull(NamedTuple):
@@ -56,17 +99,37 @@ class _Pull(NamedTuple):
     until: float
 
 
-class Replication(WithoutGossip):
-    """The exchange of a table's records. Call :meth:`poll` after ``wake``, and at its deadline."""
+class Replication(WithoutGossip, Generic[_Value]):
+    """The owner of the gossip channel ``channel``, on which it replicates ``table``.
 
-    def __init__(self, mesh: Mesh, table: Table, wake: Callable[[], None]) -> None:
-        #: Returns whether a direct path leads to a peer.
-        self.has_path: Callable[[PeerName], bool] = lambda _: False
-        #: The other reachable peers: those with the channel and their UIDs, those without it, and
-        #: those of which that is not known yet. See :meth:`survey`.
+    The node announces ``feature``, and repairs the table only with peers that announce it too.
+    ``has_path`` returns whether frames still reach a peer that has left the topology. The
+    non-durable records of such a peer do not expire.
+
+    Call :meth:`poll` soon after each call of ``wake``, after each change of the table, and at the
+    time that the last poll returned. Call :meth:`peers_changed` when the topology or a peer's
+    information changes, and :meth:`peer_timed_out` when a connection times out.
+    """
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        table: Table[_Value],
+        *,
+        channel: str,
+        feature: Feature,
+        has_path: Callable[[PeerName], bool],
+        wake: Callable[[], None],
+    ) -> None:
+        # :meth:`survey` sorts the other reachable peers into the following three groups.
+        #: The peers that have the feature, with their UIDs.
         self.capable: dict[PeerName, int] = {}
-        self.earlier: set[PeerName] = set()
+        #: The peers that lack the feature. They forward the channel's messages unread.
+        self.unaware: set[PeerName] = set()
+        #: The peers whose features are not known yet.
         self.unknown: set[PeerName] = set()
+        self._feature = feature
+        self._has_path = has_path
         self._mesh = mesh
         self._table = table
         self._wake = wake
@@ -74,8 +137,9 @@ class Replication(WithoutGossip):
         self._departures = Departures[PeerName]()
         self._limits = RateLimits(burst=64, interval_s=0.05, sources_max=1024)
         self._partners: list[PeerName] = []
-        #: The last digest of each peer, and the peers to pull from if theirs still differs.
+        #: The last digest that each peer has sent.
         self._digests: dict[PeerName, bytes] = {}
+        #: The peers to pull from, with their digests. A pull is skipped if the digests agree.
         self._to_pull: dict[PeerName, bytes] = {}
         self._pull: _Pull | None = None
         self._requests: list[tuple[PeerName, Message]] = []
@@ -85,30 +149,33 @@ class Replication(WithoutGossip):
         self._survey_at = mesh.now()
         self._compare_at = self._catch_up_until = math.inf
         self._retry_s = RETRY_S
-        #: The peers that were reachable when the node last caught up, and those that it has
-        #: compared with in the present attempt.
+        #: The peers that were reachable when this node last caught up.
         self._caught_up: set[PeerName] = set()
+        #: The peers whose tables this node has compared or pulled since it began to catch up.
         self._compared: set[PeerName] = set()
-        self._channel = mesh.channel(CHANNEL, self)
-        mesh.offer(Feature.NETWORKS)
-        mesh.offer(Feature.CUSTOM_SUBNETS)
+        self._channel = mesh.channel(channel, self)
+        mesh.offer(feature)
 
     # --- peers -----------------------------------------------------------------------------------
 
     def peers_changed(self) -> None:
-        """Handle a change of the topology, or of what peers say about themselves."""
+        """Handle a change of the topology, or of a peer's information."""
         if (due := self._mesh.now() + SURVEY_S) < self._survey_at:
             self._survey_at = due
             if self._is_active:
                 self._wake()
 
     def peer_timed_out(self, peer: PeerName) -> None:
-        """Handle a peer whose connection has timed out."""
+        """Handle a peer whose connection has timed out: its records get no grace period."""
         self._departures.timed_out(peer, self._mesh.now())
         self.peers_changed()
 
     def survey(self) -> None:
-        """Read the peers if they have changed. A node without records does so only on demand."""
+        """Classify the peers, choose the partners and expire records, if the peers have changed.
+
+        :meth:`poll` skips the survey while the table is empty. So call this method before you read
+        :attr:`capable`, :attr:`unaware` or :attr:`unknown`.
+        """
         if self._survey_at == math.inf:
             return
         mesh, now, ourself = self._mesh, self._mesh.now(), self._mesh.options.name
@@ -116,12 +183,13 @@ class Replication(WithoutGossip):
         infos = {name: info for name, info in mesh.peer_infos().items() if name in others}
         before = self.capable
         self.capable = {
-            name: info.uid for name, info in infos.items() if Feature.NETWORKS in info.features
+            name: info.uid for name, info in infos.items() if self._feature in info.features
         }
-        # a peer that frames do not reach either is silent because of a partition
+        # A peer that has sent no information counts as unaware only if frames reach it. Otherwise
+        # a partition may be the reason for its silence.
         silent = filter(mesh.routes.frame_hop, mesh.legacy_peers())
-        self.earlier = {*infos, *silent}.intersection(others).difference(self.capable)
-        self.unknown = others.difference(self.capable, self.earlier)
+        self.unaware = {*infos, *silent}.intersection(others).difference(self.capable)
+        self.unknown = others.difference(self.capable, self.unaware)
         self._caught_up &= others
         self._digests = {
             name: digest
@@ -133,7 +201,7 @@ class Replication(WithoutGossip):
             after = bisect.bisect(ring, ourself)
             self._partners = sorted({ring[after - 1], ring[after % len(ring)]}) if ring else []
             self._compare_soon(now)
-        absent = self._table.origins(durable=False) - (others - self.earlier) - {ourself}
+        absent = self._table.origins(durable=False) - (others - self.unaware) - {ourself}
         self._table.set_absent(absent)
         for peer in self._departures.expired(absent, self._is_kept, now):
             self._table.expire(peer)
@@ -141,11 +209,16 @@ class Replication(WithoutGossip):
         self._wake()
 
     def _is_kept(self, peer: PeerName) -> bool:
-        return peer not in self.earlier and self.has_path(peer)
+        return peer not in self.unaware and self._has_path(peer)
 
     def catch_up(self) -> None:
-        """Fetch what the peers know if any are new; see :attr:`is_catching_up`."""
-        self.peers_changed()  # a neighbour is announced only with the routes to it
+        """Begin to fetch the peers' records, if peers have appeared since the last call.
+
+        Use this before a decision that needs a complete table, and wait for :attr:`is_catching_up`
+        to become False.
+        """
+        # Force a survey: the mesh reports a new neighbour only after it has calculated the routes.
+        self.peers_changed()
         self.survey()
         if not self.is_catching_up and {*self.capable, *self.unknown} - self._caught_up:
             self._catch_up_until = self._mesh.now() + CATCH_UP_S
@@ -155,7 +228,7 @@ class Replication(WithoutGossip):
 
     @property
     def is_catching_up(self) -> bool:
-        """True while the node should not decide about a network."""
+        """True from :meth:`catch_up` until the records have arrived, for CATCH_UP_S at most."""
         return self._catch_up_until < math.inf
 
     @property
@@ -165,11 +238,14 @@ class Replication(WithoutGossip):
     def _has_caught_up(self) -> bool:
         if self._awaited() or self.unknown - self._caught_up:
             return False
-        # the choice of a subnet depends on the routes
+        # Wait for routes to the new peers too, since the user's decision may depend on them.
         return all(map(self._mesh.routes.frame_hop, self.capable.keys() - self._caught_up))
 
     def _awaited(self) -> list[PeerName]:
-        """List the peers to catch up with. The partners alone may be as new as this node."""
+        """List the peers that this node has yet to compare with in order to catch up.
+
+        The nearest peers are included, because the partners may be as new as this node.
+        """
         if not self.is_catching_up:
             return []
         new = self.capable.keys() - self._caught_up
@@ -180,7 +256,11 @@ class Replication(WithoutGossip):
     # --- receiving -------------------------------------------------------------------------------
 
     def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
-        """Handle a step of a repair. Damaged data is ignored: the neighbour may only forward it."""
+        """Handle a step of a repair.
+
+        A damaged message is ignored and closes no connection, since the neighbour may only have
+        relayed it.
+        """
         if (message := Message.decode(data)) is None or source not in self._mesh.peers:
             return
         self._was_repaired |= self._merge(message)
@@ -201,25 +281,25 @@ class Replication(WithoutGossip):
         self._wake()
 
     def on_broadcast(self, _source: PeerName, data: bytes, _now: float) -> GossipData | None:
-        """Merge changed records, and forward them even if they are known."""
+        """Merge the records of a broadcast, and forward it even if none of them is new."""
         if (message := Message.decode(data)) is not None:
             self._merge(message)
             self._wake()
         return Blobs((data,)) if len(data) <= MESSAGE_LEN_MAX else None
 
     def _merge(self, message: Message) -> bool:
-        is_new = False
-        for record in filter(None, map(Record.decode, message.records)):
-            if record.is_durable or record.origin in self._mesh.peers:
+        is_new, codec = False, self._table.codec
+        for record in filter(None, map(codec.decode_record, message.records)):
+            if (is_durable := codec.is_durable(record)) or record.origin in self._mesh.peers:
                 is_new |= self._table.merge(record)
-                if not record.is_durable and record.origin not in self.capable:
-                    self.peers_changed()  # the record may have to expire
+                if not is_durable and record.origin not in self.capable:
+                    self.peers_changed()  # The next survey decides whether the record expires.
         return is_new
 
     # --- sending ---------------------------------------------------------------------------------
 
     def poll(self) -> float:
-        """Send what is due; return the time of the next call, which may be infinite."""
+        """Send the messages that are due; return the time of the next poll, or infinity."""
         now = self._mesh.now()
         if self._is_active and now >= self._survey_at:
             self.survey()
@@ -251,7 +331,10 @@ class Replication(WithoutGossip):
         self._compare_at, self._retry_s = now, RETRY_S
 
     def _compare(self, now: float) -> None:
-        """Ask the partners that are not known to agree; a silent one is taken to be empty."""
+        """Request the digests of the partners that are not known to agree with this node.
+
+        A node with an empty table assumes that a partner which has sent no digest is empty too.
+        """
         assumed = b"" if self._table else self._digest
         self.survey()
         peers = [one for one in self._partners if self._digests.get(one, assumed) != self._digest]
@@ -274,9 +357,9 @@ class Replication(WithoutGossip):
             self._outbox += [(peer, Message(part)) for part in first]
             self._outbox.append((peer, Message(last, self._digest, end=end)))
 
-    def _differing(self, request: Message) -> tuple[list[Record], int]:
+    def _differing(self, request: Message) -> tuple[list[Record[_Value]], int]:
         """Return the records of the next buckets that differ, and the bucket to continue at."""
-        records: list[Record] = []
+        records: list[Record[_Value]] = []
         size = 0
         for index, bucket in self._table.buckets.differing(request.buckets, request.start):
             if size >= PART_BYTES:
@@ -288,7 +371,8 @@ class Replication(WithoutGossip):
     def _pull_next(self, now: float) -> None:
         if self._pull is not None and now >= self._pull.until:
             self._pull = None
-        if self._pull is None and self._was_repaired:  # the loss may have hit others too
+        if self._pull is None and self._was_repaired:
+            # Other peers may have missed the same broadcast, so give them a reason to pull.
             self._was_repaired = False
             some = self._rng.sample(list(self.capable), min(_FAN_OUT, len(self.capable)))
             for peer in dict.fromkeys((*self._partners, *some)):
@@ -306,8 +390,8 @@ class Replication(WithoutGossip):
         self._outbox.append((peer, Message(buckets=self._table.buckets.sums(), start=start)))
 
 
-def _parts(records: Iterable[Record]) -> Iterator[tuple[bytes, ...]]:
-    """Encode records for one message or more."""
+def _parts(records: Iterable[Record[_Value]]) -> Iterator[tuple[bytes, ...]]:
+    """Encode records and yield them in groups of about PART_BYTES; yield at least one group."""
     part: list[bytes] = []
     size = 0
     for record in records:
