@@ -1,6 +1,8 @@
-"""The commands that change the member list. Each raises ConfigError with a sentence for the user.
+"""The node's side of the commands that change the member list, such as ``weft invite``.
 
-Source of truth: docs/guides/members.md.
+The HTTP API calls these methods. A method that fails raises ConfigError with a text for the user.
+
+Ref: docs/guides/members.md.
 """
 
 from __future__ import annotations
@@ -45,14 +47,15 @@ from weftnet.mesh.endpoints import split_addr
 from weftnet.mesh.lookup import UnresolvedError, resolve
 from weftnet.state import key_files
 
-#: The time for which the first invitation waits for the keys of the hosts with the password.
+#: Maximum time for which the first invitation waits until the hosts that share the password have
+#: announced their keys.
 _KEYS_WAIT_S: Final = 3.0
-#: A host that has booted within the first time may be reinstalled. Its first invitation waits until
-#: the node has run for the second, in which the members of a former network dial it.
+#: A host that booted less than _BOOTED_S ago may have been reinstalled. Its first invitation waits
+#: until the node has run for _REDIAL_S, so that the members of a former network can dial it.
 _BOOTED_S: Final = 300.0
 _REDIAL_S: Final = 12.0
 _SHOWN_MAX: Final = 20
-#: Most addresses of other members in a token.
+#: Maximum number of other members' addresses in a token.
 _RELAYS_MAX: Final = 2
 _PRIVATE: Final = tuple(
     map(ip_network, ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"))
@@ -63,7 +66,11 @@ log = logging.getLogger(__name__)
 
 
 class MemberCommands:
-    """The commands of one node. ``shared`` are its options that a host of release 0.4 needs."""
+    """The member commands of one node.
+
+    ``shared`` are the node's options that a joining host of release 0.4 must be given, since it
+    does not receive them from its inviter.
+    """
 
     def __init__(self, service: MemberService, shared: Sequence[str] = ()) -> None:
         self._service = service
@@ -95,7 +102,7 @@ class MemberCommands:
     # --- tokens ----------------------------------------------------------------------------------
 
     async def invite(self, uses: int, ttl_s: float, addresses: Sequence[str] = ()) -> Invite:
-        """Make a token, and with the first one the network's root key."""
+        """Make a token. The first token of a network also creates its root key."""
         if not 1 <= uses <= SIGNED_MAX:
             raise ConfigError(f"--uses: {uses} is not between 1 and {SIGNED_MAX}")
         if not 0 < ttl_s <= TTL_MAX_S:
@@ -148,7 +155,7 @@ class MemberCommands:
         ]
 
     async def cancel_tokens(self, texts: Sequence[str] = ()) -> int:
-        """Cancel these tokens of this host, or else all; return the number that were valid."""
+        """Cancel the given tokens of this host, or else all; return how many of them were valid."""
         service, roster = self._service, self._roster
         async with service.lock:
             chosen = list(map(self._token, texts)) or service.invitations.all
@@ -173,13 +180,13 @@ class MemberCommands:
     async def _addresses(
         self, given: Sequence[str]
     ) -> tuple[tuple[str, ...], tuple[tuple[str, int], ...], tuple[str, ...]]:
-        """Return a token's names and addresses, and those of them that the user is shown."""
+        """Return the host names and addresses for a token, and the texts to show to the user."""
         port, names, found, resolved = self._mesh.port, [], [], []
         for text in dict.fromkeys(given):
             host, given_port = parse_peer_text(text)
             try:
                 peer = await resolve(text)
-            except UnresolvedError:  # the new host may have another resolver
+            except UnresolvedError:  # The joining host may be able to resolve the name.
                 peer = None
             if peer is not None and not peer.named:
                 found.append((peer.ip, given_port or port))
@@ -195,7 +202,7 @@ class MemberCommands:
                 f"{NAMES_LEN_MAX} characters in all"
             )
         shown = (*names, *(join_host_port(*each) for each in found))
-        found += resolved  # release 0.4 reads no names
+        found += resolved  # Release 0.4 does not read a token's host names.
         if not found:
             relays = self._relays()
             own = [(ip, port) for ip in await self._service.node.addresses()]
@@ -206,7 +213,7 @@ class MemberCommands:
         return tuple(names), tuple(found), shown or tuple(join_host_port(*one) for one in found)
 
     def _relays(self) -> list[tuple[str, int]]:
-        """List public addresses of other members, by which an outside host reaches this one."""
+        """List public addresses of other members, which can relay a join from outside to here."""
         mesh = self._mesh
         keyed = [each for each in mesh.connections() if each.peer_key]
         found = [pair for one in keyed if one.outbound and (pair := split_addr(one.addr))]
@@ -215,7 +222,7 @@ class MemberCommands:
         return [each for each in dict.fromkeys(found) if _is_public(each[0])][:_RELAYS_MAX]
 
     def _first_keyless(self) -> Keyless:
-        """Return who may connect to a new network's hosts: nobody else if this one is alone."""
+        """Return which hosts may connect without a key at first: none, if this host is alone."""
         mesh = self._mesh
         others = {*mesh.peers.names(), *self._service.node.owners(), *mesh.cached_addresses()}
         if others <= {mesh.options.name} and not mesh.count_other_configured_peers():
@@ -223,7 +230,7 @@ class MemberCommands:
         return Keyless.ALL if mesh.options.password is None else Keyless.PASSWORD
 
     async def _found(self, keyless: Keyless) -> str:
-        """Make a root key and a list with this host as its admin; return the key's file."""
+        """Create a root key and a list with this host as its admin; return the root key's path."""
         files, options, root = self._service.files, self._mesh.options, PrivateKey.generate()
         key = await run_in_thread(storage.load_key, files)
         await run_in_thread(key_files.write, files.root(root.public), root.to_pem())
@@ -243,7 +250,7 @@ class MemberCommands:
     # --- members ---------------------------------------------------------------------------------
 
     async def approve(self, texts: Sequence[str]) -> Outcome:
-        """Admit hosts that have sent their keys on the password's authority."""
+        """Admit hosts that are connected by the password, and have announced their keys."""
         async with self._service.lock:
             roster = self._as_admin
             waiting = status.waiting(roster, self._mesh)
@@ -254,9 +261,9 @@ class MemberCommands:
         return Outcome(tuple(map(str, hosts)))
 
     async def revoke(self, texts: Sequence[str], *, gone: bool = False) -> Outcome:
-        """Revoke members, and wait for the confirmations of the others.
+        """Revoke members, and wait until the remaining members have confirmed the revocation.
 
-        With ``gone``, a name means the former host if another has taken its place.
+        With ``gone``, a name that a new host has taken over selects the former host.
         """
         roster, names = self._as_admin, self._names
         members = roster.list
@@ -280,7 +287,7 @@ class MemberCommands:
         old = [each for each in hosts if each.key in members.revocations]
         new = [names.for_revocation(one, text) for one, text in hosts.items() if one not in old]
         connected = [each for each in hosts if names.is_reachable(each)]
-        # a full disk must not keep a host in
+        # Do not wait for the disk: a full disk must not prevent a revocation.
         self._service.apply(roster.signed(Revoke, new, time.time()))
         for host in new:
             log.info("host revoked", extra=kv(peer=host.peer, nick=host.nick))
@@ -292,7 +299,10 @@ class MemberCommands:
     # --- with the root key -----------------------------------------------------------------------
 
     async def add_admin(self, root_pem: str, text: str) -> Outcome:
-        """Appoint a member as an admin; without ``text`` this host, whatever it is now."""
+        """Appoint the member ``text`` as an admin.
+
+        Without ``text``, appoint this host, even if it is revoked or not a member.
+        """
         root, roster, options = await self._root(root_pem), self._roster, self._mesh.options
         host = Host.of(options.name, options.nick, roster.key.public)
         if text:
@@ -300,7 +310,7 @@ class MemberCommands:
         async with self._service.lock:
             state = self._service.state
             if state is not None and state.members.has_ended(host.key):
-                key = PrivateKey.generate()  # the old one stays revoked
+                key = PrivateKey.generate()  # The old key stays revoked.
                 change = roster.with_admin(root, Host(host.name, host.nick, key.public))
                 state.members.merge(change)
                 await self._service.replace(state._replace(key=key, invitations=Invitations()))
@@ -310,7 +320,7 @@ class MemberCommands:
         return await self._outcome([host], change)
 
     async def invited_by(self, text: str, *, gone: bool = False) -> Outcome:
-        """List the members that would end with an admin."""
+        """List the members whose admission depends on this admin alone."""
         invited = self._roster.invited_by(self._admin(text, gone=gone))
         return Outcome(tuple(map(self._names.describe, invited)))
 
@@ -323,12 +333,16 @@ class MemberCommands:
         revoke: bool,
         gone: bool = False,
     ) -> Outcome:
-        """Remove an admin. Of the hosts that it invited ``keep`` stay; with None all do."""
+        """Remove an admin.
+
+        Of the hosts that the admin invited, only those in ``keep`` stay members. If ``keep`` is
+        None, all of them stay.
+        """
         root = await self._root(root_pem)
         roster, admin, names = self._as_admin, self._admin(text, gone=gone), self._names
         if revoke and roster.keyless is not Keyless.NONE:
             raise ConfigError("the network is unlocked; run 'weft admin lock' first")
-        if roster.list.admin(admin.key) is None:  # as when the command is repeated
+        if roster.list.admin(admin.key) is None:  # The command is probably being repeated.
             shown = (names.describe(admin),)
             return (
                 await self.revoke([admin.key.hex()]) if revoke else Outcome(shown, unchanged=shown)
@@ -347,7 +361,10 @@ class MemberCommands:
         return await self._outcome([admin, *dropped], change, connected=connected)
 
     async def lock(self, root_pem: str, *, force: bool) -> Outcome:
-        """End the connections without host keys; with ``force`` also if some hosts have none."""
+        """Lock the network, so that only members can connect.
+
+        Unless ``force`` is set, refuse if that would shut out a peer or an owner of addresses.
+        """
         root, roster, mesh = await self._root(root_pem), self._roster, self._mesh
         missing = status.keyless(roster, mesh, self._service.node.owners())
         names = [status.describe(mesh, name) for name in missing]
@@ -368,7 +385,7 @@ class MemberCommands:
         return Outcome(tuple(names), outcome.unconfirmed)
 
     async def unlock(self, root_pem: str, *, no_password: bool) -> Outcome:
-        """Let hosts with the password connect again; with ``no_password`` all hosts."""
+        """Let hosts with the password connect without a key; with ``no_password``, any host."""
         root = await self._root(root_pem)
         if self._mesh.options.password is None and not no_password:
             raise ConfigError(
@@ -378,7 +395,7 @@ class MemberCommands:
         return await self._set_keyless(root, Keyless.ALL if no_password else Keyless.PASSWORD)
 
     async def new_root(self) -> str:
-        """Leave the list for a new, locked one with only this host; return the root key's file."""
+        """Start a new, locked network with only this host; return the path of its root key."""
         async with self._service.lock:
             if self._service.roster is None and self._service.not_a_member_warning() is None:
                 raise ConfigError("this network has no root key yet; 'weft invite' makes the first")
@@ -394,16 +411,16 @@ class MemberCommands:
         return await self._outcome([], change)
 
     def _admin(self, text: str, *, gone: bool) -> Host:
-        """Find an admin, or else a former one."""
+        """Find a present admin by its name, or else a former admin."""
         members = self._roster.list
-        # a reinstalled admin may be back as a member, under the same nickname
+        # Search the former admins too: a reinstalled one may be back as a member of the same name.
         former = {each.key for _, root in members.entries(Admins) for each in root.admins}
         hosts = (*members.revocations.values(), *members.members.values())
         groups = members.admins.admins, [each for each in hosts if each.key in former]
         return self._names.find(text, groups, "admin", gone=gone)
 
     async def _root(self, pem: str) -> PrivateKey:
-        """Return the root key: the given one, or else that of this host's own file."""
+        """Return the root key in ``pem``; if that is empty, read the key from this host's file."""
         if pem and self._service.roster is None:
             raise ConfigError(
                 "this host has no member list, as after a reinstallation; run 'weft admin add "
@@ -429,7 +446,7 @@ class MemberCommands:
         unchanged: Sequence[Host] = (),
         connected: Sequence[Host] = (),
     ) -> Outcome:
-        """Wait for the confirmations of a change that this host has made."""
+        """Wait for the confirmations of a change that this host has made, and describe it."""
         members = self._roster.list
         epoch = members.admins.epoch
         unconfirmed = await self._service.unconfirmed(Check.of(epoch, change))
@@ -452,5 +469,5 @@ class MemberCommands:
 
 
 def _is_public(ip: str) -> bool:
-    """Return whether an address is outside the ranges of private networks and of carriers' NAT."""
+    """Return whether an address is outside the private ranges and that of carrier-grade NAT."""
     return not any(ip_address(ip) in network for network in _PRIVATE)

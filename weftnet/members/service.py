@@ -1,10 +1,13 @@
-"""The signed member list on a running node: the shell around roster, replication and files.
+"""The member list on a running node: the tasks that enforce, replicate and store it.
 
-A change is enforced and forwarded at once, and confirmed when the router has applied it, and the
-disk has stored or refused it. An admission is stored before anybody learns of it, or a crash would
-give its token back.
+This is the I/O shell around :mod:`weftnet.members.roster` and :mod:`weftnet.members.replication`.
+A node enforces and forwards a change of the list at once. It confirms the change when the router
+has applied it and the disk has stored or refused it.
 
-Source of truth: docs/protocol/members.md.
+An inviter stores an admission before any peer learns of it. Otherwise a crash would make the used
+token valid again.
+
+Ref: docs/protocol/members.md.
 """
 
 from __future__ import annotations
@@ -47,11 +50,12 @@ from weftnet.mesh.node import MeshNode
 from weftnet.mesh.timers import RateLimits
 from weftnet.state.key_files import KeyFiles
 
-#: The time in which members have to confirm a change.
+#: Time within which the members must confirm a change.
 CONFIRM_S: Final = 5.0
 _RETRY_S: Final = 1.0
 _POLL_S: Final = 0.02
-#: The time for which a refusal by a peer counts; a lost neighbour is dialled at least as often.
+#: Time for which a refusal by a peer is remembered. A lost neighbour is dialled at least once in
+#: this time.
 _REFUSED_S: Final = 120.0
 _REFUSING_MAX: Final = 16
 
@@ -62,19 +66,23 @@ class Targets(Protocol):
     """The node's configured peers."""
 
     async def set_inviter(self, peer: str) -> None:
-        """Keep the node connected to ``HOST:PORT``, or for "" to no inviter. Raises ConfigError."""
+        """Keep the node connected to its inviter at ``HOST:PORT``; "" removes the inviter.
+
+        Raises ConfigError.
+        """
 
     def set_former(self, former: Container[PeerName]) -> None:
         """Stop dialling the addresses of these former members."""
 
 
 class Node(NamedTuple):
-    """What the member list needs of its node.
+    """The parts of the node that :class:`MemberService` uses.
 
     ``enforce`` gives the mesh and the router a new or changed list, and ``until_enforced`` returns
-    once the router has applied that. ``owners`` returns the peers that own addresses, and
-    ``addresses`` those at which the node may be dialled. ``settings`` are its options that all
-    hosts share, and ``check`` refuses another network's by a ConfigError.
+    once the router has applied that list. ``owners`` returns the peers that own IPAM ranges.
+    ``addresses`` returns the addresses at which the node can be dialled. ``settings`` are the
+    node's options that all hosts must share. ``check`` gets the settings of a network that the node
+    is about to join, and raises ConfigError to refuse them.
     """
 
     mesh: MeshNode
@@ -88,7 +96,7 @@ class Node(NamedTuple):
 
 
 def open_list(files: KeyFiles, name: PeerName) -> Stored | None:
-    """Read the stored list of the host ``name``; None if it has none. Blocks.
+    """Read the stored state of the host ``name``; return None if it has no member list. Blocks.
 
     Raises:
         ConfigError: a file is damaged, or the key is another host's.
@@ -102,7 +110,7 @@ def open_list(files: KeyFiles, name: PeerName) -> Stored | None:
 
 
 class MemberService:
-    """The list of one node, which may have none yet. Create it before the mesh runs."""
+    """The member list of a node, which may have no list yet. Create it before the mesh runs."""
 
     def __init__(self, node: Node, files: KeyFiles, stored: Stored | None) -> None:
         self.node = node
@@ -118,7 +126,8 @@ class MemberService:
         self._offered: MemberList | None = None
         self._requests: deque[Request] = deque()
         self._refusal_limits = RateLimits(burst=32, interval_s=1.0, sources_max=1024)
-        #: The hosts that have refused this one for its lack of a key, with the last time.
+        #: The IP addresses of the hosts that have refused this host because it has no key, each
+        #: with the time of its last refusal.
         self._refusing: dict[str, float] = {}
         self._collided_at = -math.inf
         self._requested = Trigger()
@@ -139,23 +148,23 @@ class MemberService:
 
     @property
     def roster(self) -> SignedRoster | None:
-        """This host's key with the list; None without one."""
+        """This host's key and member list; None if the host has no list."""
         return self._replication.roster
 
     @property
     def state(self) -> Stored | None:
-        """A copy of the present state; None without a list."""
+        """A copy of the current state; None if the host has no list."""
         if (roster := self.roster) is None:
             return None
         return Stored(roster.key, roster.list.copy(), self.invitations, self.history, self._renamed)
 
     @property
     def write_error(self) -> str:
-        """Why the present list is not stored; "" if it is."""
+        """The reason why the current list could not be stored; "" if there is none."""
         return self._storing.last_error
 
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Enforce and store the list, and admit new hosts, until cancelled."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._storing.run)
             tasks.start_soon(keep_running, "admit new hosts", self._serve_requests)
@@ -163,11 +172,12 @@ class MemberService:
 
     async def _enforce_changes(self) -> None:
         while True:
-            self._enforce()  # first, since the previous attempt may have failed
+            # Enforce before waiting, since the task may be restarting after an error.
+            self._enforce()
             await self._changed.wait()
 
     def handle_mesh_event(self, event: events.Event) -> None:
-        """Follow new connections, nicknames, requests to join, and refusals."""
+        """Handle new connections, changed nicknames, requests to join, and refusals."""
         self._replication.handle_mesh_event(event)
         now = self.node.mesh.now()
         match event:
@@ -187,7 +197,7 @@ class MemberService:
                 pass
 
     def names(self) -> HostNames:
-        """Return the present names of the list's hosts, and remember those that have changed."""
+        """Return the current names of the listed hosts, and have changed nicknames stored."""
         assert self.roster is not None
         members, mesh = self.roster.list, self.node.mesh
         if (renamed := HostNames(members, mesh, self._renamed).renamed()) != self._renamed:
@@ -197,17 +207,17 @@ class MemberService:
         return self._names
 
     def nickname_of(self, name: PeerName) -> str:
-        """Return the last nickname of a listed host; "" for any other."""
+        """Return the last known nickname of a listed host; "" for a host that is not listed."""
         return "" if self._names is None else self._names.of_peer(name)
 
     def not_a_member_warning(self) -> NodeWarning | None:
-        """Return a warning if this host has no list, and hosts with one have lately refused it."""
+        """Return a warning if this host has no list, and members have recently refused it."""
         since = self.node.mesh.now() - _REFUSED_S
         hosts = [host for host, at in self._refusing.items() if at > since]
         return status.not_a_member_warning(hosts) if hosts and self.roster is None else None
 
     def view(self) -> MembersView | None:
-        """Return the list for status; None without one."""
+        """Return the list as status shows it; None if the host has no list."""
         if (roster := self.roster) is None:
             return None
         tokens = self.invitations.valid(roster, time.time())
@@ -219,7 +229,7 @@ class MemberService:
         found = (
             [] if self.roster is None else list(status.warnings(self.roster, mesh, self.names()))
         )
-        # any stranger can pose as a host with a key
+        # Anybody can pose as a member and refuse this host, so warn only if it has no connection.
         if not mesh.connection_count and (not_a_member := self.not_a_member_warning()):
             found.append(not_a_member)
         if self.write_error:
@@ -229,7 +239,7 @@ class MemberService:
     # --- changes, with the lock held -------------------------------------------------------------
 
     async def replace(self, stored: Stored) -> None:
-        """Store another key or another network's list, and use it. Raises ConfigError."""
+        """Store and use a state with a new key or another network's list. Raises ConfigError."""
         await run_in_thread(storage.save_with_key, self.files, stored)
         self._use(stored)
 
@@ -242,7 +252,7 @@ class MemberService:
         await self._save(state._replace(invitations=invitations or self.invitations))
         if change is not None:
             self.apply(change)
-        self._storing.request()  # a new token may expire first
+        self._storing.request()  # Recalculate the next expiry, which may be that of a new token.
 
     def apply(self, change: Change) -> None:
         """Enforce and forward records, without waiting for the disk."""
@@ -253,14 +263,17 @@ class MemberService:
     # --- commands --------------------------------------------------------------------------------
 
     async def join(self, token: Token, peers: Sequence[str] = ()) -> Joined:
-        """Join by a token while the node runs; ``peers`` are ``HOST:PORT``. Raises ConfigError."""
+        """Join by a token while the node runs. Raises ConfigError.
+
+        ``peers`` are further ``HOST:PORT`` that may lead to the inviter.
+        """
         async with self._joining:
             host = await self._as_newcomer()
             verdict = joining.judge(token, host, self.state)
             if verdict is Verdict.DISTRUST:
                 return Joined(applied=False, warning=joining.DISTRUSTED)
             if verdict is Verdict.IGNORE:
-                with suppress(ConfigError):  # a full disk is reported elsewhere
+                with suppress(ConfigError):  # A full disk has a warning of its own.
                     await self._note(token)
                 return Joined(applied=False)
             async with self.lock:
@@ -283,7 +296,10 @@ class MemberService:
         )
 
     def _through_mesh(self, inviter: PeerName | None) -> Callable[[], Exchange] | None:
-        """Return the way to an inviter that is a peer already, as in an open network."""
+        """Return a function that begins a session with the inviter over the mesh.
+
+        Return None unless the inviter is already a peer, as it can be in an unlocked network.
+        """
         if inviter is None or inviter not in self.node.mesh.peers:
             return None
 
@@ -326,11 +342,11 @@ class MemberService:
         return joined
 
     async def leave(self) -> bool:
-        """End this host's membership; return whether another member has taken the record."""
+        """End this host's membership; return whether another member has accepted the record."""
         roster, mesh = self.roster, self.node.mesh
         if roster is not None and roster.key.public in roster.list.left:
             return True
-        # a clone would end the membership of its original
+        # After a name collision, this host may be a clone. It must not make the original leave.
         if roster is None or not mesh.is_member or mesh.now() < self._collided_at + _REFUSED_S:
             return False
         change = roster.leave(mesh.options.name, mesh.options.nick)
@@ -343,7 +359,7 @@ class MemberService:
         return not mesh.is_member
 
     async def unconfirmed(self, check: Check) -> list[str]:
-        """Wait for all members to confirm a change; list those that have not in CONFIRM_S."""
+        """Wait up to CONFIRM_S for all members to confirm a change; list those that did not."""
         roster, mesh, replication = self.roster, self.node.mesh, self._replication
         assert roster is not None
         names = self.names()
@@ -382,7 +398,7 @@ class MemberService:
         self._changed.clear()
         if (roster := self.roster) is None:
             return
-        # first, so that a revoked neighbour gets its revocation before the connection is closed
+        # Flood first, so that a revoked neighbour gets its revocation before it is disconnected.
         self._replication.flood()
         self.names()
         mesh, is_unlocked = self.node.mesh, roster.keyless is not Keyless.NONE
@@ -412,7 +428,7 @@ class MemberService:
             async with self.lock:
                 members = await self._store()
         except ConfigError:
-            if self.roster is not None:  # the list is enforced all the same
+            if self.roster is not None:  # The list is enforced although it is not stored.
                 await self._confirm(self.roster.list.copy())
             raise
         if members is not None:
@@ -430,7 +446,10 @@ class MemberService:
         self._storing.request()
 
     async def _store(self) -> MemberList | None:
-        """Store a changed list, ended tokens, or the first list that a peer sent; return that."""
+        """Store whatever has changed; return a copy of the stored list, or None without a list.
+
+        This covers new records, ended tokens, new nicknames, and a first list that a peer has sent.
+        """
         if self.roster is None and self._offered is not None:
             key = await run_in_thread(storage.load_key, self.files)
             await self.replace(Stored(key, self._offered))
@@ -484,7 +503,8 @@ class MemberService:
         if decision.change is not None:
             log.info("host admitted", extra=extra | UNLIMITED)
         elif decision.refusal and not decision.needs_new_key:
-            # strangers must not hide the second use of a token, which is the sign of a theft
+            # The second use of a token is a sign of theft. So each known token has its own rate
+            # limit, and a flood of unknown tokens cannot suppress this message.
             is_shown = token and self._refusal_limits.allow(token.id.hex(), self.node.mesh.now())
             log.warning("token refused", extra=extra | (UNLIMITED if is_shown else {}))
         own = self.node.mesh.options.name

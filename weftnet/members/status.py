@@ -1,4 +1,4 @@
-"""The member list as users see it: its rows and its warnings. Sans-IO."""
+"""The member list as users see it: the rows of ``weft members``, and the warnings. Sans-IO."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from weftnet.members.roster import RECORD_NAMES, SignedRoster, ended_token, revo
 from weftnet.mesh.connection.key_handshake import Keyless
 from weftnet.mesh.interface import Mesh
 
-#: Most replaced members with a warning each.
+#: Maximum number of warnings about replaced members.
 _REPLACED_MAX: Final = 3
-#: The share of its admissions or revocations from which an admin warns.
+#: An admin warns once it has signed this fraction of SIGNED_MAX admissions or revocations.
 _LARGE: Final = 0.8
 
 
 def waiting(roster: SignedRoster, mesh: Mesh) -> list[Host]:
-    """List the peers that have sent their keys on the password's authority."""
+    """List the peers that are connected by the password, and whose keys wait for approval."""
     members = roster.list
     if roster.keyless is not Keyless.PASSWORD:
         return []
@@ -52,7 +52,7 @@ def rivals(roster: SignedRoster, mesh: Mesh) -> list[str]:
 
 
 def way_to_admin(roster: SignedRoster, mesh: Mesh, names: HostNames, *, has_root: bool) -> str:
-    """Return how to run an admin's command, for a host that is none."""
+    """Return advice on how to run an admin's command, for a host that is not an admin."""
     admins, reachable = roster.list.active_admins(), mesh.peers.reachable()
     if has_root:
         return "it has the root key, so 'weft admin add' makes it one"
@@ -88,7 +88,7 @@ def view(
     tokens: int,
     names: HostNames | None = None,
 ) -> MembersView:
-    """Return the list with all hosts that it knows of."""
+    """Return the member list for status, with a row for every host that this node knows of."""
     members = roster.list
     admins = {each.key: each.nick for each in members.admins.admins}
     reachable = mesh.peers.reachable()
@@ -148,7 +148,7 @@ def lapsed_admissions(roster: SignedRoster) -> list[Host]:
 def warnings(
     roster: SignedRoster, mesh: Mesh, names: HostNames | None = None
 ) -> Iterator[NodeWarning]:
-    """Yield the warnings about this host's place in the list, the lock, and lapsed records."""
+    """Yield the warnings about this host's membership, the lock, and lapsed records."""
     members, names = roster.list, names or HostNames(roster.list, mesh)
     if not mesh.is_member:
         yield _not_a_member(roster, mesh)
@@ -210,7 +210,8 @@ def warnings(
 def _limits(roster: SignedRoster, own: PeerName) -> Iterator[NodeWarning]:
     for kind, what in RECORD_NAMES.items():
         if (used := SIGNED_MAX - roster.room(kind)) >= _LARGE * SIGNED_MAX:
-            # another admin would have to sign the revocations again, and be as full
+            # Removing the admin helps only with admissions. Its successor would have to sign all
+            # the revocations again, and would then be as close to the limit.
             shrink = f"; 'weft admin remove {own}' there drops the records of hosts that have left"
             yield NodeWarning(
                 WarningCode.MEMBER_LIST_LARGE,
@@ -240,7 +241,7 @@ def _not_a_member(roster: SignedRoster, mesh: Mesh) -> NodeWarning:
 
 
 def not_a_member_warning(hosts: Collection[str]) -> NodeWarning:
-    """Return the warning of a node without a list, which these hosts refuse for that."""
+    """Return the warning of a node that these hosts refuse because it has no member list."""
     return NodeWarning(
         WarningCode.NOT_A_MEMBER,
         f"this host is no member of the network of {list_some(sorted(hosts))}, which has host keys",

@@ -1,1 +1,1 @@
-"""Networks by name: their records and endpoints on all hosts."""
+"""Named networks: which hosts have them, their subnets, and the containers on them."""

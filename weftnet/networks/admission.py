@@ -1,6 +1,8 @@
-"""The decision which network a request gets: one that exists, a new one, or none. Sans-IO.
+"""The decision whether a request gets an existing network, a new one, or an error. Sans-IO.
 
-Source of truth: docs/protocol/networks.md#requests.
+:mod:`weftnet.networks.core` defines the terms.
+
+Ref: docs/protocol/networks.md#requests.
 """
 
 from __future__ import annotations
@@ -21,23 +23,27 @@ from weftnet.networks.catalogue import Catalogue
 from weftnet.networks.subnets import subnet_of
 from weftnet.networks.wire import NAME_LEN_MAX, NO_WINDOW, Settings, is_name
 
-#: Most networks of one host.
+#: Maximum number of networks that one host has.
 NETWORKS_MAX: Final = 4096
-#: The smallest subnet has addresses for a host and a container, but not for a gateway too.
+#: The prefix length of the smallest subnet. It has addresses for a host and a container, but none
+#: for a gateway.
 _PREFIX_LEN_MAX: Final = 30
 
 
 class Choose(Protocol):
-    """Finds a free part of the range for ``key``, given the numbers of other networks."""
+    """A function that finds a free subnet or slot in the address range."""
 
     def __call__(self, key: str, length: int, taken: RangeSet, *, is_slot: bool) -> Cidr | None:
-        """Return a subnet with this prefix length."""
+        """Return a subnet of this prefix length outside ``taken``; None if there is none.
+
+        The search begins at the hash of ``key``.
+        """
 
 
 def applied(request: NetworkRequest, network: Settings) -> Settings:
-    """Return a network with the settings that a request gives."""
+    """Return a copy of ``network`` in which the settings of a request replace its own."""
     subnet = network.subnet if request.subnet is None else cidr_of(request.subnet)
-    if subnet != network.subnet:  # the slot is that of the other subnet
+    if subnet != network.subnet:  # The slot belongs to the previous subnet.
         network = replace(network, subnet=subnet, slot=0, window=NO_WINDOW)
     return replace(
         network,
@@ -53,7 +59,7 @@ def admit(
     own: Collection[Settings],
     choose: Choose,
 ) -> Settings:
-    """Return the network for a request on the host that has the networks ``own``.
+    """Return the network that a request gets on a host that has the networks ``own``.
 
     Raises:
         ConfigError: the request is invalid, or contradicts a network of any host.
@@ -86,12 +92,15 @@ def admit(
 
 
 def default_gateway(custom: IPv4Network) -> IPv4Address | None:
-    """Return the gateway of a custom subnet without a given one; files rely on a bridge's."""
+    """Return the default gateway of a custom subnet; None if the subnet is too small for one.
+
+    It is the first host address, as on a runtime's bridge network, since users' files rely on that.
+    """
     return custom[1] if custom.prefixlen < _PREFIX_LEN_MAX else None
 
 
 def remedy(catalogue: Catalogue, loser: Settings) -> str:
-    """Say how to end a conflict."""
+    """Return advice on how to end the conflict that the network ``loser`` has lost."""
     hosts, winner = catalogue.hosts(loser), catalogue.lost_to[loser]
     anew = f'remove "{loser.name}" on {hosts}, and create it again'
     lengths = {loser.subnet.prefix_len, winner.subnet.prefix_len, catalogue.space.prefix_len()}
@@ -117,7 +126,7 @@ def _existing(
         if wanted == one:
             return one
         if wanted.subnet == one.subnet and not one.isolated:
-            return wanted  # the hosts of an open network never had to agree
+            return wanted  # The hosts of an open network may differ in their other settings.
         if wanted.subnet == one.subnet and one in own:
             named = [one]
             break
@@ -152,7 +161,8 @@ def _new(request: NetworkRequest, catalogue: Catalogue, choose: Choose) -> Setti
                 "larger one"
             )
     is_inside = space.universe.range.covers(network.subnet.range)
-    # an open network may be wider than the range
+    # An open network may be wider than the address range. If it contains the default subnet or
+    # reaches beyond the range, it does not block a subnet inside the range.
     rivals = (one for one in others if one.isolated or not is_inside or space.is_own(one.subnet))
     if first := min(filter(network.overlaps, rivals), default=None):
         raise ConfigError(f"{catalogue.overlap(network, first)}; give another subnet, or none")
@@ -176,7 +186,10 @@ def _exhausted(name: str, catalogue: Catalogue, instead: str) -> ConfigError:
 
 
 def _check_subnet(request: NetworkRequest, catalogue: Catalogue, spare: int) -> None:
-    """Check the given subnet of a new network; networks may take ``spare`` more addresses."""
+    """Check the subnet that a request gives for a new network.
+
+    ``spare`` is the number of addresses of the default subnet that networks may still take.
+    """
     assert request.subnet is not None
     space, subnet = catalogue.space, cidr_of(request.subnet)
     if not (space.universe.range.covers(subnet.range)) and not (
@@ -218,7 +231,10 @@ def _check_addresses(request: NetworkRequest, network: Settings) -> None:
 
 
 def _check_host(network: Settings, catalogue: Catalogue, own: Collection[Settings]) -> None:
-    """Check that the host can have one more network; it tells them apart by their subnets."""
+    """Check that this host can have one more network.
+
+    A host distinguishes its networks by their subnets, so these must not overlap.
+    """
     if len(own) >= NETWORKS_MAX:
         raise ConfigError(f"this host has {NETWORKS_MAX} networks; remove those not in use")
     for loser in catalogue.lost_to:

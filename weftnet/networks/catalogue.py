@@ -1,6 +1,9 @@
 """The networks that follow from the records of all hosts, and the winners of conflicts. Sans-IO.
 
-Source of truth: docs/protocol/networks.md#conflicts.
+Every node that has the same records finds the same winners. :mod:`weftnet.networks.core` defines
+the terms.
+
+Ref: docs/protocol/networks.md#conflicts.
 """
 
 from __future__ import annotations
@@ -24,14 +27,14 @@ _Value = TypeVar("_Value")
 
 
 class _Disjoint:
-    """Networks whose subnets and slots do not overlap."""
+    """A set of networks whose subnets and slots do not overlap."""
 
     def __init__(self) -> None:
         self.networks: list[Settings] = []
         self._taken: list[tuple[Range, Settings]] = []
 
     def add(self, network: Settings) -> Settings | None:
-        """Add a network, or return one that it overlaps."""
+        """Add a network and return None; if it overlaps one in the set, return that one instead."""
         for start, end in (ranges := network.ranges()):
             index = bisect.bisect_left(self._taken, end, key=lambda one: one[0].start)
             if index and self._taken[index - 1][0].end > start:
@@ -48,18 +51,20 @@ class Catalogue:
     def __init__(self, space: Space) -> None:
         self.space = space
         self.claims: dict[Settings, dict[PeerName, Claim]] = {}
-        #: Open networks that hosts have dropped while earlier nodes may still have them.
+        #: Open networks that hosts have removed, but that earlier nodes may still have.
         self.remembered: dict[Settings, dict[PeerName, Claim]] = {}
         self.usages: dict[Cidr, dict[PeerName, Usage]] = {}
-        #: The results of :meth:`rank`: the networks of each name with the winner first, the winner
-        #: over each loser, and the networks that this host isolates.
+        # :meth:`rank` computes the following three attributes.
+        #: The networks of each name, with the winner first.
         self.by_name: dict[str, list[Settings]] = {}
+        #: For each loser of a conflict, the network that has won against it.
         self.lost_to: dict[Settings, Settings] = {}
+        #: The networks that this host isolates, by subnet.
         self.enforced: dict[Cidr, Settings] = {}
         self._isolated: dict[int, set[Cidr]] = {}
 
     def update(self, host: PeerName, value: Value | None, *, exists: bool) -> Cidr | None:
-        """Add or remove the value of a record; return the subnet that it concerns."""
+        """Add or remove the value of a host's record; return the subnet concerned, if any."""
         if isinstance(value, Usage):
             _set(self.usages, value.subnet, host, value if exists else None)
             return value.subnet
@@ -70,7 +75,7 @@ class Catalogue:
         return None
 
     def is_valid(self, claim: Claim) -> bool:
-        """Return whether a claim counts. It may have been made for another address range."""
+        """Return whether a claim is valid here. One made for another address range may not be."""
         network = claim.settings
         if not network.isolated:
             return not (network.slot or network.subnet6)
@@ -87,14 +92,21 @@ class Catalogue:
         return min(claim.created for claim in self.claims[network].values())
 
     def standing(self, value: Value | None) -> int | None:
-        """Return what :meth:`rank` reads of a claim's network; a join does not change it."""
+        """Return the creation time of a claim's network; None if no host has that network.
+
+        :meth:`rank` depends on this time, which does not change when a further host joins.
+        """
         if isinstance(value, Claim) and value.settings in self.claims:
             return self.created(value.settings)
         return None
 
     def rank(self, own: Collection[Settings]) -> None:
-        """Settle all conflicts: open networks win, then older ones. This host has ``own``."""
-        # a node of an earlier release joins with the same time, and without the IPv6 subnet
+        """Decide all conflicts, for a host that has the networks ``own``.
+
+        An open network wins over an isolated one, and otherwise the older network wins.
+        """
+        # A node of an earlier release joins a network with the same creation time, but drops its
+        # IPv6 subnet. The variant with the IPv6 subnet must win.
         ranked = sorted(
             self.claims, key=lambda one: (one.isolated, self.created(one), not one.subnet6, one)
         )
@@ -118,7 +130,8 @@ class Catalogue:
         kept_open = {one.subnet for one in own if not one.isolated}
         enforced = _Disjoint()
         for one in sorted(isolated, key=lambda one: (one not in own, one in self.lost_to)):
-            # a custom subnet may also be that of this host's LAN, or of a bridge
+            # Isolate a custom subnet only if this host has its network. On other hosts, the same
+            # subnet may belong to a LAN or to a bridge.
             if one in own or not (one.slot or one.subnet in kept_open):
                 enforced.add(one)
         self.enforced = {one.subnet: one for one in sorted(enforced.networks, key=_subnet)}
@@ -130,12 +143,12 @@ class Catalogue:
                 yield subnet
 
     def hosts(self, network: Settings) -> str:
-        """Name the hosts of a network for people."""
+        """Return the nicknames of the hosts that have a network, as text for a message."""
         claims = self.claims[network]
         return list_some(sorted(claim.nick or str(host) for host, claim in claims.items()))
 
     def conflict(self, network: Settings) -> str:
-        """Explain why a network takes no new containers; "" if it does."""
+        """Return the text that explains why a network is a loser; "" if it is not a loser."""
         if (winner := self.lost_to.get(network)) is None:
             return ""
         if winner.name != network.name:
@@ -143,7 +156,7 @@ class Catalogue:
         return f"{self.difference(network, winner)} as on {self.hosts(network)}"
 
     def overlap(self, network: Settings, first: Settings) -> str:
-        """Explain that a network overlaps an existing one."""
+        """Return the text that explains how a network overlaps the existing network ``first``."""
         ours, theirs = str(network.subnet), str(first.subnet)
         if not network.subnet.range.overlaps(first.subnet.range):
             ours, theirs = network.subnet6, first.subnet6
@@ -155,29 +168,33 @@ class Catalogue:
         )
 
     def difference(self, network: Settings, first: Settings) -> str:
-        """Explain how a network differs from the existing one of its name."""
+        """Return the text that explains how a network differs from ``first``, of the same name."""
         pairs = zip(_described(first), _described(network), strict=True)
         has, other = next(pair for pair in pairs if pair[0] != pair[1])
         return f'the network "{first.name}" has {has} on {self.hosts(first)}, not {other}'
 
     def merged(self, network: Settings, ourself: PeerName, of_earlier: RangeSet) -> NamedNetwork:
-        """Describe a network for this host. Earlier nodes own the addresses ``of_earlier``."""
+        """Combine the records of all hosts about a network into its description for this host.
+
+        ``of_earlier`` are the ranges that earlier nodes own in the ring.
+        """
         usages = self.usages.get(network.subnet, {}) if network.isolated else {}
         members = {host: each for host, each in usages.items() if each.member == network.name}
         is_held = any(each.gateway for each in members.values())
         foreign = RangeSet()
         if ourself in members:
             foreign.add(*(network.window if network.slot else network.subnet).range)
-            # an earlier node cannot say which networks it has
+            # An earlier node cannot announce its networks, so assume that it has members.
             known = list(of_earlier.clipped(network.subnet.range))
             known += [Range(a, b + 1) for each in members.values() for a, b in each.ranges]
             if network.gateway and not is_held:
                 known.append(Range(network.gateway, network.gateway + 1))
-            # the broadcast address is no host's
+            # The broadcast address is never foreign.
             known.append(Range(network.subnet.range.end - 1, network.subnet.range.end))
             for start, end in known:
                 foreign.remove(start, min(end, network.subnet.range.end))
-            # both sides of a partition may have borrowed from the same share
+            # The ranges of a conflicting network are foreign. During a partition, both networks may
+            # have borrowed addresses from the same share of the ring.
             foreign = foreign.joined(
                 RangeSet(self._of_rivals(network)).clipped(network.subnet.range)
             )
@@ -199,7 +216,7 @@ class Catalogue:
         )
 
     def _of_rivals(self, network: Settings) -> Iterator[Range]:
-        """Yield the addresses that the hosts of a network in conflict with this one announce."""
+        """Yield the ranges announced by hosts that have a conflicting network, but not this one."""
         rivals = [loser for loser, winner in self.lost_to.items() if winner == network]
         for rival in (*rivals, *filter(None, [self.lost_to.get(network)])):
             if (rival.name, rival.ring_subnet) != (network.name, network.ring_subnet):
@@ -211,7 +228,7 @@ class Catalogue:
 
 
 def _rival(network: Settings, named: list[Settings], within: list[Settings]) -> Settings | None:
-    """Find what beats an isolated network: a winner of its name, or an open network within it."""
+    """Find the network that wins over an isolated one: of the same name, or open and within it."""
     for other in (*named, *within):
         if other.isolated or (other.name, other.subnet) != (network.name, network.subnet):
             return other

@@ -1,7 +1,8 @@
-"""The containers on internal networks of earlier releases, for which hosts forward nothing.
+"""The addresses of containers on *open* internal networks, which must get no outbound access.
 
-Such a network is open, so containers of ``weave`` may have addresses in its subnet. These must keep
-their outbound access, which rules out closing the whole subnet.
+Earlier releases created internal networks that are open, that is, not isolated. Containers of the
+default network ``weave`` may have addresses in the subnet of such a network, and must keep their
+outbound access. So the packet filter cannot block the whole subnet, and blocks single addresses.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from weftnet.networks.service import NetworkService
 
 
 class ClosedAddresses:
-    """The ring's numbers of these containers on all hosts; ``changed`` follows each update."""
+    """The ring addresses of these containers on all hosts. ``changed`` is emitted on a change."""
 
     def __init__(self, service: NetworkService, default_subnet: IPv4Network) -> None:
         self.addresses: frozenset[IPv4Address] = frozenset()

@@ -1,14 +1,24 @@
-"""All decisions of one node about networks, without sockets, files and tasks.
+"""All decisions of one node about named networks. Sans-IO.
+
+Each node announces its networks (*claims*), its addresses in them (*usages*) and its containers
+(*endpoints*) as records of a replicated table. Every node derives the same networks from the table:
 
     own claims, addresses, endpoints ─▶ Table ◀─▶ Replication ◀─▶ peers
                                           └─▶ Catalogue ─▶ networks, signals
 
 A change on this host is applied before the call returns, so that the packet filter has it before a
-container's first packet. Received records are applied in batches, by :meth:`NetworkCore.poll`.
+container sends its first packet. :meth:`NetworkCore.poll` applies received records in batches.
 
-An *earlier* node is a node of an earlier release, or a Weave Net router: it knows no networks.
+This package uses these terms:
 
-Source of truth: docs/protocol/networks.md.
+- An *isolated* network is separated from the other networks by the packet filter. An *open* network
+  is not; earlier releases created only open networks.
+- A *user* is a runtime or command that holds a reference to a network on this host.
+- If networks conflict in name or subnet, one is the *winner*. A *loser* takes no new containers.
+- An *earlier* node knows no networks: it runs an earlier release or Weave Net. While there is such
+  a node, a host *remembers* each open network that it removes, since that node may still have it.
+
+Ref: docs/protocol/networks.md.
 """
 
 from __future__ import annotations
@@ -62,12 +72,12 @@ class OwnClaim(msgspec.Struct, frozen=True):
     users: frozenset[str] = frozenset()
 
 
-#: New claims of this host by their keys, and None for those that end.
+#: Changes to this host's claims, by the claims' keys. None deletes a claim.
 Changes = dict[str, OwnClaim | None]
 
 
 class Stored(msgspec.Struct, frozen=True):
-    """What a node keeps across a restart. ``earlier`` has the nicknames of earlier nodes."""
+    """The state that a node keeps across a restart. ``earlier`` has earlier nodes' nicknames."""
 
     own_claims: list[OwnClaim] = []
     records: list[Record[Value]] = []
@@ -82,25 +92,28 @@ class _Role(enum.Enum):
 
 
 class LocalUsage:
-    """What this host's addresses mean to other hosts: members, foreign addresses, gateways.
+    """The classification of this host's addresses, from which its usage records are made.
 
-    Most addresses need no record, and cost only a look-up.
-    Source of truth: docs/protocol/networks.md#members.
+    Other hosts must know which addresses are members of an isolated network, which are gateways,
+    and which are foreign to the network in whose subnet they lie. Most addresses need no record,
+    and cost only one look-up.
+
+    Ref: docs/protocol/networks.md#members.
     """
 
     def __init__(self, catalogue: Catalogue) -> None:
-        #: The host's part of the ring. Call :meth:`reclassify` after a change.
+        #: The ranges that this host owns in the ring. Call :meth:`reclassify` after changing them.
         self.owned = RangeSet()
         self._catalogue = catalogue
         self._own: dict[Cidr, Settings] = {}
         self._allocations: dict[int, Allocation] = {}
         self._attached: dict[object, list[tuple[int, int]]] = {}
-        #: The interface and the subnet of each address of a container.
+        #: For each address of a container, the key of its interface and its subnet.
         self._interfaces: dict[int, tuple[object, Cidr]] = {}
         self._roles: dict[int, list[tuple[Cidr, _Role]]] = {}
 
     def allocated(self, gone: Collection[int], new: Collection[Allocation]) -> bool:
-        """Follow the allocator; return whether :meth:`usages` may have changed."""
+        """Record freed and new allocations; return whether :meth:`usages` may have changed."""
         for addr in gone:
             self._allocations.pop(addr, None)
         self._allocations.update((each.addr, each) for each in new)
@@ -114,7 +127,9 @@ class LocalUsage:
                 del self._interfaces[addr]
         if addresses:
             self._attached[key] = addresses
-        for addr, prefix_len in reversed(addresses):  # IPv4 is first, and decides
+        # An IPv4 and an IPv6 address can have the same ring address. IPv4 is listed first, and its
+        # prefix length must win, so go through the list backwards.
+        for addr, prefix_len in reversed(addresses):
             self._interfaces[addr] = key, subnet_of(addr, prefix_len)
         return self._classify(addr for addr, _ in (*before, *addresses))
 
@@ -123,12 +138,12 @@ class LocalUsage:
         return any(each == subnet for _, each in self._interfaces.values())
 
     def reclassify(self, own: Iterable[Settings]) -> None:
-        """Follow a change of the networks, of which this host has ``own``."""
+        """Classify all addresses again after the networks changed; this host now has ``own``."""
         self._own = {one.subnet: one for one in own}
         self._classify({*self._allocations, *self._interfaces})
 
     def usages(self) -> dict[str, Usage]:
-        """Return the records of this host, by key."""
+        """Return the usage records of this host, by their keys."""
         having: dict[tuple[Cidr, _Role], list[int]] = defaultdict(list)
         for addr, roles in sorted(self._roles.items()):
             for each in roles:
@@ -154,13 +169,16 @@ class LocalUsage:
         return found
 
     def _owned_in(self, network: Settings) -> list[Range]:
-        """List the addresses of a network that stand for numbers of this host."""
+        """List the address ranges of a network that this host owns in the ring.
+
+        For a custom subnet, the ranges are translated from its slot to its window.
+        """
         offset = network.window.addr - network.slot if network.slot else 0
         owned = self.owned.clipped(network.ring_subnet.range)
         return [Range(start + offset, end + offset) for start, end in owned]
 
     def _network(self, subnet: Cidr) -> Settings | None:
-        """Return the isolated network of a subnet; this host may have it as an open one."""
+        """Return the isolated network with this subnet, even if this host has it as an open one."""
         if (network := self._catalogue.enforced.get(subnet)) or subnet not in self._own:
             return network
         named = self._catalogue.by_name[self._own[subnet].name]
@@ -181,7 +199,8 @@ class LocalUsage:
         if (network := self._network(subnet)) is None:
             around = filter(self._catalogue.space.is_own, self._catalogue.around(Cidr(addr, 32)))
             roles = [(each, _Role.FOREIGN) for each in around]
-            # the host's own address outlasts its network by a moment
+            # The host's own address on a network is freed a moment after the network is removed.
+            # In that moment, the subnet must not be announced as one in use without a network.
             is_left = addr in self._allocations and self._allocations[addr].ident == NETWORK_IDENT
             if not is_left and subnet not in self._own and self._catalogue.space.is_own(subnet):
                 roles.append((subnet, _Role.UNNAMED))
@@ -202,15 +221,19 @@ class LocalUsage:
         subnet = subnet_of(addr, allocation.prefix_len)
         if exposed_bridge(allocation.ident) is not None:
             return subnet
-        # an address from a network's IP range is allocated with the prefix length of that range
+        # An address from a network's IP range is allocated with the prefix length of that range. So
+        # prefer a network of this host that contains the allocation's subnet.
         return next((each for each in self._catalogue.around(subnet) if each in self._own), subnet)
 
 
 class NetworkCore:
     """The networks as one node knows them. ``clock`` returns the seconds since 1970.
 
-    Call :meth:`poll` after ``wake``, and at the time that it returns. Methods that return
-    :data:`Changes` change nothing: store the result, and then :meth:`apply` it.
+    Call :meth:`poll` soon after each call of ``wake``, and at the time that the last poll returned.
+    ``has_path`` returns whether frames still reach a peer that has left the mesh.
+
+    A method that returns :data:`Changes` does not apply them. The caller first stores the changes,
+    and then passes them to :meth:`apply`.
     """
 
     def __init__(
@@ -229,9 +252,9 @@ class NetworkCore:
         self.catalogue = Catalogue(space)
         self.networks: dict[Settings, NamedNetwork] = {}
         self.endpoints = self._endpoints.of_hosts
-        #: The users of this host's networks.
+        #: The networks of this host, each with its users.
         self.own: dict[Settings, frozenset[str]] = {}
-        #: The nicknames of the peers that know no networks, also while these are down.
+        #: The earlier nodes with their nicknames. One that is down stays while it owns addresses.
         self.earlier = dict(stored.earlier)
         self._mesh = mesh
         self._clock = clock
@@ -242,7 +265,7 @@ class NetworkCore:
         self._ring = Ring(space.universe.range, int(self.name))
         self._owners: set[int] = set()
         self._of_earlier = RangeSet()
-        #: Peers that have lost all their space in the ring, and still have records.
+        #: Peers that have lost all their ranges in the ring, and whose records are not deleted yet.
         self._dispossessed: set[PeerName] = set()
         self._is_leaving = False
         self._needs_ranking = self._needs_usages = True
@@ -266,7 +289,10 @@ class NetworkCore:
     # --- this host's networks --------------------------------------------------------------------
 
     def acquire(self, request: NetworkRequest, user: str) -> tuple[Settings, Changes]:
-        """Decide which network a user gets. Raises ConfigError as :func:`admit`."""
+        """Decide which network a user gets; return it with the changes to store.
+
+        Raises ConfigError like :func:`admit`.
+        """
         self.refresh()
         network = admit(request, self.catalogue, self.own, self._choose)
         if user in self.own.get(network, ()):
@@ -278,9 +304,9 @@ class NetworkCore:
         return network, {claim.key: OwnClaim(claim, users | {user})}
 
     def drop(self, name: str, user: str) -> Changes:
-        """Drop a user's reference.
+        """Return the changes that drop a user's reference to the networks with this name.
 
-        An open network is remembered while an earlier node may have it.
+        After its last user, an open network is remembered if an earlier node may still have it.
         """
         changes: Changes = {}
         self.replication.survey()
@@ -298,7 +324,7 @@ class NetworkCore:
         return changes
 
     def remembered(self, name: str | None = None) -> Changes:
-        """End the memory of the open networks with this name, or of all."""
+        """Return the changes that forget the remembered networks with this name, or all of them."""
         return {
             claims[self.name].key: None
             for network, claims in self.catalogue.remembered.items()
@@ -306,7 +332,11 @@ class NetworkCore:
         }
 
     def obsolete(self) -> Changes:
-        """End memories that no earlier node needs, and losers whose containers have all moved."""
+        """Return the changes that delete the claims which this host no longer needs.
+
+        These are remembered networks once no earlier node is left, and losers whose containers have
+        all moved to the winner.
+        """
         self.refresh()
         changes = self.remembered()
         if changes and self._may_have_earlier_peers():
@@ -319,16 +349,19 @@ class NetworkCore:
         return changes
 
     def apply(self, changes: Changes) -> None:
-        """Apply changes that are stored, and announce them."""
+        """Apply changes that the caller has stored, and announce them to the peers."""
         self._set_claims(changes)
         self.refresh()
 
     def get(self, name: str) -> NamedNetwork | None:
-        """Return the network that a name means on this host."""
+        """Return the network that a name refers to on this host; None if the name is unknown."""
         return next(iter(self.named(name)), None)
 
     def named(self, name: str) -> list[NamedNetwork]:
-        """List this host's networks with a name, the winner first; without any, the winner."""
+        """List this host's networks with this name, the winner first.
+
+        If this host has none, list only the winner among the other hosts' networks.
+        """
         named = self.catalogue.by_name.get(name, [])
         return [self.networks[one] for one in [*filter(self.own.__contains__, named)] or named[:1]]
 
@@ -350,9 +383,11 @@ class NetworkCore:
         inside = filter(self.catalogue.space.is_own, usages)
         unnamed = [one for one in inside if any(each.unnamed for each in usages[one].values())]
         earlier = set(map(int, (*peers.unaware, *peers.unknown)))
-        # a host that has just failed stays in the topology for a minute, but not in these routes
+        # Use the routes of frames: a host that has failed stays in the topology for a minute.
         reachable = set(map(int, (self.name, *self._mesh.routes.frame_routes())))
-        if is_slot:  # the same on both sides of a partition, so that the ring keeps them apart
+        if is_slot:
+            # Ignore reachability, so that both sides of a partition choose the same slot. The ring
+            # then prevents the two sides from allocating the same address.
             reachable = self._ring.peers()
         return choose(
             key, length, self.catalogue.space, taken, unnamed, self._ring, reachable, earlier
@@ -361,7 +396,7 @@ class NetworkCore:
     # --- this host's addresses and endpoints -----------------------------------------------------
 
     def set_ring(self, entries: Iterable[Entry]) -> None:
-        """Follow a change of the owners in the ring; call :meth:`refresh` afterwards."""
+        """Record a change of the owners in the ring; call :meth:`refresh` afterwards."""
         self._ring = Ring(self._ring.universe, self._ring.peer, entries)
         before, self._owners = self._owners, self._ring.peers()
         self._dispossessed.update(map(PeerName.from_int, before - self._owners))
@@ -372,7 +407,7 @@ class NetworkCore:
         self._wake()
 
     def allocated(self, gone: Collection[int], new: Collection[Allocation]) -> None:
-        """Follow the allocator; call :meth:`refresh` afterwards."""
+        """Record freed and new allocations; call :meth:`refresh` afterwards."""
         self._needs_usages |= self._usage.allocated(gone, new)
 
     def set_interface(self, key: object, addresses: list[tuple[int, int]]) -> None:
@@ -385,7 +420,7 @@ class NetworkCore:
     def set_endpoints(
         self, endpoints: Iterable[Endpoint], containers: Collection[str] | None = None
     ) -> None:
-        """Announce the endpoints of some containers of this host, by default of all."""
+        """Replace this host's endpoints of the given containers, or with None all of them."""
         self._endpoints.announce(self.table, endpoints, containers)
 
     # --- hosts that go ---------------------------------------------------------------------------
@@ -393,14 +428,14 @@ class NetworkCore:
     def set_leaving(self, is_leaving: bool) -> None:
         """Withdraw this host's networks from the peers, or announce them again.
 
-        The host itself keeps them, so that containers which are left stay isolated.
+        The host itself keeps its networks, so that its remaining containers stay isolated.
         """
         self._is_leaving = is_leaving
         self._needs_usages = True
         self.apply({})
 
     def forget(self, name: str) -> None:
-        """Delete the claims to a name of all hosts that cannot do so themselves."""
+        """Delete, on all nodes, the records that unreachable hosts have about this network."""
         self.replication.survey()
         for host in self._unreachable():
             for record in self.table.of(host):
@@ -410,7 +445,10 @@ class NetworkCore:
         self.refresh()
 
     def remove_peer(self, text: str) -> None:
-        """Delete the networks of the unreachable host with this name or nickname."""
+        """Delete the networks of the unreachable host with this peer name or nickname.
+
+        Nothing is deleted while that host owns addresses in the ring.
+        """
         self.replication.survey()
         every = (*self.catalogue.claims.values(), *self.catalogue.remembered.values())
         named = {host for claims in every for host, claim in claims.items() if claim.nick == text}
@@ -435,14 +473,14 @@ class NetworkCore:
     # --- peers -----------------------------------------------------------------------------------
 
     def poll(self) -> float:
-        """Apply received records, and send what is due; return the time of the next call."""
+        """Apply received records and send what is due; return the time of the next poll."""
         deadline = self.replication.poll()
         self._follow_peers()
         self.refresh()
         return deadline
 
     def _may_have_earlier_peers(self) -> bool:
-        """Return whether there is an earlier node, or a ring owner that has not said what it is."""
+        """Return whether there is an earlier node, or a peer or ring owner that may be one."""
         peers = self.replication
         known = (self.name, *peers.capable, *self.table.origins(durable=True))
         return bool(self.earlier or peers.unknown or self._owners.difference(map(int, known)))
@@ -460,7 +498,8 @@ class NetworkCore:
         if earlier != self.earlier:
             self.earlier = earlier
             self._earlier_ranges_changed()
-        if self._dispossessed:  # an earlier node may have run weft rmpeer
+        if self._dispossessed:
+            # If 'weft rmpeer' ran on an earlier node, it has removed the peer only from the ring.
             self._dispossessed = {
                 peer
                 for peer in self._dispossessed & self.table.origins(durable=True)
@@ -491,7 +530,8 @@ class NetworkCore:
                 self._update(self.name, before.get(key), self._usages.get(key))
             self._announce(Kind.USAGE, self._usages)
         if stale := self._stale_subnets:
-            for pair in catalogue.lost_to.items():  # each depends on the other's usages
+            # A loser and its winner each depend on the usages in the other's subnet.
+            for pair in catalogue.lost_to.items():
                 stale.update(one.subnet for one in pair)
             known, self._stale_subnets = self.networks, set()
             self.networks = {
@@ -524,7 +564,7 @@ class NetworkCore:
             if (subnet := self.catalogue.update(host, each, exists=exists)) is not None:
                 self._stale_subnets.add(subnet)
                 if isinstance(each, Claim) and not self._needs_ranking:
-                    # the text of a conflict names the hosts
+                    # While there is a conflict, any claim matters: its description names the hosts.
                     is_needed = host == self.name or bool(self.catalogue.lost_to)
                     self._needs_ranking = is_needed or self.catalogue.standing(each) != standing
 

@@ -1,6 +1,10 @@
-"""The custom subnets of a node's networks: their table, and the checks that the ring cannot make.
+"""The custom subnets of a node's networks, that is, subnets outside the address range or prefix.
 
-Source of truth: docs/protocol/networks.md#custom-subnets.
+This module keeps the node's address plan up to date with these subnets. It also checks for address
+conflicts in them, which the IPAM ring cannot prevent. :mod:`weftnet.base.custom_subnets` defines
+the terms *slot* and *window*.
+
+Ref: docs/protocol/networks.md#custom-subnets.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ from weftnet.mesh.interface import Mesh
 from weftnet.networks.core import NetworkCore
 from weftnet.networks.wire import Settings
 
-#: Raises ConfigError if the host reaches a part of a subnet by another route.
+#: A function that raises ConfigError if the host has another route to a part of a subnet.
 CheckRoutes = Callable[[Network], Awaitable[None]]
 
 
@@ -31,7 +35,11 @@ def fill_plan(
     others: Iterable[Settings] = (),
     former: Iterable[Slot] = (),
 ) -> None:
-    """Give a plan the custom subnets of this host's networks, and the IPv6 subnets of others."""
+    """Set the custom subnets of an address plan.
+
+    The plan gets the slots of the networks ``own``, the ``former`` slots that are still in use, and
+    the IPv6 subnets of both ``own`` and ``others``.
+    """
     own = list(own)
     ipv6 = {IPv4Network(one.subnet): six for one in (*others, *own) if (six := one.ipv6)}
     slots = (*former, *filter(None, (one.as_slot() for one in own)))
@@ -50,13 +58,13 @@ class CustomNetworks:
         self._core = core
         self._mesh = mesh
         self._check_routes = check_routes
-        #: The address for each allocated number of a slot.
+        #: For each allocated ring address in a slot, the container's address in the custom subnet.
         self._in_slots: dict[int, int] = {}
-        #: The slots of removed networks, whose last addresses are freed a moment later.
+        #: The slots of removed networks that still have allocations. These are freed shortly.
         self._former: list[Slot] = []
 
     def update(self) -> None:
-        """Follow the networks of all hosts."""
+        """Update the address plan and :attr:`absent` from the networks of all hosts."""
         core = self._core
         own = {IPv4Network(each.subnet) for each in core.own if each.slot}
         self._former = [
@@ -77,7 +85,10 @@ class CustomNetworks:
         }
 
     def in_addresses(self, change: Change) -> tuple[list[int], list[Allocation]]:
-        """Follow the allocator; return what it has freed and allocated, without slots."""
+        """Return the addresses that a change of the allocator has freed and allocated.
+
+        A ring address in a slot is translated to its address in the custom subnet.
+        """
         replaced = (one.addr for one in change.allocations if one.addr in self._in_slots)
         gone = [self._in_slots.pop(one, one) for one in (*change.addrs_gone, *replaced)]
         allocations = []
@@ -96,7 +107,7 @@ class CustomNetworks:
             await self._check_routes(subnet)
 
     async def check_network(self, network: Settings, outside: OutsideLists) -> None:
-        """Raise ConfigError if anything has the addresses of a network that this host is to get."""
+        """Raise ConfigError if this host is to get a network whose custom subnets are in use."""
         prefix = self._plan.prefix
         if network.ipv6 is not None and prefix is not None and network.ipv6.overlaps(prefix):
             raise ConfigError(
@@ -114,7 +125,10 @@ class CustomNetworks:
                 )
 
     def check_unused(self, addresses: Iterable[Interface]) -> None:
-        """Raise ClaimConflictError if a reachable host has a fixed address without a number."""
+        """Raise ClaimConflictError if a container on another reachable host uses an address.
+
+        Only the ``addresses`` in a custom subnet that the ring does not allocate are checked.
+        """
         for address in filter(self._lacks_number, addresses):
             for peer, endpoints in self._core.endpoints.items():
                 for one in endpoints if peer != self._core.name else ():

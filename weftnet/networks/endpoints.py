@@ -1,6 +1,8 @@
-"""The endpoints of all hosts, and their changes. Sans-IO.
+"""The endpoints of all hosts, and a signal for their changes. Sans-IO.
 
-Source of truth: docs/protocol/networks.md#records.
+An *endpoint* is one container on one network, with its addresses and names.
+
+Ref: docs/protocol/networks.md#records.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from weftnet.networks.wire import Kind, Value, printable
 
 
 class EndpointChange(msgspec.Struct, frozen=True):
-    """The endpoints that a host no longer has, and its new ones; a changed one is in both."""
+    """The endpoints that a host has lost and gained. A changed endpoint appears in both lists."""
 
     host: PeerName
     gone: list[Endpoint]
@@ -32,20 +34,20 @@ class Endpoints:
         self.of_hosts: dict[PeerName, tuple[Endpoint, ...]] = {}
         self.changed = Signal[[EndpointChange]]()
         self._ourself = ourself
-        #: The same by the keys of their records.
+        #: The same endpoints as in ``of_hosts``, by the keys of their records.
         self._by_key: dict[PeerName, dict[str, Endpoint]] = {}
         self._unpublished: dict[PeerName, dict[str, Endpoint | None]] = {}
         #: The keys of this host's records, by container.
         self._own_keys: dict[str, list[str]] = {}
 
     def put(self, host: PeerName, key: str, endpoint: Endpoint | None) -> None:
-        """Note a new version of a record; None if it is deleted."""
+        """Queue a received record for :meth:`publish`; ``endpoint`` is None if it was deleted."""
         self._unpublished.setdefault(host, {})[key] = endpoint
 
     def announce(
         self, table: Table[Value], endpoints: Iterable[Endpoint], containers: Collection[str] | None
     ) -> None:
-        """Replace this host's endpoints of some containers, or of all, and publish the change."""
+        """Replace this host's endpoints of the given containers, or with None all of them."""
         known = self._by_key.get(self._ourself, {})
         owners = list(self._own_keys if containers is None else containers)
         replaced = {key for each in owners for key in self._own_keys.pop(each, ())}
@@ -60,7 +62,7 @@ class Endpoints:
         self._publish(self._ourself, dict.fromkeys(replaced) | by_key)
 
     def publish(self) -> None:
-        """Apply the noted records, and emit a change for each host whose endpoints differ."""
+        """Apply the queued records, and emit ``changed`` for each host whose endpoints differ."""
         while self._unpublished:
             self._publish(*self._unpublished.popitem())
 

@@ -1,4 +1,8 @@
-"""The networks of a node, and the endpoints on them: the shell around :class:`NetworkCore`."""
+"""The service through which the rest of a node uses named networks and their endpoints.
+
+It is the I/O shell around :class:`NetworkCore`: it polls the core, stores its state, and passes it
+the changes of the IPAM ring. :mod:`weftnet.networks.core` defines the terms.
+"""
 
 from __future__ import annotations
 
@@ -38,19 +42,19 @@ from weftnet.networks.wire import Settings, is_name
 
 log = logging.getLogger(__name__)
 
-#: Longest waits before a network is created: for first connections, and for the ring.
+#: Maximum waits before a network is created: for the first connection, and for the IPAM ring.
 CONNECT_S: Final = 4.0
 RING_S: Final = 2.0
-#: Pause between two writes of received records.
+#: Minimum interval between two writes of received records.
 SAVE_S: Final = 0.2
-#: Longest wait of a report for the disk.
+#: Maximum time for which a status report waits until the records are stored.
 STORED_S: Final = 1.0
 _POLL_S: Final = 0.01
 _PAUSE_MAX_S: Final = 0.25
 
 
 class Node(NamedTuple):
-    """The services through which networks are shared and stored."""
+    """The parts of the node that :class:`NetworkService` needs to share and store networks."""
 
     mesh: Mesh
     ipam: IpamService
@@ -61,10 +65,11 @@ class Node(NamedTuple):
 
 
 class NetworkService:
-    """The networks that the node ``name`` knows. For the event loop's thread.
+    """The networks that the node ``name`` knows. Use it only from the event loop's thread.
 
-    The host has a network while a *user* has a reference to it: ``docker:ID``, ``podman``, ``cni``
-    or ``attach``. Without a ``node``, nothing is sent or stored, and the service need not run.
+    The host has a network as long as a *user* holds a reference to it. The users are ``docker:ID``,
+    ``podman``, ``cni`` and ``attach``. Without a ``node``, the service neither sends nor stores
+    anything, and :meth:`run` need not be called.
 
     Raises:
         ConfigError: the stored networks cannot be read.
@@ -83,7 +88,7 @@ class NetworkService:
         self._saved_earlier = stored.earlier
         self._saved = Notification()
         self._has_mesh_started = False
-        #: The owner of each token of the ring.
+        #: The owner of each token of the ring, to detect which changes move a range.
         self._tokens: dict[int, int] = {}
         space = Space(cidr_of(addresses.universe), cidr_of(addresses.default_subnet))
         has_path = (lambda _: False) if node is None else node.has_path
@@ -95,9 +100,9 @@ class NetworkService:
                 reason = "its subnet is outside the address range, or contains the default subnet"
                 fields = kv(network=each.claim.settings.name, reason=reason)
                 log.warning("stored network is ignored, and not isolated", extra=fields)
-        #: The result of :meth:`networks` has changed.
+        #: Emitted when the result of :meth:`networks` has changed.
         self.changed = core.changed
-        #: Endpoints of one host have changed.
+        #: Emitted when the endpoints of one host have changed.
         self.endpoints_changed = core.endpoints_changed
         self.custom = CustomNetworks(addresses.plan, core, self._mesh, node and node.check_routes)
         self.changed.connect(self.custom.update)
@@ -109,7 +114,9 @@ class NetworkService:
     # --- networks --------------------------------------------------------------------------------
 
     async def acquire(self, request: NetworkRequest, user: str) -> NamedNetwork:
-        """Create or join a network, durably. Call it before each attach; a repetition is cheap.
+        """Create or join a network for a user, store that, and return the network.
+
+        Call this before each attach. A repeated call is cheap.
 
         Raises:
             ConfigError: the request is invalid, contradicts a network of any host, or is for the
@@ -126,13 +133,14 @@ class NetworkService:
             if is_new and request.isolated and self._node is not None:
                 await self._catch_up(self._node)
             network = await self._acquire(request, user)
-            if is_new and network in core.catalogue.lost_to:  # another host was a moment earlier
+            if is_new and network in core.catalogue.lost_to:
+                # Another host created a conflicting network a moment earlier. Decide again.
                 await self._change(lambda: core.drop(name, user))
                 network = await self._acquire(request, user)
             return core.networks[network]
 
     async def drop(self, name: str, user: str) -> None:
-        """Drop a user's reference to a network; an unknown one is no error.
+        """Drop a user's reference to a network. An unknown network or user is not an error.
 
         Raises:
             ConfigError: the change cannot be stored.
@@ -141,22 +149,22 @@ class NetworkService:
             await self._change(lambda: self._core.drop(name, user))
 
     async def forget(self, name: str) -> None:
-        """Drop the claims of unreachable hosts to a network, on all nodes.
+        """Delete, on all nodes, the claims that unreachable hosts have to a network.
 
-        A host that returns announces its claim again. Raises as :meth:`drop`.
+        A host that returns announces its claim again. Raises ConfigError like :meth:`drop`.
         """
         self._core.forget(name)
         await self._change(lambda: self._core.remembered(name))
 
     def users(self) -> Mapping[str, frozenset[str]]:
-        """Return the users of each network of this host."""
+        """Return the users of each network of this host, by the network's name."""
         found: dict[str, frozenset[str]] = {}
         for network, users in self._core.own.items():
             found[network.name] = users.union(found.get(network.name, ()))
         return found
 
     def networks(self) -> list[NamedNetwork]:
-        """List the networks of all hosts, without the default one.
+        """List the networks of all hosts, except the default network.
 
         A name appears more than once if hosts have it with different settings.
         """
@@ -171,31 +179,33 @@ class NetworkService:
         return [self._core.networks[each] for each in self._core.catalogue.enforced.values()]
 
     def get(self, name: str) -> NamedNetwork | None:
-        """Return the network with this name; of several this host's, or else the winner."""
+        """Return this host's network with this name, or else the winner; None if there is none."""
         return self._core.get(name)
 
     def named(self, name: str) -> list[NamedNetwork]:
-        """List all networks of this host with a name, losers too; without any, the winner."""
+        """List this host's networks with this name, even losers; if it has none, the winner."""
         return self._core.named(name)
 
     def network_of(self, address: Interface) -> NamedNetwork | None:
-        """Return the isolated network of an interface of this host with this address."""
+        """Return the isolated network that a local interface with this address is on, if any."""
         subnet = self._addresses.plan.ring_subnet(address.network)
         found = None if subnet is None else self._core.catalogue.enforced.get(cidr_of(subnet))
         return None if found is None else self._core.networks[found]
 
     def earlier_peers(self) -> frozenset[PeerName]:
-        """Return the peers that know no networks: nodes of earlier releases, and Weave Net's."""
+        """Return the peers that know no networks: earlier releases and Weave Net routers."""
         self._core.replication.survey()
         return frozenset((*self._core.replication.unaware, *self._core.earlier))
 
     async def may_be_of_earlier_nodes(
         self, name: str, timeout_s: float, *, needs_ring: bool
     ) -> bool:
-        """Catch up with the peers; return whether only earlier nodes can know about this name.
+        """Catch up with the peers; return whether an earlier node may have a network of this name.
+
+        The result is False if this node knows the name, or if there is no earlier node.
 
         Raises:
-            AllocationError: with ``needs_ring``, the node has not met its peers in time.
+            AllocationError: ``needs_ring`` is set, and the ring did not arrive within the time-out.
         """
         if (node := self._node) is None or self.get(name) is not None:
             return False
@@ -206,7 +216,8 @@ class NetworkService:
         while self.get(name) is None:
             if self.earlier_peers():
                 return True
-            # Weave Net shows itself only by a long silence
+            # Wait while a reachable peer has not announced its features. A Weave Net router never
+            # does, and is recognised only after a long silence.
             if not any(map(self._mesh.routes.frame_hop, self._core.replication.unknown)):
                 break
             if anyio.current_time() > deadline:
@@ -215,7 +226,7 @@ class NetworkService:
         return False
 
     def warnings(self) -> list[NodeWarning]:
-        """List conflicts of networks and of names, and the nodes that lack a feature."""
+        """Return the warnings about conflicts, duplicate names, and nodes that lack a feature."""
         core, mesh = self._core, self._mesh
         core.refresh()
         peers = (*core.replication.capable, *core.replication.unaware)
@@ -227,7 +238,7 @@ class NetworkService:
         ]
 
     def announce_filter(self, can_isolate: bool) -> None:
-        """Announce whether this node enforces isolation; if not, every node warns of it."""
+        """Announce whether this node enforces isolation. If it does not, every node warns."""
         self._mesh.offer(Feature.UNFILTERED, when=not can_isolate)
 
     # --- endpoints -------------------------------------------------------------------------------
@@ -235,7 +246,7 @@ class NetworkService:
     def set_endpoints(
         self, endpoints: Iterable[Endpoint], containers: Collection[str] | None = None
     ) -> None:
-        """Announce the endpoints of some containers of this host, by default of all."""
+        """Replace this host's endpoints of the given containers, or with None all of them."""
         self._core.set_endpoints(endpoints, containers)
 
     def endpoints(self) -> Mapping[PeerName, tuple[Endpoint, ...]]:
@@ -245,14 +256,14 @@ class NetworkService:
     # --- for control -----------------------------------------------------------------------------
 
     def set_interface(self, key: object, addresses: Iterable[Interface]) -> None:
-        """Set the addresses of a container's interface; none once it is detached."""
+        """Set the addresses of a container's interface; give none when it is detached."""
         ring_addresses = filter(None, map(self._addresses.plan.ring_address, addresses))
         self._core.set_interface(
             key, [(int(each), each.network.prefixlen) for each in ring_addresses]
         )
 
     def peers_changed(self) -> None:
-        """Handle a change of the topology, or of what peers say about themselves."""
+        """Handle a change of the topology, or of a peer's information."""
         self._core.replication.peers_changed()
 
     def peer_timed_out(self, peer: PeerName) -> None:
@@ -260,9 +271,10 @@ class NetworkService:
         self._core.replication.peer_timed_out(peer)
 
     def mesh_started(self) -> None:
-        """Note that the mesh has its peers to dial."""
+        """Record that the mesh has started, and knows which peers to dial."""
         self._has_mesh_started = True
-        if self._node is not None:  # the previous run may have ended before a share arrived
+        if self._node is not None:
+            # The previous run may have ended before it received its share of a network's subnet.
             self._node.ipam.allocator.shares.renew()
         self._work.set()
 
@@ -278,20 +290,21 @@ class NetworkService:
             deadline = self._core.poll()
             if self._is_unsaved() or self._obsolete():
                 self._saver.request()
-            # a round costs more with each network, so a burst of records has to share rounds
+            # A poll takes longer with each network. So pause after a slow poll, which lets the next
+            # poll handle several records of a burst at once.
             if (cost_s := time.thread_time() - began) > _POLL_S:
                 await anyio.sleep(min(3 * cost_s, _PAUSE_MAX_S))
             await self._work.wait(None if deadline == math.inf else deadline - self._mesh.now())
 
     async def until_stored(self) -> None:
-        """Wait briefly until all records are stored, so that a report still holds after a crash."""
+        """Wait up to STORED_S until all records are stored, so that status survives a crash."""
         with anyio.move_on_after(STORED_S):
             while not self._saver.last_error and (self._is_unsaved() or self._writing.locked()):
                 self._saver.request()
                 await self._saved.wait()
 
     async def stop(self) -> None:
-        """Store what has been received."""
+        """Store the received records that are not stored yet."""
         with suppress(ConfigError):
             await self._change(dict)
 
@@ -343,7 +356,7 @@ class NetworkService:
         if network not in self._core.own and self._node is not None:
             await self.custom.check_network(network, self._node.ipam.allocator.outside)
         async with self._writing:
-            # another name may have got the subnet meanwhile
+            # Decide again, since another network may have taken the subnet in the meantime.
             network, changes = self._core.acquire(request, user)
             is_new = network not in self._core.own
             await self._commit(changes)
@@ -356,7 +369,7 @@ class NetworkService:
             await self._commit(decide())
 
     def _obsolete(self) -> Changes:
-        # the mesh starts last: until then the host's containers may be unknown
+        # The mesh starts last. Until it has started, the host's containers may not be known yet.
         return self._core.obsolete() if self._has_mesh_started else {}
 
     def _is_unsaved(self) -> bool:

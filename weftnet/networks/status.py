@@ -1,4 +1,4 @@
-"""The warnings about networks."""
+"""The warnings about named networks. :mod:`weftnet.networks.core` defines the terms."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from weftnet.mesh.interface import Mesh
 from weftnet.networks.admission import remedy
 from weftnet.networks.catalogue import Catalogue
 
-#: Most warnings of one kind, and most names in one.
+#: Maximum number of warnings of one kind, and of names in one warning.
 _SHOWN_MAX: Final = 10
 
 
@@ -43,7 +43,7 @@ def warnings(catalogue: Catalogue, earlier: Mapping[PeerName, str]) -> Iterator[
 
 
 def unfiltered(catalogue: Catalogue, mesh: Mesh) -> Iterator[NodeWarning]:
-    """Yield the warning about nodes without a packet filter, which may include this one."""
+    """Yield a warning if any node, including this one, has no packet filter to isolate networks."""
     if not any(one.isolated for one in catalogue.claims):
         return
     infos = (*mesh.peer_infos().items(), (mesh.options.name, mesh.own_info()))
@@ -63,7 +63,7 @@ def unfiltered(catalogue: Catalogue, mesh: Mesh) -> Iterator[NodeWarning]:
 def without_custom_subnets(
     catalogue: Catalogue, mesh: Mesh, peers: Iterable[PeerName]
 ) -> Iterator[NodeWarning]:
-    """Yield the warning about those of ``peers`` that cannot serve a custom subnet."""
+    """Yield a warning if a network has a custom subnet, and some of ``peers`` cannot serve it."""
     if not (names := sorted({one.name for one in catalogue.claims if one.slot or one.subnet6})):
         return
     infos = mesh.peer_infos()
@@ -88,7 +88,7 @@ def duplicate_names(
     """Yield a warning for each container name that several hosts have on one network."""
     hosts: dict[tuple[str, str], dict[PeerName, bool]] = {}
     for peer, own in endpoints.items():
-        # a host that has just failed keeps its endpoints for a minute
+        # Skip a host that frames do not reach: its endpoints stay for a minute after it has failed.
         for one in own if peer == mesh.options.name or mesh.routes.frame_hop(peer) else ():
             hosts.setdefault((one.label, one.network), {})[peer] = one.unique
     found: dict[str, tuple[str, Iterable[PeerName]]] = {}
@@ -110,7 +110,7 @@ def duplicate_names(
 
 
 def _sharing(catalogue: Catalogue) -> list[tuple[Cidr, list[str]]]:
-    """Group the open networks that have the default subnet, or whose own subnets overlap."""
+    """Group the open networks that share the default subnet, or whose subnets overlap."""
     default = catalogue.space.default
     groups = {default: {DEFAULT_NETWORK}}
     widest: Cidr | None = None

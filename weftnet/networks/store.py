@@ -1,9 +1,10 @@
-"""Networks in the state file, as settings that earlier releases ignore.
+"""The storage of networks in the state file, as rows of its table of settings.
 
-The host's own networks have a copy in the run directory. It lasts as long as containers do, and
-keeps these isolated if the state file is lost or replaced by an older one.
+Earlier releases ignore these rows. The host's own networks also have a copy in the run directory,
+which lasts until a reboot, as containers do. The copy keeps running containers isolated if the
+state file is lost or replaced by an older one.
 
-Source of truth: docs/protocol/networks.md#stored-state.
+Ref: docs/protocol/networks.md#stored-state.
 """
 
 from __future__ import annotations
@@ -43,12 +44,13 @@ class NetworkStore:
         self._state = state
         self._copy = copy
         self._own = json_table(state, _OWN, OwnClaim)
-        #: The networks that were restored from the copy, which a full disk may not have yet.
+        #: The networks that were restored from the copy. If the disk is full, the state file does
+        #: not have them yet.
         self._recovered: dict[str, OwnClaim] = {}
         self._records = Table(state, _RECORD, _encode_record, _decode_record)
 
     def recover(self, in_use: Collection[Cidr]) -> None:
-        """Store the networks that only the copy has, if containers still use their subnets."""
+        """Restore the networks that only the copy has, if containers still use their subnets."""
         copied: list[OwnClaim] = []
         if self._copy is not None:
             with suppress(OSError, ValueError, msgspec.DecodeError):
@@ -67,14 +69,14 @@ class NetworkStore:
         return list((self._recovered | self._own.load(self._refuse_damage)).values())
 
     def _refuse_damage(self, _key: str, err: Exception) -> None:
-        """Raise ConfigError, since to go on would end the isolation of a network."""
+        """Raise ConfigError, since starting without a damaged claim would end its isolation."""
         raise ConfigError(
             f"--db-prefix: a network in {self._state.path} is damaged: {err}; "
             "move the file away to start afresh"
         ) from err
 
     def load(self) -> Stored:
-        """Read everything. What peers can send again is left out if it is damaged."""
+        """Read the whole stored state. Damaged data is skipped if the peers can send it again."""
         stored = Stored(self.own_claims())
         stored.records.extend(filter(CODEC.is_durable, self._records.load().values()))
         with suppress(ValueError, msgspec.DecodeError):

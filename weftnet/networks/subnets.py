@@ -1,8 +1,9 @@
-"""The choice of a subnet for a name.
+"""The choice of a subnet for a new network. Sans-IO.
 
-It depends only on what all nodes know, so two that create one name at once agree without a message.
+The choice depends only on the network's name and on state that all nodes share. So two nodes that
+create a network of the same name at the same time choose the same subnet, without any message.
 
-Source of truth: docs/protocol/networks.md#choice-of-a-subnet.
+Ref: docs/protocol/networks.md#choice-of-a-subnet.
 """
 
 from __future__ import annotations
@@ -19,28 +20,31 @@ from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.ring.ring import Ring
 
 PREFIX_LEN: Final = 22
-#: A custom subnet gets a slot of its own size, but at most this one.
+#: The slot of a custom subnet is as large as the subnet, but no larger than this prefix length.
 _SLOT_PREFIX_LEN: Final = 20
-#: A small range has 16 subnets, but none smaller than a /29.
+#: A small address range is divided into 16 subnets, but into none smaller than a /29.
 _SLOT_BITS: Final = 4
 _PREFIX_LEN_MAX: Final = 29
-#: Isolated networks leave one in so many addresses of the default subnet to the default network.
+#: Isolated networks must leave 1 / DEFAULT_SHARE of the default subnet to the default network.
 DEFAULT_SHARE: Final = 8
 
 
 class Space(NamedTuple):
-    """The address range, and the default subnet."""
+    """The address range (``universe``) and the default subnet."""
 
     universe: Cidr
     default: Cidr
 
     def is_own(self, subnet: Cidr) -> bool:
-        """Return whether a network can have a subnet to itself."""
+        """Return whether a subnet is in the address range and does not contain the default subnet.
+
+        Only such a subnet can belong to one network alone.
+        """
         where = subnet.range
         return self.universe.range.covers(where) and not where.covers(self.default.range)
 
     def is_custom(self, subnet: Cidr) -> bool:
-        """Return whether a network can have a subnet by means of a slot."""
+        """Return whether a subnet can be a custom subnet: it is private, and outside the range."""
         return may_be_custom(IPv4Network(subnet)) and not subnet.range.overlaps(self.universe.range)
 
     def prefix_len(self, wanted: int = PREFIX_LEN) -> int:
@@ -59,7 +63,7 @@ class Space(NamedTuple):
 
 
 def subnet_of(addr: int, prefix_len: int) -> Cidr:
-    """Return the subnet of an address."""
+    """Return the subnet of this prefix length that contains an address."""
     return Cidr(addr & -(1 << 32 - prefix_len), prefix_len)
 
 
@@ -79,9 +83,11 @@ def choose(
     reachable: Collection[int],
     earlier: Collection[int],
 ) -> Cidr | None:
-    """Return the best free subnet, and of equally good ones the first from the name's hash on.
+    """Return the free subnet of this prefix length with the fewest drawbacks; None if none is free.
 
-    ``taken`` are the addresses of other networks, and ``unnamed`` the subnets in use without one.
+    The search begins at the hash of ``name``, and the first of equally good subnets wins. ``taken``
+    are the addresses of other networks. ``unnamed`` are the subnets that are in use without a
+    network. ``reachable`` and ``earlier`` are the reachable peers and those that know no networks.
     """
     size, usual, default = 1 << 32 - length, 1 << 32 - space.prefix_len(), space.default.range
     small = RangeSet(each.range for each in unnamed if each.size <= usual)
@@ -100,7 +106,8 @@ def choose(
         return (
             bool(ring) and available.count_in(where) < size // 2,
             space.default != space.universe and default.overlaps(where),
-            # an earlier node allocates there for other networks, and reports no foreign addresses
+            # A node that knows no networks allocates addresses of the default network from its
+            # ranges, and does not report them as foreign addresses.
             of_earlier.count_in(where) > 0,
             busy.count_in(where) > 0,
         )
@@ -121,10 +128,11 @@ def _slots(name: str, universe: Cidr, length: int) -> Iterator[Cidr]:
 
 
 def _first_allocations(ring: Ring, default: Range, size: int) -> Iterator[Range]:
-    """Yield where each peer allocates for the default network: at the start of its first range.
+    """Yield the addresses that each peer allocates first for the default network.
 
-    Small ranges are shares of networks. They do not count, or the share of the host that is first
-    to create a name would drive the second one to another subnet.
+    These are at the start of the peer's first large range. Small ranges are shares of named
+    networks, and are skipped. Otherwise the share of the first host that creates a network would
+    make a second host choose another subnet for the same name.
     """
     yield Range(default.start, default.start + 1)
     pieces: dict[int, list[Range]] = {}

@@ -1,9 +1,10 @@
-"""The records and messages of the channel ``WeftNetworks``.
+"""The values of the records on the channel ``WeftNetworks``, and their MessagePack encoding.
 
-Both are MessagePack. A record is stored and passed on in its writer's bytes, so keys and kinds of
-later releases cross this node.
+There are three kinds of records: a :class:`Claim` says that a host has a network, a :class:`Usage`
+describes a host's addresses in one subnet, and an endpoint describes one container on one network.
+:data:`CODEC` gives these formats to the replicated table of :mod:`weftnet.mesh.gossip.table`.
 
-Source of truth: docs/protocol/networks.md#records.
+Ref: docs/protocol/networks.md#records.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ NO_WINDOW: Final = Cidr(0, 0)
 
 
 class Kind(enum.IntEnum):
-    """What a record describes."""
+    """The kinds of records. Claims and usages are durable; endpoints expire with their host."""
 
     CLAIM = 1
     USAGE = 2
@@ -39,7 +40,7 @@ class Kind(enum.IntEnum):
 
 
 def is_name(text: str) -> bool:
-    """Return whether a text can name a network. Docker allows nearly any."""
+    """Return whether a text is valid as a network's name. Docker allows nearly any text."""
     return 0 < len(text) <= NAME_LEN_MAX and text.isprintable() and not text.isspace()
 
 
@@ -49,10 +50,11 @@ def _check_subnet(subnet: Cidr) -> None:
 
 
 class Settings(msgspec.Struct, frozen=True, omit_defaults=True, order=True, cache_hash=True):
-    """What the hosts of a network have to agree on. ``gateway`` is 0 if none was given.
+    """The settings that identify a network, and on which all its hosts must agree.
 
-    A custom ``subnet`` has the slot that begins with the number ``slot``, for the addresses of
-    ``window``. ``subnet6`` is a custom IPv6 subnet. See :mod:`weftnet.base.custom_subnets`.
+    ``gateway`` is 0 if none was given. If ``subnet`` is a custom subnet, ``slot`` is the first ring
+    address of its slot, and ``window`` is the part of the subnet that the slot maps to. ``subnet6``
+    is a custom IPv6 subnet. :mod:`weftnet.base.custom_subnets` explains these terms.
     """
 
     name: str
@@ -90,26 +92,27 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True, order=True, cach
         return [*ipv4, IPv6Network(self.subnet6)] if self.subnet6 else ipv4
 
     def as_slot(self) -> Slot | None:
-        """Return the slot of a custom subnet."""
+        """Return the slot of a custom subnet; None for a subnet in the address range."""
         parts = (self.subnet, self.window, self.ring_subnet)
         return Slot(*map(IPv4Network, parts)) if self.slot else None
 
     def ranges(self) -> list[Range]:
-        """List what no other isolated network may overlap: subnets, and the slot."""
+        """List the ranges that no other isolated network may overlap: the subnets and the slot."""
         found = list(dict.fromkeys((self.subnet.range, self.ring_subnet.range)))
         if (ipv6 := self.ipv6) is not None:
             found.append(Range(int(ipv6.network_address), int(ipv6.broadcast_address) + 1))
         return found
 
     def overlaps(self, other: Settings) -> bool:
-        """Return whether two networks have an address or a number in common."""
+        """Return whether the subnets or slots of two networks overlap."""
         return any(one.overlaps(each) for one in self.ranges() for each in other.ranges())
 
 
 class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A network that the host ``nick`` has, or with ``released`` only remembers.
+    """The record that the host with the nickname ``nick`` has a network.
 
-    ``created`` is the time at which the first host created it, in milliseconds since 1970.
+    With ``released``, the host has removed the network and only remembers it. ``created`` is the
+    time at which the first host created the network, in milliseconds since 1970.
     """
 
     settings: Settings
@@ -129,11 +132,14 @@ class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Usage(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A host's addresses in a subnet.
+    """The record of how a host uses the addresses of one subnet.
 
-    ``member`` is the isolated network that has this subnet on the host, if the host is on it.
-    ``ranges`` are then the first and last addresses that its members may have there, and
-    ``gateway`` says that one has the gateway address. ``unnamed``: no network has the subnet.
+    ``member`` names the isolated network with this subnet, if the host is on that network. In that
+    case, ``ranges`` are the first and last addresses of the ranges that the network's members may
+    have on this host, and ``gateway`` says that one of them has the gateway address.
+
+    ``foreign_addresses`` lie in the subnet, but belong to interfaces that are not on the network.
+    ``unnamed`` says that the host uses the subnet without any network.
     """
 
     subnet: Cidr
@@ -180,7 +186,7 @@ def encode_value(value: Value) -> bytes:
 
 
 def printable(text: str) -> str:
-    """Replace the characters for which other nodes would drop a record."""
+    """Replace unprintable characters by "?", since other nodes would drop a record with them."""
     return text if text.isprintable() else "".join(c if c.isprintable() else "?" for c in text)
 
 
