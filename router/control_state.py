@@ -26,10 +26,9 @@ from weftnet.router.connections.forwarder import State
 from weftnet.router.connections.static_links import StaticLinks
 from weftnet.router.control_link import ControlLink
 from weftnet.router.direct_paths.paths import DirectPaths
-from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
+from weftnet.router.fast_path.fast_path import FastPathRef
 from weftnet.router.held_routes import RoutingState
 from weftnet.router.peer_table import PeerTable
-from weftnet.router.pipeline.packet_log import PacketLog
 
 #: Maximum wait for convergence before a handover. It is a little longer than a connection without
 #: echoes is retained (:mod:`weftnet.router.retention`).
@@ -49,21 +48,18 @@ class ControlState:
         table: PeerTable,
         static_links: StaticLinks,
         connections: SleeveConnections,
-        fast: FastPath | NoFastPath,
-        packets: PacketLog | None,
-        paths: DirectPaths | None = None,
-        emit: Callable[[ToControl], None] = lambda _message: None,
+        fast: FastPathRef,
+        paths: DirectPaths,
+        emit: Callable[[ToControl], None],
     ) -> None:
         self._table = table
         self._static_links = static_links
         self._connections = connections
-        self.fast = fast
-        self._packets = packets
+        self._fast = fast
         self._paths = paths
         self._emit = emit
         self._changed = Notification()
         self._reported: dict[bytes, PathAddress] = {}
-        table.retention.responds = connections.responds
         connections.subscribe(self._link_changed)
 
     def apply(self, update: Snapshot | Delta, used: Mapping[int, Progress] | None = None) -> None:
@@ -92,8 +88,7 @@ class ControlState:
 
     def judge(self, verdicts: PathVerdicts) -> None:
         """Apply control's decisions on which paths, retained connections and held routes stay."""
-        if self._paths is not None:
-            self._paths.judge(verdicts)
+        self._paths.judge(verdicts)
         retention = self._table.retention
         ended = retention.persistent & verdicts.ended.keys()
         for name in ended:
@@ -121,19 +116,15 @@ class ControlState:
         changed: set[bytes] = set()
         peers = self._table.peers
         for state in states:
-            self.fast.withdraw(state.connections)
-            if self._paths is not None:
-                self._paths.withdraw(())
+            self._fast.current.withdraw(state.connections)
+            self._paths.withdraw(())
             changed |= self._table.swap(state, used)
-            if self._paths is not None:
-                self._paths.withdraw(state.connections)
+            self._paths.withdraw(state.connections)
         if self._table.peers != peers:
             NICKNAMES.update({name: peer.nick for name, peer in self._table.peers.items()})
         self._static_links.update(self._table.neighbours, changed)
         self._connections.update(is_snapshot=snapshot)
-        self.fast.offer(changed)
-        if self._packets is not None:
-            self._packets.peers = self._table.peers_by_index()
+        self._fast.current.offer(changed)
         self._report_retained(repeat=snapshot)
         self._changed.notify_all()
 
@@ -184,10 +175,10 @@ class ControlState:
             if waiting.cancelled_caught:
                 self._apply([self._table.plan_expiry(time.monotonic())])
 
-    async def drop_unpinned(self, paths: DirectPaths) -> None:
+    async def drop_unpinned(self) -> None:
         """Remove each peer that only a direct path kept in the tables, once that path ends."""
         while True:
-            await paths.unpinned.wait(debounce_s=1.0)
+            await self._paths.unpinned.wait(debounce_s=1.0)
             self._apply([self._table.plan_expiry(time.monotonic())])
 
     async def wait_until_converged(self, link: ControlLink) -> None:

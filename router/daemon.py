@@ -15,6 +15,7 @@ predecessor instead.
 from __future__ import annotations
 
 import logging
+import math
 import signal
 import sys
 import time
@@ -26,6 +27,7 @@ from typing import Final
 import anyio
 
 from weftnet.base.errors import PlatformError, WeftError
+from weftnet.base.late import Late
 from weftnet.base.log import kv, setup
 from weftnet.base.reconciler import Work, failing_tasks, keep_running
 from weftnet.base.sdnotify import Notifier
@@ -70,7 +72,7 @@ from weftnet.router.control_state import ControlState
 from weftnet.router.datapath_events import DatapathEvents
 from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.esp import EspManager
-from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
+from weftnet.router.fast_path.fast_path import FastPath, FastPathRef, NoFastPath
 from weftnet.router.fast_path.kernel import KernelPath, remove_inherited_path
 from weftnet.router.floods import Floods
 from weftnet.router.flow_cache.cache import FlowCache
@@ -81,7 +83,6 @@ from weftnet.router.handover import (
     take_over,
     wait_for_successor,
 )
-from weftnet.router.held_routes import RoutingState
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.packet_log import PacketLog
 from weftnet.router.pipeline.udp import SleeveSocket, check_bindable, path_mtu
@@ -110,9 +111,8 @@ class Drainer:
     Ref: docs/protocol/sleeve.md#changes-of-routes.
     """
 
-    def __init__(self, link: ControlLink) -> None:
-        #: Whether control knows these messages.
-        self.is_supported = False
+    def __init__(self, link: ControlLink, table: PeerTable) -> None:
+        self._table = table
         self._link = link
         self._responded = anyio.Event()
         self._wait_s = 0.0
@@ -122,10 +122,11 @@ class Drainer:
         self._wait_s = response.wait_s
         self._responded.set()
 
-    async def drain(self, state: RoutingState) -> None:
+    async def drain(self) -> None:
         """Wait until the router may stop. Return at once if it relays for no other peer."""
+        state = self._table.applied
         relays = any(route.via for route in state.broadcast if route.src != state.name)
-        if not (relays and self.is_supported and self._link.connected):
+        if not (relays and self._table.flags.supports_drain and self._link.connected):
             return
         self._link.emit(Leaving())
         with anyio.move_on_after(_DRAIN_MAX_S):
@@ -146,10 +147,12 @@ class Router:
         self._datapath = Datapath()
         self._box = SealedBox(self._datapath)
         # The bridge port outlives its router. If the port already exists, this is a restart.
-        retention = Retention(time.monotonic()) if index_of(PORT) else None
-        self._table = PeerTable(self._datapath, retention)
-        self._table.is_recursive = partial(is_recursive, settings.bridge)
-        self._packets = PacketLog() if settings.pkt_debug else None
+        restarted_at = time.monotonic() if index_of(PORT) else -math.inf
+        # The connections need the table, and the table's retention asks the connections.
+        connections = Late[SleeveConnections]("the sleeve connections")
+        retention = Retention(lambda name: connections.get().responds(name), restarted_at)
+        self._table = PeerTable(self._datapath, retention, partial(is_recursive, settings.bridge))
+        self._packets = PacketLog(self._table.peer_at) if settings.pkt_debug else None
         self._udp = SleeveSocket(
             settings.host,
             settings.port,
@@ -161,7 +164,7 @@ class Router:
             self._handle,
             None if handover is None else handover.data.instance,
         )
-        self._drainer = Drainer(self._link)
+        self._drainer = Drainer(self._link, self._table)
         self._floods = Floods(self._datapath, self._link.emit)
         self._link.lost.connect(self._floods.control_lost)
         self._static_links = StaticLinks(self._datapath, settings.host, self._path_changed)
@@ -175,17 +178,19 @@ class Router:
             settings.port,
             settings.host,
         )
+        connections.set(self._connections)
         for receiver in self._udp.receivers.values():
             self._connections.liveness.add_socket(receiver.fileno())
         self._esp_manager = EspManager(settings.port + VXLAN_PORT_STEP)
         starting = NoFastPath("the router is starting", self._table, self._esp_manager)
+        self._fast = FastPathRef(starting)
         self._paths = DirectPaths(
             self._datapath,
             self._table,
             self._udp,
             self._box,
             self._link.emit,
-            starting,
+            self._fast,
             self._connections.liveness,
             settings.host,
         )
@@ -193,8 +198,7 @@ class Router:
             self._table,
             self._static_links,
             self._connections,
-            starting,
-            self._packets,
+            self._fast,
             self._paths,
             self._link.emit,
         )
@@ -228,13 +232,13 @@ class Router:
                 tasks.start_soon(keep_running, "drop expired routes", self._state.expire)
                 succeed = partial(self._await_successor, tasks.cancel_scope)
                 tasks.start_soon(keep_running, "wait for a handover", succeed)
-                was_sealed = self._table.sealed
+                was_encrypted = self._table.flags.is_encrypted
                 self._running = running = await self._open()
                 reopen = None if self._router_only() else self._open_fast_path
                 async with running.forwarding(reopen):
                     tasks.start_soon(self._paths.run)
                     tasks.start_soon(self._connections.liveness.run)
-                    for name, task in self._watchers(running, was_sealed=was_sealed).items():
+                    for name, task in self._watchers(running, was_encrypted=was_encrypted).items():
                         tasks.start_soon(keep_running, name, task)
                     running.announce()
                     if handover is not None:
@@ -251,21 +255,21 @@ class Router:
                 if self._successor is not None:
                     await self._successor.close()
 
-    def _watchers(self, running: Running, *, was_sealed: bool) -> dict[str, Work]:
+    def _watchers(self, running: Running, *, was_encrypted: bool) -> dict[str, Work]:
         """Return the background tasks that run while the router forwards, by name."""
         follow_routes = partial(watch_routes, self._table, self._connections, self._paths)
         watchers: dict[str, Work] = {
             "adapt its datagrams to the host's routes": follow_routes,
-            "drop departed peers": partial(self._state.drop_unpinned, self._paths),
+            "drop departed peers": self._state.drop_unpinned,
             "snoop multicast groups": partial(self._floods.run, running.port_fd),
         }
-        if not was_sealed:
+        if not was_encrypted:
             watchers["lower the MTU for encryption"] = partial(self._follow_encryption, running)
         return watchers
 
     async def drain(self) -> None:
         """Wait until other peers no longer relay through this router. Call this before a stop."""
-        await self._drainer.drain(self._table.applied)
+        await self._drainer.drain()
 
     def _prepare_host(self) -> None:
         """Adopt Weave Net's devices if ``--adopt`` is set, and reject conflicting devices."""
@@ -297,52 +301,48 @@ class Router:
         tap = None if upcalls is None else HandedTap(upcalls)
         # Do not cancel here. Whatever is opened must reach Running, which closes it.
         with anyio.CancelScope(shield=True):
-            fast = await self._open_fast_path(layout, tap)
-        if tap is not None and isinstance(fast, NoFastPath):
+            await self._open_fast_path(layout, tap)
+        if tap is not None and isinstance(self._fast.current, NoFastPath):
             tap.close()  # A later attempt to open the fast path needs this TAP's name.
             await run_in_thread(remove_inherited_path, self._esp_manager.vxlan_port, layout.port)
         not_cached = (
             "--no-flow-cache is set" if self._settings.no_flow_cache else self._router_only()
         )
+        vxlan_port = self._esp_manager.vxlan_port
         return Running(
             self._settings,
-            layout,
-            port,
-            fast,
-            FlowCache(fast, layout.bridge, layout.port, self._esp_manager.vxlan_port, not_cached),
-            self._datapath,
-            self._udp,
-            self._box,
-            DatapathEvents(self._table, self._static_links, self._connections, self._paths),
-            self._packets,
-            self._link.emit,
+            layout=layout,
+            port=port,
+            fast=self._fast,
+            flow_cache=FlowCache(self._fast, layout.bridge, layout.port, vxlan_port, not_cached),
+            datapath=self._datapath,
+            udp=self._udp,
+            box=self._box,
+            events=DatapathEvents(self._table, self._static_links, self._connections, self._paths),
+            packets=self._packets,
+            emit=self._link.emit,
         )
 
     async def _follow_encryption(self, running: Running) -> None:
         """Lower the MTU by the cipher's overhead when a running network begins to use host keys."""
-        while not self._table.sealed:
+        while not self._table.flags.is_encrypted:
             await self._snapshot_applied.wait()
         with suppress(PlatformError):  # BridgeRepair tries again, and reports the error.
             await running.lower_mtu(await run_in_thread(self._mtu))
 
     def _router_only(self) -> str:
         """Return why the router must forward every frame itself; "" if the kernel may forward."""
-        if self._table.not_fast:
-            return self._table.not_fast
+        if reason := self._table.flags.fast_path_off_reason:
+            return reason
         if self._packets is not None:
             return "--pkt-debug logs every frame"
         if self._settings.loops == NO_THREADS:
             return f"--loops {NO_THREADS} sends each frame through the pipeline"
         return ""
 
-    async def _open_fast_path(
-        self, layout: BridgeLayout, upcalls: HandedTap | None = None
-    ) -> FastPath | NoFastPath:
+    async def _open_fast_path(self, layout: BridgeLayout, upcalls: HandedTap | None = None) -> None:
         """Try to open the fast path, and give the result to its users."""
-        self._state.fast = self._paths.fast = fast = await self._try_fast_path(layout, upcalls)
-        if isinstance(fast, FastPath):
-            fast.mtu_hinted.connect(self._paths.reprobe)
-        return fast
+        self._fast.set(await self._try_fast_path(layout, upcalls))
 
     async def _try_fast_path(
         self, layout: BridgeLayout, upcalls: HandedTap | None
@@ -351,9 +351,9 @@ class Router:
         without = partial(NoFastPath, table=table, esp_manager=esp_manager)
         if reason := self._router_only():
             return without(reason)
-        if table.sealed and esp_manager.ipsec is None:
+        if table.flags.is_encrypted and esp_manager.ipsec is None:
             await run_in_thread(partial(esp_manager.open, remove_old=upcalls is None))
-            if esp_manager.ipsec is None and not table.may_be_clear:
+            if esp_manager.ipsec is None and not table.flags.allows_unencrypted:
                 reason = "the network is encrypted, and the kernel has no IPsec"
                 return without(reason, lacks_ipsec=True)
         port_mtu = min(layout.mtu, layout.port_mtu)
@@ -420,7 +420,6 @@ class Router:
         elif isinstance(message, Drain):
             self._drainer.handle(message)
         elif isinstance(message, Snapshot):
-            self._drainer.is_supported = message.drains
             if self._link.connected:
                 self._state.apply(message)
             else:
@@ -452,7 +451,7 @@ class Router:
             bridge_repairs=running.bridge.repairs if running else 0,
             counters=count_all(self._datapath, self._udp),
             forwarders=forwarder_reports(
-                self._datapath, self._table, self._connections, self._state.fast, cache
+                self._datapath, self._table, self._connections, self._fast.current, cache
             ),
             macs=macs,
             macs_total=total,
@@ -473,7 +472,7 @@ class Router:
         if mtu := self._settings.parse_mtu():
             return mtu
         paths = self._static_links.paths() or uplinks(self._settings.host, self._settings.bridge)
-        cipher = Cipher.SECRETBOX if self._table.sealed else Cipher.NONE
+        cipher = Cipher.SECRETBOX if self._table.flags.is_encrypted else Cipher.NONE
         return overlay_mtu(paths, cipher)
 
 

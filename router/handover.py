@@ -143,13 +143,13 @@ def handover_data(
         ),
         known.unicast,
         known.broadcast,
-        table.sealed,
-        clear=table.may_be_clear,
-        not_fast=table.not_fast,
-        paths=table.paths,
-        trusted=table.trusted,
+        table.flags.is_encrypted,
+        clear=table.flags.allows_unencrypted,
+        not_fast=table.flags.fast_path_off_reason,
+        paths=table.flags.has_direct_paths,
+        trusted=table.flags.trusted_subnets,
         revoked=table.revoked,
-        mixed=table.mixed,
+        mixed=table.flags.is_mixed,
     )
     macs = tuple((mac, names[peer]) for mac, peer, _ in entries if peer in names)
     memberships = tuple(FloodTable(datapath).snooped(time.monotonic()).joined)

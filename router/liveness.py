@@ -65,7 +65,7 @@ class Liveness:
         #: forwarder's use has changed.
         self.changed = Signal[[int]]()
         #: The packet socket for VXLAN echo requests; -1 until the fast path has started.
-        self.vxlan_fd = -1
+        self._vxlan_fd = -1
         self._datapath = datapath
         self._udp = udp
         self._box = box
@@ -82,6 +82,10 @@ class Liveness:
     def add_socket(self, fd: int) -> None:
         """Register a socket at which responses arrive, so that a tick can detect unread ones."""
         self._sockets.register(fd, select.POLLIN)
+
+    def send_vxlan_requests_by(self, fd: int) -> None:
+        """Send the echo requests of VXLAN links through this packet socket from now on."""
+        self._vxlan_fd = fd
 
     def watch(self, forwarder: int, uid: int | None, overlay: str = SLEEVE) -> None:
         """Watch a link whose echoes have this UID, or stop if ``uid`` is None. It is idempotent."""
@@ -151,7 +155,7 @@ class Liveness:
         """Send the requests that are due and emit :attr:`changed`; return the next interval."""
         if self._is_retrying and self._is_reader_starved():
             return RETRY_S
-        got = lib.wn_echoes_tick(self._datapath.c, self._batch.c, self.vxlan_fd, self._changed)
+        got = lib.wn_echoes_tick(self._datapath.c, self._batch.c, self._vxlan_fd, self._changed)
         self._send()
         for index in range(got & ~lib.WN_MORE):
             self.changed.emit(self._changed[index])

@@ -25,7 +25,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from ipaddress import ip_network
-from typing import Final
+from typing import Final, Self
 
 import msgspec
 
@@ -88,14 +88,48 @@ class Neighbour(msgspec.Struct, frozen=True):
     connection: Connection
 
 
+class SnapshotFlags(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings of the whole node from control's last snapshot. A delta never changes them."""
+
+    #: The network has a password or host keys.
+    is_encrypted: bool = False
+    #: The network has host keys, but also peers without encryption.
+    is_mixed: bool = False
+    #: Future connections may be unencrypted.
+    allows_unencrypted: bool = True
+    #: In an encrypted network, a direct path within these subnets may be unencrypted.
+    trusted_subnets: tuple[str, ...] = ()
+    #: Why the fast path is disabled for all neighbours; "" if it is enabled.
+    fast_path_off_reason: str = ""
+    #: Control negotiates direct paths.
+    has_direct_paths: bool = False
+    #: Control responds to :class:`~weftnet.contract.ipc.Leaving`.
+    supports_drain: bool = False
+
+    @classmethod
+    def of(cls, snapshot: Snapshot) -> Self:
+        """Return the flags of a snapshot."""
+        return cls(
+            is_encrypted=snapshot.sealed,
+            is_mixed=snapshot.mixed,
+            allows_unencrypted=snapshot.clear,
+            trusted_subnets=snapshot.trusted,
+            fast_path_off_reason=snapshot.not_fast,
+            has_direct_paths=snapshot.paths,
+            supports_drain=snapshot.drains,
+        )
+
+
 class PeerTable:
     """The peers, connections and routes from which the data path's tables are built."""
 
-    def __init__(self, datapath: Datapath, retention: Retention | None = None) -> None:
+    def __init__(
+        self, datapath: Datapath, retention: Retention, is_recursive: Callable[[str, str], bool]
+    ) -> None:
         self._datapath = datapath
         self._peers = _Indices()
         self._forwarders = _Indices()
-        self.retention = retention or Retention()
+        self.retention = retention
         self._desired = self._applied = RoutingState(b"", {}, {})
         self._planned_at = 0.0
         self._built_from: object = None
@@ -103,21 +137,10 @@ class PeerTable:
         #: still accepted.
         self._former_until: dict[bytes, float] = {}
         self.nick = ""
-        #: Reason why the fast path is disabled; "" if it is not.
-        self.not_fast = ""
-        #: True if the network has a password or host keys.
-        self.sealed = False
-        #: True if it also has peers without either.
-        self.mixed = False
+        self.flags = SnapshotFlags()
         #: The peers that are shut out. They are removed from each state before it is applied, even
         #: if their connection is retained or their route is held.
         self.revoked: frozenset[bytes] = frozenset()
-        #: True if future neighbours may be unencrypted.
-        self.may_be_clear = True
-        #: Whether control negotiates direct paths, and the subnets in which they may be
-        #: unencrypted.
-        self.paths = False
-        self.trusted: tuple[str, ...] = ()
         #: The peers to which we have a direct path. They keep their index even while they are
         #: missing from the desired state.
         self.pinned: dict[bytes, Peer] = {}
@@ -129,7 +152,7 @@ class PeerTable:
         self.keys_refused: set[bytes] = set()
         #: Returns whether the host's route to an address, from a source address, is *recursive*:
         #: whether it leads into the overlay itself.
-        self.is_recursive: Callable[[str, str], bool] = lambda _addr, _source: False
+        self.is_recursive: Final = is_recursive
         #: The neighbours that get no datagrams because the route to them is recursive.
         self.recursive: set[bytes] = set()
 
@@ -184,6 +207,11 @@ class PeerTable:
         """Return the name of the peer with an index; None if the index is free."""
         return self._peers.names.get(index)
 
+    def peer_at(self, index: int) -> Peer | None:
+        """Return the peer with an index; None if the index is free."""
+        name = self.name_of(index)
+        return None if name is None else self._applied.known[name]
+
     def is_in_topology(self, name: bytes) -> bool:
         """Return whether a peer is in control's desired state."""
         return name in self._desired.known
@@ -226,10 +254,7 @@ class PeerTable:
                 self.retention.clear()
                 lost = ()
             states = self._plan(_of_snapshot(update), lost, now)
-            self.nick, self.not_fast = update.nick, update.not_fast
-            self.sealed, self.may_be_clear = update.sealed, update.clear
-            self.paths, self.trusted = update.paths, update.trusted
-            self.mixed = update.mixed
+            self.nick, self.flags = update.nick, SnapshotFlags.of(update)
             for name, connection in states[-1].connections.items():
                 if connection.trusted not in ((), update.trusted):
                     self.retention.limit(name)

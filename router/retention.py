@@ -68,8 +68,8 @@ class Retention:
     at which this router started, if it replaces an earlier router on this host.
     """
 
-    def __init__(self, restarted_at: float = -math.inf) -> None:
-        self.responds: Callable[[bytes], bool] = lambda _name: False
+    def __init__(self, responds: Callable[[bytes], bool], restarted_at: float = -math.inf) -> None:
+        self._responds = responds
         #: The peers that other routers still reach over their own retained connections.
         self.held: frozenset[bytes] = frozenset()
         self._restarted_at = restarted_at
@@ -144,7 +144,7 @@ class Retention:
         """Return control's desired state, with the retained connections and held routes added."""
         self._applied_at = now
         for name, each in self._retained.items():
-            if each.may_persist and now >= each.until and self.responds(name):
+            if each.may_persist and now >= each.until and self._responds(name):
                 each.until = math.inf
         self._retained = retained = {
             name: each for name, each in self._retained.items() if now < each.until

@@ -21,6 +21,7 @@ from anyio.abc import TaskGroup
 
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import CaptureError, LocalProtocolError
+from weftnet.base.late import Late
 from weftnet.base.log import kv
 from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.sdnotify import Notifier
@@ -36,7 +37,7 @@ from weftnet.native.streams import StreamTable
 from weftnet.options.node import NO_THREADS, WORKERS_MAX, RouterOptions
 from weftnet.router.bridge_repair import BridgeRepair
 from weftnet.router.datapath_events import DatapathEvents
-from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
+from weftnet.router.fast_path.fast_path import FastPath, FastPathRef, NoFastPath
 from weftnet.router.flow_cache.cache import FlowCache
 from weftnet.router.pipeline.packet_log import PacketLog
 from weftnet.router.pipeline.pipeline import Pipeline, build_egress, build_ingress
@@ -49,7 +50,7 @@ from weftnet.router.pipeline.workers import Workers
 
 log = logging.getLogger(__name__)
 
-OpenFastPath = Callable[[BridgeLayout], Awaitable[FastPath | NoFastPath]]
+OpenFastPath = Callable[[BridgeLayout], Awaitable[None]]
 #: Time to wait before a MAC address counts as moved to this host. If the same frame arrives from
 #: the overlay meanwhile, it has come through a loop, and the address has not moved.
 COPY_WAIT_S: Final = 0.2
@@ -90,9 +91,10 @@ class Running:
     def __init__(
         self,
         settings: RouterOptions,
+        *,
         layout: BridgeLayout,
         port: FramePort,
-        fast: FastPath | NoFastPath,
+        fast: FastPathRef,
         flow_cache: FlowCache,
         datapath: Datapath,
         udp: SleeveSocket,
@@ -140,7 +142,7 @@ class Running:
         #: reads the fast path's upcall TAP.
         self._reader, self._upcalls = Reader(()), Reader(())
         self._has_sources = False
-        self._tasks: TaskGroup | None = None
+        self._tasks = Late[TaskGroup]("the task group of forwarding()")
 
     @property
     def port(self) -> FramePort:
@@ -150,7 +152,8 @@ class Running:
     @property
     def taps(self) -> list[int]:
         """The TAP descriptors for a handover: the bridge port, then the upcall TAP if any."""
-        upcalls = [self._fast.kernel.upcall_fd] if isinstance(self._fast, FastPath) else []
+        fast = self._fast.current
+        upcalls = [fast.kernel.upcall_fd] if isinstance(fast, FastPath) else []
         return [self.port.fileno(), *upcalls]
 
     def port_fd(self) -> int:
@@ -178,7 +181,7 @@ class Running:
 
         async with anyio.create_task_group() as tasks:
             asyncio.get_running_loop().set_exception_handler(callback_failed)
-            self._tasks = tasks
+            self._tasks.set(tasks)
             try:
                 tasks.start_soon(self._sockets.run)
                 moves = partial(announce_moves, self._datapath, self._egress)
@@ -191,12 +194,12 @@ class Running:
                     self._workers.try_start()
                     tasks.start_soon(self._worker_starts.run)
                 tasks.start_soon(self.bridge.run)
-                if isinstance(self._fast, FastPath):
-                    self._start_fast_path(self._fast, tasks)
+                if isinstance(fast := self._fast.current, FastPath):
+                    self._start_fast_path(fast, tasks)
                 else:
                     log.info(
                         "no fast path; the router forwards all frames",
-                        extra=kv(reason=self._fast.reason),
+                        extra=kv(reason=fast.reason),
                     )
                     if reopen is not None:
                         retry = partial(self._retry_fast_path, reopen, tasks)
@@ -214,7 +217,6 @@ class Running:
 
     def _read_by_pipeline(self) -> None:
         """Read the bridge port and the sockets with the pipelines, until workers can be started."""
-        assert self._tasks is not None
         datapath = self._datapath
         if not self._has_sources:
             self._has_sources = True
@@ -227,7 +229,7 @@ class Running:
             ]
             for receiver in receivers:
                 ingress = self._build_ingress()
-                self._tasks.start_soon(ingress.serve)
+                self._tasks.get().start_soon(ingress.serve)
                 self._reader.add(DatagramSource(datapath, receiver, ingress, self._sockets.failed))
         self._reader.start()
         self._worker_starts.request()
@@ -249,14 +251,13 @@ class Running:
     async def _retry_fast_path(self, reopen: OpenFastPath, tasks: TaskGroup) -> None:
         """Retry until the fast path opens, for example once another program has freed its port."""
         backoff = Backoff(*FAST_RETRY_S)
-        while isinstance(self._fast, NoFastPath):
+        while isinstance(fast := self._fast.current, NoFastPath):
             await anyio.sleep(backoff.next_delay())
-            if self._fast.is_missed:
+            if fast.is_missed:
                 # Do not cancel here. Whatever is opened must be stored, so that close() finds it.
                 with anyio.CancelScope(shield=True):
-                    self._fast = await reopen(self.bridge.layout)
-        self._start_fast_path(self._fast, tasks)
-        self.flow_cache.restart(self._fast)
+                    await reopen(self.bridge.layout)
+        self._start_fast_path(fast, tasks)
         log.info("the fast path has become available")
 
     async def close(self, *, to_successor: bool) -> None:
@@ -268,7 +269,7 @@ class Running:
         if self._workers is not None:
             await run_in_thread(partial(self._workers.close, to_successor=to_successor))
         if not to_successor:
-            await run_in_thread(self._fast.close)
+            await run_in_thread(self._fast.current.close)
             self.port.close()
 
     def set_bridge_mac(self, mac: str) -> None:
@@ -288,9 +289,9 @@ class Running:
         self.bridge.layout = layout = msgspec.structs.replace(self.bridge.layout, mtu=mtu)
         port_mtu = min(mtu, layout.port_mtu)
         self._datapath.set_port_mtu(port_mtu)
-        if isinstance(self._fast, FastPath):
-            self._fast.kernel.port_mtu = port_mtu
-            self._fast.kernel.run_programs()
+        if isinstance(fast := self._fast.current, FastPath):
+            fast.kernel.port_mtu = port_mtu
+            fast.kernel.run_programs()
         self.announce()
         await run_in_thread(ensure_bridge, layout)
 
@@ -322,7 +323,8 @@ class Running:
     def _check_more(self) -> list[str]:
         if self._workers is not None:
             self._workers.check()
-        return self._fast.kernel.repair() if isinstance(self._fast, FastPath) else []
+        fast = self._fast.current
+        return fast.kernel.repair() if isinstance(fast, FastPath) else []
 
     def _port_checked(self) -> None:
         self._reader.rewatch()

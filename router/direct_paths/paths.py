@@ -63,7 +63,7 @@ from weftnet.router.direct_paths.path import (
     Status,
 )
 from weftnet.router.direct_paths.vxlan import PathVxlan
-from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
+from weftnet.router.fast_path.fast_path import FastPathRef
 from weftnet.router.liveness import Liveness
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.stages import Box
@@ -164,8 +164,7 @@ class OpenedPath:
 class DirectPaths:
     """The direct paths of a router, by peer name. Use it from the main event loop only.
 
-    ``host`` is the router's bound address; "" for any. ``fast`` is replaced whenever the
-    router has tried to open the fast path.
+    ``host`` is the router's bound address; "" for any.
     """
 
     def __init__(
@@ -175,13 +174,14 @@ class DirectPaths:
         udp: SleeveSocket,
         box: Box,
         emit: Callable[[ToControl], None],
-        fast: FastPath | NoFastPath,
+        fast: FastPathRef,
         liveness: Liveness,
         host: str = "",
     ) -> None:
         self.opened: dict[bytes, OpenedPath] = {}
         self.failures = Failures()
-        self.fast = fast
+        self._fast = fast
+        fast.opened.connect(lambda opened: opened.mtu_hinted.connect(self._reprobe))
         self.liveness = liveness
         liveness.changed.connect(self._liveness_changed)
         #: Set when a path has ended whose peer is not in the topology. That peer can be removed.
@@ -298,11 +298,11 @@ class DirectPaths:
         self._emit(PathAddress(terms.peer, *status.remote, terms.grant, status.usable))
 
     def _is_allowed(self, terms: OpenPath) -> bool:
-        table = self._table
-        needs_key = table.sealed and not (table.mixed or () != terms.trusted == table.trusted)
-        return (
-            table.paths and terms.peer not in table.revoked and (bool(terms.key) or not needs_key)
-        )
+        flags = self._table.flags
+        if not flags.has_direct_paths or terms.peer in self._table.revoked:
+            return False
+        is_trusted_path = bool(terms.trusted) and terms.trusted == flags.trusted_subnets
+        return bool(terms.key) or not flags.is_encrypted or flags.is_mixed or is_trusted_path
 
     # --- from the data path ----------------------------------------------------------------------
 
@@ -347,7 +347,7 @@ class DirectPaths:
         """Return whether frames use a path: it is up, and echoes have not taken it out of use."""
         return entry.applied.usable and not self.liveness.state(entry.forwarder).is_given_up
 
-    def reprobe(self) -> None:
+    def _reprobe(self) -> None:
         """Re-read the kernel's path MTU for the paths that use VXLAN, which see no EMSGSIZE."""
         now = time.monotonic()
         for entry in [each for each in self.opened.values() if not each.vxlan.not_fast(now)]:
@@ -373,7 +373,7 @@ class DirectPaths:
                 await anyio.wait_readable(wanted)
                 os.eventfd_read(wanted)
                 for name in map(self._table.name_of, self._native.take_wanted()):
-                    if name and self._table.paths and name not in self.opened:
+                    if name and self._table.flags.has_direct_paths and name not in self.opened:
                         self._emit(PathWanted(name, self.failures.count(name)))
         finally:
             self._native.watch(None)
@@ -448,7 +448,7 @@ class DirectPaths:
             self._table.deduplicating.add(name)
         self._follow_echoes(entry, now)
         self._apply(entry)
-        entry.vxlan.update(self.fast, entry.source, now)
+        entry.vxlan.update(self._fast.current, entry.source, now)
         for each in path.take_messages():
             if not self._send(entry, each.message.encode(entry.terms.uid), each.to, each.ttl):
                 path.read_kernel_mtu(now)
@@ -512,7 +512,7 @@ class DirectPaths:
         self._table.deduplicating.discard(name)
         if not self._table.is_in_topology(name):
             self.unpinned.set()
-        if entry.path.remote[0] and self._table.paths:
+        if entry.path.remote[0] and self._table.flags.has_direct_paths:
             self._emit(PathAddress(name))
 
     def _fail(self, name: bytes, reason: str) -> None:

@@ -190,7 +190,7 @@ class FastPath:
                 self._datapath.set_vxlan(neighbour.forwarder, addr)
         kernel.run_programs()
         self.is_started = True
-        self._connections.liveness.vxlan_fd = kernel.heartbeats.fileno()
+        self._connections.liveness.send_vxlan_requests_by(kernel.heartbeats.fileno())
         self._connections.subscribe(self._reconcile)
         self.offer()
 
@@ -565,6 +565,30 @@ class FastPath:
         if reason and entry.untrusted:
             return f"its VXLAN comes from {entry.untrusted}, outside --trusted-subnets"
         return reason
+
+
+class FastPathRef:
+    """The one place that holds a router's fast path, or the reason why it has none.
+
+    The fast path is opened after most of its users are built, and possibly only at a later attempt.
+    Users therefore read :attr:`current` each time instead of keeping a copy.
+    """
+
+    def __init__(self, initial: NoFastPath) -> None:
+        self._current: FastPath | NoFastPath = initial
+        #: Emitted when the fast path has been opened, before it is started.
+        self.opened = Signal[[FastPath]]()
+
+    @property
+    def current(self) -> FastPath | NoFastPath:
+        """The result of the last attempt to open the fast path."""
+        return self._current
+
+    def set(self, fast: FastPath | NoFastPath) -> None:
+        """Store the result of an attempt to open the fast path. On success, emit :attr:`opened`."""
+        self._current = fast
+        if isinstance(fast, FastPath):
+            self.opened.emit(fast)
 
 
 def _direction(sleeve: SleeveConnection) -> Direction:

@@ -37,7 +37,7 @@ from weftnet.linux.packet_filter.per_packet.watch import PerPacketRules
 from weftnet.linux.xfrm import Direction
 from weftnet.native.fast import FastMaps
 from weftnet.native.flows import FlowMaps
-from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
+from weftnet.router.fast_path.fast_path import FastPath, FastPathRef, NoFastPath
 from weftnet.router.flow_cache.changes import GROUPS, Changes
 from weftnet.router.flow_cache.devices import Devices, remove_leftovers
 from weftnet.router.flow_cache.flows import Flows
@@ -70,7 +70,7 @@ class FlowCache:
     """
 
     def __init__(
-        self, fast: FastPath | NoFastPath, bridge: str, port: str, vxlan_port: int, reason: str = ""
+        self, fast: FastPathRef, bridge: str, port: str, vxlan_port: int, reason: str = ""
     ) -> None:
         self._fast = fast
         self._bridge = bridge
@@ -80,6 +80,7 @@ class FlowCache:
         self._failure = ""
         self._active: _Active | None = None
         self._running = anyio.CancelScope()
+        fast.opened.connect(self._restart)
 
     @property
     def reason(self) -> str:
@@ -115,9 +116,8 @@ class FlowCache:
             with anyio.CancelScope(shield=True):
                 await run_in_thread(partial(active.close, to_successor=False))
 
-    def restart(self, fast: FastPath) -> None:
+    def _restart(self, _opened: FastPath) -> None:
         """Restart the cache after the fast path has opened late, so that both share their maps."""
-        self._fast = fast
         self._running.cancel()
 
     async def _open(self) -> _Active:
@@ -129,7 +129,7 @@ class FlowCache:
                 with anyio.CancelScope(shield=True):
                     maps = await run_in_thread(self._load)
                     self._active = _Active(
-                        maps, self._fast, self._bridge, self._port, self._vxlan_port
+                        maps, self._fast.current, self._bridge, self._port, self._vxlan_port
                     )
                     self._failure = ""
                     return self._active
@@ -146,7 +146,8 @@ class FlowCache:
 
     def _load(self) -> FlowMaps:
         # Flows between the containers of one host are cached even without a fast path.
-        shared = self._fast.kernel.maps if isinstance(self._fast, FastPath) else FastMaps()
+        fast = self._fast.current
+        shared = fast.kernel.maps if isinstance(fast, FastPath) else FastMaps()
         return FlowMaps(shared, self._vxlan_port)
 
     def close(self, *, to_successor: bool) -> None:
@@ -170,7 +171,7 @@ class FlowCache:
             return reason
         if not is_fast:
             return "the router forwards its frames"
-        if (link := self._fast.clear_links.get(name)) is None:
+        if (link := self._fast.current.clear_links.get(name)) is None:
             return "its frames are encrypted"
         if refusal := self._active.refusal(Family.of(link[1].target)):
             return refusal

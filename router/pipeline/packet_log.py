@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from weftnet.base.log import UNLIMITED, kv
@@ -41,10 +41,11 @@ class PacketLog:
     ``peer_at`` returns the peer that has a peer index. ``clock`` returns the time in seconds.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, peer_at: Callable[[int], Peer | None], clock: Callable[[], float] = time.monotonic
+    ) -> None:
         log.setLevel(logging.DEBUG)
-        #: Peers by index in the current tables; replaced as a whole, never changed.
-        self.peers: Mapping[int, Peer] = {}
+        self._peer_at = peer_at
         self._clock = clock
         self._second = 0
         self._left = 0
@@ -123,5 +124,5 @@ class PacketLog:
         )
 
     def _peer(self, index: int) -> str:
-        peer = self.peers.get(index)
+        peer = self._peer_at(index)
         return "unknown" if peer is None else format_peer(PeerName(peer.name), peer.nick)

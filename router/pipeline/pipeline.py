@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from weftnet.base.late import Late
 from weftnet.base.reconciler import keep_running
 from weftnet.native.datapath import Batch, Datapath
 from weftnet.router.pipeline.channel import Channel, Pool
@@ -61,12 +62,14 @@ class _Tail:
         watch: FrameWatch | None,
     ) -> None:
         self.pool = Pool(POOL_SIZE)
-        self.recycle = Recycle(self.pool)
-        self.done = Channel(self.recycle)
+        encapsulate = Late[Channel]("the channel of Encapsulate")
+        #: Only an ingress pipeline sets this. Egress batches never have datagrams left to unpack.
+        self.decapsulate = Late[Channel]("the channel of Decapsulate")
+        self.done = Channel(Recycle(self.pool, encapsulate, self.decapsulate))
         self.send = Channel(Send(datapath, udp, self.done, on_events))
         seal = Channel(Seal(box, self.send))
         self.encapsulate = Channel(Encapsulate(datapath, port_ref, seal, self.done, watch))
-        self.recycle.encapsulate = self.encapsulate
+        encapsulate.set(self.encapsulate)
 
 
 def build_egress(
@@ -95,5 +98,5 @@ def build_ingress(
     tail = _Tail(datapath, port_ref, udp, box, on_events, watch)
     deliver = Channel(Deliver(datapath, port_ref, tail.encapsulate))
     decapsulate = Channel(Decapsulate(datapath, deliver, tail.done, on_events, watch))
-    tail.recycle.decapsulate = decapsulate
+    tail.decapsulate.set(decapsulate)
     return Pipeline(tail.pool, Channel(Open(box, decapsulate)), tail.send)

@@ -20,6 +20,7 @@ from typing import Protocol
 import anyio
 import anyio.lowlevel
 
+from weftnet.base.late import Late
 from weftnet.capture.device import FramePort
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
@@ -255,21 +256,20 @@ class Recycle(_Immediate):
     The channels of those stages are built after this stage, and so are ``Late``.
     """
 
-    def __init__(self, pool: Pool) -> None:
+    def __init__(self, pool: Pool, encapsulate: Late[Channel], decapsulate: Late[Channel]) -> None:
         self._pool = pool
-        #: Set by the pipeline once the channels exist.
-        self.encapsulate: Channel | None = None
-        self.decapsulate: Channel | None = None
+        self._encapsulate = encapsulate
+        self._decapsulate = decapsulate
 
     def work(self, batch: Batch) -> bool:
         """Return the batch to the stage that left work in it, or else to the pool.
 
         Relaying must finish first, because unpacking more datagrams overwrites the frame table.
         """
-        if batch.more_relay and self.encapsulate is not None:
-            self.encapsulate.send(batch)
-        elif batch.more_frames and self.decapsulate is not None:
-            self.decapsulate.send(batch)
+        if batch.more_relay:
+            self._encapsulate.get().send(batch)
+        elif batch.more_frames:
+            self._decapsulate.get().send(batch)
         else:
             self._pool.give(batch)
         return True

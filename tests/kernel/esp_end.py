@@ -22,18 +22,15 @@ import msgspec
 from anyio.abc import ByteStream, SocketAttribute, SocketListener, SocketStream
 from anyio.streams.buffered import BufferedByteReceiveStream
 
-from tests.router.fakes import FakeSocket
+from tests.router.fakes import FakeSocket, new_control_state, new_table
 from weftnet.capture.tap import TapPort, open_tap
 from weftnet.contract.ipc import Connection, Delta, OverlayMessage, Peer, Snapshot, ToControl
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native.datapath import Batch, Datapath
 from weftnet.router.connections.connections import SleeveConnections
-from weftnet.router.connections.static_links import StaticLinks
-from weftnet.router.control_state import ControlState
 from weftnet.router.fast_path.esp import EspManager
-from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
+from weftnet.router.fast_path.fast_path import FastPath, FastPathRef, NoFastPath
 from weftnet.router.fast_path.kernel import KernelPath
-from weftnet.router.peer_table import PeerTable
 
 MTU: Final = 1414
 _TCP_PORT: Final = 6783
@@ -80,7 +77,7 @@ class End:
             key=b"an example of a session key: 32b",
         )
         self.datapath = Datapath()
-        self.table = PeerTable(self.datapath)
+        self.table = new_table(self.datapath, lambda name: self.connections.responds(name))
         self.said: list[ToControl] = []
         self.connections = SleeveConnections(
             self.datapath,
@@ -91,17 +88,17 @@ class End:
             lambda *_: 1500,
         )
         esp_manager = EspManager(6784)
-        starting = NoFastPath("starting", self.table, esp_manager)
-        static_links = StaticLinks(self.datapath, "", lambda *_: None)
-        self.state = ControlState(self.table, static_links, self.connections, starting, None)
+        fast_ref = FastPathRef(NoFastPath("starting", self.table, esp_manager))
+        self.state = new_control_state(
+            self.datapath, self.table, self.connections, fast_ref, self.said.append
+        )
         peers = (Peer(ours, "us", side), Peer(theirs, "they", 3 - side))
         snapshot = Snapshot(1, ours, "us", peers, (self.connection,), sealed=True, clear=False)
         self.state.apply(snapshot)
         esp_manager.open(remove_old=True)
         kernel = KernelPath.open(self.table, esp_manager, "port0", MTU)
-        self.fast = self.state.fast = FastPath(
-            kernel, self.datapath, self.table, self.connections, self.said.append
-        )
+        self.fast = FastPath(kernel, self.datapath, self.table, self.connections, self.said.append)
+        fast_ref.set(self.fast)
         places = [(bytes.fromhex(mac(each).replace(":", "")), each != side) for each in (1, 2)]
         indices = (self.table.index_of(ours), self.table.index_of(theirs))
         self.datapath.fill_fdb([(each, indices[far]) for each, far in places], 0)

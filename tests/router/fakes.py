@@ -1,4 +1,4 @@
-"""A sleeve socket without a kernel, and updates of a peer table without a router."""
+"""A sleeve socket without a kernel, and a router's peer table without the router."""
 
 from __future__ import annotations
 
@@ -10,10 +10,17 @@ import anyio
 import anyio.lowlevel
 
 from tests.native.batch_content import Message, messages_of, put_datagram
-from weftnet.contract.ipc import Delta, Snapshot
+from weftnet.contract.ipc import Delta, Snapshot, ToControl
+from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
+from weftnet.router.connections.connections import SleeveConnections
+from weftnet.router.connections.static_links import StaticLinks
+from weftnet.router.control_state import ControlState
+from weftnet.router.direct_paths.paths import DirectPaths
+from weftnet.router.fast_path.fast_path import FastPathRef
 from weftnet.router.peer_table import PeerTable
+from weftnet.router.retention import Retention
 
 
 @dataclass(slots=True, frozen=True)
@@ -74,6 +81,30 @@ class FakeSocket:
         self.full = False
         self._room.set()
         self._room = anyio.Event()
+
+
+def never_responds(_name: bytes) -> bool:
+    """Report every neighbour as one that does not respond to echo requests."""
+    return False
+
+
+def new_table(datapath: Datapath, responds: Callable[[bytes], bool] = never_responds) -> PeerTable:
+    """Return the peer table of a host on which no route leads into the overlay."""
+    return PeerTable(datapath, Retention(responds), is_recursive=lambda _addr, _source: False)
+
+
+def new_control_state(
+    datapath: Datapath,
+    table: PeerTable,
+    connections: SleeveConnections,
+    fast: FastPathRef,
+    emit: Callable[[ToControl], None],
+) -> ControlState:
+    """Return a ``ControlState`` whose static links and direct paths have no real socket."""
+    static_links = StaticLinks(datapath, "", lambda *_: None)
+    box = SealedBox(datapath)
+    paths = DirectPaths(datapath, table, FakeSocket(), box, emit, fast, connections.liveness)
+    return ControlState(table, static_links, connections, fast, paths, emit)
 
 
 def apply(table: PeerTable, update: Snapshot | Delta, now: float) -> set[bytes]:

@@ -8,11 +8,10 @@ import msgspec
 
 from tests.native.batch_content import messages_of, put_datagram
 from tests.native.world import BROADCAST, captured_batch, datagram, frame_of, record, split_datagram
-from tests.router.fakes import apply
+from tests.router.fakes import apply, new_table
 from weftnet.contract.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
-from weftnet.router.peer_table import PeerTable
 
 NOW_S = 5000
 
@@ -49,7 +48,9 @@ class Router:
 
     def __init__(self) -> None:
         self.datapath = Datapath()
-        self.table = PeerTable(self.datapath)
+        #: Whether the neighbours respond to echo requests.
+        self.neighbours_respond = False
+        self.table = new_table(self.datapath, lambda _: self.neighbours_respond)
         self.now = 0.0
 
     def snapshot(self, snapshot: Snapshot = SNAPSHOT, /, **changes: object) -> set[bytes]:

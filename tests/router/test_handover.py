@@ -15,7 +15,7 @@ import anyio.lowlevel
 import msgspec
 import pytest
 
-from tests.router.fakes import apply
+from tests.router.fakes import apply, new_table
 from tests.router.tables import P1, SNAPSHOT, US, connection
 from weftnet.base.ip import Family
 from weftnet.contract.ipc import Snapshot
@@ -35,7 +35,6 @@ from weftnet.router.handover import (
     take_over,
     wait_for_successor,
 )
-from weftnet.router.peer_table import PeerTable
 from weftnet.router.settings import parse
 
 pytestmark = pytest.mark.anyio
@@ -63,7 +62,7 @@ def settings_in(directory: Path, *more: str) -> RouterOptions:
 
 def data(snapshot: Snapshot) -> HandoverData:
     datapath = Datapath()
-    table = PeerTable(datapath)
+    table = new_table(datapath)
     apply(table, snapshot, 0.0)
     datapath.fill_fdb([(b"\2\0\0\0\0\1", table.index_of(P1))], 1)
     return handover_data(5, datapath, table, cast("SleeveConnections", NoLives()), 3)
@@ -155,7 +154,7 @@ async def test_a_release_without_ipv6_gets_only_what_it_can_use(tmp_path: Path) 
         _, descriptors = await stream.receive_fds(1, 4)
         assert inodes(descriptors) == [*given[:2], given[-1]]
         got = msgspec.msgpack.decode((await stream.receive())[4:], type=HandoverData)
-    table = PeerTable(Datapath())
+    table = new_table(Datapath())
     apply(table, got.state, 0.0)  # fails on a route that has lost its next hop
     assert tuple(table.applied.connections.values()) == others
 
@@ -183,7 +182,7 @@ async def test_no_handover_without_an_old_router(tmp_path: Path) -> None:
 def test_a_key_goes_on_only_where_its_use_is_known() -> None:
     given = data(sealed())
     datapath = Datapath()
-    table = PeerTable(datapath)
+    table = new_table(datapath)
     used = {7: msgspec.structs.replace(given.used[7], next_df=41)}
     table.swap(table.plan(given.state, 0.0)[0], used)
     assert not table.keys_refused
@@ -191,6 +190,6 @@ def test_a_key_goes_on_only_where_its_use_is_known() -> None:
     assert found is not None
     assert found.next_df == 41
 
-    table = PeerTable(Datapath())
+    table = new_table(Datapath())
     table.swap(table.plan(given.state, 0.0)[0], {})
     assert table.keys_refused == {P1}

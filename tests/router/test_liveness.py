@@ -15,7 +15,7 @@ import pytest
 
 from tests.native.batch_content import Message, messages_of, put_captured, put_datagram
 from tests.native.world import World, datagram, frame_of, record
-from tests.router.fakes import FakeSocket, apply
+from tests.router.fakes import FakeSocket, apply, new_table
 from tests.router.tables import P1, P2, US
 from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot
 from weftnet.contract.overlays import LinkState
@@ -23,7 +23,6 @@ from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
 from weftnet.router.liveness import Liveness
-from weftnet.router.peer_table import PeerTable
 
 UID = 77
 SEEDS = range(3)
@@ -42,7 +41,7 @@ class End:
         self.datapath, self.batch = Datapath(), Batch()
         connection = Connection(peer, "127.0.0.1", 6783, uid=UID, conn=1)
         floods = (BroadcastRoute(name, (peer,)),)
-        peers, table = (Peer(peer, ""), Peer(P2, "")), PeerTable(self.datapath)
+        peers, table = (Peer(peer, ""), Peer(P2, "")), new_table(self.datapath)
         connections = (connection, Connection(P2, "127.0.0.2", 6783, uid=UID, conn=2))
         for count in (1, 2):  # else the hash seed orders the forwarders
             apply(table, Snapshot(count, name, "", peers, connections[:count], (), floods), 0.0)

@@ -12,14 +12,13 @@ from functools import partial
 import pytest
 
 from tests.native.batch_content import Message, messages_of, put_captured, put_datagram
-from tests.router.fakes import FakeSocket, apply
+from tests.router.fakes import FakeSocket, apply, new_table
 from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot
 from weftnet.contract.overlays import LinkState
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
 from weftnet.router.liveness import LinkStatus, Liveness
-from weftnet.router.peer_table import PeerTable
 
 SEEDS = range(3)
 
@@ -45,7 +44,7 @@ class Host:
     def __init__(self, mesh: Mesh, number: int, others: list[int]) -> None:
         self.mesh, self.number, self.paused_until = mesh, number, 0.0
         self.datapath, self.batch = Datapath(), Batch()
-        name, table = name_of(number), PeerTable(self.datapath)
+        name, table = name_of(number), new_table(self.datapath)
         peers = tuple(Peer(name_of(each), "") for each in others)
         connections = tuple(Connection(each.name, "127.0.0.1", 6783, conn=1) for each in peers)
         floods = (BroadcastRoute(name, (name_of(1),)),) if number == 0 else ()

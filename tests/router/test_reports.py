@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.native.batch_content import put_captured, put_datagram
-from tests.router.fakes import FakeSocket, apply
+from tests.router.fakes import FakeSocket, apply, new_table
 from tests.router.tables import P1, P2, US
 from weftnet.contract.ipc import (
     BroadcastRoute,
@@ -30,7 +30,6 @@ from weftnet.router.connections.connections import SleeveConnections
 from weftnet.router.connections.forwarder import TIMEOUT_S
 from weftnet.router.fast_path.esp import EspManager
 from weftnet.router.fast_path.fast_path import NoFastPath
-from weftnet.router.peer_table import PeerTable
 from weftnet.router.reports import forwarder_reports
 
 UID = 77
@@ -48,7 +47,7 @@ class Node:
         monkeypatch.setattr(time, "monotonic", lambda: self.now)
         self.datapath, self._batch, self._udp = Datapath(), Batch(), FakeSocket()
         lib.wn_echoes_set_clock(self.datapath.c, round(self.now * 1e6))
-        self.table = PeerTable(self.datapath)
+        self.table = new_table(self.datapath)
         self.said: list[ToControl] = []
         box = SealedBox(self.datapath)
         self.connections = SleeveConnections(

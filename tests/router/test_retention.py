@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.native.world import BROADCAST
+from tests.router.fakes import never_responds
 from tests.router.tables import (
     P1,
     P2,
@@ -260,7 +261,7 @@ def test_the_applied_state_stays_consistent_whatever_is_lost(
 ) -> None:
     router, now = Router(), 0.0
     router.snapshot(Snapshot(seq=1, name=US, nick=""))
-    retention, applied = Retention(), RoutingState(US, {US: Peer(US, "")}, {})
+    retention, applied = Retention(never_responds), RoutingState(US, {US: Peer(US, "")}, {})
     for wanted, cut, passed_s in history:
         now += passed_s
         if cut:
@@ -309,11 +310,11 @@ def test_a_restarted_router_uses_established_connections_without_routes() -> Non
         for name in (near, pending, routed)
     }
     wanted = RoutingState(us, {}, connections, (UnicastRoute(routed, near),))
-    state = Retention(restarted_at=100).apply(wanted, 101)
+    state = Retention(never_responds, restarted_at=100).apply(wanted, 101)
     assert state.unicast == (*wanted.unicast, UnicastRoute(near, near))
     assert state.broadcast == (BroadcastRoute(us, (near,)),)
-    assert Retention(restarted_at=100).apply(wanted, 100 + RETENTION_S) == wanted
-    assert Retention().apply(wanted, 101) == wanted
+    assert Retention(never_responds, restarted_at=100).apply(wanted, 100 + RETENTION_S) == wanted
+    assert Retention(never_responds).apply(wanted, 101) == wanted
 
 
 def test_retained_routes_keep_their_parents() -> None:
@@ -322,7 +323,7 @@ def test_retained_routes_keep_their_parents() -> None:
     connections = {one: connection(one) for one in (P1, P2, P4)}
     unicast = (UnicastRoute(P1, P1), UnicastRoute(P3, P1), UnicastRoute(P2, P2))
     broadcast = (BroadcastRoute(P3, (P2,), P1), BroadcastRoute(P2, (P1,), P2))
-    retention = Retention()
+    retention = Retention(never_responds)
     before = retention.apply(RoutingState(US, known, connections, unicast, broadcast), 0.0)
     retention.retain([P2], before, 0.0)
     del connections[P2]
@@ -403,7 +404,9 @@ def test_a_passing_detour_to_a_peer_that_all_have_closed_is_not_held(gap: bool) 
 def test_a_restarted_router_keeps_the_parents() -> None:
     connections = {one: Connection(one, "192.0.2.1", 6783, established=True) for one in (P1, P2)}
     route = BroadcastRoute(P3, (P2,), P1)
-    state = Retention(restarted_at=100).apply(RoutingState(US, {}, connections, (), (route,)), 101)
+    state = Retention(never_responds, restarted_at=100).apply(
+        RoutingState(US, {}, connections, (), (route,)), 101
+    )
     assert state.broadcast == (route, BroadcastRoute(US, (P1, P2)))
 
 
@@ -416,7 +419,7 @@ def test_a_relayed_neighbour_keeps_its_relay_while_its_control_restarts() -> Non
         for name in (relay, blocked)
     }
     routes = (UnicastRoute(relay, relay), UnicastRoute(blocked, relay))
-    retention = Retention()
+    retention = Retention(never_responds)
     retention.retain([blocked], retention.apply(RoutingState(us, known, links, routes), 0.0), 20.0)
     without = RoutingState(us, known, {relay: links[relay]}, routes[:1])
     assert set(retention.apply(without, 20.0).unicast) == set(routes)
@@ -433,7 +436,7 @@ def persistent(*, responds: bool = True, **changes: object) -> Router:
     router = running()
     fields = {"conn": 1, "overlaps": True, "echoes": True, "grant": GRANT} | changes
     router.delta(connections=tuple(connection(one, **fields) for one in (P1, P2)))
-    router.table.retention.responds = lambda _: responds
+    router.neighbours_respond = responds
     router.delta(cut=(P1,), peers_gone=(P1, P3), **WITHOUT_P1)
     wait(router, LATER_S)
     return router
@@ -448,7 +451,7 @@ def wait(router: Router, seconds: float) -> None:
 
 def test_a_connection_lasts_while_its_echoes_are_answered() -> None:
     router = persistent()
-    router.table.retention.responds = lambda _: False  # only its heartbeats time out now
+    router.neighbours_respond = False  # only its heartbeats time out now
     router.delta()
     assert router.send(11) + router.send(33) == [(P1, P1), (P1, P3)]
     assert flooded(router) == BOTH

@@ -7,7 +7,7 @@ import time
 import msgspec
 import pytest
 
-from tests.router.fakes import FakeSocket, apply
+from tests.router.fakes import FakeSocket, apply, new_table
 from tests.router.tables import P1, US
 from weftnet.contract.counters import COUNTER_NAMES, Counter
 from weftnet.contract.ipc import (
@@ -27,10 +27,9 @@ from weftnet.native.datapath import Datapath, Event, ForwarderStats
 from weftnet.router.connections.connections import SleeveConnections
 from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.esp import EspManager
-from weftnet.router.fast_path.fast_path import NoFastPath
+from weftnet.router.fast_path.fast_path import FastPathRef, NoFastPath
 from weftnet.router.fast_path.link import SILENT_S
 from weftnet.router.liveness import Liveness
-from weftnet.router.peer_table import PeerTable
 
 UID = 77
 OUTBOUND = Connection(P1, "192.0.2.2", 6783, uid=UID, conn=1, source="192.0.2.1")
@@ -43,7 +42,7 @@ class Node:
 
     def __init__(self, connection: Connection) -> None:
         self.datapath = Datapath()
-        self.table = PeerTable(self.datapath)
+        self.table = new_table(self.datapath)
         self.said: list[ToControl] = []
         box = SealedBox(self.datapath)
         self.connections = SleeveConnections(
@@ -110,9 +109,9 @@ def test_the_key_of_a_failed_connection_expires_once_without_control() -> None:
 @pytest.mark.parametrize("renews", [False, True])
 def test_a_paths_key_expires_likewise(renews: bool) -> None:
     datapath = Datapath()
-    table = PeerTable(datapath)
+    table = new_table(datapath)
     apply(table, Snapshot(1, US, "us", (Peer(P1, "one"),), paths=True), 0.0)
-    fast = NoFastPath("none", table, EspManager(6784))
+    fast = FastPathRef(NoFastPath("none", table, EspManager(6784)))
     udp, box = FakeSocket(), SealedBox(datapath)
     paths = DirectPaths(
         datapath, table, udp, box, lambda _: None, fast, Liveness(datapath, udp, box)

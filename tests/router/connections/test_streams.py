@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.native.io.streams import tcp_pair
-from tests.router.fakes import FakeSocket
+from tests.router.fakes import FakeSocket, new_table
 from tests.router.tables import P1, US, apply
 from weftnet.contract.ipc import Connection, OverlayMessage, Peer, Snapshot, ToControl
 from weftnet.contract.overlays import (
@@ -28,7 +28,6 @@ from weftnet.native.datapath import Datapath
 from weftnet.router.connections.connections import SleeveConnections
 from weftnet.router.connections.forwarder import SLOW_HEARTBEAT_S, Forwarder, SendSpecial, State
 from weftnet.router.connections.streams import LINGER_S, PROBE_S, STALLED_S
-from weftnet.router.peer_table import PeerTable
 
 DIALLED = Connection(
     P1,
@@ -50,7 +49,7 @@ class Node:
 
     def __init__(self, near: socket.socket, far: socket.socket) -> None:
         self.datapath, self.far, self.now = Datapath(), far, time.monotonic()
-        self.table = PeerTable(self.datapath)
+        self.table = new_table(self.datapath)
         self.said: list[ToControl] = []
         self.connections = SleeveConnections(
             self.datapath,

@@ -6,18 +6,15 @@ from types import SimpleNamespace
 
 import msgspec
 
-from tests.router.fakes import FakeSocket
+from tests.router.fakes import FakeSocket, new_control_state, new_table
 from weftnet.contract.ipc import Connection, Delta, Peer, Snapshot, ToControl, UnicastRoute
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Datapath, Event
 from weftnet.native.fast import FastCounts, FastMaps
 from weftnet.router.connections.connections import SleeveConnections
-from weftnet.router.connections.static_links import StaticLinks
-from weftnet.router.control_state import ControlState
 from weftnet.router.fast_path.esp import EspManager
-from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
-from weftnet.router.peer_table import PeerTable
+from weftnet.router.fast_path.fast_path import FastPath, FastPathRef, NoFastPath
 
 US, P1, P2 = (b"\xce\0\0\0\0" + bytes([number]) for number in range(3))
 ADDR = "192.0.2.1"
@@ -99,7 +96,7 @@ class Node:
 
     def __init__(self, snapshot: Snapshot = SNAPSHOT) -> None:
         self.datapath = Datapath()
-        self.table = PeerTable(self.datapath)
+        self.table = new_table(self.datapath, lambda name: self.connections.responds(name))
         self.said: list[ToControl] = []
         box = SealedBox(self.datapath)
         self.connections = SleeveConnections(
@@ -107,13 +104,13 @@ class Node:
         )
         self.kernel = RecordedMaps(self.datapath)
         kernel = FakeKernel(self.kernel)
-        starting = NoFastPath("starting", self.table, kernel.esp_manager)
-        static_links = StaticLinks(self.datapath, "", lambda *_: None)
-        self.state = ControlState(self.table, static_links, self.connections, starting, None)
-        self.state.apply(snapshot)
-        self.fast = self.state.fast = FastPath(
-            kernel, self.datapath, self.table, self.connections, self.said.append
+        fast_ref = FastPathRef(NoFastPath("starting", self.table, kernel.esp_manager))
+        self.state = new_control_state(
+            self.datapath, self.table, self.connections, fast_ref, self.said.append
         )
+        self.state.apply(snapshot)
+        self.fast = FastPath(kernel, self.datapath, self.table, self.connections, self.said.append)
+        fast_ref.set(self.fast)
         self.fast.start()
 
     def delta(self, **changes: object) -> None:

@@ -11,13 +11,13 @@ import pytest
 
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
+from tests.router.fakes import new_table
 from tests.router.fast_path.node import CLEAR
 from weftnet.capture.tap import open_tap
 from weftnet.linux.xfrm import Direction
 from weftnet.native.datapath import Datapath
 from weftnet.router.fast_path.esp import EspManager
 from weftnet.router.fast_path.kernel import KernelPath
-from weftnet.router.peer_table import PeerTable
 
 TRUSTED = msgspec.structs.replace(CLEAR, trusted=("192.0.2.0/24",))
 
@@ -37,7 +37,7 @@ def test_paths(binds, connection, source, refusal) -> None:
     sh("ip link add eth0 up type veth; ip address add 192.0.2.9/24 dev eth0")
     sh("ip address add 192.0.2.8/24 dev eth0")
     datapath, port = Datapath(), open_tap("port0")
-    kernel = KernelPath.open(PeerTable(datapath), EspManager(6784), "port0", 1438)
+    kernel = KernelPath.open(new_table(datapath), EspManager(6784), "port0", 1438)
     kernel.maps.binds = binds
     found = kernel.route_refusal(
         Direction(source, "192.0.2.1"), trusted=bool(connection.trusted), esp=bool(connection.key)
@@ -53,7 +53,7 @@ def test_a_frame_waits_for_a_router_that_does_not_forward_yet() -> None:
     """In a handover the new programs replace the old ones before the new router reads."""
     sh("ip link set lo up")
     datapath, port = Datapath(), open_tap("port0")
-    kernel = KernelPath.open(PeerTable(datapath), EspManager(6784), "port0", 1438)
+    kernel = KernelPath.open(new_table(datapath), EspManager(6784), "port0", 1438)
     frame = bytes.fromhex("020000000001 020000000002 88b5") + b"early".ljust(46)
     with socket.socket(type=socket.SOCK_DGRAM) as sender:
         sender.sendto(bytes.fromhex("08000000 00100200") + frame, ("127.0.0.1", 6784))

@@ -96,8 +96,7 @@ def now() -> list[float]:
 
 @pytest.fixture
 def node(lines: Lines, now: list[float]) -> Watched:
-    watch = PacketLog(lambda: now[0])
-    watch.peers = PEERS
+    watch = PacketLog(PEERS.get, lambda: now[0])
     return Watched(watch)
 
 
@@ -168,7 +167,7 @@ def test_received_frames(node: Watched, lines: Lines) -> None:
 
 
 def test_peers_that_are_not_known_any_more(node: Watched, lines: Lines) -> None:
-    watch = PacketLog()
+    watch = PacketLog({}.get)
     Watched(watch).capture(frame_of(OURS, THEIRS))
     (line,) = lines.take()
     assert line.endswith("peer=unknown")

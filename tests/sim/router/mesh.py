@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from tests.capture.fake_port import FakePort
 from tests.native.batch_content import Message
 from tests.native.world import split_datagram
-from tests.router.fakes import Arrival, FakeSocket, apply
+from tests.router.fakes import Arrival, FakeSocket, apply, new_table
 from weftnet.base.names import PeerName
 from weftnet.contract.counters import COUNTER_NAMES
 from weftnet.contract.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
@@ -28,7 +28,6 @@ from weftnet.mesh.topology.routes import (
 )
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath, Event
-from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.pipeline import build_egress, build_ingress
 from weftnet.router.pipeline.sources import CaptureSource, DatagramSource, Poll
 from weftnet.router.pipeline.stages import PortRef
@@ -66,7 +65,7 @@ class Node:
         self.number = number
         self.name = name_of(number)
         self.datapath = Datapath()
-        self.table = PeerTable(self.datapath)
+        self.table = new_table(self.datapath)
         self.errors: list[int] = []
         self.port = FakePort(gso_types=lib.WN_COALESCE_ALL if offloads else 0)
         self.events: list[Event] = []

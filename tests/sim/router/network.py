@@ -7,7 +7,7 @@ their routes at the same time.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import count
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from tests.native.batch_content import injects_of, messages_of, put_captured, put_datagram
 from tests.native.world import BROADCAST, frame_of
-from tests.router.fakes import apply
+from tests.router.fakes import apply, new_table
 from tests.sim.mesh.net import PORT, Net, ip_of
 from tests.sim.mesh.thin import start
 from weftnet.contract.features import Feature
@@ -27,7 +27,6 @@ from weftnet.control.paths.keeper import CHECK_S, PathKeeper
 from weftnet.mesh import events
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
-from weftnet.router.peer_table import PeerTable
 
 _LAG_MAX_S = 0.15
 _INTERVAL_S = 0.05
@@ -37,9 +36,10 @@ _NOW_S = 5000
 class Router:
     """The router of one host, which outlives its controls."""
 
-    def __init__(self, net: Net) -> None:
+    def __init__(self, net: Net, responds: Callable[[Router, bytes], bool]) -> None:
         self.datapath = Datapath()
-        self.table = PeerTable(self.datapath)
+        self._responds = partial(responds, self)
+        self.table = new_table(self.datapath, self._responds)
         self.lag_s = net.rng.uniform(0, _LAG_MAX_S)
         self.delay_s = net.rng.uniform(0.001, 0.01)
         self._net = net
@@ -61,7 +61,7 @@ class Router:
         self._reported = set(persistent)
         for name, behind in persistent.items():
             grant = self.table.applied.connections[name].grant
-            usable = self.table.retention.responds(name)
+            usable = self._responds(name)
             keeper.note(PathAddress(name, ip_of(name[-1]), PORT, grant, usable, True, behind))
 
     def judge(self, verdicts: PathVerdicts) -> None:
@@ -94,7 +94,7 @@ class Network:
     def start(self, number: int, *peers: int) -> None:
         """Start a control, and a router unless the host has one."""
         net = self.net
-        router = self.routers[number] = self.routers.get(number) or Router(net)
+        router = self.routers[number] = self.routers.get(number) or Router(net, self._responds)
         options = {
             "features": ((Feature.OVERLAP, "true"), (Feature.ECHO, "true")),
             "first_conn": next(self._numbers) << 16,
@@ -104,7 +104,6 @@ class Network:
         router.update(links.take_snapshot())
         router.judge(PathVerdicts())
         links.young = False
-        router.table.retention.responds = partial(self._responds, router)
         keeper = self.keepers[number] = PathKeeper(host.mesh, lambda _: True, set, router.judge)
         host.on_event = partial(self._handle, links, router)
 
