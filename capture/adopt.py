@@ -1,13 +1,17 @@
-"""Take-over of a host from a Weave Net router that has stopped.
+"""This module takes over a host from a Weave Net router that has stopped (``--adopt``).
 
-The bridge with its addresses and the containers' veth pairs stay in use. The link between the
-bridge and the Weave Net router is removed, and the caller makes a new one. That link is the veth
-pair behind ``vethwe-bridge``, whose other end a packet socket read or an Open vSwitch datapath had
-as a port, and the datapath itself. While a router still reads its end, nothing is removed. With
-``--no-bridged-fastdp`` Weave Net has a datapath in the bridge's place, which a bridge replaces.
-These functions block on netlink; call them from a worker thread.
+The bridge, its addresses and the containers' veth pairs stay in use. Only the devices that
+connected the bridge to the Weave Net router are removed, and the caller then creates its own port:
 
-Source of truth: docs/protocol/packet-filter.md#layout.
+- ``vethwe-bridge`` is one end of a veth pair. Weave Net either read the other end with a packet
+  socket, or made it a port of an Open vSwitch datapath. The pair and the datapath are removed.
+- With ``--no-bridged-fastdp``, Weave Net used an Open vSwitch datapath instead of a bridge. That
+  datapath is replaced by a Linux bridge.
+
+Nothing is removed while a router still reads the veth pair. The functions block on netlink, so call
+them from a worker thread.
+
+Ref: docs/protocol/packet-filter.md#layout.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ from weftnet.linux.listeners import is_read
 
 
 def adopt(layout: BridgeLayout) -> list[str]:
-    """Remove the link to a previous Weave Net router, if there is one; describe what was done.
+    """Remove the devices of a previous Weave Net router, if any; return a list of the changes.
 
     Raises:
         CaptureError: the previous router still runs.
@@ -32,7 +36,7 @@ def adopt(layout: BridgeLayout) -> list[str]:
     done: list[str] = []
     with netlink("configure", layout.port) as ip:
         port = find_link(ip, layout.port)
-        if port is not None and _is_theirs(ip, port, layout):
+        if port is not None and _belongs_to_weave(ip, port, layout):
             _refuse_if_read(layout)
             ip.link("del", index=port["index"])
             done.append(f"{layout.port} of the previous router removed")
@@ -46,10 +50,11 @@ def adopt(layout: BridgeLayout) -> list[str]:
     return done
 
 
-def _is_theirs(ip: Any, port: Any, layout: BridgeLayout) -> bool:
+def _belongs_to_weave(ip: Any, port: Any, layout: BridgeLayout) -> bool:
     """Return whether the port belongs to Weave Net.
 
-    Such a port is a veth on the network's bridge or on none, and not this node's packet capture.
+    Weave Net's port is a veth that is attached to our bridge or to no bridge. The veth pair that
+    this node creates for ``--capture packet`` does not count.
     """
     if kind_of(port) != "veth":
         return False
@@ -70,7 +75,7 @@ def _refuse_if_read(layout: BridgeLayout) -> None:
 
 
 def _replace_by_bridge(ip: Any, datapath: Any, name: str) -> None:
-    """Give a datapath's name, MAC address, IP addresses and containers to a new bridge."""
+    """Replace an Open vSwitch datapath by a bridge with the same name, addresses and veth ports."""
     addresses = list(ip.get_addr(index=datapath["index"]))
     ports = [
         link["index"]
@@ -82,8 +87,8 @@ def _replace_by_bridge(ip: Any, datapath: Any, name: str) -> None:
     index = index_of(name)
     for port in ports:
         ip.link("set", index=port, master=index)
-    for each in addresses:
-        if not each["scope"]:  # the kernel makes link-local ones itself
-            address = each.get_attr("IFA_ADDRESS")
-            ip.addr("add", index=index, address=address, prefixlen=each["prefixlen"])
+    for entry in addresses:
+        if not entry["scope"]:  # Global addresses only; the kernel adds link-local ones itself.
+            address = entry.get_attr("IFA_ADDRESS")
+            ip.addr("add", index=index, address=address, prefixlen=entry["prefixlen"])
     ip.link("set", index=index, state="up")

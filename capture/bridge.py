@@ -1,10 +1,13 @@
-"""Creation and repair of the bridge and of its port to the router.
+"""This module creates and repairs the Linux bridge, and the port that connects it to the router.
 
-Layout (docs/protocol/packet-filter.md#layout, #router-port): the Linux bridge ``weave`` has the
-peer name as its MAC. Its port ``vethwe-bridge`` is a TAP, or one end of a veth pair; a packet
-socket reads the other end, ``vethwe-pcap``. Every function is idempotent: correct settings are left
-alone, and containers and addresses stay. These functions block on netlink; call them from a worker
-thread.
+The bridge ``weave`` has the peer name as its MAC address. The router's port, ``vethwe-bridge``, is
+normally a TAP. With ``--capture packet`` the port is one end of a veth pair, and the router reads
+the other end, ``vethwe-pcap``, with a packet socket.
+
+Every function is idempotent: it leaves correct settings alone, and keeps containers and addresses.
+The functions block on netlink, so call them from a worker thread.
+
+Ref: docs/protocol/packet-filter.md#layout, #router-port.
 """
 
 from __future__ import annotations
@@ -27,13 +30,13 @@ from weftnet.linux.settings.interfaces import NEIGHBOUR_TIMING
 from weftnet.linux.settings.router_advertisements import refuse_advertisements
 from weftnet.linux.settings.router_port import settings_to_change
 
-#: The largest MTU of a TAP: 65535 less its Ethernet header.
+#: The largest MTU of a TAP: 65535 minus the Ethernet header.
 TAP_MTU_MAX: Final = 65521
 MTU_MAX: Final = 65535
 
 
 class BridgeLayout(msgspec.Struct, frozen=True):
-    """The desired bridge and port. ``mac`` is the peer name with the multicast bit masked."""
+    """The desired bridge and port. ``mac`` is the peer name with the multicast bit cleared."""
 
     bridge: str
     mac: str
@@ -43,17 +46,17 @@ class BridgeLayout(msgspec.Struct, frozen=True):
 
     @property
     def port_mtu(self) -> int:
-        """The port's MTU: the largest possible one, whatever the bridge's MTU is.
+        """The port's MTU, which is the largest possible value regardless of the bridge's MTU.
 
-        A bridge silently drops packets that are longer than the MTU of the port they leave by. A
-        container may have a larger MTU than the bridge, set by hand or by a previous router. The
-        router fragments its packets, or returns an ICMP error.
+        A bridge silently drops a packet that exceeds the MTU of its egress port. A container may
+        have a larger MTU than the bridge, set by hand or by a previous router. Its long packets
+        must reach the router, which can fragment them or return an ICMP error.
         """
         return TAP_MTU_MAX if self.capture == "tap" else MTU_MAX
 
 
 def check_name_conflicts(layout: BridgeLayout) -> None:
-    """Check that no third-party device has one of the layout's names; change nothing.
+    """Check that no other program's device has one of the layout's names; change nothing.
 
     Raises:
         CaptureError: another device has one of the names; the message names it and the remedy.
@@ -61,9 +64,10 @@ def check_name_conflicts(layout: BridgeLayout) -> None:
     """
     with RouteSocket() as host:
         port = find_device(host, layout.port)
-        # behind this router's own TAP, a device of that name gets no frames from containers
-        has_served = port is not None and port.kind == "tun"
-        if not has_served and find_device(host, FAST_DATAPATH) is not None:
+        # If the port is already our TAP, a device with the name of Weave Net's datapath is
+        # harmless: it gets no frames from the containers.
+        has_our_tap = port is not None and port.kind == "tun"
+        if not has_our_tap and find_device(host, FAST_DATAPATH) is not None:
             raise CaptureError(
                 "use",
                 FAST_DATAPATH,
@@ -97,7 +101,7 @@ def check_name_conflicts(layout: BridgeLayout) -> None:
 
 
 def ensure_bridge(layout: BridgeLayout) -> list[str]:
-    """Create or repair the bridge itself; return the changes for log and counters.
+    """Create or repair the bridge itself; return the changes, for the log and the counters.
 
     Raises:
         NetlinkError: the kernel refused.
@@ -106,7 +110,8 @@ def ensure_bridge(layout: BridgeLayout) -> list[str]:
     with RouteSocket() as host:
         bridge = find_device(host, layout.bridge)
         if bridge is None:
-            # set the MAC after creation, else older kernels make no local FDB entry for it
+            # The MAC address is set later. If it is set at creation, older kernels add no local
+            # FDB entry for it.
             host.one(req.make_bridge(layout.bridge))
             changed.append("bridge created")
             bridge = find_device(host, layout.bridge)
@@ -116,13 +121,13 @@ def ensure_bridge(layout: BridgeLayout) -> list[str]:
         if bridge.mac != layout.mac:
             host.one(req.set_mac(bridge.index, bridge.name, layout.mac))
         if bridge.mtu != layout.mtu:
-            # an MTU set explicitly is independent of the ports' MTUs
+            # Once the MTU is set explicitly, the kernel no longer derives it from the ports' MTUs.
             host.one(req.set_mtu(bridge.index, bridge.name, layout.mtu))
         if bridge.bridge_options.get(BridgeOption.MCAST_SNOOPING):
-            # with snooping and any querier, multicast would not reach the router's port
+            # With snooping on and a querier present, multicast would not reach the router's port.
             host.one(req.set_bridge(bridge.index, bridge.name, BridgeOption.MCAST_SNOOPING, 0))
         if bridge.bridge_options.get(BridgeOption.VLAN_FILTERING):
-            # containers may use any VLAN, and no port is configured for one
+            # Containers may use any VLAN, but no VLANs are configured on the ports.
             host.one(req.set_bridge(bridge.index, bridge.name, BridgeOption.VLAN_FILTERING, 0))
             changed.append("VLAN filtering off")
         changed += _configure_interface(bridge)
@@ -159,7 +164,8 @@ def ensure_port(layout: BridgeLayout) -> list[str]:
                 options = {each.attribute: each.value for each in wrong}
                 host.one(req.set_port(port.index, port.name, options))
             changed += [f"{layout.port}: {each.words}" for each in wrong]
-        _configure_interface(port)  # not reported: a port of a bridge receives no IP packets
+        # These changes are not reported, because a bridge port receives no IP packets itself.
+        _configure_interface(port)
         if not port.up:
             host.one(req.set_up(port.index, port.name))
             if not changed:
@@ -167,8 +173,8 @@ def ensure_port(layout: BridgeLayout) -> list[str]:
         if layout.capture == "packet":
             if disable_unsupported_offloads(layout.port):
                 changed.append("offloads of the port limited")
-            changed += _ensure_far_end(host, mtu)
-        # joining a port may reduce the MTU of a bridge whose MTU was never set explicitly
+            changed += _ensure_packet_end(host, mtu)
+        # Adding a port may reduce the MTU of a bridge whose MTU was never set explicitly.
         bridge = find_device(host, layout.bridge)
         if bridge is not None and bridge.mtu != layout.mtu:
             host.one(req.set_mtu(bridge.index, bridge.name, layout.mtu))
@@ -176,7 +182,7 @@ def ensure_port(layout: BridgeLayout) -> list[str]:
 
 
 def ensure_pair(layout: BridgeLayout) -> list[str]:
-    """Create the veth pair of the packet capture if it is missing.
+    """Create the veth pair for ``--capture packet`` if it is missing; return the changes.
 
     Raises:
         NetlinkError: the kernel refused.
@@ -198,7 +204,7 @@ def remove_pair_if_new(layout: BridgeLayout, changed: list[str]) -> None:
                 host.one(req.delete_link(port.index, port.name))
 
 
-def _ensure_far_end(host: RouteSocket, mtu: int) -> list[str]:
+def _ensure_packet_end(host: RouteSocket, mtu: int) -> list[str]:
     end = find_device(host, PACKET_END)
     if end is None:
         raise NetlinkError("find", PACKET_END, "no such device", errno.ENODEV)
@@ -212,9 +218,9 @@ def _ensure_far_end(host: RouteSocket, mtu: int) -> list[str]:
 
 
 def _configure_interface(link: Link) -> list[str]:
-    """Set neighbour timing and refuse router advertisements.
+    """Set an interface's neighbour cache timers, and make it ignore router advertisements.
 
-    Returns the settings that had allowed advertisements.
+    Return the changes to settings that had allowed router advertisements.
     """
     for family in ("ipv4", "ipv6"):
         for key, value in NEIGHBOUR_TIMING:

@@ -1,8 +1,8 @@
-"""A check that this host's kernel can forward frames over VXLAN, and encrypt them.
+"""This module checks whether the host's kernel can forward frames over VXLAN, and encrypt them.
 
-By its result control announces to neighbours whether this node speaks Weave Net's fast datapath.
-The check has a device of its own, which stays down and binds no port: whether the VXLAN port is
-free is the router's business. The functions block.
+The control process uses the result to announce to its neighbours whether this node supports Weave
+Net's fast datapath. The check creates a temporary VXLAN device, which stays down and therefore
+binds no UDP port. The router finds out later whether the VXLAN port is free. The functions block.
 """
 
 from __future__ import annotations
@@ -17,15 +17,21 @@ from weftnet.native.fast import FastMaps
 
 
 def no_vxlan(port: int, vxlan_port: int) -> str:
-    """Return why the kernel cannot forward frames for a node with these ports; "" if it can."""
+    """Return the reason why the kernel cannot forward frames over VXLAN, or "" if it can.
+
+    ``port`` is the node's UDP port for the sleeve, and ``vxlan_port`` is its port for VXLAN.
+    """
     if index_of(VXLAN.format(vxlan_port)):
-        return ""  # a router has used the fast path here, and its neighbours are waiting
+        # A router has already used the fast path on this host. Skip the check, because its
+        # neighbours are waiting.
+        return ""
     name = VXLAN_PROBE.format(port)
     try:
         maps = FastMaps()
         with RouteSocket() as host:
             try:
-                # even down, it would conflict with another VXLAN device on the real port
+                # Use the sleeve's port number. Even while the device is down, it would conflict
+                # with another VXLAN device on the real VXLAN port.
                 hook = Hook(create_vxlan(host, name, port).index, name, Side.INGRESS)
                 hook.attach(host, maps.hooks[1])
             finally:
@@ -36,9 +42,10 @@ def no_vxlan(port: int, vxlan_port: int) -> str:
 
 
 def no_ipsec() -> str:
-    """Return why the kernel cannot encrypt; "" if it can."""
+    """Return the reason why the kernel cannot encrypt with IPsec, or "" if it can."""
     try:
-        ipsec = Ipsec(0)  # a router's own associations are tagged with its port
+        # A router tags its security associations with its port, so port 0 cannot affect them.
+        ipsec = Ipsec(0)
         try:
             ipsec.test_support()
         finally:

@@ -1,11 +1,13 @@
-"""Limits the offloads of the veth pair that a packet socket reads.
+"""This module limits the offloads of the veth pair that is used with ``--capture packet``.
 
-Containers hand their veth pairs frames whose checksum or segmentation is still to be done. A TAP
-declares to the kernel which offloads its reader supports. A veth pair accepts every frame, even one
-that a virtio header cannot describe (SCTP's CRC32c, tunnels in super-frames, UDP super-frames
-before Linux 6.2). For such a frame the packet socket gets an error, or a wrong checksum. Therefore
-these features are switched off at the bridge's port, and the kernel does the work before the frame
-reaches the pair. Ref: ethtool(8), virtio_net.h.
+Containers send frames whose checksum or segmentation is still to be done. With a TAP, the router
+declares which of these offloads it supports, and the kernel does the remaining work. A veth pair,
+however, accepts every frame, even a frame that a virtio-net header cannot describe: SCTP with its
+CRC32c, a tunnel in a super-frame, or a UDP super-frame before Linux 6.2. For such a frame the
+packet socket returns an error or a wrong checksum.
+
+These features are therefore switched off on the bridge's port, so that the kernel does the work
+before the frame enters the veth pair. Ref: ethtool(8), virtio_net.h.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from typing import Final
 from weftnet.base.errors import NetlinkError
 from weftnet.linux.kernel import kernel_version
 
-#: Features whose work native/src/encapsulation/segment.c and lookup.c can do.
+#: The offloads that the router implements, in native/src/encapsulation/segment.c and lookup.c.
 _SUPPORTED: Final = frozenset(
     {
         "tx-checksum-ipv4",
@@ -35,7 +37,7 @@ _OFFLOADS: Final = re.compile(r"tx-(checksum|gso)-|tx-.*-segmentation$")
 
 
 def disable_unsupported_offloads(interface: str) -> bool:
-    """Disable offloads that the router does not support; return whether any was on.
+    """Disable the offloads that the router does not support; return whether any were enabled.
 
     Raises:
         NetlinkError: the interface is gone, or the kernel refused.

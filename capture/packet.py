@@ -1,9 +1,10 @@
-"""Capture without a TAP, by a packet socket on one end of a veth pair, as Weave does it.
+"""This module captures frames without a TAP, by a packet socket on a veth pair, as Weave Net does.
 
-``vethwe-bridge`` is the port of the bridge, ``vethwe-pcap`` the router's end. The socket receives
-all frames that arrive there, whatever their MAC; the kernel ignores outgoing ones, which the router
-itself has sent. Frames have a virtio-net header in both directions, and the kernel reports the VLAN
-tags that it strips.
+One end of the pair, ``vethwe-bridge``, is a port of the bridge. The socket is bound to the other
+end, ``vethwe-pcap``, and receives all frames that arrive there, whatever their destination. It does
+not receive the frames that the router itself sends. Frames have a virtio-net header in both
+directions. If the kernel strips a VLAN tag, it reports the tag in auxiliary data.
+
 Ref: docs/protocol/packet-filter.md#router-port; docs/protocol/sleeve.md#the-bridges-port;
 packet(7).
 """
@@ -21,8 +22,8 @@ from weftnet.linux import uapi
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
 
-#: A number of frames larger than a batch holds.
-_MOST: Final = 1 << 20
+#: A frame limit that has no effect, because a batch is full long before it is reached.
+_NO_LIMIT: Final = 1 << 20
 
 
 class PacketPort:
@@ -34,7 +35,8 @@ class PacketPort:
         self._socket = sock
         self._fd = sock.fileno()
         self.interface = interface
-        #: Kernels before 6.2 refuse UDP super-frames; the data path notices at the first one.
+        #: Kernels before 6.2 refuse UDP super-frames. The data path detects this at the first
+        #: refusal, and then writes single frames.
         self.gso_types = lib.WN_COALESCE_ALL
 
     def fileno(self) -> int:
@@ -42,8 +44,8 @@ class PacketPort:
         return self._fd
 
     def read(self, datapath: Datapath, batch: Batch, *, burst: bool = True) -> int:  # noqa: ARG002
-        """Read frames until none waits or the batch is full, many with each system call."""
-        count = int(lib.wn_port_read(datapath.c, batch.c, self._fd, lib.WN_PORT_PACKET, _MOST))
+        """Read frames until the socket is empty or the batch is full, many in each system call."""
+        count = int(lib.wn_port_read(datapath.c, batch.c, self._fd, lib.WN_PORT_PACKET, _NO_LIMIT))
         if count < 0:
             code = batch.errno
             raise CaptureError("read from", self.interface, os.strerror(code), code)

@@ -1,8 +1,8 @@
-"""Restores the names of the node's devices after they were renamed.
+"""This module restores the names of the node's devices after somebody has renamed them.
 
-A new device in the place of a renamed one would have no containers, so the old one gets its name
-back. A running router knows each device by its index. A starting router finds a device by its
-alias, which holds the original name and which a rename does not change.
+Creating a new device under the original name would not help, since the containers are attached to
+the renamed device. A running router recognises each device by its interface index. A router that is
+starting finds the device by its alias, which records the original name and survives a rename.
 """
 
 from __future__ import annotations

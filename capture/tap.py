@@ -1,13 +1,13 @@
-"""Capture by a TAP that is a port of the bridge.
+"""This module captures frames by a TAP that is a port of the bridge, which is the default method.
 
-A TAP keeps its properties when the router stops (docs/protocol/packet-filter.md#router-port), so
-these are fixed:
-  - It has a single queue, since ``IFF_MULTI_QUEUE`` cannot change later; see
-    :mod:`weftnet.capture.tap_queues`.
-  - It is persistent: the port, its settings and the bridge's MTU outlive the router, and local
-    traffic continues.
+The TAP outlives the router (docs/protocol/packet-filter.md#router-port), so every release must use
+it with the same properties:
+  - It has a single queue, since ``IFF_MULTI_QUEUE`` cannot be changed on an existing TAP.
+    :mod:`weftnet.capture.tap_queues` provides more queues by a second TAP.
+  - It is persistent. The port, its settings and the bridge's MTU remain when the router stops, and
+    traffic between local containers continues.
   - It has ``IFF_VNET_HDR`` with a 10-byte header, and checksum, TSO4, TSO6 and USO offload. These
-    are set on each open, since a previous owner may have left others.
+    are set at each open, since the previous owner may have left different settings.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from weftnet.native.datapath import VNET_LEN, Batch, Datapath
 
 _TSO: Final = uapi.TUN_F_CSUM | uapi.TUN_F_TSO4 | uapi.TUN_F_TSO6 | uapi.TUN_F_TSO_ECN
 _COALESCE_TCP: Final = lib.WN_COALESCE_TCP4 | lib.WN_COALESCE_TCP6
-#: Sets of offloads, the largest first, each with the super-frames that the kernel then accepts.
+#: The sets of offloads to try, largest first, each with the GSO types that the kernel then accepts.
 _OFFLOADS: Final = (
     (_TSO | uapi.TUN_F_USO4 | uapi.TUN_F_USO6, lib.WN_COALESCE_ALL),
     (_TSO, _COALESCE_TCP),  # before 6.2: no UDP segmentation
@@ -38,8 +38,8 @@ _OFFLOADS: Final = (
 )
 _BUSY_RETRY_S: Final = 1.5
 
-#: A number of frames larger than a batch holds.
-_MOST: Final = 1 << 20
+#: A frame limit that has no effect, because a batch is full long before it is reached.
+_NO_LIMIT: Final = 1 << 20
 
 
 class TapDevice(Protocol):
@@ -85,9 +85,9 @@ class TapPort:
         return self._fd
 
     def read(self, datapath: Datapath, batch: Batch, *, burst: bool = True) -> int:
-        """Read frames until none waits or the batch is full, one with each system call."""
-        most = _MOST if burst else 1
-        count = int(lib.wn_port_read(datapath.c, batch.c, self._fd, lib.WN_PORT_TAP, most))
+        """Read frames until the TAP is empty or the batch is full, one in each system call."""
+        max_frames = _NO_LIMIT if burst else 1
+        count = int(lib.wn_port_read(datapath.c, batch.c, self._fd, lib.WN_PORT_TAP, max_frames))
         if count < 0:
             code = batch.errno
             raise CaptureError("read from", self.interface, os.strerror(code), code)
@@ -103,7 +103,7 @@ class TapPort:
 
 
 def open_device(name: str, flags: int = 0) -> pytun.TunTapDevice:
-    """Open or create a TAP. ``flags`` are added to those of every TAP of this program.
+    """Open or create a TAP with ``IFF_TAP``, ``IFF_NO_PI`` and the additional ``flags``.
 
     A router that was just killed may hold the TAP for a moment, so EBUSY is retried for 1.5 s.
 
@@ -152,7 +152,10 @@ def check_access(interface: str) -> None:
 
 
 def prepare_queue(fd: int) -> int:
-    """Set the header and all offloads; return the mask of GSO types that the kernel accepts."""
+    """Make a TAP queue non-blocking, and set its virtio-net header size and all possible offloads.
+
+    Return the mask of the GSO types that the kernel accepts on this queue.
+    """
     fcntl.ioctl(fd, uapi.TUNSETVNETHDRSZ, struct.pack("i", VNET_LEN))
     os.set_blocking(fd, False)
     for offloads, gso_types in _OFFLOADS:

@@ -1,8 +1,9 @@
-"""A TAP with several queues next to the router's port, so that several workers read at once.
+"""This module adds a multi-queue TAP beside the router's port, so that workers can read at once.
 
-The port itself keeps one queue. It is persistent, ``IFF_MULTI_QUEUE`` cannot change later, and
-earlier releases could not open it with that flag. So a tc filter moves its IP packets to a second
-TAP, which vanishes with the router. Ref: docs/design/datapath.md#tap-queues.
+The port itself must keep its single queue: it is persistent, ``IFF_MULTI_QUEUE`` cannot be changed
+on an existing TAP, and an earlier release could not open a TAP with that flag after a rollback.
+Instead, a tc filter redirects the port's IP packets to a second TAP, which has several queues and
+disappears when the router ends. Ref: docs/design/datapath.md#tap-queues.
 """
 
 from __future__ import annotations
@@ -27,17 +28,18 @@ from weftnet.linux.settings import sysctl
 from weftnet.native import ffi, lib
 
 _FLAGS: Final = pytun.IFF_VNET_HDR | pytun.IFF_MULTI_QUEUE
-#: Without it, the first queue would join the TAP of a router that is still handing over.
+#: Fail if the TAP exists. Without this flag, our first queue would be added to the TAP of a
+#: predecessor that is still handing over.
 _EXCLUSIVE: Final = uapi.IFF_TUN_EXCL
-#: What ``net.core.default_qdisc`` usually is. On a TAP they never hold a frame back.
+#: The usual values of ``net.core.default_qdisc``. On a TAP, these qdiscs never delay a frame.
 _DEFAULT_QDISCS: Final = (*tc.NO_QUEUE, "pfifo_fast", "fq_codel", "fq")
 
 
 class TapQueues:
-    """The further queues of the port ``port``. All methods but :meth:`divert` block."""
+    """The additional queues for the TAP named ``port``. All methods but :meth:`divert` block."""
 
     def __init__(self, port: str) -> None:
-        #: The descriptors that frames may be diverted to. The tuple is replaced, never changed.
+        #: The descriptors of the usable queues. The tuple is replaced as a whole at each change.
         self.fds: tuple[int, ...] = ()
         self._port = port
         self._queues: list[TapDevice] = []
@@ -45,12 +47,12 @@ class TapQueues:
         self._programs: Any = None
 
     def ensure(self, count: int) -> None:
-        """Open ``count`` queues unless some are open, and check that they can be used.
+        """Open ``count`` queues unless queues are open already, and check that they can be used.
 
-        Queues that are of no more use leave :attr:`fds`, and are closed by the next call.
+        If the queues have become unusable, :attr:`fds` is emptied, and the next call closes them.
 
         Raises:
-            PlatformError: there can be no queues at present.
+            PlatformError: additional queues cannot be used at present.
         """
         if not self.fds:
             self._close_queues()
@@ -69,21 +71,26 @@ class TapQueues:
         except PlatformError:
             self.fds = ()
             raise
-        self.fds = tuple(each.fileno() for each in self._queues)
+        self.fds = tuple(queue.fileno() for queue in self._queues)
 
     def divert(self, *, on: bool) -> None:
-        """Have the port's frames go to the queues from now on, or stay with the port."""
+        """Start or stop redirecting the port's frames to the additional queues."""
         if self._programs is not None:
             lib.wn_spread_to(self._programs, self._index if on else 0)
 
     def close(self, *, to_successor: bool) -> None:
-        """Remove filter and TAP. A successor keeps the qdisc, whose removal would drop frames."""
+        """Remove the tc filter and the second TAP.
+
+        With ``to_successor``, the port keeps its ``clsact`` qdisc for the router that takes over,
+        because removing the qdisc would drop frames.
+        """
         if self._programs is None:
             return
         self.fds = ()
         programs, self._programs = self._programs, None
         lib.wn_spread_free(programs)
-        # first, since a successor attaches its own filter once the TAP's name is free
+        # Detach the filter before closing the TAP. A successor attaches its own filter as soon as
+        # the TAP's name is free.
         with suppress(PlatformError), RouteSocket() as host:
             self._hook(host).detach(host, keep_qdisc=to_successor)
         self._close_queues()
@@ -95,7 +102,7 @@ class TapQueues:
         return tc.Hook(port.index, self._port, tc.Side.EGRESS, is_last=True)
 
     def _check_port(self, host: RouteSocket, hook: tc.Hook) -> None:
-        """Refuse if the frames would skip what the operator has put on the port."""
+        """Raise CaptureError if redirected frames would bypass a qdisc or filter on the port."""
         port = find_link_of(host, hook.index)
         if port is not None and port.qdisc not in _DEFAULT_QDISCS:
             raise CaptureError("add queues to", self._port, f"it has the qdisc {port.qdisc}")
@@ -118,7 +125,8 @@ class TapQueues:
             self._close_queues()
             code = err.errno or 0
             raise CaptureError("open TAP", TAP_QUEUES, os.strerror(code), code) from err
-        # the host's own neighbour discovery would pass for frames from the bridge
+        # Disable IPv6, or the router would take the host's neighbour discovery on this TAP for
+        # frames from the bridge.
         sysctl.ensure(sysctl.NET / "ipv6" / "conf" / TAP_QUEUES / "disable_ipv6", "1")
         if (link := find_link(host, TAP_QUEUES)) is not None:
             self._index = link.index

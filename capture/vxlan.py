@@ -1,9 +1,10 @@
-"""Devices and hooks of the fast path: a VXLAN device, a TAP and the programs attached to them.
+"""This module manages the fast path's devices, a VXLAN device and a TAP, and attaches its programs.
 
-The VXLAN device accepts all network identifiers, learns nothing and joins no bridge: BPF programs
-forward its frames (native/bpf/fast.bpf.c). Frames from the underlay that these programs cannot
-forward reach the router by the TAP. Functions that create or remove devices block on netlink; call
-them from a worker thread.
+The VXLAN device accepts every VNI, learns no addresses and is not a port of any bridge. Instead,
+BPF programs forward its frames (native/bpf/fast.bpf.c). If the programs cannot forward a frame from
+the underlay, they pass it to the router through the TAP. Such a frame is called an *upcall*.
+
+The functions that create or remove devices block on netlink, so call them from a worker thread.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings import sysctl
 from weftnet.linux.tc import Hook, Side
 
-#: Longest IP packet that fits a UDP datagram with VXLAN's headers.
+#: The length of the longest IP packet that fits into a UDP datagram together with VXLAN's headers.
 _MTU: Final = 65470
 
 
@@ -35,14 +36,14 @@ def upcall_name(udp_port: int) -> str:
 
 
 class FastDevices:
-    """The fast path's devices and hooks on the host.
+    """The fast path's devices, and the tc hooks at which its BPF programs are attached.
 
-    ``hooks`` are the programs for outgoing and for incoming frames. ``upcalls`` is the open TAP of
-    a router that hands over to this one, None without one. ``prepare`` is called with the
-    :attr:`indices` before the programs take the place of that router's.
+    ``hooks`` are the descriptors of the programs for outgoing and for incoming frames. In a
+    handover, ``upcalls`` is the predecessor's open TAP; otherwise it is None. ``prepare`` is called
+    with the :attr:`indices` before the programs are attached and replace those of a predecessor.
 
     Raises:
-        PlatformError: the kernel refused something; everything made until then is removed.
+        PlatformError: the kernel refused a request. The devices and hooks are removed again.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class FastDevices:
         self._vxlan = VXLAN.format(udp_port)
         self._tap = upcalls or _open_tap(upcall_name(udp_port))
         self.upcall_fd: int = self._tap.fileno()
-        #: Interface indices: VXLAN device, port of the bridge, TAP.
+        #: The interface indices of the VXLAN device, the router's bridge port and the upcall TAP.
         self.indices = (0, 0, 0)
         try:
             self._ensure_devices()
@@ -72,7 +73,7 @@ class FastDevices:
             raise
 
     def intact(self) -> bool:
-        """Return whether the devices are as the last :meth:`ensure` left them; cheap."""
+        """Check cheaply whether the devices are still as the last :meth:`ensure` left them."""
         names = (self._vxlan, self._port, upcall_name(self._udp_port))
         with RouteSocket() as host:
             found = [find_link(host, name) for name in names]
@@ -97,21 +98,23 @@ class FastDevices:
 
     def _attach(self) -> None:
         with RouteSocket() as host:
-            for hook, program in self._places().items():
+            for hook, program in self._programs_by_hook().items():
                 try:
                     hook.attach(host, program)
                 except NetlinkError as err:
-                    if err.errno != errno.EEXIST:  # a conflicting filter; see check_hooks
+                    # EEXIST means a conflicting filter, which check_hooks reports.
+                    if err.errno != errno.EEXIST:
                         raise
 
     def check_hooks(self) -> tuple[list[str], str]:
-        """Attach the programs again where they were removed; does not block.
+        """Attach any program that has been removed from its hook. This method does not block.
 
-        Returns the interfaces that were repaired, and a conflicting tc filter, if any.
+        Return the names of the repaired interfaces, and a description of a conflicting tc filter
+        ("" if there is none).
         """
         repaired, conflict = [], ""
         with RouteSocket() as host:
-            for hook, program in self._places().items():
+            for hook, program in self._programs_by_hook().items():
                 try:
                     if not hook.is_attached(host):
                         hook.attach(host, program)
@@ -125,7 +128,7 @@ class FastDevices:
                     conflict = str(err)
         return repaired, conflict
 
-    def _places(self) -> dict[Hook, int]:
+    def _programs_by_hook(self) -> dict[Hook, int]:
         vxlan, port, _ = self.indices
         return {
             Hook(vxlan, self._vxlan, Side.INGRESS): self._hooks[1],
@@ -150,13 +153,14 @@ def ensure_vxlan(host: RouteSocket, udp_port: int) -> int:
     """Create the VXLAN device if it is missing, and bring it up; return its index.
 
     Raises:
-        NetlinkError: another program has the UDP port, or the name.
+        NetlinkError: another program uses the UDP port or the device's name.
     """
     name = VXLAN.format(udp_port)
     link = create_vxlan(host, name, udp_port)
     if link.mtu != _MTU:
         host.one(req.set_mtu(link.index, name, _MTU))
-    # without an address on the device, this drops all packets while the hook is missing
+    # The device has no IPv4 address, so the reverse path filter drops every packet. This keeps
+    # decapsulated packets out of the host's IP stack while our program is not attached.
     sysctl.ensure(sysctl.NET / "ipv4" / "conf" / name / "rp_filter", "1")
     if not link.up:
         sysctl.ensure(sysctl.NET / "ipv6" / "conf" / name / "disable_ipv6", "1")
@@ -169,7 +173,7 @@ def ensure_vxlan(host: RouteSocket, udp_port: int) -> int:
 
 
 def create_vxlan(host: RouteSocket, name: str, udp_port: int) -> Link:
-    """Return a VXLAN device, which is created if it is missing; a new one is down.
+    """Return the VXLAN device with this name. If it is missing, create it and leave it down.
 
     Raises:
         NetlinkError: the kernel refused, or another device has the UDP port or the name.
@@ -201,7 +205,7 @@ def _index(host: RouteSocket, name: str) -> int:
 
 
 def _open_tap(name: str) -> pytun.TunTapDevice:
-    """Open a TAP that vanishes when its descriptor is closed, and that has no offloads.
+    """Open a TAP without offloads, which disappears when its descriptor is closed.
 
     Raises:
         CaptureError: the kernel refused.

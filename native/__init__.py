@@ -1,9 +1,9 @@
-"""The data path in C, and thin wrappers for it in Python.
+"""This package contains the data path, which is written in C, and thin Python wrappers for it.
 
-``ffi`` and ``lib`` are the raw module that cffi built; :mod:`weftnet.native.datapath` wraps handles
-and tables, :mod:`weftnet.native.sockets` the sleeve port.
-``native/include/weft_native.h`` and ``weft_datapath.h`` describe each call, its result,
-and the ownership of its memory.
+``ffi`` and ``lib`` give raw access to the module that cffi builds from the C code. The other
+modules wrap parts of it; start with :mod:`weftnet.native.datapath`. The headers in
+``native/include``, beginning with ``weft_native.h`` and ``weft_datapath.h``, describe each C
+function, its result, and who owns its memory.
 
 ``native/src`` has these directories:
 
@@ -14,7 +14,7 @@ and the ownership of its memory.
 - ``encapsulation``: segments frames, packs them into datagrams, and unpacks them
 - ``crypto``: seals and opens datagrams
 - ``io``: reads and writes at the bridge port and at the UDP sockets
-- ``fast_path``: loads and feeds the BPF programs that forward frames in the kernel
+- ``fast_path``: loads the BPF programs that forward frames in the kernel, and fills their maps
 - ``echoes``: detects silent and lossy links by echo requests
 - ``queues``: queues frames by flow, with FQ-CoDel
 - ``workers``: runs the threads that forward frames without Python

@@ -1,22 +1,22 @@
-"""The cffi builder of ``weftnet.native._datapath``: source files, compiler flags and variants.
+"""This module builds the extension module ``weftnet.native._datapath`` from the C code, with cffi.
 
-The binding uses cffi's API mode: cffi compiles a small C file of its own together with ours into
-one extension module, so sizes and constants come from the compiler, and the GIL is released around
-every call. Only the headers in ``native/include`` declare functions, types and constants:
-:func:`declarations` reads them for cffi, and :func:`type_stub` for the type checker.
+The binding uses cffi's API mode: cffi generates a small C file and compiles it together with our
+sources. Sizes and constants therefore come from the compiler, and the GIL is released around every
+call. Functions, types and constants are declared only once, in the headers in ``native/include``.
+:func:`declarations` converts these headers for cffi, and :func:`type_stub` for the type checker.
 
-Our C code is compiled with many warnings on, and ``WEFT_WERROR=1`` turns them into errors. This is
-for tests: a user's compiler may be newer and have more warnings. The file that cffi writes follows
-other rules, so its preamble turns the conversion and sign warnings off for itself alone, and
-Python's headers count as system headers.
+Our C code is compiled with many warnings enabled. ``WEFT_WERROR=1`` turns them into errors, which
+is meant only for tests, because a user's compiler may be newer and warn about more. Code that is
+not ours would trigger these warnings too. So ``PREAMBLE`` disables some of them in cffi's generated
+file, and Python's headers are included as system headers.
 
-There is no ``-march``: the module runs on any CPU of the architecture, and the C code chooses
-wide-vector code at run time.
+The build does not use ``-march``, so the module runs on any CPU of the architecture. The C code
+selects its SIMD implementations at run time.
 
-As a script, this module builds in place, or with ``WEFT_SANITIZE=address,undefined`` into
-``build/sanitize/weftnet/native``, which is used when ``build/sanitize`` comes first on
-``PYTHONPATH``. The two builds do not disturb each other. With the argument ``types`` it writes only
-``_datapath.pyi``.
+Run as a script, this module builds the extension in ``native/``. With
+``WEFT_SANITIZE=address,undefined`` it builds a separate copy in ``build/sanitize/weftnet/native``;
+to use that copy, put ``build/sanitize`` first on ``PYTHONPATH``. With the argument ``types``, the
+script only writes ``_datapath.pyi``.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ ROOT = Path(__file__).resolve().parent.parent
 NATIVE = ROOT / "native"
 SANITIZE_DIR = ROOT / "build" / "sanitize"
 
-#: The headers of the functions that Python may call; each type is declared before its use.
+#: The headers that declare what Python may call, ordered so that each type precedes its use.
 HEADERS = tuple(
     f"weft_{name}.h"
     for name in (
@@ -51,7 +51,7 @@ HEADERS = tuple(
         "workers",
     )
 )
-#: The number of counters, which weft_counters.h computes by a macro.
+#: Declares the number of counters to cffi, which cannot parse the macros in weft_counters.h.
 COUNTERS = "#define WN_C__COUNT ...\n"
 
 WARNINGS = [
@@ -63,8 +63,8 @@ WARNINGS = [
     "-Wstrict-prototypes",
 ]
 
-#: libsodium and OpenSSL suffice for every cipher. Intel's IPsec-MB does AES-GCM in wide vectors; it
-#: is used if it is installed when the module is built.
+#: libsodium and OpenSSL implement every cipher. Intel's IPsec-MB library has a faster AES-GCM with
+#: wide SIMD instructions, and is linked too if it is installed when the module is built.
 LIBRARIES = ["sodium", "crypto"]
 IPSEC_MB_HEADER = "intel-ipsec-mb.h"
 
@@ -115,8 +115,8 @@ def has_ipsec_mb() -> bool:
 def declarations() -> str:
     """Return the contents of the headers in the form that cffi reads.
 
-    Comments and preprocessor lines are left out. cffi asks the compiler for the values of
-    constants, and does not need the lengths of arrays that are arguments.
+    Comments and preprocessor lines are removed. The values of constants become ``...``, which makes
+    cffi ask the compiler for them. Named lengths of array arguments are removed too.
     """
     text = "".join((NATIVE / "include" / name).read_text(encoding="utf-8") for name in HEADERS)
     text = re.sub(r"/\*.*?\*/", "", text, flags=re.DOTALL)
@@ -154,9 +154,9 @@ def type_stub() -> str:
 
 
 def make_builder(sanitize: str, root: Path = Path()) -> FFI:
-    """Make the builder of the module, plain (``""``) or with sanitizers.
+    """Return the cffi builder of the module; ``sanitize`` is the value for ``-fsanitize``, or "".
 
-    ``root`` comes before the names of the C files; setuptools wants them without it.
+    ``root`` is prepended to the paths of the C files. setuptools needs the default, relative paths.
     """
     builder = FFI()
     builder.cdef(declarations())
@@ -184,7 +184,7 @@ def make_builder(sanitize: str, root: Path = Path()) -> FFI:
 
 
 def link_mirror() -> None:
-    """Fill ``build/sanitize/weftnet`` with links to the packages, without the compiled module."""
+    """Mirror the package in ``build/sanitize/weftnet`` by symlinks, except the compiled module."""
     package = SANITIZE_DIR / "weftnet"
     mirror = package / "native"
     mirror.mkdir(parents=True, exist_ok=True)
@@ -213,7 +213,7 @@ def main() -> None:
     work.mkdir(parents=True, exist_ok=True)
     built = Path(make_builder(sanitize, ROOT).compile(tmpdir=str(work), verbose=False))
     built.replace(target / built.name)
-    # an earlier build may have a file name for another ABI, which Python would prefer
+    # Remove the results of earlier builds for another ABI, since Python might import them instead.
     for stale in target.glob("_datapath*.so"):
         if stale.name != built.name:
             stale.unlink()

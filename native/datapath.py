@@ -1,7 +1,9 @@
-"""Handles of the C data path: batches, tables, the datapath itself.
+"""This module wraps the main objects of the C data path: batches, routing tables and the datapath.
 
-Each wrapper owns its C memory and frees it. ``.c`` is the raw handle: the stages pass it to C in
-one call per batch. The methods here are for configuration and reports.
+Each wrapper owns its C memory and frees it. The attribute ``c`` is the raw pointer, which the
+pipeline's stages pass to C in one call for each batch. The methods in this module are not on the
+path of frames; they configure the datapath and read its state.
+
 Ref: native/include/weft_datapath.h.
 """
 
@@ -20,12 +22,15 @@ from weftnet.native import ffi, lib
 
 VNET_LEN: Final = 10
 _MAPPED: Final = bytes(10) + b"\xff\xff"
-#: ``wn_fdb_entry``. Reading its fields one by one through cffi is far slower.
+#: The layout of ``wn_fdb_entry``. Unpacking it is much faster than reading each field through cffi.
 _FDB_ENTRY: Final = struct.Struct("6sHI")
 
 
 class Event(msgspec.Struct, frozen=True):
-    """An event of a batch that Python handles; fields as in ``wn_event``, ``addr`` as text."""
+    """An event that the C code reports to Python, such as a heartbeat or a send error.
+
+    The fields are those of ``wn_event``, except that ``addr`` is text.
+    """
 
     kind: int
     special: int
@@ -43,7 +48,7 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class ForwarderStats(msgspec.Struct, frozen=True):
-    """The counts and settings of one forwarder."""
+    """The counters and settings of a forwarder, which sends the datagrams for one neighbour."""
 
     tx_frames: int
     tx_datagrams: int
@@ -54,9 +59,10 @@ class ForwarderStats(msgspec.Struct, frozen=True):
     mtu: int
     addr: str
     port: int
-    #: errno with which the kernel refused UDP GSO; 0: it accepts them.
+    #: The errno with which the kernel refused UDP GSO; 0 if the kernel accepts UDP GSO.
     segments_err: int = 0
-    #: Source and time of the last frame that had the neighbour's name, but another address.
+    #: Source address and time of the last frame that named this neighbour as its sender, but came
+    #: from a different address.
     wrong_addr: str = ""
     wrong_addr_s: int = 0
 
@@ -71,8 +77,9 @@ class Batch:
         if handle == ffi.NULL:
             raise MemoryError("no memory for a batch")
         self.c: Any = ffi.gc(handle, lib.wn_batch_free)
-        #: True if the last decapsulation, or encapsulation, left work behind (WN_MORE).
+        #: True if the last decapsulation ran out of room (WN_MORE), and must be called again.
         self.more_frames = False
+        #: The same for the last encapsulation.
         self.more_relay = False
 
     def reset(self) -> None:
@@ -86,7 +93,10 @@ class Batch:
         return int(lib.wn_batch_errno(self.c))
 
     def redirect(self, addr: str, port: int, ttl: int = 0) -> None:
-        """Send the messages to this address instead of their forwarder's; ``ttl`` 0: as usual."""
+        """Address the batch's messages to ``addr`` instead of their forwarder's address.
+
+        A ``ttl`` of 0 selects the socket's default.
+        """
         lib.wn_batch_redirect(self.c, addr_to_c(addr), port, ttl)
 
     def events(self) -> list[Event]:
@@ -116,7 +126,7 @@ class Batch:
 
 
 class Tables:
-    """New tables of peers and routes; :meth:`Datapath.swap` applies them."""
+    """A new set of peer and route tables, which takes effect with :meth:`Datapath.swap`."""
 
     __slots__ = ("c",)
 
@@ -131,13 +141,17 @@ class Tables:
         _check(lib.wn_tables_set_peer(self.c, peer, name), "peer")
 
     def set_neighbour(self, peer: int, forwarder: int, *, overlaps: bool = False) -> None:
-        """Accept datagrams that name this peer as their sender, and assign its forwarder."""
+        """Assign a neighbour's forwarder, and accept datagrams that name it as their sender.
+
+        ``overlaps`` means that, after a change of routes, the neighbour floods on both the old and
+        the new broadcast tree and suppresses the duplicates (native/src/floods/duplicates.c).
+        """
         _check(lib.wn_tables_set_neighbour(self.c, peer, forwarder), "neighbour")
         if overlaps:
             lib.wn_tables_set_overlaps(self.c, peer)
 
     def set_u_turn(self, peer: int, forwarder: int) -> None:
-        """Set the next hop for frames to the peer that come from their usual next hop."""
+        """Set the alternate next hop for frames to ``peer`` that arrive from its usual next hop."""
         _check(lib.wn_tables_set_u_turn(self.c, peer, forwarder), "U-turn")
 
     def set_unicast(self, peer: int, forwarder: int) -> None:
@@ -145,7 +159,7 @@ class Tables:
         _check(lib.wn_tables_set_unicast(self.c, peer, forwarder), "unicast route")
 
     def set_parent(self, source: int, forwarder: int) -> None:
-        """Pass the floods of the peer ``source`` on only if they come by this forwarder."""
+        """Forward the floods of the peer ``source`` only if they arrive from this forwarder."""
         _check(lib.wn_tables_set_parent(self.c, source, forwarder), "parent")
 
     def set_broadcast(self, source: int, forwarders: Sequence[int]) -> None:
@@ -157,7 +171,7 @@ class Tables:
 
 
 class Datapath:
-    """The FDB, the current tables, the forwarders and the counters; safe for several threads."""
+    """The FDB, the current tables, the forwarders and the counters. This class is thread-safe."""
 
     __slots__ = ("c",)
 
@@ -180,19 +194,19 @@ class Datapath:
         """Apply new tables; the caller must not use them afterwards."""
         handle = tables.c
         tables.c = ffi.NULL
-        ffi.gc(handle, None)  # the datapath frees them from now on
+        ffi.gc(handle, None)  # The datapath owns the tables now, and will free them.
         lib.wn_datapath_swap(self.c, handle)
 
     def set_forwarder(self, forwarder: int, peer: int, name: bytes, addr: str, port: int) -> None:
-        """Set up a forwarder with its neighbour's address; "" while that is not known."""
+        """Set up a forwarder for a peer. ``addr`` is "" while the peer's address is unknown."""
         _check(
             lib.wn_forwarder_set(self.c, forwarder, peer, name, addr_to_c(addr), port), "forwarder"
         )
 
     def set_source(self, forwarder: int, addr: str, *, only: bool = False) -> None:
-        """Set the source address of datagrams to a neighbour; "" for any of ours.
+        """Set the source address of datagrams to a neighbour; with "", the kernel chooses.
 
-        While the host lacks the address, any other is used, unless ``only`` is set.
+        The kernel also chooses while the host does not have ``addr``, unless ``only`` is set.
         """
         _check(lib.wn_forwarder_set_source(self.c, forwarder, addr_to_c(addr), only), "forwarder")
 
@@ -208,15 +222,19 @@ class Datapath:
         *,
         stack_frag: bool = False,
     ) -> None:
-        """Set the overlay MTU (largest inner IP packet, bytes) and the overhead, as over IPv4."""
+        """Set the overlay MTU of a forwarder, which is the length of the longest inner IP packet.
+
+        ``overhead`` is the number of bytes that encapsulation adds over IPv4; pass this value for
+        IPv6 too. ``stack_frag`` means that the underlay passes IP fragments.
+        """
         _check(lib.wn_forwarder_set_mtu(self.c, forwarder, mtu, overhead, stack_frag), "mtu")
 
     def set_port_mtu(self, mtu: int) -> None:
-        """Set the length of the longest IP packet that the bridge takes; 0 for no limit."""
+        """Set the length of the longest IP packet that the bridge accepts; 0 for no limit."""
         lib.wn_datapath_set_port_mtu(self.c, mtu)
 
     def forget_former(self, forwarder: int) -> None:
-        """Stop accepting what a neighbour sends by its previous connection or path."""
+        """Stop accepting the key or VNI of the connection or path that this forwarder replaced."""
         _check(lib.wn_forwarder_forget_former(self.c, forwarder), "forwarder")
 
     def clear_forwarder(self, forwarder: int) -> None:
@@ -224,7 +242,7 @@ class Datapath:
         _check(lib.wn_forwarder_clear(self.c, forwarder), "forwarder")
 
     def forwarder_stats(self, forwarder: int) -> ForwarderStats:
-        """Return the counts and settings of a forwarder."""
+        """Return the counters and settings of a forwarder."""
         out = ffi.new("wn_forwarder_stats *")
         _check(lib.wn_forwarder_get_stats(self.c, forwarder, out), "forwarder")
         return ForwarderStats(
@@ -258,7 +276,10 @@ class Datapath:
         lib.wn_datapath_count(self.c, counter, amount)
 
     def fdb_entries(self, max_entries: int) -> tuple[list[tuple[bytes, int, int]], int]:
-        """Return up to ``max_entries`` FDB entries (MAC, peer, last seen s), and the total."""
+        """Return up to ``max_entries`` FDB entries, and the total number of entries in the FDB.
+
+        An entry consists of a MAC address, a peer index and the time in seconds when it was seen.
+        """
         entries = ffi.new("wn_fdb_entry[]", max(max_entries, 1))
         total = ffi.new("size_t *")
         count = lib.wn_datapath_fdb_dump(self.c, entries, max_entries, total)
@@ -273,10 +294,10 @@ class Datapath:
 
 
 def addr_to_c(addr: str) -> Any:
-    """Return a pointer to the ``wn_addr`` of an address of either family; "" is none.
+    """Convert an IPv4 or IPv6 address to a pointer to a ``wn_addr``; "" gives an unset address.
 
     Raises:
-        ValueError: the text is no address.
+        ValueError: the text is not an IP address.
     """
     parsed = ipaddress.ip_address(addr or "::")
     packed = b"" if parsed.is_unspecified else _MAPPED[: 16 - len(parsed.packed)] + parsed.packed
@@ -284,7 +305,7 @@ def addr_to_c(addr: str) -> Any:
 
 
 def addr_from_c(addr: Any) -> str:
-    """Return the text of a ``wn_addr``; "" for none."""
+    """Return a ``wn_addr`` as text; "" if the address is unset."""
     packed = bytes(addr.bytes)
     return unpack(packed.removeprefix(_MAPPED)) if any(packed) else ""
 

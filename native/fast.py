@@ -1,4 +1,7 @@
-"""The handle of the fast path's programs in the kernel. Ref: native/include/weft_fast.h."""
+"""This module wraps the fast path: the BPF programs that forward frames over VXLAN in the kernel.
+
+Ref: native/include/weft_fast.h.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ _STEPS: Final = {
 
 
 class Vnis(NamedTuple):
-    """The VNIs of the datagrams from a peer, and of those to it."""
+    """The VXLAN network identifiers (VNIs) of the datagrams from a peer and to that peer."""
 
     inbound: int
     outbound: int
@@ -77,12 +80,12 @@ class FastMaps:
         if handle == ffi.NULL:
             raise load_error(step[0], code[0])
         self.c: Any = ffi.gc(handle, lib.wn_fast_free)
-        #: Whether the programs can set and read the local address of a datagram, as on Linux 6.0.
+        #: Whether the programs can set and read a datagram's local address (Linux 6.0 and later).
         self.binds = bool(lib.wn_fast_binds(self.c))
 
     @property
     def hooks(self) -> tuple[int, int]:
-        """The descriptors of the programs for frames from the bridge, and for those that arrive."""
+        """The descriptors of two programs: for frames from the bridge, and from the underlay."""
         return (
             int(lib.wn_fast_hook(self.c, lib.WN_FAST_HOOK_OUT)),
             int(lib.wn_fast_hook(self.c, lib.WN_FAST_HOOK_IN)),
@@ -106,9 +109,11 @@ class FastMaps:
     def start(
         self, ourself: int, vxlan: int, port: int, upcall: int, port_mtu: int, host: str = ""
     ) -> None:
-        """Start the programs with these interface indices; call it again after a change.
+        """Start forwarding. Call this method again whenever one of its arguments changes.
 
-        ``host`` is the only address at which datagrams are accepted, if the kernel :attr:`binds`.
+        ``ourself`` is our peer index. ``vxlan``, ``port`` and ``upcall`` are the interface indices
+        of the VXLAN device, the router's bridge port and the upcall TAP. If ``host`` is given and
+        :attr:`binds` is true, datagrams are accepted only at that local address.
 
         Raises:
             PlatformError: the kernel refused.
@@ -119,7 +124,7 @@ class FastMaps:
             raise PlatformError("start", "BPF program", os.strerror(code), code)
 
     def stop(self) -> None:
-        """Leave all frames to the router."""
+        """Stop forwarding in the kernel, so that all frames from the bridge go to the router."""
         lib.wn_fast_stop(self.c)
 
     def set_peer(
@@ -133,10 +138,11 @@ class FastMaps:
         sealed: bool = False,
         packed: bool = True,
     ) -> None:
-        """Forward packets of up to ``mtu`` bytes to and from a neighbour; with 0 only heartbeats.
+        """Let the kernel forward IP packets of up to ``mtu`` bytes to and from a neighbour.
 
-        ``source`` is our address, if the kernel :attr:`binds`. ``sealed``: packets from the
-        neighbour must have come by ESP. ``packed``: floods of UDP are left to the router.
+        With an ``mtu`` of 0, only heartbeats pass. ``source`` is our address, and is used only if
+        :attr:`binds` is true. With ``sealed``, only packets that arrived by ESP are accepted. With
+        ``packed``, UDP flows of a high rate are left to the router, which packs their datagrams.
         """
         ends = addr_to_c(addr), addr_to_c(source if self.binds else "")
         if lib.wn_fast_set_peer(self.c, peer, *ends, *vnis, mtu, sealed, packed) < 0:
@@ -147,17 +153,20 @@ class FastMaps:
         self.set_peer(peer, "", Vnis(0, 0), 0)
 
     def set_echoes(self, uid: int, peer: int | None) -> None:
-        """Answer and count the echoes with this UID as those of a peer; None ends that."""
+        """Let the kernel respond to echoes with this UID and count them for ``peer``.
+
+        If ``peer`` is None, the kernel stops doing so.
+        """
         lib.wn_fast_set_echoes(self.c, uid, lib.WN_PEER_NONE if peer is None else peer)
 
     def counts(self, peer: int) -> FastCounts:
-        """Return the counts for a peer index, which may include earlier peers with this index."""
+        """Return the counters of a peer index. They may include earlier peers with that index."""
         out = ffi.new("wn_fast_counts *")
         lib.wn_fast_get_counts(self.c, peer, out)
         return FastCounts(out.tx_frames, out.tx_bytes, out.rx_frames, out.rx_bytes)
 
     def set_short_id(self, short_id: int, name: bytes | None) -> None:
-        """Set the name of a short ID's owner; None if it has no owner."""
+        """Set the name of the peer that owns a short ID; None if no peer owns it."""
         lib.wn_fast_set_short_id(self.c, short_id, ffi.NULL if name is None else name)
 
     def start_fdb_sync(self, datapath: Datapath) -> None:
@@ -169,8 +178,8 @@ class FastMaps:
         lib.wn_datapath_set_fast(datapath.c, ffi.NULL)
 
     def read(self, datapath: Datapath, batch: Batch, fd: int, now_s: int) -> int:
-        """Read upcalls, both frames and heartbeats, into a batch.
+        """Read upcalls into a batch: the frames and heartbeats that the programs pass up to us.
 
-        Return their number, 0 for none, or a negative error code.
+        Return their number, or a negative error code.
         """
         return int(lib.wn_fast_read(datapath.c, self.c, batch.c, fd, now_s))

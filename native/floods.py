@@ -1,4 +1,7 @@
-"""The data path's part of limiting floods. Ref: native/include/weft_floods.h."""
+"""This module wraps the C code that sends broadcasts and multicasts only where they are needed.
+
+Ref: native/include/weft_floods.h.
+"""
 
 from __future__ import annotations
 
@@ -10,16 +13,18 @@ from weftnet.native.datapath import Datapath
 
 
 class Membership(NamedTuple):
-    """A listener on our bridge; ``group`` has the last 32 bits of the group's address."""
+    """A multicast listener on our bridge. ``group`` is the last 32 bits of the group's address."""
 
     group: int
     mac: bytes
 
 
 class Snooped(NamedTuple):
-    """The result of snooping: current memberships, and those that await the next queries.
+    """The result of IGMP and MLD snooping on our bridge.
 
-    ``router``: a multicast router is on the bridge. ``overflow``: some memberships did not fit.
+    ``joined`` are the current memberships. ``left`` are memberships whose listener has left the
+    group; they stay in the table until the next queries have confirmed that. ``router`` is true if
+    a multicast router is on the bridge, and ``overflow`` if the table lacked room for a membership.
     """
 
     joined: list[Membership]
@@ -29,7 +34,7 @@ class Snooped(NamedTuple):
 
 
 class FloodTable:
-    """The receivers of frames for groups, and the listeners on our bridge."""
+    """The peers that receive each broadcast or multicast frame, and the listeners on our bridge."""
 
     def __init__(self, datapath: Datapath) -> None:
         self._datapath = datapath
@@ -52,7 +57,9 @@ class FloodTable:
         lib.wn_floods_set(self._datapath.c, settings)
 
     def update(self, removed: bytes, added: bytes, *, replace: bool = False) -> None:
-        """Remove entries, or with ``replace`` all, and add others.
+        """Remove the receivers in ``removed``, or all with ``replace``, and add those in ``added``.
+
+        Both arguments are sorted lists of packed entries; see ``wn_receivers_update``.
 
         Raises:
             ValueError: a list is malformed; nothing was changed.
@@ -64,16 +71,22 @@ class FloodTable:
             raise ValueError(f"datapath refused receivers: code {code}")
 
     def watch(self, eventfd: int | None) -> None:
-        """Have ``eventfd`` written at the first change or claim after each :meth:`snooped`."""
+        """Set the eventfd that is written when memberships change or :meth:`take_claims` has data.
+
+        It is written only once, until the next call of :meth:`snooped`.
+        """
         lib.wn_floods_watch(self._datapath.c, -1 if eventfd is None else eventfd)
 
     def take_claims(self) -> tuple[int, ...]:
-        """Return the numbers of our space that were used with another MAC than the derived one."""
+        """Return and forget our ring addresses that were seen with an unexpected MAC address.
+
+        The expected MAC address is the one that this host derives from the IP address.
+        """
         found = ffi.new("uint32_t[]", lib.WN_CLAIMS_MAX)
         return tuple(found[0 : lib.wn_claims_take(self._datapath.c, found)])
 
     def snooped(self, now: float) -> Snooped:
-        """Return what IGMP and MLD have shown."""
+        """Return the memberships that snooping of IGMP and MLD has found."""
         found, flags = ffi.new("wn_membership[]", lib.WN_MEMBERSHIPS_MAX), ffi.new("uint32_t *")
         count = lib.wn_snoop_read(self._datapath.c, found, flags, int(now))
         joined: list[Membership] = []
@@ -84,11 +97,11 @@ class FloodTable:
         return Snooped(joined, left, *(bool(flags[0] & bit) for bit in bits))
 
     def add_memberships(self, memberships: Iterable[Membership], now: float) -> None:
-        """Add what the previous router has learned."""
+        """Add the memberships that the predecessor in a handover has learned."""
         for group, mac in memberships:
             one = ffi.new("wn_membership *", [group, list(mac)])
             lib.wn_snoop_add(self._datapath.c, one, int(now))
 
     def sweep(self, queried_at: float, now: float) -> None:
-        """Remove the memberships that have ended, after queries that began at ``queried_at``."""
+        """Remove the memberships that have ended. ``queried_at`` is when the last queries began."""
         lib.wn_snoop_sweep(self._datapath.c, int(queried_at), int(now))

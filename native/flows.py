@@ -1,4 +1,7 @@
-"""The handle of the flow cache's programs in the kernel. Ref: native/include/weft_flows.h."""
+"""This module wraps the flow cache: BPF programs that forward established flows past the bridge.
+
+Ref: native/include/weft_flows.h.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ _REPORT: Final = struct.Struct(f"={lib.WN_FLOW_KEY_LEN}sI")
 
 
 class FlowState(msgspec.Struct, frozen=True):
-    """What the programs have seen of a flow; see ``wn_flow_state``."""
+    """What the BPF programs have observed of a flow; see ``wn_flow_state``."""
 
     active_at: float
     is_unacknowledged: bool
@@ -28,9 +31,10 @@ class FlowState(msgspec.Struct, frozen=True):
 
 
 class FlowMaps:
-    """The BPF programs and maps of one router's flow cache. The construction blocks for a moment.
+    """The BPF programs and maps of one router's flow cache. The constructor blocks briefly.
 
-    Keys are those of :mod:`weftnet.linux.packet_filter.established`.
+    A key identifies one direction of a flow, in the format that
+    :mod:`weftnet.linux.packet_filter.established` uses.
 
     Raises:
         PlatformError: the kernel refuses a program or a map.
@@ -44,39 +48,45 @@ class FlowMaps:
                 raise PlatformError("load", "the flow cache", "it needs Linux 5.13", code[0])
             raise load_error(step[0], code[0])
         self.c: Any = ffi.gc(handle, lib.wn_flows_free)
-        #: The descriptors of the programs for ingress and egress, of a port and of an uplink.
+        #: The descriptors of the (ingress, egress) programs for a bridge port, and for an uplink.
         self.port_programs = self._hooks(lib.WN_FLOWS_PORT_IN, lib.WN_FLOWS_PORT_OUT)
         self.uplink_programs = self._hooks(lib.WN_FLOWS_UPLINK_IN, lib.WN_FLOWS_UPLINK_OUT)
-        #: Readable while there are reports.
+        #: This descriptor is readable while :meth:`take_reports` has something to return.
         self.reports_fd = int(lib.wn_flows_reports_fd(self.c))
 
     def _hooks(self, ingress: int, egress: int) -> tuple[int, int]:
         return lib.wn_flows_hook(self.c, ingress), lib.wn_flows_hook(self.c, egress)
 
     def run(self, *, on: bool) -> None:
-        """Start or stop the programs; stopped ones leave every packet to the ordinary path."""
+        """Start or stop the programs. While they are stopped, all packets take the normal path."""
         lib.wn_flows_run(self.c, on)
 
     def set_port(self, index: int, bridge: int, nsid: int, mtu: int) -> None:
-        """Describe a port that has the programs, with namespace and MTU of the container's end."""
+        """Register a bridge port to which the programs are attached.
+
+        ``nsid`` and ``mtu`` are the namespace ID and the MTU of the veth peer in the container.
+        """
         lib.wn_flows_set_port(self.c, index, bridge, nsid, mtu)
 
     def remove_port(self, index: int) -> None:
-        """Cache no more flows of a port."""
+        """Stop caching the flows of a bridge port."""
         lib.wn_flows_remove_port(self.c, index)
 
     def set_uplink(self, peer: int, *, hooked: bool) -> None:
-        """Say whether flows to and from a peer index can be cached."""
+        """Set whether the uplink to a peer has the programs, so that its flows can be cached."""
         lib.wn_flows_set_uplink(self.c, peer, hooked)
 
     def take_reports(self, max_reports: int) -> dict[bytes, int]:
-        """Return flows that have lasted: the key of packets from a container, and its port."""
+        """Return the flows that have lasted long enough to be cached.
+
+        The result maps the key of a container's outgoing packets to the index of its bridge port.
+        """
         out = bytearray(max_reports * _REPORT.size)
         count = lib.wn_flows_take_reports(self.c, ffi.from_buffer(out), max_reports)
         return dict(_REPORT.iter_unpack(out[: count * _REPORT.size]))
 
     def add(self, one: bytes, other: bytes) -> bool:
-        """Add a flow by the keys of both directions; return whether the kernel took it."""
+        """Add a flow by the keys of both directions; return whether the kernel accepted it."""
         return lib.wn_flows_add(self.c, one, other) == lib.WN_OK
 
     def remove(self, key: bytes) -> None:
@@ -84,7 +94,7 @@ class FlowMaps:
         lib.wn_flows_remove(self.c, key)
 
     def make_dormant(self, key: bytes) -> None:
-        """Stop caching one direction of an idle flow, but go on tracking TCP."""
+        """Stop caching one direction of an idle flow, but keep tracking its TCP state."""
         lib.wn_flows_make_dormant(self.c, key)
 
     def read(self, key: bytes) -> FlowState | None:
@@ -96,7 +106,7 @@ class FlowMaps:
         return FlowState(found.active_ns / 1e9, *map(bool, flags))
 
     def delivered_bytes(self, index: int) -> int:
-        """Return the bytes that the cache has put into the container behind a port."""
+        """Return the number of bytes that the cache has delivered to a port's container."""
         return lib.wn_flows_delivered(self.c, index)
 
     @property
@@ -106,7 +116,9 @@ class FlowMaps:
 
 
 def link_tcx(program: int, index: int, *, egress: bool) -> int:
-    """Attach a program to a device until the descriptor that is returned is closed. Blocks.
+    """Attach a program to a device by tcx, and return the link's descriptor. This call blocks.
+
+    The program stays attached until that descriptor is closed.
 
     Raises:
         PlatformError: the kernel refused.
@@ -118,6 +130,6 @@ def link_tcx(program: int, index: int, *, egress: bool) -> int:
 
 
 def count_tcx(index: int, *, egress: bool) -> int | None:
-    """Return the number of a device's tcx programs; None if the kernel lacks tcx, or the device."""
+    """Return the number of a device's tcx programs; None without tcx, or if the device is gone."""
     count = lib.wn_tcx_count(index, egress)
     return None if count < 0 else count

@@ -1,4 +1,7 @@
-"""The data path's part of direct paths. Ref: native/src/tables/paths.c."""
+"""This module wraps the C code for direct paths, which send UDP to peers that are not neighbours.
+
+Ref: native/src/tables/paths.c.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,10 @@ from weftnet.native.datapath import Datapath
 
 
 class Use(NamedTuple):
-    """What a path has forwarded since the last poll; ``large``: frames that its MTU may stop."""
+    """What a direct path has forwarded since the last poll.
+
+    ``large`` is true if some frames were long enough that the path's MTU might have stopped them.
+    """
 
     sent: bool
     received: bool
@@ -17,17 +23,17 @@ class Use(NamedTuple):
 
 
 def forwarder_of(peer: int) -> int:
-    """Return the forwarder of the path to a peer index."""
+    """Return the index of the forwarder that is reserved for the direct path to a peer."""
     return int(lib.WN_NEIGHBOURS_MAX) + peer
 
 
 def is_path(forwarder: int) -> bool:
-    """Return whether a forwarder is that of a path."""
+    """Return whether a forwarder belongs to a direct path, and not to a connection."""
     return bool(lib.WN_NEIGHBOURS_MAX <= forwarder < lib.WN_FORWARDERS_MAX)
 
 
 class PathTable:
-    """The paths of a data path, by peer index."""
+    """The direct paths of a datapath, by peer index."""
 
     def __init__(self, datapath: Datapath) -> None:
         self._datapath = datapath
@@ -35,7 +41,7 @@ class PathTable:
         self._used = ffi.new("wn_path_use[]", lib.WN_PEERS_MAX)
 
     def watch(self, eventfd: int | None) -> None:
-        """Have ``eventfd`` written when a peer needs a path, once a second for each."""
+        """Set the eventfd that is written when a peer needs a path; at most once a second each."""
         lib.wn_paths_watch(self._datapath.c, -1 if eventfd is None else eventfd)
 
     def take_wanted(self) -> list[int]:
@@ -43,16 +49,16 @@ class PathTable:
         return list(self._wanted[0 : lib.wn_paths_take_wanted(self._datapath.c, self._wanted)])
 
     def postpone(self, peer: int, until: float) -> None:
-        """Do not report a peer before this monotonic time."""
+        """Do not report that this peer needs a path before the monotonic time ``until``."""
         lib.wn_path_postpone(self._datapath.c, peer, int(until))
 
     def set(self, peer: int, *, up: bool, vni: int = 0) -> None:
-        """Say whether our frames take a path, and give the VNI of the peer's VXLAN."""
+        """Set whether our frames for a peer use its direct path, and the path's VNI (0: none)."""
         if lib.wn_path_set(self._datapath.c, peer, up, vni) < 0:
             raise ValueError(f"the peer {peer} has no path")
 
     def poll(self) -> dict[int, Use]:
-        """Return the paths that had frames since the last call."""
+        """Return the use of each path that has forwarded frames since the last call, by peer."""
         count = lib.wn_paths_poll(self._datapath.c, self._used)
         bits = (lib.WN_PATH_SENT, lib.WN_PATH_RECEIVED, lib.WN_PATH_LARGE)
         return {

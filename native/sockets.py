@@ -1,4 +1,4 @@
-"""The descriptors of the sleeve port, in the form that the C stages take."""
+"""This module opens the sleeve's UDP sockets, and passes their descriptors to the C code."""
 
 from __future__ import annotations
 
@@ -10,19 +10,22 @@ from weftnet.base.ip import Family
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import addr_to_c
 
-#: The number of each family in C.
+#: The index that the C code uses for each address family.
 FAMILIES: Final = {Family.IPV4: lib.WN_IPV4, Family.IPV6: lib.WN_IPV6}
 
 
 class SocketPair(NamedTuple):
-    """The two sockets of one family. ``frag`` sends without DF, and receives all datagrams."""
+    """The two UDP sockets of one address family.
+
+    ``df`` sends with the Don't Fragment bit. ``frag`` sends without it, and receives all datagrams.
+    """
 
     df: int
     frag: int
 
 
 def open_pair(family: Family, host: str, port: int, buffer_bytes: int) -> SocketPair:
-    """Bind both sockets of a family to the port; ``host`` "" is any address.
+    """Open both sockets of a family, bound to ``port`` and to ``host`` ("" for any address).
 
     Raises:
         OSError: the kernel refused.

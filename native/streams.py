@@ -1,4 +1,7 @@
-"""The data path's part of frames over TCP. Ref: native/src/io/stream.c."""
+"""This module wraps the C code for streams: TCP connections that replace UDP for a neighbour.
+
+Ref: native/src/io/stream.c.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from weftnet.native.datapath import Batch, Datapath
 
 
 class StreamTable:
-    """The streams of a data path, by forwarder. Together they are one receiver of datagrams."""
+    """The streams of a datapath, by forwarder. The caller reads them all like a single socket."""
 
     def __init__(self, datapath: Datapath) -> None:
         self._datapath = datapath
@@ -19,19 +22,25 @@ class StreamTable:
         return lib.wn_streams_fd(self._datapath.c)
 
     def receive(self, datapath: Datapath, batch: Batch) -> int:
-        """Fill the batch, and continue partly written messages; return the number of datagrams."""
+        """Receive datagrams into the batch, and return their number.
+
+        This call also continues to send the messages that a stream has accepted only in part.
+        """
         return lib.wn_streams_recv(datapath.c, batch.c)
 
     def watch(self, eventfd: int | None) -> None:
-        """Have ``eventfd`` written when a stream gets an :meth:`error`."""
+        """Set the eventfd that is written when a stream ends with an :meth:`error`."""
         lib.wn_streams_watch(self._datapath.c, -1 if eventfd is None else eventfd)
 
     def open(self, forwarder: int, sock: socket.socket) -> bool:
-        """Take a socket over as a neighbour's stream, which only receives; False on failure."""
+        """Make a connected socket the stream of a neighbour; return False on failure.
+
+        The datapath takes ownership of the socket. The stream only receives until :meth:`use`.
+        """
         return lib.wn_stream_open(self._datapath.c, forwarder, sock.detach()) == lib.WN_OK
 
     def use(self, forwarder: int, *, sends: bool) -> None:
-        """Accept the datagrams of a stream, and with ``sends`` use it in place of UDP."""
+        """Accept the datagrams of a stream. With ``sends``, also send on it instead of by UDP."""
         use = lib.WN_STREAM_SENDS if sends else lib.WN_STREAM_RECEIVES
         lib.wn_stream_use(self._datapath.c, forwarder, use)
 
