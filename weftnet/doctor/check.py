@@ -1,4 +1,4 @@
-"""One finding of ``weft doctor``."""
+"""The result of one check of ``weft doctor``, and its text and JSON forms."""
 
 from __future__ import annotations
 
@@ -13,17 +13,18 @@ from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 OK: Final = "ok"
 WARN: Final = "warn"
 FAIL: Final = "fail"
-#: The name of the proof that containers reach each other.
+#: Name of the check in which the running node tests that containers can reach each other.
 CONTAINERS: Final = "containers"
 _NAME_LEN: Final = 16
 
 
 class Check(msgspec.Struct, frozen=True):
-    """The result of one check; ``remedy`` is empty if nothing has to be done.
+    """The result of one check. ``remedy`` is empty if the operator need not do anything.
 
-    ``code`` is that of the warning by which a running node reports the same fault.
+    ``code`` is the warning code under which a running node reports the same fault.
     ``is_repairable`` is true if a node corrects the fault when it starts. ``is_suspect`` marks a
-    rule whose effect is not known, and which counts only if containers do not reach each other.
+    firewall rule whose effect is unknown. Such a rule becomes a warning only if containers cannot
+    reach each other.
     """
 
     name: str
@@ -36,28 +37,28 @@ class Check(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, name: str, warning: NodeWarning) -> Check:
-        """Return a warning of the running node as a check that has not passed."""
+        """Convert a warning of the running node into a check with the state WARN or FAIL."""
         state = FAIL if warning.code.severity is Severity.ERROR else WARN
         return cls(name, state, warning.text, warning.remedy, warning.code)
 
     @classmethod
     def from_record(cls, record: Mapping[str, str]) -> Check:
-        """Read what :meth:`record` has made; the code of a newer release is left out."""
+        """Parse the output of :meth:`record`. A warning code that this release lacks is dropped."""
         code = next((each for each in WarningCode if each == record["Code"]), None)
         return cls(record["Name"], record["State"], record["Detail"], record["Remedy"], code)
 
     def repairable(self) -> Check:
-        """Return the check with the note that a node corrects its fault."""
+        """Return a copy that is marked as a fault which a starting node corrects."""
         return msgspec.structs.replace(self, is_repairable=True)
 
     def suspected(self) -> Check:
-        """Return the check for a host whose containers do not reach each other."""
+        """Turn a suspect rule into a warning. Call this if containers cannot reach each other."""
         if not self.is_suspect:
             return self
         return Check(self.name, WARN, self.detail, "check whether it drops the containers' packets")
 
     def before_launch(self) -> Check:
-        """Return the check for a host on which no node has started yet."""
+        """Turn a repairable fault into OK. Call this if no node has started on the host yet."""
         if self.state == OK or not self.is_repairable:
             return self
         return Check(self.name, OK, f"{self.detail}; weft launch corrects that")
@@ -93,8 +94,8 @@ def either(
     remedy: str,
     code: WarningCode | None = None,
 ) -> Check:
-    """Return a check with the text ``yes`` if ``good``, else with ``no`` and the remedy.
+    """Return a passed check with the detail ``yes`` if ``good`` is true.
 
-    ``otherwise`` is the state of a check that is not good.
+    If ``good`` is false, the check has the state ``otherwise``, the detail ``no`` and the remedy.
     """
     return Check(name, OK, yes) if good else Check(name, otherwise, no, remedy, code)

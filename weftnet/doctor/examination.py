@@ -1,10 +1,11 @@
-"""Named checks of everything on the host that a node depends on, each with a remedy.
+"""The checks that ``weft doctor`` makes of the host: everything there that a node depends on.
 
-The checks change nothing, and need no running node, whose own proofs are in
-:mod:`weftnet.control.proofs`. ``fail`` means that the network cannot work
-like this; ``warn`` means that it will not work well, or not for all containers. Before the first
-launch, what the launch corrects is neither. Source of truth:
-docs/reference/host.md#bridge-settings, docs/protocol/packet-filter.md#tables,
+The checks change nothing and need no running node. The checks that a running node makes itself are
+in :mod:`weftnet.control.proofs`. ``fail`` means that the network cannot work in this state.
+``warn`` means that it will not work well, or not for all containers. Before the first launch, a
+fault that the launch corrects is reported as ``ok``.
+
+Ref: docs/reference/host.md#bridge-settings, docs/protocol/packet-filter.md#tables,
 docs/internals/testing.md#weave-nets-smoke-tests, docs/protocol/packet-filter.md#kernel-facts.
 """
 
@@ -62,21 +63,28 @@ from weftnet.options.common import DEFAULT_RANGE, PROC
 from weftnet.options.node import LaunchOptions
 
 _REACHABLE_MS: Final = "5000"
-#: A running node corrects its bridge and its rules within this time, as just after its start.
+#: Time to wait before checking again, so that a node that has just started can repair its bridge
+#: and its rules.
 _REPAIR_S: Final = 1.0
-#: With another range, a node that has served would lose its addresses and its peers.
+#: The remedy for an overlap once a node has run here. It does not suggest another range, because
+#: the node would then lose its addresses and its peers.
 _KEEP_RANGE: Final = "remove the route, or accept it with the node's option --allow-overlap"
 
 
 class DoctorOptions(msgspec.Struct, frozen=True):
-    """The settings of an examination.
+    """The settings for one run of the checks.
 
-    ``range_`` is the overlay's address range, which routes into ``allowed`` may overlap. ``files``
-    translates paths of the host into those that this process sees. ``node`` is the JSON report of
-    the node that runs here, None if none does. ``api`` are the addresses of its HTTP API,
-    ``listeners`` those of its status and metrics. ``plan`` has the IPv6 prefix, and the families
-    for which the host is checked. ``launch`` are the node's options. ``has_served`` is true if a
-    node has run here, and ``has_own_range`` if ``range_`` is that node's.
+    Attributes:
+        range_: the allocation range.
+        allowed: networks whose routes are allowed to overlap the range.
+        files: translates paths of the host into the paths that this process sees.
+        node: the JSON report of the node that runs on this host, or None if no node runs.
+        api: the addresses of the node's HTTP API.
+        listeners: the addresses on which the node serves status and metrics.
+        plan: the IPv6 prefix, and the address families for which the host is checked.
+        launch: the node's options.
+        has_served: whether a node has run on this host.
+        has_own_range: whether ``range_`` is the range that this node uses.
     """
 
     bridge: str
@@ -109,20 +117,22 @@ class DoctorOptions(msgspec.Struct, frozen=True):
 
 
 def examine(options: DoctorOptions) -> list[Check]:
-    """Make all checks in their order; one that cannot be made says so. Blocking."""
+    """Run all checks in order. A check that cannot be made reports the reason. Blocking."""
     checks = anyio.run(_examine, options)
-    if options.node is not None and any(one.is_repairable and one.state != OK for one in checks):
+    if options.node is not None and any(
+        check.is_repairable and check.state != OK for check in checks
+    ):
         time.sleep(_REPAIR_S)
         return anyio.run(_examine, options)
     return checks
 
 
-def with_node(of_node: list[Check], of_host: list[Check]) -> list[Check]:
-    """Join the node's checks and the host's; a warning that a proof has explained is left out."""
-    explained = {each.code for each in of_node} - {None}
-    if any(each.name == CONTAINERS and each.state != OK for each in of_node):
-        of_host = [each.suspected() for each in of_host]
-    return [*of_node, *(each for each in of_host if each.code not in explained)]
+def with_node(node_checks: list[Check], host_checks: list[Check]) -> list[Check]:
+    """Merge the node's checks with the host's, omitting host checks that repeat a node's code."""
+    explained = {check.code for check in node_checks} - {None}
+    if any(check.name == CONTAINERS and check.state != OK for check in node_checks):
+        host_checks = [check.suspected() for check in host_checks]
+    return [*node_checks, *(check for check in host_checks if check.code not in explained)]
 
 
 async def _examine(options: DoctorOptions) -> list[Check]:
@@ -148,7 +158,7 @@ async def _examine(options: DoctorOptions) -> list[Check]:
         checks += examine_docker_version(options.files)
     checks += examine_docker_host(os.environ, options.api)
     overlaps = {WarningCode.RANGE_OVERLAP, WarningCode.RANGE_INSIDE_ROUTE}
-    # a running node reports overlaps itself, in a pod with the remedy for a cluster
+    # A running node reports overlaps itself. In a pod, its remedy is worded for a cluster.
     is_reported = not overlaps.isdisjoint(each.code for each in from_report(options.node or {}))
     if options.launch.static is None and not (is_reported and options.has_own_range):
         checks += await _guarded("overlap", _overlap, options)
@@ -160,14 +170,17 @@ async def _examine(options: DoctorOptions) -> list[Check]:
 
 
 async def _is_before_launch(options: DoctorOptions) -> bool:
-    """Return whether no node has started since the boot; it leaves its bridge and its table."""
+    """Return whether no node has started since the host booted.
+
+    A node leaves its bridge and its nftables table behind, so their absence is the evidence.
+    """
     if options.node is not None:
         return False
     try:
         if await run_in_thread(bridges.read, options.bridge) is None:
             return True
         return await nft.list_table(Family.IPV4.nft, ruleset.table_name(options.bridge)) is None
-    except PlatformError:  # another check reports it
+    except PlatformError:  # Another check reports this error.
         return False
 
 
@@ -178,7 +191,7 @@ async def _guarded(
         return await check(options)
     except PlatformError as err:
         if os.geteuid() != 0 and err.denied:
-            return []  # the first check says so
+            return []  # The "privilege" check already reports that we are not root.
         return [Check(name, FAIL, str(err), "solve this problem, then run weft doctor again")]
 
 
@@ -247,7 +260,7 @@ def _bridge_netfilter() -> Check:
 
 
 def _kernel_tables() -> Iterator[Check]:
-    """Check the kernel tables that fill up with the number of containers against their limits."""
+    """Compare with their limits the kernel tables that grow with the number of containers."""
     for table in kernel_tables():
         detail = table.detail
         yield either(
@@ -297,7 +310,7 @@ async def _bridge(options: DoctorOptions) -> list[Check]:
             restart,
         ),
     ]
-    # a missing module fails in a check of its own
+    # If br_netfilter is not loaded, _bridge_netfilter() reports that instead.
     is_filtered = bridge_netfilter.is_loaded() and options.launch.static is None
     for family in options.plan.families if is_filtered else ():
         tool = bridges.FILTERS[family]
@@ -347,9 +360,9 @@ async def _lans(options: DoctorOptions) -> list[Check]:
 
 
 async def _predecessor(_: DoctorOptions) -> list[Check]:
-    """Check that no port or datapath of a Weave Net router is left.
+    """Check that no bridge port or datapath of a Weave Net router is left.
 
-    Its bridge and the links of its containers stay in use.
+    Weave Net's bridge and its containers' veth pairs are no fault, because a node keeps using them.
     """
     name = "predecessor"
     found = await run_in_thread(bridges.predecessor)
@@ -375,7 +388,8 @@ async def _packet_filter(options: DoctorOptions) -> list[Check]:
     if not _manages_rules(options):
         return [Check("packet filter", OK, "the node has no rules of its own")]
     checks = [await _table(options.bridge, Family.IPV4)]
-    # the table for IPv6 guards the router's ports in any network; without a prefix only faults show
+    # The IPv6 table protects the router's ports even if the overlay has no IPv6 prefix. In that
+    # case the table is reported only if it has a fault.
     if checks[0].state != WARN and Family.IPV6 in kernel_families():
         check = await _table(options.bridge, Family.IPV6)
         checks += [check] if check.state != OK or options.plan.prefix is not None else []
@@ -388,7 +402,7 @@ def _manages_rules(options: DoctorOptions) -> bool:
 
 
 async def _nftables(options: DoctorOptions) -> list[Check]:
-    """Have the kernel check the rules of a node; a running node reports on its own rules."""
+    """Test whether the kernel would accept a node's rules. A running node reports that itself."""
     name, plan = "nftables", options.plan
     if options.node is not None or not _manages_rules(options):
         return []
@@ -400,7 +414,7 @@ async def _nftables(options: DoctorOptions) -> list[Check]:
             Check(name, FAIL, err.reason, missing_parts.REMEDY, WarningCode.PACKET_FILTER_FAILED)
         ]
     checks = [Check.of(name, each) for each in missing_parts.warnings(missing)]
-    # only some features need the other parts, so these are no fault of the host
+    # Only optional features need the remaining parts of nftables, so a missing part is just a note.
     others = await nft.find_missing({each for each in Part if each.table not in missing})
     notes = [Check(name, OK, each.text) for each in missing_parts.warnings(others)]
     return [*checks, *notes] or [Check(name, OK, "the kernel takes the node's rules")]
@@ -415,7 +429,7 @@ async def _table(bridge: str, family: Family) -> Check:
     needed = {"forward", "input"}
     is_exposed = any(comment.startswith("exposed ") for _, comment in nft.comments(listing))
     if is_exposed and not nft.elements(listing, ruleset.PLAIN_SET):
-        needed.add("postrouting")  # there is no NAT chain while nothing is masqueraded
+        needed.add("postrouting")  # The NAT chain exists only while something is masqueraded.
     missing = needed - {each["chain"]["name"] for each in listing if "chain" in each}
     return either(
         not missing,
@@ -428,13 +442,16 @@ async def _table(bridge: str, family: Family) -> Check:
 
 
 async def _forward_policy(options: DoctorOptions) -> list[Check]:
-    """Check what others drop, for the node's bridge and for those that it gave a gateway."""
+    """Check whether the rules of other programs drop forwarded traffic.
+
+    The check covers the node's bridge and every bridge to which the node gave a gateway address.
+    """
     name = "forward policy"
-    given = await run_in_thread(_bridges_with_gateway)
+    with_gateway = await run_in_thread(_bridges_with_gateway)
     with_ipv6 = Family.IPV6 in options.plan.families
     backend = third_party.Backend.of(os.environ)
     found: dict[third_party.Blocker, None] = {}
-    for bridge in dict.fromkeys((options.bridge, *given)):
+    for bridge in dict.fromkeys((options.bridge, *with_gateway)):
         obstacles = await third_party.find_blockers(await _overlay(options, bridge), backend)
         found |= dict.fromkeys(obstacles)
         if zone := await firewalld.other_zone(bridge):
@@ -447,12 +464,15 @@ async def _forward_policy(options: DoctorOptions) -> list[Check]:
     if not found:
         return [Check(name, OK, "no other program drops what goes between containers")]
     checks = []
-    for each in found:
-        # keeping containers from other networks is what the operator's denies are for
-        result = {Scope.TOTAL: FAIL, Scope.PARTIAL: WARN}.get(each.scope, OK)
-        detail, remedy = f"{each.chain}: {each.detail}", "" if result == OK else each.remedy
-        is_suspect = each.scope is Scope.UNKNOWN
-        checks.append(Check(name, result, detail, remedy, None, each.is_liftable, is_suspect))
+    for blocker in found:
+        # A rule that only keeps containers from other networks is OK: the operator intends that.
+        result = {Scope.TOTAL: FAIL, Scope.PARTIAL: WARN}.get(blocker.scope, OK)
+        detail, remedy = (
+            f"{blocker.chain}: {blocker.detail}",
+            "" if result == OK else blocker.remedy,
+        )
+        is_suspect = blocker.scope is Scope.UNKNOWN
+        checks.append(Check(name, result, detail, remedy, None, blocker.is_liftable, is_suspect))
     return checks
 
 
@@ -462,7 +482,7 @@ async def _ports(options: DoctorOptions) -> list[Check]:
 
 
 async def _overlay(options: DoctorOptions, bridge: str) -> Overlay:
-    """Describe the network on a bridge; a running node knows its range best."""
+    """Describe the overlay on ``bridge``. A running node's range overrides the options' range."""
     state = await run_in_thread(bridges.read, bridge)
     networks = [each.network for each in state.addresses] if state else []
     if bridge == options.bridge:
@@ -478,7 +498,11 @@ def _bridges_with_gateway() -> list[str]:
 async def _iptables(options: DoctorOptions) -> list[Check]:
     chains = {(each["chain"]["family"], each["chain"]["table"]) for each in await nft.list_chains()}
     families = options.plan.families
-    mixed = [one for one in families if legacy_in_use(one.nft) and (one.nft, "filter") in chains]
+    mixed = [
+        family
+        for family in families
+        if legacy_in_use(family.nft) and (family.nft, "filter") in chains
+    ]
     tool = bridges.FILTERS[next(iter(mixed), Family.IPV4)]
     return [
         either(

@@ -1,6 +1,7 @@
-"""Checks for faults of a host and its settings that keep pods from our network. Blocking.
+"""Checks of a Kubernetes host for faults that keep pods from using the overlay.
 
-``weft doctor``, ``weft status`` and Events of Kubernetes show the results.
+The results appear in ``weft doctor``, in ``weft status`` and in Kubernetes Events. The functions
+block.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from weftnet.host.files import HostFiles
 
 _API: Final = "KUBERNETES_SERVICE_HOST"
 _LOG_READERS: Final = Path("/proc/thread-self/net/netfilter/nfnetlink_log")
-#: The group of the packet log by which weave-npc learns of connections that it blocked.
+#: The NFLOG group from which weave-npc reads the connections that its rules have blocked.
 _LOG_GROUP: Final = "86"
 _MULTUS: Final = ("multus", "multus-shim")
 
@@ -28,7 +29,7 @@ _MULTUS: Final = ("multus", "multus-shim")
 def examine_cluster(
     files: HostFiles, ranges: Iterable[Network], environ: Mapping[str, str]
 ) -> Iterator[Check]:
-    """Yield the checks of a host that runs pods; on other hosts there are none."""
+    """Yield the checks for a host that runs pods. On other hosts, yield nothing."""
     networks = Path(files.path(environ.get("WEAVE_CNI_CONFIG_DIR") or str(NETWORKS)))
     if (networks / CONFLIST).exists():
         yield first_network(networks) or Check("CNI network", OK, f"{CONFLIST} is the one in use")
@@ -42,9 +43,10 @@ def examine_cluster(
 
 
 def first_network(directory: Path) -> Check | None:
-    """Return a check that fails if runtimes use another network: the first by name counts.
+    """Return a failed check if container runtimes would use another CNI network, else None.
 
-    A file that passes pods on to our plugin is no fault, as that of Multus or a service mesh.
+    Runtimes use the file in ``directory`` whose name sorts first. That file is no fault if it
+    passes pods on to our plugin, as the files of Multus and of service meshes do.
     """
     if (path := first_file(directory)) is None or (name := path.name) >= CONFLIST:
         return None
@@ -70,9 +72,9 @@ def _has_ours(networks: Iterable[NetworkList]) -> bool:
 
 
 def _delegates_to_us(multus: NetworkList, directory: Path) -> bool:
-    """Return whether the default network of Multus is ours, or is named where we cannot see it."""
+    """Return whether our network is the default of Multus. Assume so if we cannot find out."""
     default = Path(multus.cluster_network)
-    if default.suffix in SUFFIXES:  # a path in the pod of Multus, which mounts the same directory
+    if default.suffix in SUFFIXES:  # A path inside Multus's pod, which mounts the same directory.
         return default.name == CONFLIST or _has_ours(read_list(directory / default.name).chain)
     return bool(multus.cluster_network) or not multus.delegates or _has_ours(multus.delegates)
 
@@ -93,9 +95,9 @@ def unwritable(directory: Path) -> Check | None:
 
 
 def service_overlap(ranges: Iterable[Network], environ: Mapping[str, str]) -> Check | None:
-    """Return a check that fails if the API server's address lies in a range of the pods.
+    """Return a failed check if the API server's address lies in one of the pods' ranges.
 
-    The address is usually that of a Service.
+    That address is usually a Service IP, so the Service range then overlaps the pods' range.
     """
     try:
         address = ip_address(environ.get(_API, "").strip("[] "))
@@ -115,7 +117,8 @@ def service_overlap(ranges: Iterable[Network], environ: Mapping[str, str]) -> Ch
 def policy_controller(readers: Path = _LOG_READERS) -> Check | None:
     """Return a warning if the policy controller of Weave Net runs on this host.
 
-    A pod cannot see processes of other pods, but the kernel lists the readers of the packet log.
+    A pod cannot see the processes of other pods, so this looks for a reader of weave-npc's NFLOG
+    group instead.
     """
     try:
         groups = [line.split()[0] for line in readers.read_text(encoding="ascii").splitlines()]

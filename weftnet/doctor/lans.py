@@ -1,6 +1,8 @@
-"""Checks where the overlay meets networks of the host: loops, Docker, router advertisements.
+"""Checks of the host's bridges and LANs that are joined to the overlay.
 
-Only the running node knows the host at the other end of a loop, so its warnings are used for that.
+The checks look for forwarding loops, for Docker rules that block the overlay, and for interfaces
+that accept router advertisements from containers. Only a running node can detect a loop and name
+the other host in it, so the loop check relies on the node's warnings.
 """
 
 from __future__ import annotations
@@ -44,9 +46,12 @@ async def examine_lans(overlay: Overlay, reported: Sequence[NodeWarning] | None)
 async def _docker(overlay: Overlay, ports: BridgePorts) -> list[Check]:
     """Check whether Docker lets the network reach containers on joined bridges."""
     joined = [port.other for port in ports.ports.values() if port.other]
-    shut = await direct_access.find_shut(overlay, joined) if joined else {}
+    blocked = await direct_access.find_shut(overlay, joined) if joined else {}
     remedy = direct_access.remedy(overlay.bridge)
-    return [Check("Docker", FAIL, text, remedy, is_repairable=can) for text, can in shut.items()]
+    return [
+        Check("Docker", FAIL, text, remedy, is_repairable=is_repairable)
+        for text, is_repairable in blocked.items()
+    ]
 
 
 def _loop(port: BridgePort, reported: Sequence[NodeWarning] | None) -> Check:
@@ -89,26 +94,26 @@ async def _advertisements(bridge: str, ports: BridgePorts) -> list[Check]:
         listing = await nft.list_table(bridge_table.FAMILY, ruleset.table_name(bridge))
     filtered = any(chain == advertisements.TO_HOST for chain, _ in nft.comments(listing))
     own = [bridge, *ports.stacked.values()]
-    open_ones = _accepting(own)
+    accepting = _accepting(own)
     danger = "a container can give this host an IPv6 route"
     why = "only the packet filter drops those of containers" if filtered else danger
     checks = [
         either(
-            not open_ones,
+            not accepting,
             "accept_ra",
             f"{', '.join(own)}: router advertisements are refused",
-            f"{', '.join(open_ones)}: router advertisements are accepted; {why}",
+            f"{', '.join(accepting)}: router advertisements are accepted; {why}",
             FAIL,
-            _refuse(open_ones),
+            _refuse(accepting),
         ).repairable()
     ]
     if filtered:
         detail = "router advertisements of containers are dropped before they reach this host"
         return [*checks, Check("advertisements", OK, detail)]
     others = [each.other for each in ports.ports.values() if each.role is Role.JOIN and each.other]
-    if open_ones := _accepting(others):
-        detail = f"{danger} by {', '.join(open_ones)}, which is joined"
-        remedy = f"run weft launch with its packet filter, or refuse them: {_refuse(open_ones)}"
+    if accepting := _accepting(others):
+        detail = f"{danger} by {', '.join(accepting)}, which is joined"
+        remedy = f"run weft launch with its packet filter, or refuse them: {_refuse(accepting)}"
         checks.append(Check("advertisements", FAIL, detail, remedy).repairable())
     return checks
 

@@ -1,10 +1,10 @@
-"""Checks that programs which manage the host's links leave those of a node alone.
+"""Checks that NetworkManager and systemd-networkd do not manage the interfaces of a node.
 
-NetworkManager manages every link that its configuration does not exclude. systemd-networkd applies
-the first file, by name, whose [Match] fits a link, and leaves a link alone that no file fits.
+NetworkManager manages every link that its configuration does not exclude. systemd-networkd tries
+its files in the order of their names, and applies the first one whose [Match] section matches the
+link. It does not manage a link that no file matches.
 
-Source of truth: systemd.network(5), NetworkManager.conf(5);
-docs/protocol/packet-filter.md#kernel-facts.
+Ref: systemd.network(5), NetworkManager.conf(5); docs/protocol/packet-filter.md#kernel-facts.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _NO: Final = ("no", "false", "off", "0")
 
 
 def examine_managers(files: HostFiles, bridge: str) -> list[Check]:
-    """Check the network managers that run on this host; ``bridge`` is the node's."""
+    """Check the network managers that run on this host. ``bridge`` names the node's bridge."""
     return [*_network_manager(files, bridge), *_networkd(files, bridge)]
 
 
@@ -63,12 +63,15 @@ def _network_manager(files: HostFiles, bridge: str) -> Iterator[Check]:
 
 
 def _links(bridge: str) -> tuple[tuple[str, str], ...]:
-    """Return name and kind of a container's port and of the bridge."""
+    """Return the name and the link kind of a sample container port and of the bridge."""
     return ((f"{HOST_PREFIX}1234567", "veth"), (bridge, "bridge"))
 
 
 def _settings(files: HostFiles) -> Iterator[Path]:
-    """Yield NetworkManager's files; one in an earlier directory hides those of the same name."""
+    """Yield NetworkManager's configuration files.
+
+    A file in an earlier directory hides files of the same name in later directories.
+    """
     yield Path(files.path(f"{_NETWORK_MANAGER_CONF[0].parent}/NetworkManager.conf"))
     found: dict[str, Path] = {}
     for directory in (Path(files.path(str(each))) for each in _NETWORK_MANAGER_CONF):
@@ -78,7 +81,7 @@ def _settings(files: HostFiles) -> Iterator[Path]:
 
 
 def _unmanaged(file: Path) -> Iterator[str]:
-    """Yield the devices that a file of NetworkManager's settings takes out of its management."""
+    """Yield the device specifications that a NetworkManager file declares as unmanaged."""
     settings = ConfigParser(interpolation=None, strict=False, delimiters=("=",))
     try:
         settings.read_string(file.read_text(encoding="utf-8", errors="replace"))
@@ -92,7 +95,7 @@ def _unmanaged(file: Path) -> Iterator[str]:
 
 
 def _is_listed(specs: list[str], link: str, kind: str) -> bool:
-    """Return whether one of these specifications of devices fits a link."""
+    """Return whether any of NetworkManager's device specifications ``specs`` matches the link."""
     for spec in specs:
         key, _, value = spec.rpartition(":")
         pattern = value.removeprefix("=")
@@ -133,9 +136,10 @@ class _Network(msgspec.Struct):
     unmanaged: bool = False
 
     def matches(self, link: str, kind: str) -> bool:
-        """Return whether the file applies to a link of ours.
+        """Return whether the file applies to one of the node's links.
 
-        A [Match] with any other key never fits, since our links have no such property.
+        Only Name, Type, Kind and Driver are evaluated. A [Match] section with any other key counts
+        as not matching, because the node's links have no such property.
         """
         known = {"Name": link, "Type": "ether", "Kind": kind, "Driver": kind}
         return bool(self.match) and all(
@@ -144,7 +148,7 @@ class _Network(msgspec.Struct):
 
 
 def _fits(value: str, patterns: list[str]) -> bool:
-    """Return whether one of the patterns fits; a ``!`` before the first one inverts the result."""
+    """Return whether any pattern matches ``value``. A leading ``!`` inverts the result."""
     inverted = bool(patterns) and patterns[0].startswith("!")
     plain = [patterns[0][1:], *patterns[1:]] if inverted else patterns
     return any(fnmatchcase(value, each) for each in plain) != inverted

@@ -1,7 +1,8 @@
-"""The words for a closed port, and the command that opens it, in the firewall's own terms.
+"""The texts for a port that the host's firewall blocks: a description, and a command to open it.
 
-A program that manages rules would undo a change by ``nft`` or ``iptables``, so it is recognised by
-the names of its chains and sets. Without I/O.
+A firewall manager such as ufw or firewalld would undo a change made with ``nft`` or ``iptables``.
+This module therefore recognises the manager by the names of its chains and sets, and suggests the
+manager's own command. :mod:`weftnet.doctor.ports` finds the blocked ports. Sans-IO.
 """
 
 from __future__ import annotations
@@ -18,13 +19,14 @@ from weftnet.host.firewall.chain_editors import Editor
 from weftnet.host.firewall.chain_packets import Refusal, parts_of
 from weftnet.host.firewall.chain_rules import DESTINATION, SOURCE
 
-#: A command opens the ports for single hosts, if they are no more than this.
+#: Maximum number of hosts that a command lists. For more hosts, it opens the ports to everyone.
 _HOSTS_MAX: Final = 3
-#: firewalld's chain for a zone or a policy; those that it calls have an ending.
+#: Matches firewalld's chain for a zone or a policy, and its sub-chains, which have a suffix.
 _FIREWALLD_CHAIN: Final = re.compile(
     r"filter_(?:IN|OUT)_(policy_)?(.+?)(_(?:pre|log|deny|allow|post))?"
 )
-#: A part of the names of a program's table, chains or sets → its command that lifts a ban.
+#: Commands that lift a ban. The key is a substring by which the table, chains or sets of the
+#: banning program are recognised.
 _UNBAN: Final = {
     "f2b-": "fail2ban-client unban {}",
     "crowdsec": "cscli decisions delete --ip {}",
@@ -32,7 +34,7 @@ _UNBAN: Final = {
 
 
 class Opening(msgspec.Struct, frozen=True):
-    """Packets to a port; or with ``is_reply``, the packets of a TCP server at that port."""
+    """Traffic to allow: packets to ``port``, or with ``is_reply``, TCP replies from ``port``."""
 
     protocol: str
     port: int
@@ -40,7 +42,7 @@ class Opening(msgspec.Struct, frozen=True):
 
 
 def describe(refusal: Refusal, openings: Sequence[Opening], *, is_inbound: bool) -> str:
-    """Say which chain and rule refuse which ports."""
+    """Return a text that says which chain and rule block which ports."""
     rule = refusal.cause or next(reversed(refusal.path), None)
     place = replace(refusal.chain, name=rule.chain) if rule else refusal.chain
     ports = [f"{each.protocol.upper()} {each.port}" for each in openings if not each.is_reply]
@@ -58,9 +60,9 @@ def remedy(
     is_inbound: bool,
     is_for_all: bool = True,
 ) -> str:
-    """Return the advice for ports that are closed for hosts at ``addresses``.
+    """Return advice on how to open the blocked ports for the hosts at ``addresses``.
 
-    ``is_for_all`` is true if these are all the hosts that the node knows.
+    ``is_for_all`` is true if ``addresses`` covers every host that the node knows.
     """
     end = SOURCE if is_inbound else DESTINATION
     bans = [
@@ -79,9 +81,9 @@ def remedy(
         advice = f"run '{' && '.join(_ufw(refusal, openings, hosts, is_inbound=is_inbound))}'"
     else:
         insertions = (
-            _insertion(refusal, editor, each, host, is_inbound=is_inbound)
+            _insertion(refusal, editor, opening, host, is_inbound=is_inbound)
             for host in hosts
-            for each in openings
+            for opening in openings
         )
         advice = f"run '{' && '.join(insertions)}', and add that to the firewall's saved rules"
     names = [refusal.chain.table, last, *(value for each in bans for value in each.values)]
@@ -97,7 +99,7 @@ def _insertion(
 ) -> str:
     """Return the command that accepts packets at the top of the base chain.
 
-    Replies are recognised by their flag, since conntrack is not available at every hook.
+    Replies are matched by their ACK flag, because conntrack is not available at every hook.
     """
     chain, port = refusal.chain, opening.port
     if editor.table.listed_by_nft:
@@ -116,25 +118,30 @@ def _ufw(
 ) -> Iterator[str]:
     is_denied = any("-user-" in each.chain for each in refusal.path)
     for host in hosts:
-        for each in (one for one in openings if not one.is_reply):
-            words = f"{each.port}/{each.protocol}"
+        for opening in (each for each in openings if not each.is_reply):
+            words = f"{opening.port}/{opening.protocol}"
             if host:
                 ends = f"from {host} to any" if is_inbound else f"to {host}"
-                words = f"{ends} port {each.port} proto {each.protocol}"
+                words = f"{ends} port {opening.port} proto {opening.protocol}"
             rule = f"allow {words}" if is_inbound else f"allow out {words}"
             if is_denied:
                 yield f"ufw prepend {rule}"
-            # ufw prepends nothing if a deny has the same conditions, but replaces that deny
+            # If a deny rule has the same conditions, "ufw prepend" does nothing. The plain command
+            # replaces that deny rule.
             if not (is_denied and host):
                 yield f"ufw {rule}"
 
 
 def _firewalld_place(refusal: Refusal) -> str:
-    """Return the option for the zone or policy that refuses a packet, or else for its zone."""
+    """Return the firewall-cmd option that selects the zone or policy which refuses the packet.
+
+    If no chain of a zone or policy refuses the packet, select the zone that the packet entered.
+    """
     for name in reversed([each.chain for each in refusal.path]):
         if found := _FIREWALLD_CHAIN.fullmatch(name):
             return f"--{'policy' if found[1] else 'zone'}={found[2]}"
-    # since version 2, the default follows the call of a zone's or a policy's chain
+    # Since firewalld 2, the default verdict is not in the chain of the zone or policy. It comes
+    # after the jump to that chain.
     visited = [found for name in refusal.visited if (found := _FIREWALLD_CHAIN.fullmatch(name))]
     zones = [f"--zone={each[2]}" for each in visited if not each[1]]
     return next(iter(zones or [f"--policy={each[2]}" for each in reversed(visited)]), "")
@@ -151,12 +158,12 @@ def _firewalld(
     is_denied = any(each.chain.endswith(("_pre", "_deny")) for each in refusal.path)
     words = [where]
     for host in hosts:
-        for each in (one for one in openings if not one.is_reply):
+        for opening in (each for each in openings if not each.is_reply):
             if host or is_denied:
                 end = "source" if is_inbound else "destination"
                 whom = f"family=ipv{Family.of(host).version} {end} address={host} " if host else ""
-                port = f"port port={each.port} protocol={each.protocol}"
+                port = f"port port={opening.port} protocol={opening.protocol}"
                 words.append(f'--add-rich-rule="rule priority=-32768 {whom}{port} accept"')
             else:
-                words.append(f"--add-port={each.port}/{each.protocol}")
+                words.append(f"--add-port={opening.port}/{opening.protocol}")
     return f"firewall-cmd --permanent {' '.join(words)} && firewall-cmd {' '.join(words)}"

@@ -1,8 +1,11 @@
-"""The check whether this host's own firewall closes the node's ports, inbound or outbound.
+"""The check of whether this host's firewall blocks the node's ports, inbound or outbound.
 
-The node opens no port: it only names the rule, and the command that opens it. The check fails if
-TCP is closed for a host that is unreachable, or if no connection to any host can last. All else
-is a warning, since the network works, if slower or only until the next reconnect.
+The check traces sample packets through the host's rules. The node never opens a port itself: it
+only names the blocking rule and the command that opens the port.
+
+The result is a failure if TCP is blocked for a peer that is unreachable, or if TCP is blocked
+completely for all peers. Anything else is a warning, because the network still works, although it
+may be slower or may work only until the next reconnect.
 """
 
 from __future__ import annotations
@@ -42,16 +45,16 @@ from weftnet.linux.underlay import fit_addresses
 from weftnet.options.common import DEFAULT_BRIDGE
 
 NAME: Final = "ports"
-#: So many rules are reported, and so many hosts are named for each.
+#: Maximum number of rules that are reported, and of hosts that are named for each rule.
 _NAMED_MAX: Final = 3
 #: A NAT may choose any of these as the source port of a datagram.
 _UNPRIVILEGED: Final = range(1024, 65536)
 
 
 class Peer(msgspec.Struct, frozen=True):
-    """Another host. It counts as shut out only if all its ``addresses`` are.
+    """Another host. It counts as blocked only if all its ``addresses`` are blocked.
 
-    ``port`` is its node's port; 0 stands for the same as this node's.
+    ``port`` is the port of that host's node. 0 means the same port as this node's.
     """
 
     label: str
@@ -64,8 +67,8 @@ class Peer(msgspec.Struct, frozen=True):
 class NodePorts(msgspec.Struct, frozen=True):
     """The ports that a node needs, and the hosts for which it needs them.
 
-    ``listeners`` are the ``IP:PORT`` of metrics and status. A node with a peers file has no mesh,
-    and so no TCP. ``is_running`` is false before the launch.
+    ``listeners`` are the ``IP:PORT`` addresses for metrics and status. ``has_mesh`` is false for a
+    node with a peers file, which needs no TCP. ``is_running`` is false before the launch.
     """
 
     port: int
@@ -84,7 +87,10 @@ class NodePorts(msgspec.Struct, frozen=True):
         listeners: Iterable[str] = (),
         bridge: str = DEFAULT_BRIDGE,
     ) -> Self:
-        """Read the report of a running node; without one, ``port`` is that of the next launch."""
+        """Read the ports and peers from a running node's report.
+
+        Without a report, use ``port``, which is the port of the next launch.
+        """
         if not (router := (report or {}).get("Router")):
             return cls(port, listeners=tuple(listeners), bridge=bridge)
         has_mesh = router.get("Protocol") != "static"
@@ -100,7 +106,7 @@ class NodePorts(msgspec.Struct, frozen=True):
 
 
 def _peers(router: Mapping[str, Any]) -> Iterator[Peer]:
-    """Yield the neighbours at the addresses in use, and other hosts at all that are known."""
+    """Yield each neighbour with the address in use, and each other host with all known ones."""
     nicks = {each["Name"]: each["NickName"] for each in router.get("Peers") or ()}
     known = defaultdict[str, list[Mapping[str, Any]]](list)
     for peer in router.get("Peers") or ():
@@ -126,7 +132,7 @@ def _peers(router: Mapping[str, Any]) -> Iterator[Peer]:
 
 
 def _address(endpoint: str) -> str:
-    """Return the IP address of ``HOST:PORT``; "" for a name."""
+    """Return the IP address in ``HOST:PORT``, or "" if HOST is a host name."""
     try:
         address = ip_address(split_host_port(endpoint)[0].partition("%")[0])
     except ValueError:
@@ -135,7 +141,7 @@ def _address(endpoint: str) -> str:
 
 
 async def examine_ports(ports: NodePorts) -> list[Check]:
-    """Name the rules of this host that close the node's ports.
+    """Return checks that name the rules of this host which block the node's ports.
 
     Raises:
         PlatformError: the rules or the routes cannot be read.
@@ -151,7 +157,7 @@ async def examine_ports(ports: NodePorts) -> list[Check]:
 class _Kind(enum.Enum):
     """The packets that are traced in each direction."""
 
-    #: The first packet of a connection, the later ones of its client, and those of its server.
+    #: A connection's first packet, the client's later packets, and the server's packets.
     SYN, TCP, REPLY = enum.auto(), enum.auto(), enum.auto()
     #: The first datagram between two routers, and the later ones.
     FIRST_UDP, UDP = enum.auto(), enum.auto()
@@ -159,14 +165,14 @@ class _Kind(enum.Enum):
 
 
 class _Host(msgspec.Struct, frozen=True):
-    """A peer, and the ways to it. Without a peer, it stands for any host."""
+    """A peer with its addresses and their outgoing interfaces. A ``peer`` of None is any host."""
 
     peer: Peer | None
     family_remotes: tuple[tuple[Family, Remote], ...]
 
 
-class _Closure(msgspec.Struct):
-    """What one rule or policy refuses in one direction."""
+class _Blockage(msgspec.Struct):
+    """The traffic that one rule or chain policy blocks in one direction, and the hosts affected."""
 
     refusal: Refusal
     is_inbound: bool
@@ -201,7 +207,10 @@ class _Firewall:
         return _Host(peer, tuple(remotes))
 
     def anyone(self, bridge: str, families: Iterable[Family] = Family) -> _Host:
-        """Return any host behind any uplink, in the first of these families that has one."""
+        """Return a placeholder for any host behind any uplink.
+
+        It uses the first of ``families`` in which this host has an uplink.
+        """
         fit = set(fit_addresses((), bridge))
         for family in families:
             if names := [name for name, own in self._own[family].items() if fit & set(own)]:
@@ -211,19 +220,22 @@ class _Firewall:
     def refusals(
         self, hosts: Sequence[_Host], packets: Iterable[Packet]
     ) -> Iterator[tuple[Packet, _Host, Refusal]]:
-        """Yield what refuses each packet, for the hosts that it cannot pass by any address."""
+        """Yield packet, host and refusal if a packet is refused for every address of a host."""
         tracers = [
             Tracer(self._tables, family, remotes, self._own[family], third_party.find_in_set)
             for family in Family
             if (
                 remotes := [
-                    one for each in hosts for of, one in each.family_remotes if of is family
+                    remote
+                    for host in hosts
+                    for remote_family, remote in host.family_remotes
+                    if remote_family is family
                 ]
             )
         ]
         for packet in packets:
             refused = defaultdict[Remote, list[Refusal]](list)
-            for refusal in (one for each in tracers for one in each.trace(packet)):
+            for refusal in (traced for tracer in tracers for traced in tracer.trace(packet)):
                 for remote in refusal.remotes:
                     refused[remote].append(refusal)
             for host in hosts if refused else ():
@@ -236,9 +248,11 @@ def _examine(ports: NodePorts, editors: Mapping[Chain, Editor], vxlan_state: str
     with RouteSocket() as netlink:
         firewall = _Firewall(editors, netlink)
         hosts = [each for each in map(firewall.locate, ports.peers) if each.family_remotes]
-        closures = _closures(ports, firewall, hosts or [firewall.anyone(ports.bridge)], vxlan_state)
+        blockages = _blockages(
+            ports, firewall, hosts or [firewall.anyone(ports.bridge)], vxlan_state
+        )
         listeners = [*_listeners(ports, firewall, editors)]
-    states = [(_state(each, ports, len(hosts)), each) for each in closures]
+    states = [(_state(each, ports, len(hosts)), each) for each in blockages]
     states.sort(key=lambda each: each[0] != FAIL)
     checks = [_check(state, each, editors, len(hosts)) for state, each in states[:_NAMED_MAX]]
     if more := len(states[_NAMED_MAX:]):
@@ -249,23 +263,23 @@ def _examine(ports: NodePorts, editors: Mapping[Chain, Editor], vxlan_state: str
     return checks + listeners
 
 
-def _closures(
+def _blockages(
     ports: NodePorts, firewall: _Firewall, hosts: Sequence[_Host], vxlan_state: str
-) -> list[_Closure]:
-    # without the fast path, the kernel has no socket for VXLAN
+) -> list[_Blockage]:
+    # A node that does not use the fast path has no VXLAN socket.
     has_vxlan = ports.has_mesh and (not ports.is_running or bool(udp_listeners(ports.port + 1)))
     groups = defaultdict[tuple[int, bool], list[_Host]](list)
     for host in hosts:
         peer = host.peer or Peer("", (), uses_vxlan=ports.uses_vxlan)
         groups[peer.port or ports.port, has_vxlan and peer.uses_vxlan].append(host)
-    found: dict[tuple[Chain, str, int], _Closure] = {}
+    found: dict[tuple[Chain, str, int], _Blockage] = {}
     for (port, uses_vxlan), group in groups.items():
         kinds = dict(_packets(ports, port, vxlan_state if uses_vxlan else ""))
         for packet, host, refusal in firewall.refusals(group, kinds):
             cause, (kind, opening) = refusal.cause, kinds[packet]
             key = (refusal.chain, *((cause.chain, cause.handle) if cause else ("", 0)))
             if key not in found:
-                found[key] = _Closure(refusal, packet.is_inbound)
+                found[key] = _Blockage(refusal, packet.is_inbound)
             found[key].openings[opening] = None
             found[key].hosts.setdefault(host, set()).add(kind)
     return list(found.values())
@@ -274,9 +288,9 @@ def _closures(
 def _packets(
     ports: NodePorts, peer_port: int, vxlan_state: str
 ) -> Iterator[tuple[Packet, tuple[_Kind, Opening]]]:
-    """Yield the packets of both directions, each with its kind and with what lets it pass.
+    """Yield sample packets of both directions, each with its kind and the opening that it needs.
 
-    ``vxlan_state`` is the conntrack state of VXLAN, or "" if there is no fast path.
+    ``vxlan_state`` is the conntrack state of VXLAN packets, or "" if there is no fast path.
     """
     for inbound, source, port in ((True, peer_port, ports.port), (False, ports.port, peer_port)):
         server, to = range(source, source + 1), range(port, port + 1)
@@ -293,16 +307,16 @@ def _packets(
             yield packet, (_Kind.VXLAN, Opening("udp", port + 1))
 
 
-def _is_cut(kinds: set[_Kind]) -> bool:
-    """Return whether no connection can last, whichever end has opened it."""
+def _blocks_all_tcp(kinds: set[_Kind]) -> bool:
+    """Return whether established connections are blocked, whichever end has opened them."""
     return {_Kind.TCP, _Kind.REPLY} <= kinds
 
 
-def _state(closure: _Closure, ports: NodePorts, host_count: int) -> str:
-    known = [(host.peer, kinds) for host, kinds in closure.hosts.items() if host.peer]
+def _state(blockage: _Blockage, ports: NodePorts, host_count: int) -> str:
+    known = [(host.peer, kinds) for host, kinds in blockage.hosts.items() if host.peer]
     if not ports.has_mesh:
         return FAIL if any(_Kind.UDP in kinds for _, kinds in known) else WARN
-    is_alone = 0 < host_count == sum(_is_cut(kinds) for _, kinds in known)
+    is_alone = 0 < host_count == sum(_blocks_all_tcp(kinds) for _, kinds in known)
     is_lost = any(
         not peer.is_reachable and kinds & {_Kind.SYN, _Kind.TCP, _Kind.REPLY}
         for peer, kinds in known
@@ -311,9 +325,9 @@ def _state(closure: _Closure, ports: NodePorts, host_count: int) -> str:
 
 
 def _check(
-    state: str, closure: _Closure, editors: Mapping[Chain, Editor], host_count: int
+    state: str, blockage: _Blockage, editors: Mapping[Chain, Editor], host_count: int
 ) -> Check:
-    hosts = sorted(closure.hosts, key=lambda each: bool(each.peer and each.peer.is_reachable))
+    hosts = sorted(blockage.hosts, key=lambda each: bool(each.peer and each.peer.is_reachable))
     addresses = [each.family_remotes[0][1].address for each in hosts if each.peer]
     names = [
         f"{host.peer.label} ({address})" if host.peer.label else address
@@ -322,27 +336,27 @@ def _check(
     ]
     whom = ", ".join(names) or "all hosts"
     whom += f" and {more} more" if (more := len(addresses) - len(names)) else ""
-    refusal, openings = closure.refusal, list(closure.openings)
-    detail = describe(refusal, openings, is_inbound=closure.is_inbound)
-    detail += f" {'from' if closure.is_inbound else 'to'} {whom}: {_effect(closure, hosts[0])}"
+    refusal, openings = blockage.refusal, list(blockage.openings)
+    detail = describe(refusal, openings, is_inbound=blockage.is_inbound)
+    detail += f" {'from' if blockage.is_inbound else 'to'} {whom}: {_effect(blockage, hosts[0])}"
     advice = remedy(
         refusal,
         editors[refusal.chain],
         openings,
         addresses,
-        is_inbound=closure.is_inbound,
+        is_inbound=blockage.is_inbound,
         is_for_all=len(addresses) == host_count,
     )
     return Check(NAME, state, detail, advice)
 
 
-def _effect(closure: _Closure, host: _Host) -> str:
-    kinds = closure.hosts[host]
-    if _is_cut(kinds):
+def _effect(blockage: _Blockage, host: _Host) -> str:
+    kinds = blockage.hosts[host]
+    if _blocks_all_tcp(kinds):
         return "no connection is possible"
     if kinds & {_Kind.SYN, _Kind.TCP, _Kind.REPLY}:
         is_client_refused = bool(kinds & {_Kind.SYN, _Kind.TCP})
-        if is_client_refused == closure.is_inbound:
+        if is_client_refused == blockage.is_inbound:
             return "only this host can open a connection, so two such hosts cannot connect"
         return "this host cannot open a connection"
     if _Kind.UDP in kinds:
@@ -355,7 +369,7 @@ def _effect(closure: _Closure, host: _Host) -> str:
 def _listeners(
     ports: NodePorts, firewall: _Firewall, editors: Mapping[Chain, Editor]
 ) -> Iterator[Check]:
-    """Check the ports for monitoring, whose clients are not known."""
+    """Check the status and metrics ports. Their clients are unknown, so any host is assumed."""
     for each in ports.listeners:
         host, port = split_host_port(each)
         text = _address(host or "::")

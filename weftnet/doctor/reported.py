@@ -14,15 +14,15 @@ from weftnet.contract.warnings import Severity, WarningCode, from_report
 from weftnet.doctor.check import OK, WARN, Check, either
 
 
-def with_report(node: dict[str, Any], of_host: list[Check]) -> list[Check]:
-    """Return the checks of the host, and then what only the node's report shows."""
-    checks = [*of_host, *_docker_driver(node), *_host_keys(node)]
+def with_report(node: dict[str, Any], host_checks: list[Check]) -> list[Check]:
+    """Return the host's checks, followed by the checks that only the node's report provides."""
+    checks = [*host_checks, *_docker_driver(node), *_host_keys(node)]
     checks += _node_warnings(node, checks)
     return [*checks, *_offloads(node), *_fast_path(node), *_flow_cache(node)]
 
 
 def _node_warnings(node: dict[str, Any], checks: list[Check]) -> list[Check]:
-    """Add the faults that the running node reports and no check has found."""
+    """Return a check for each warning of the running node that ``checks`` does not yet cover."""
     found = {check.code for check in checks}
     details = [check.detail for check in checks if check.state != OK]
     return [
@@ -34,7 +34,7 @@ def _node_warnings(node: dict[str, Any], checks: list[Check]) -> list[Check]:
 
 
 def _host_keys(node: dict[str, Any]) -> list[Check]:
-    """Report the member list of a running node that has one."""
+    """Report on the member list, if the running node has one."""
     if not (members := node.get("Members")):
         return []
     codes = (WarningCode.NOT_A_MEMBER, WarningCode.KEY_NOT_APPROVED, WarningCode.NETWORK_UNLOCKED)
@@ -43,14 +43,15 @@ def _host_keys(node: dict[str, Any]) -> list[Check]:
 
 
 def _docker_driver(node: dict[str, Any]) -> list[Check]:
-    """Report the driver of a running node on a host with Docker."""
+    """Report on the node's Docker network driver, if the host has Docker."""
     name, codes = "Docker driver", (WarningCode.DOCKER_DRIVER, WarningCode.DOCKER_NETWORK)
     faults = [Check.of(name, each) for each in from_report(node) if each.code in codes]
     try:
         driver = msgspec.convert(node.get("DockerDriver"), DriverView)
     except msgspec.ValidationError:  # no driver, or an earlier release
         return faults
-    # the unit makes Docker's directory for plugins on every host, so the driver waits there too
+    # The systemd unit creates Docker's plugin directory on every host. The driver therefore waits
+    # for Docker even where Docker is not installed, which is no fault.
     if not (driver.connected or driver.networks or shutil.which("dockerd")):
         return faults
     remedy = "start Docker; if it runs, let it listen on /var/run/docker.sock"
@@ -58,7 +59,7 @@ def _docker_driver(node: dict[str, Any]) -> list[Check]:
 
 
 def _offloads(node: dict[str, Any]) -> list[Check]:
-    """Name the offloads that the kernel refuses to the router."""
+    """Report the offloads that the router asked for and the kernel refused."""
     if not node.get("Joins"):
         return []
     found = [Check("offloads", WARN, detail, remedy) for detail, remedy in refusals(node)]
@@ -66,7 +67,7 @@ def _offloads(node: dict[str, Any]) -> list[Check]:
 
 
 def _fast_path(node: dict[str, Any]) -> list[Check]:
-    """Report for how many peers the fast path is in use, and the reasons where it is not."""
+    """Report how many peers use the fast path, and why the other peers do not."""
     peers = node.get("Forwarders") or ()
     if not peers:
         return []
@@ -79,7 +80,7 @@ def _fast_path(node: dict[str, Any]) -> list[Check]:
 
 
 def _flow_cache(node: dict[str, Any]) -> list[Check]:
-    """Report the state of the flow cache, and why it leaves out peers of the fast path."""
+    """Report the state of the flow cache, and why it skips some peers that use the fast path."""
     if not (cache := node.get("FlowCache")):
         return []
     detail = flow_cache.summary(cache)

@@ -1,6 +1,7 @@
-"""Checks of Docker: its version, and what it still expects of Weave Net's proxy and Swarm plugin.
+"""Checks of Docker: known bugs of its version, and leftovers that depend on Weave Net.
 
-Neither is replaced. What depends on them goes on running, and fails at its next start.
+Weftnet has no replacement for Weave Net's Docker proxy or its Swarm plugin. A container that
+depends on either keeps running after the migration, but fails at its next start.
 
 Ref: Weave Net 2.8.1 proxy/proxy.go, containerShouldAttach; prog/net-plugin/config.json.
 """
@@ -32,8 +33,9 @@ _SWARM_PLUGIN: Final = re.compile(r"(.*/)?weaveworks/net-plugin([:@].*)?")
 _SWARM_DESCRIPTION: Final = "Weave Net plugin for Docker"
 _PROXY: Final = "Docker proxy"
 
-#: The first release that writes a remote IPAM driver's address as IPv4-mapped, and the first that
-#: no longer does. Ref: moby, libnetwork/endpoint.go, getEtcHostsAddrs.
+#: The first Docker release that writes an address from a remote IPAM driver into /etc/hosts in
+#: IPv4-mapped form, and the first release that no longer does so.
+#: Ref: moby, libnetwork/endpoint.go, getEtcHostsAddrs.
 _MAPS_FROM, _MAPS_UNTIL = (28, 0), (29, 1)
 #: The first release whose live-restore forgets a remote driver's endpoints. Ref: moby,
 #: libnetwork/drivers/remote/driver.go, nwEndpoints.
@@ -47,7 +49,7 @@ class _Container(msgspec.Struct, rename="pascal"):
     state: str = ""
 
     def label(self) -> str:
-        # a link gives a container one more name, below that of the other container
+        # "docker run --link" gives a container an additional name of the form /OTHER/ALIAS.
         names = [name[1:] for name in self.names or () if name.count("/") == 1]
         name = names[0] if names else self.id[:12]
         return name if self.state == "running" else f"{name} ({self.state})"
@@ -77,9 +79,9 @@ class _Info(msgspec.Struct, rename="pascal"):
 
 
 def examine_docker_version(files: HostFiles) -> list[Check]:
-    """Name the known faults that this version of Docker has with network drivers. Blocking."""
+    """Report the known bugs of this Docker version that affect network drivers. Blocking."""
     docker, checks = _docker(files, may_start=True), []
-    with suppress(NoResponseError, EngineError):  # see examine_docker
+    with suppress(NoResponseError, EngineError):  # examine_docker() reports these errors.
         text = (docker.get("/version", _Version) or _Version()).version
         if (found := re.match(r"(\d{1,4})\.(\d{1,4})(\.\d+)?", text)) is None:
             return []
@@ -101,7 +103,10 @@ def examine_docker_version(files: HostFiles) -> list[Check]:
 
 
 def examine_docker(files: HostFiles, *, may_start: bool = True) -> list[Check]:
-    """Ask this host's Docker; without one that this user may ask there is no check. Blocking."""
+    """Check for containers, networks and plugins that depend on Weave Net. Blocking.
+
+    Return no checks if the host has no Docker that this user may query.
+    """
     docker = _docker(files, may_start=may_start)
     try:
         return [_proxy(docker), *_swarm_plugin(docker)]
@@ -113,7 +118,10 @@ def examine_docker(files: HostFiles, *, may_start: bool = True) -> list[Check]:
 
 
 def dependents(files: HostFiles) -> list[str]:
-    """Return a sentence with its remedy for each finding; a stopped Docker has none. Blocking."""
+    """Return a sentence, with a remedy, for each dependency on Weave Net. Blocking.
+
+    A stopped Docker is not started, and the result is then empty.
+    """
     checks = examine_docker(files, may_start=False)
     return [check.sentence() for check in checks if check.state != OK]
 
@@ -182,13 +190,16 @@ log = logging.getLogger(__name__)
 
 
 def find_dependents(options: ControlOptions) -> list[str]:
-    """Return a sentence for each finding, if the node replaces Weave Net. Blocking."""
+    """Return :func:`dependents` if the node replaces Weave Net outside Kubernetes. Blocking."""
     if not options.adopt or options.kubernetes:
         return []
     return dependents(HostFiles.of(options.host_root, options.proc_path))
 
 
 async def log_dependents(options: ControlOptions) -> None:
-    """Log the findings. The start must not wait for this: at boot, Docker waits for the node."""
+    """Log what still depends on Weave Net.
+
+    The node's start must not wait for this call, because at boot Docker waits for the node.
+    """
     for line in await run_in_thread(find_dependents, options, abandon_on_cancel=True):
         log.warning(line)

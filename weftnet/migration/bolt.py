@@ -10,14 +10,14 @@ The file is a tree of pages; numbers are little-endian.
     branch   position u32 | key length u32 | page u64                       one element
     leaf     flags u32 | position u32 | key length u32 | value length u32   flag 1: a bucket
 
-Positions count from the element itself. Pages 0 and 1 are metas; the valid one with the higher
-transaction is the last commit. A page may continue in the ``overflow`` pages behind it.
+A position is an offset from the start of its own element. Pages 0 and 1 are meta pages, and the
+valid one with the higher transaction ID describes the last commit. A page with an ``overflow`` of N
+continues in the N pages that follow it.
 
 The content of the file is not trusted: a reference that points outside the file, or to a page
 already read, raises :class:`BoltError`.
 
-Source of truth: docs/protocol/addresses.md#state-file-of-weave-net. Ref: bbolt, page.go, bucket.go,
-db.go.
+Ref: docs/protocol/addresses.md#state-file-of-weave-net; bbolt, page.go, bucket.go, db.go.
 """
 
 from __future__ import annotations
@@ -38,11 +38,12 @@ _BRANCH: Final = struct.Struct("<IIQ")
 _LEAF: Final = struct.Struct("<IIII")
 _BUCKET: Final = struct.Struct("<QQ")
 _BRANCH_PAGE, _LEAF_PAGE, _META_PAGE, _FREELIST_PAGE = 1, 2, 4, 16
-#: Of a new file. bbolt takes the size from the first meta, whatever the host's pages have.
+#: Page size of the files that we write. bbolt reads the size from the first meta page, so it need
+#: not match the host's memory page size.
 _PAGE_SIZE: Final = 4096
 _IS_BUCKET: Final = 1
-#: The possible page sizes. The second meta starts one page into the file, so it is searched at each
-#: of them if the first meta is damaged.
+#: The possible page sizes. The second meta page starts one page into the file. If the first meta
+#: page is damaged, the page size is unknown, and each of these offsets is tried.
 _PAGE_SIZES: Final = tuple(1 << shift for shift in range(9, 17))
 _DEPTH_MAX: Final = 32
 _FNV_START, _FNV_PRIME = 0xCBF29CE484222325, 0x100000001B3
@@ -67,7 +68,7 @@ class _Page(NamedTuple):
 
 
 def read_bucket(file: bytes, name: bytes, keys: Collection[bytes]) -> dict[bytes, bytes]:
-    """Return the values of ``keys`` in a bucket of the root; a missing bucket has none.
+    """Return the values of ``keys`` in the top-level bucket ``name``, or {} if it is missing.
 
     Raises:
         BoltError: the file is damaged.
@@ -93,7 +94,7 @@ def write_bucket(name: bytes, values: Mapping[bytes, bytes]) -> bytes:
     )
     end = freelist + len(pages) // _PAGE_SIZE
     metas = b""
-    for number in (0, 1):  # a commit goes to the page of its number modulo 2
+    for number in (0, 1):  # bbolt writes the meta of transaction N to page N % 2.
         meta = _META.pack(BOLT_MAGIC, VERSION, _PAGE_SIZE, 0, root, 0, freelist, end, number)
         metas += _write_page(number, _META_PAGE, 0, meta + _CHECKSUM.pack(_fnv(memoryview(meta))))
     return metas + pages
@@ -101,8 +102,8 @@ def write_bucket(name: bytes, values: Mapping[bytes, bytes]) -> bytes:
 
 def _write_leaf(number: int, values: Mapping[bytes, bytes], flags: int) -> bytes:
     elements = data = b""
-    for before, (key, value) in enumerate(sorted(values.items())):
-        position = (len(values) - before) * _LEAF.size + len(data)
+    for index, (key, value) in enumerate(sorted(values.items())):
+        position = (len(values) - index) * _LEAF.size + len(data)
         elements += _LEAF.pack(flags, position, len(key), len(value))
         data += key + value
     return _write_page(number, _LEAF_PAGE, len(values), elements + data)

@@ -1,10 +1,10 @@
-"""The check for devices of another router, Weave Net's or a second node's, that conflict with ours.
+"""Checks, before a node starts, for the devices and ports of Weave Net or of a second node.
 
-The router process refuses them as well. But ``weft launch`` starts that process only after control
-has taken over a name, a range and the containers: nothing would be left to adopt for the next
-start.
+The router process refuses such devices too, but that would be too late. ``weft launch`` starts the
+router only after control has taken over Weave Net's peer name, range and containers. If the start
+failed at that point, the next start would find nothing left to adopt.
 
-Source of truth: docs/protocol/packet-filter.md#layout.
+Ref: docs/protocol/packet-filter.md#layout.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ def has_weave_net(files: HostFiles, net: Path = Path("/sys/class/net")) -> bool:
 
 
 def takes_over(options: ControlOptions) -> bool:
-    """Return whether a start may replace Weave Net; ``--adopt`` stays stored after that."""
+    """Return whether this start may replace Weave Net.
+
+    ``--adopt`` alone does not decide this, because the option stays stored after the take-over.
+    """
     if not options.adopt:
         return False
     from weftnet.migration.weave_file import is_weave_state
@@ -48,7 +51,7 @@ def takes_over(options: ControlOptions) -> bool:
 
 
 def refuse_running(mesh: tuple[str, int], http_ports: Iterable[int]) -> None:
-    """Refuse to take over while a router listens where this node will; call it before any change.
+    """Refuse the take-over if a router listens on this node's ports. Call it before any change.
 
     Raises:
         ConfigError: one of these ports is in use.
@@ -66,13 +69,15 @@ def check_devices(
 ) -> None:
     """Refuse to start if another router's devices exist.
 
-    ``capture`` is the user's ``--capture``: with a packet socket this node uses a veth pair of the
-    same name itself. ``bridge`` is the bridge that the port is to be on, None for any.
+    ``capture`` is the user's ``--capture``. With ``packet``, this node itself uses a veth pair
+    that has the same name as Weave Net's. ``bridge`` is the bridge to which the router's port must
+    belong, or None to accept any bridge.
 
     Raises:
         ConfigError: there is such a device; the message says what to do.
     """
-    # behind this node's own TAP, a device of that name gets no frames from containers
+    # If the router's port is this node's own TAP, a device with the datapath's name is harmless,
+    # because it gets no frames from containers.
     if (net / FAST_DATAPATH).exists() and not (net / PORT / "tun_flags").exists():
         raise ConfigError(
             f"--adopt: {FAST_DATAPATH} is here, a Weave Net fast datapath; stop Weave Net, then "
@@ -94,7 +99,10 @@ def check_devices(
 
 
 def _had_name(device: Path, name: str) -> bool:
-    """Return whether a device was a node's own before a renaming; the router restores the name."""
+    """Return whether a device is a node's bridge ``name`` that someone has renamed.
+
+    The device's alias records its original name, which the router restores.
+    """
     try:
         return (device / "ifalias").read_text("utf-8", "replace").strip() == USUAL_NAME + name
     except OSError:

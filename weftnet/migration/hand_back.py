@@ -1,8 +1,10 @@
 """Preparation of a bridge and its running containers for a rollback to Weave Net.
 
-Weave Net detects its mode from the devices, and refuses to start in another: a bridge with a
-datapath is its fast datapath, a bridge alone is ``WEAVE_NO_FASTDP``. Its new containers get its own
-MTU, and its packet capture cannot handle frames with partial checksums.
+Weave Net detects its mode from the devices that exist, and refuses to start in another mode. A
+bridge with an Open vSwitch datapath means fast datapath, and a bridge alone means
+``WEAVE_NO_FASTDP``. The running containers need two changes. They must get the MTU that Weave Net
+gives to new containers. Without the fast datapath, they must also compute checksums themselves,
+because Weave Net's packet capture cannot handle frames with partial checksums.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ _MTU_WITHOUT_FASTDP: Final = 65535
 
 
 def make_datapath() -> bool:
-    """Create the datapath of Weave Net's default mode; return False if the kernel has none.
+    """Create the datapath of Weave Net's default mode. Return False without Open vSwitch support.
 
     Raises:
         NetlinkError: the kernel refused for another reason.
@@ -45,9 +47,10 @@ def make_datapath() -> bool:
 
 
 def fit_containers(bridge: str, files: HostFiles, mtu: int | None, *, fast: bool) -> list[str]:
-    """Give bridge and containers Weave Net's settings; return a line for each that failed.
+    """Apply Weave Net's settings to the bridge and its containers.
 
-    ``mtu`` is Weave Net's ``WEAVE_MTU``; ``fast``: it will use its fast datapath.
+    ``mtu`` is Weave Net's ``WEAVE_MTU``. ``fast`` is true if Weave Net will use its fast datapath.
+    Return an error message for each container that could not be changed.
 
     Raises:
         NetlinkError: the kernel refused to change the bridge.
@@ -64,14 +67,14 @@ def fit_containers(bridge: str, files: HostFiles, mtu: int | None, *, fast: bool
                 with namespaces.of(end.link) as netns:
                     inner = resize(host, end.link, netns, mtu)
                     if not fast:
-                        netns.run(partial(_finish_checksums, inner))
+                        netns.run(partial(_disable_checksum_offload, inner))
             except WeftError as err:
                 failures.append(f"{err}; restart that container")
         host.one(set_mtu(index_of(bridge), bridge, mtu))
     return failures
 
 
-def _finish_checksums(interface: str) -> None:
+def _disable_checksum_offload(interface: str) -> None:
     with map_refusals("set offloads of", interface):
         ethtool = IoctlEthtool(interface)
         try:

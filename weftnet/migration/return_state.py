@@ -1,11 +1,12 @@
-"""The state that a rollback leaves for Weave Net, and the place where its router will open it.
+"""Writes the node's state back as a Weave Net state file, for a rollback to Weave Net.
 
-Without a state file Weave Net finds only the addresses of Docker's running containers, and gives
-all others out again. With one it keeps each address, but frees those that are marked as a
-container's if Docker does not run that container. So only Docker's own containers get that mark.
+Without a state file, Weave Net finds only the addresses of Docker's running containers, and would
+allocate all other addresses again. With a state file it keeps every address, with one exception: it
+frees an address that has the flag ``IsContainer`` if Docker is not running that container. So the
+flag is set only for containers that Docker knows.
 
-Source of truth: docs/protocol/addresses.md#state-file-of-weave-net. Ref: Weave Net 2.8.1,
-ipam/allocator.go (pruneOwned), plugin/ipam/driver.go, and launch() in the script weave.
+Ref: docs/protocol/addresses.md#state-file-of-weave-net; Weave Net 2.8.1, ipam/allocator.go
+(pruneOwned), plugin/ipam/driver.go, and launch() in the script weave.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ _VOLUME: Final = "/weavedb"
 #: ``weave reset`` removes the containers with this label.
 _LABEL: Final = "weavevolumes"
 _EMPTY_IMAGE: Final = "weftnet-weavedb"
-#: The beginning of the networks of this node's Docker driver, and of the idents that it makes.
-_OF_DRIVER: Final = "docker:"
+#: The prefix of the network names and IPAM idents that this node's Docker driver creates.
+_DRIVER_PREFIX: Final = "docker:"
 _TIMEOUT_S: Final = 60.0
 
 
@@ -52,10 +53,12 @@ class _Listed(msgspec.Struct, rename="pascal"):
 
 
 class WeavesDocker:
-    """The Docker of a host, with its ``containers``; None if it has none, or that does not run.
+    """The host's Docker, as far as a rollback needs it.
+
+    ``containers`` has the IDs of all containers, or is None if Docker is absent or not running.
 
     Raises:
-        ConfigError: Docker refuses or does not respond; also from the methods.
+        ConfigError: Docker refuses a request or does not respond. The methods raise this too.
     """
 
     def __init__(self, files: HostFiles) -> None:
@@ -63,17 +66,17 @@ class WeavesDocker:
         self._docker = Docker(socket, may_start=True, timeout_s=_TIMEOUT_S)
         self.containers: set[str] | None = None
         self.has_weavedb = False
-        with _asking("list its containers"), suppress(DownError):
+        with _docker_errors("list its containers"), suppress(DownError):
             if (listed := self._docker.get("/containers/json?all=1", list[_Listed])) is None:
                 raise EngineError("it has no such list")
             self.containers = {each.id for each in listed}
             self.has_weavedb = any(f"/{_CONTAINER}" in (each.names or ()) for each in listed)
 
     def store(self, content: bytes) -> None:
-        """Put the state file where ``weave launch`` mounts it from."""
+        """Store the state file in the Docker volume that ``weave launch`` mounts."""
         send = self._docker.send
-        with _asking(f"store the state in the container {_CONTAINER}"):
-            if not self.has_weavedb:  # the script would create it, from an image that is empty too
+        with _docker_errors(f"store the state in the container {_CONTAINER}"):
+            if not self.has_weavedb:  # Create it from an empty image, as the script "weave" does.
                 send("POST", f"/images/create?fromSrc=-&repo={_EMPTY_IMAGE}", _archive({}))
                 config = {
                     "Image": _EMPTY_IMAGE,
@@ -87,7 +90,7 @@ class WeavesDocker:
 
 
 @contextmanager
-def _asking(task: str) -> Iterator[None]:
+def _docker_errors(task: str) -> Iterator[None]:
     try:
         yield
     except (NoResponseError, EngineError) as err:
@@ -97,8 +100,8 @@ def _asking(task: str) -> Iterator[None]:
 class ReturnedState(msgspec.Struct, frozen=True):
     """A node's state in Weave Net's terms.
 
-    ``unseen`` are the addresses that Weave Net would not find on the host by itself. ``origin`` is
-    the file that the node has once taken over.
+    ``unseen`` are the allocations that Weave Net could not discover on the host without a state
+    file. ``origin`` is the path of the Weave Net file that the node took over, if there was one.
     """
 
     state: WeaveState
@@ -107,7 +110,9 @@ class ReturnedState(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, store: StateStore, docker: Collection[str]) -> ReturnedState | None:
-        """Translate a node's state; None without a ring. ``docker`` has Docker's container IDs.
+        """Translate a node's state, or return None if the node has no ring.
+
+        ``docker`` has the IDs of Docker's containers.
 
         Raises:
             ConfigError: the state cannot be read.
@@ -118,18 +123,19 @@ class ReturnedState(msgspec.Struct, frozen=True):
         endpoints = {
             address.ip
             for record in AttachmentStore(store).load()
-            if record.network.startswith(_OF_DRIVER)
+            if record.network.startswith(_DRIVER_PREFIX)
             for address in record.addresses
         }
         allocations, unseen = [], []
         for each in stored.allocations:
             address = IPv4Address(each.addr)
-            if address in endpoints or each.ident.startswith(_OF_DRIVER):
-                # Weave Net's driver releases an address by this ident
+            if address in endpoints or each.ident.startswith(_DRIVER_PREFIX):
+                # Weave Net's Docker driver uses the address itself as the ident when
+                # it releases it.
                 allocations.append(each._replace(ident=str(address), is_container=False))
             elif each.ident in docker or each.ident in (EXPOSE_IDENT, GATEWAY_IDENT):
                 allocations.append(each)
-            elif each.ident != NETWORK_IDENT:  # those leave the bridge with the node
+            elif each.ident != NETWORK_IDENT:  # The node removes these addresses from the bridge.
                 unseen.append(each._replace(is_container=False))
         name, seeds = stored.identity.name, tuple(map(int, stored.seeds))
         ring = RingState(stored.identity.universe, int(name), stored.entries, seeds)
@@ -138,10 +144,13 @@ class ReturnedState(msgspec.Struct, frozen=True):
 
     @contextmanager
     def leaving(self, docker: WeavesDocker, directory: Path) -> Iterator[str]:
-        """Write the file before the block, which removes the node's state; yield where it is.
+        """Write Weave Net's state file around a ``with`` block that removes the node's state.
 
-        Only one file is written, since a later take-over must not find an outdated copy. A host
-        that has never had one gets none unless there are ``unseen`` addresses.
+        The content is written before the block runs. Yield a text that says where the file is.
+
+        Only one file is written, because a later take-over must not find an outdated copy. If the
+        host never had such a file and there are no ``unseen`` addresses, write nothing
+        and yield "".
 
         Raises:
             ConfigError: the file cannot be written.
@@ -153,26 +162,27 @@ class ReturnedState(msgspec.Struct, frozen=True):
         elif not (self.unseen or path == self.origin or path.exists()):
             yield ""
         else:
-            staged = path.with_name(f"{path.name}.returned")  # the path may be the node's own
-            with _writing(path):
+            # The path may be that of the node's own state file, which the block has yet to remove.
+            staged = path.with_name(f"{path.name}.returned")
+            with _write_errors(path):
                 replace_file(staged, self.state.encode())
             yield f"in {path}, for weaver --db-prefix {str(path).removesuffix('data.db')}"
-            with _writing(path):
+            with _write_errors(path):
                 staged.replace(path)
                 sync_directory(path.parent)
 
     def _path(self, docker: WeavesDocker, default: Path) -> Path | None:
-        """Choose the file's path; None for the volume of the script ``weave``."""
+        """Choose the file's path. None means the Docker volume that the script ``weave`` uses."""
         origin = self.origin if self.origin and self.origin.parent.is_dir() else None
         if docker.containers is None:
             return origin or default
         if origin is not None and is_in_volume(origin):
-            origin = None  # if its container is gone, nothing mounts that volume
+            origin = None  # Nothing mounts that volume any more if the container weavedb is gone.
         return None if docker.has_weavedb or (self.unseen and not origin) else origin or default
 
 
 @contextmanager
-def _writing(path: Path) -> Iterator[None]:
+def _write_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as err:

@@ -1,27 +1,27 @@
 """The take-over of the state of the Weave Net router that ran on this host.
 
-The router's file is searched for where Weave Net's script and DaemonSet put it, and at
-``--db-prefix``: with an unchanged command line it is in the place of our file. The router's ring,
-the addresses that it allocated, its name and its peers become this node's. A node that has an
-allocation of its own does not even search for the file. Afterwards the file is renamed: a Weave Net
-router started with it later would claim addresses that have been reallocated since.
+The router's ring, its allocated addresses, its name and its peers become this node's. A node that
+already has IPAM state of its own does not search for the router's file. Kubernetes is an exception:
+if the file is there at a later start, Weave Net has served the node in the meantime, so its state
+is newer than ours and is taken over again.
 
-On a node of Kubernetes the first start takes over any file that there is. If a file is there at a
-later start, Weave Net has served the node in between, and its state is newer than our own.
+The file is searched for where Weave Net's script and DaemonSet put it, and at ``--db-prefix``. If
+the user kept Weave Net's command line, the file has the very path of our own state file. After the
+take-over the file is renamed, because a Weave Net router that started from it later would claim
+addresses that have been reallocated. The order of the steps depends on where the file is:
 
-    elsewhere        one transaction: all of it, and the file's path ─▶ rename ─▶ forget the path
-    in our place     rename ─▶ our file is made ─▶ one transaction; undone if that fails
+    at another path  store its state and its path in one transaction ─▶ rename ─▶ forget the path
+    at our path      rename ─▶ create our file ─▶ one transaction; on failure, rename it back
 
-A take-over that is interrupted continues at the next start. The file is locked, as Weave Net locks
-it, from before it is read until it is renamed.
+An interrupted take-over continues at the next start. The file is locked in the same way as Weave
+Net locks it, from before it is read until it is renamed.
 
-Weave Net keeps the address of every pod whose DEL was lost, and of all pods of a host that was
-restarted: after some months these are a good part of its range. So each pod with an address from
-Weave Net is recorded as if this node had attached it. :mod:`weftnet.cni.orphans` then asks the
-container runtime which sandboxes exist, and releases the addresses of all other pods.
+Weave Net never frees the address of a pod whose CNI DEL was lost, or of the pods of a host that was
+restarted. After some months such addresses fill a good part of its range. So each pod with an
+address from Weave Net is recorded as if this node had attached it. :mod:`weftnet.cni.orphans` then
+asks the container runtime which sandboxes exist, and releases the addresses of all other pods.
 
-Source of truth: docs/protocol/addresses.md#state-file-of-weave-net; docs/reference/host.md#names
-(names of files).
+Ref: docs/protocol/addresses.md#state-file-of-weave-net; docs/reference/host.md#names (file names).
 """
 
 from __future__ import annotations
@@ -60,13 +60,15 @@ from weftnet.state.store import SET_SETTING, StateStore, put_name, put_peers, st
 log = logging.getLogger(__name__)
 
 _ADOPTED: Final = ".adopted"
-#: Settings with the path of the file that was taken over; the second until it is renamed.
+#: Keys of two settings that hold the path of the file that was taken over. ``_TAKEN`` is permanent.
+#: ``_TO_RENAME`` exists only until the file has been renamed.
 _TAKEN: Final = "adopted"
 _TO_RENAME: Final = "adopting"
 
 #: The id of a sandbox in containerd, CRI-O and Docker. Weave Net's own idents do not match.
 _SANDBOX: Final = re.compile("[0-9a-f]{64}")
-#: Weave Net's networks and ours have the same name; every runtime has the same interface.
+#: The CNI configuration and interface that are recorded for Weave Net's pods. Its CNI network has
+#: the same name as ours, and every runtime calls the pod's interface eth0.
 _CONFIG: Final = b'{"cniVersion":"0.3.1","name":"weave","type":"weave-net"}'
 _INTERFACE: Final = "eth0"
 
@@ -77,11 +79,13 @@ def adopted_path(path: Path) -> Path:
 
 
 class Adoption(msgspec.Struct, frozen=True):
-    """The user's options for the take-over, and what the state has to fit.
+    """The user's options for the take-over, and the name and range that the state must match.
 
-    ``given`` is the file from ``--adopt-db``, None to search for it, "" to take over nothing.
-    ``name_for`` returns this node's name if the given one is stored. ``universe`` is the range,
-    None if there is none. ``has_pods`` says that the containers are those of Kubernetes.
+    Attributes:
+        given: the file from ``--adopt-db``. None means search for it, and "" take over nothing.
+        name_for: returns the name that this node would have if its argument were the stored name.
+        universe: this node's allocation range, or None if it has none.
+        has_pods: whether the host's containers are Kubernetes pods.
     """
 
     files: HostFiles
@@ -91,7 +95,7 @@ class Adoption(msgspec.Struct, frozen=True):
     has_pods: bool = False
 
     def check(self, file: WeaveStateFile) -> None:
-        """Check that the state belongs to this node; otherwise nothing of it would be used.
+        """Check that the state has this node's name and range. Other state would be ignored.
 
         Raises:
             ConfigError: its name or its range is not this node's.
@@ -117,9 +121,9 @@ def open_state(prefix: str, adoption: Adoption | None) -> StateStore:
     """Open this node's state file, and take over what a router left if ``adoption`` asks for it.
 
     Raises:
-        ConfigError: as :meth:`StateStore.open`; or the router's file cannot be read, is in use, is
-            not of this node, or cannot be renamed. Then nothing is taken over, and the file stays
-            where it was.
+        ConfigError: for the reasons of :meth:`StateStore.open`, or because the router's file cannot
+            be read, is in use, belongs to another node, or cannot be renamed. Nothing is then taken
+            over, and the file stays where it was.
     """
     path = state_path(prefix)
     if adoption is not None and adoption.given is None and is_weave_state(path):
@@ -168,7 +172,7 @@ def taken_from(store: StateStore) -> Path | None:
 def _take_over(store: StateStore, adoption: Adoption) -> None:
     aside = adopted_path(store.path)
     if adoption.given is None and is_weave_state(aside):
-        # an earlier take-over ended after the renaming
+        # An earlier take-over was interrupted after it had renamed the file.
         with WeaveStateFile.open(aside) as file:
             adoption.check(file)
             _import(store, file, adoption, renamed=aside)
@@ -190,7 +194,7 @@ def _open_in_place(prefix: str, adoption: Adoption) -> StateStore:
     with WeaveStateFile.open(path) as file, ExitStack() as undo:
         adoption.check(file)
         rename(path, aside)
-        undo.callback(rename, aside, path)  # replaces our file, which is closed by then
+        undo.callback(rename, aside, path)  # Overwrites our file, which ExitStack closes first.
         store = undo.enter_context(StateStore.open(prefix))
         _import(store, file, adoption, renamed=aside)
         undo.pop_all()
@@ -202,8 +206,8 @@ def _import(
 ) -> None:
     """Store the router's state as this node's, all or nothing.
 
-    ``renamed`` is the new path of the router's file. With None the file is still to be renamed, and
-    the state gets a note of that.
+    ``renamed`` is the new path of the router's file. If it is None, the file has not been renamed
+    yet, and the pending rename is recorded in the same transaction.
     """
     state = file.state
 
@@ -226,7 +230,8 @@ def _import(
             allocations=state.allocations,
         )
         if adoption.has_pods:
-            # before the transaction: after a crash here, the next start does this again
+            # Record the pods before the transaction, so that the next start repeats this step if
+            # the process crashes here.
             record_pods(store.path.parent, state.allocations)
     IpamStore(store).commit(change, also_write)
     log.warning(
@@ -241,7 +246,7 @@ def _import(
 
 
 def _finish_rename(store: StateStore) -> None:
-    """Rename the file of a take-over that is noted as unfinished."""
+    """Rename Weave Net's file if the state records a pending rename."""
     if (noted := store.setting(_TO_RENAME)) is None:
         return
     path = Path(noted)
@@ -256,7 +261,7 @@ def _check_renaming(path: Path) -> None:
 
 
 def rename(path: Path, to: Path) -> None:
-    """Rename a file durably; a file that had the new name is lost, since its state was older.
+    """Rename a file durably. An existing file at ``to`` has older state and is overwritten.
 
     Raises:
         ConfigError: the file cannot be renamed.
@@ -283,7 +288,9 @@ def record_pods(state: Path, allocations: Iterable[Allocation]) -> None:
         ConfigError: the records cannot be written.
     """
     pods = {
-        one.ident for one in allocations if _SANDBOX.fullmatch(one.ident) and not one.is_container
+        each.ident
+        for each in allocations
+        if _SANDBOX.fullmatch(each.ident) and not each.is_container
     }
     try:
         for ident in sorted(pods):

@@ -1,4 +1,6 @@
-"""The state file of a Weave Net router on this host: its content and its location.
+"""Finds, decodes and encodes the state file of a Weave Net router.
+
+The file is a bbolt database with one bucket, which has these keys:
 
     version         two bytes, major and minor
     peername        gob uint
@@ -7,11 +9,10 @@
     ownedAddresses  gob map: ident to {IsContainer bool, Cidrs []{Addr uint, PrefixLen int}}
 
 Containers can write to some of the directories where the file may be. So only regular files are
-opened, and a link in the last part of a path is not followed. A file in one of Docker's volumes is
-used only if the user names it.
+opened, and a symbolic link as the last component of a path is not followed. A file in one of
+Docker's volumes is used only if the user names it.
 
-Source of truth: docs/protocol/addresses.md#state-file-of-weave-net; docs/reference/host.md#names
-(names of files).
+Ref: docs/protocol/addresses.md#state-file-of-weave-net; docs/reference/host.md#names (file names).
 """
 
 from __future__ import annotations
@@ -46,14 +47,16 @@ _IDENT_LEN_MAX: Final = 65_535
 _OWNED, _OWNER, _CIDRS, _CIDR, _PEERS = range(gob.FIRST_TYPE_ID, gob.FIRST_TYPE_ID + 5)
 
 OPTION: Final = "--adopt-db"
-#: After a start by hand; by the DaemonSet, seen from inside and outside of its container.
+#: Where Weave Net keeps the file, as seen from inside its container (/weavedb) and from the host.
+#: A router that was started by hand writes weavedata.db, and the DaemonSet weave-netdata.db.
 DEFAULT_PATHS: Final = (
     "/weavedb/weavedata.db",
     "/weavedb/weave-netdata.db",
     "/var/lib/weave/weavedata.db",
     "/var/lib/weave/weave-netdata.db",
 )
-#: The script ``weave`` keeps the file in a volume without a name. The second is the snap's.
+#: Docker's volume directories; the second belongs to Docker's snap package. The script ``weave``
+#: keeps the file in an anonymous volume.
 _VOLUMES: Final = ("/var/lib/docker/volumes", "/var/snap/docker/common/var-lib-docker/volumes")
 FILE_NAME: Final = "weavedata.db"
 _IN_VOLUME: Final = f"*/_data/{FILE_NAME}"
@@ -82,7 +85,7 @@ class WeaveState(msgspec.Struct, frozen=True):
             GobError: one of its values is damaged.
         """
         values = read_bucket(file, BUCKET, _KEYS)
-        if not values:  # the file was only just made
+        if not values:  # Weave Net created the file but stored nothing in it.
             return cls()
         version = values.get(b"version", b"")
         if version[:1] != bytes((_MAJOR,)):
@@ -93,11 +96,11 @@ class WeaveState(msgspec.Struct, frozen=True):
             PeerName.from_int(ring.peer) if name is None and ring is not None else name,
             _texts(values.get(b"directPeers")),
             ring,
-            () if ring is None else tuple(_holdings(values.get(b"ownedAddresses"))),
+            () if ring is None else tuple(_allocations(values.get(b"ownedAddresses"))),
         )
 
     def encode(self) -> bytes:
-        """Encode a whole file, which must have a name and a ring."""
+        """Encode the state as a whole file. The state must have a name and a ring."""
         assert self.name is not None
         assert self.ring is not None
         peers = gob.encode_uint(len(self.peers)) + b"".join(map(gob.encode_string, self.peers))
@@ -113,7 +116,10 @@ class WeaveState(msgspec.Struct, frozen=True):
 
 
 def encode_owned(allocations: Iterable[Allocation]) -> bytes:
-    """Encode the value of ``ownedAddresses``. An ident is a container if all its addresses are."""
+    """Encode the value of ``ownedAddresses``.
+
+    An ident gets the flag ``IsContainer`` only if all its allocations have that flag.
+    """
     by_ident: dict[str, list[Allocation]] = {}
     for each in allocations:
         by_ident.setdefault(each.ident, []).append(each)
@@ -160,7 +166,7 @@ def _texts(value: bytes | None) -> tuple[str, ...]:
     return tuple(found)
 
 
-def _holdings(value: bytes | None) -> Iterator[Allocation]:
+def _allocations(value: bytes | None) -> Iterator[Allocation]:
     found = {} if value is None else gob.Decoder(value).next()
     if not isinstance(found, dict):
         raise gob.GobError("gob: expected a map of addresses")
@@ -172,13 +178,15 @@ def _holdings(value: bytes | None) -> Iterator[Allocation]:
         if not isinstance(cidrs, list):
             raise gob.GobError("gob: expected a list of addresses")
         for cidr in cidrs:
-            holding = _holding(ident, cidr, is_container=bool(owned.get("IsContainer", False)))
-            if holding.addr not in seen:  # an address has one owner
-                seen.add(holding.addr)
-                yield holding
+            allocation = _allocation(
+                ident, cidr, is_container=bool(owned.get("IsContainer", False))
+            )
+            if allocation.addr not in seen:  # an address has one owner
+                seen.add(allocation.addr)
+                yield allocation
 
 
-def _holding(ident: str, cidr: Any, *, is_container: bool) -> Allocation:
+def _allocation(ident: str, cidr: Any, *, is_container: bool) -> Allocation:
     addr, prefix_len = (
         (cidr.get("Addr", 0), cidr.get("PrefixLen", 0)) if isinstance(cidr, dict) else (None, None)
     )
@@ -244,8 +252,9 @@ def find(files: HostFiles, given: str | None) -> Path | None:
     ``given`` is the user's ``--adopt-db``.
 
     Raises:
-        ConfigError: the named file is not such a file; there are several, or one in a volume that
-            may belong to something else.
+        ConfigError: ``given`` is not a state file of Weave Net. Or the search is
+        ambiguous: it found
+            several files, or a file in a Docker volume, which may belong to something else.
     """
     if given == "":
         return None
@@ -257,7 +266,8 @@ def find(files: HostFiles, given: str | None) -> Path | None:
             )
         return path
     found = at_default_paths(files)
-    # Weave Net may have run from a volume, and not from the file that a rollback has left
+    # A file in a volume matters only if it is newer than the files at the default paths. Weave Net
+    # may then have run from that volume, and not from the file that a rollback left.
     written = max((path.stat().st_mtime for path in found), default=-math.inf)
     unconfirmed = [path for path in _in_volumes(files) if path.stat().st_mtime > written]
     if len(found) > 1 or unconfirmed:
@@ -280,7 +290,7 @@ def at_default_paths(files: HostFiles) -> list[Path]:
 
 
 def is_weave_state(path: Path) -> bool:
-    """Return whether there is a file of this path in the format of Weave Net's state."""
+    """Return whether ``path`` is a bbolt file, which is the format of Weave Net's state."""
     try:
         with _open(path) as file:
             return is_bolt(file.read(BOLT_START_LEN))
@@ -289,12 +299,14 @@ def is_weave_state(path: Path) -> bool:
 
 
 def is_in_volume(path: Path) -> bool:
-    """Return whether a path has the form of the file in a volume of the script ``weave``."""
+    """Return whether ``path`` looks like a state file in an anonymous Docker volume."""
     return path.match(_IN_VOLUME) and bool(_ANONYMOUS.fullmatch(path.parts[-3]))
 
 
 def _in_volumes(files: HostFiles) -> list[Path]:
-    paths = sorted(one for each in _VOLUMES for one in Path(files.path(each)).glob(_IN_VOLUME))
+    paths = sorted(
+        path for volumes in _VOLUMES for path in Path(files.path(volumes)).glob(_IN_VOLUME)
+    )
     return [path for path in paths if is_in_volume(path) and is_weave_state(path)]
 
 

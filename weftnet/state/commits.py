@@ -1,12 +1,13 @@
-"""Group commit: all changes that wait for the state file share its next transaction, and its flush.
+"""Group commit for the state file: all queued changes share one transaction and one disk flush.
 
-The queue has no thread of its own. A caller that finds no transaction in progress commits every
-change that waits, and the other callers wait for the outcome; tasks do so without a thread.
+The queue has no thread of its own. A caller that finds no transaction in progress commits all
+queued changes, and the other callers wait for the outcome. Of the async tasks that wait, only one
+occupies a thread.
 
 - Changes are stored in the order of their arrival.
-- A transaction that fails is repeated in halves, so each change gets its own outcome.
-- A change can be withdrawn until a transaction takes it. After that, its caller learns the outcome
-  even if it is cancelled, so what it keeps in memory always matches the file.
+- A batch that fails is split in half and retried, until each change has its own outcome.
+- A change can be withdrawn until a transaction takes it. After that, the caller learns the outcome
+  even if the caller is cancelled, so its state in memory always matches the file.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ Write = Callable[[sqlite3.Connection], object]
 
 
 class Change:
-    """One change on its way to the disk; once it ``is_done``, it is stored or has an ``error``."""
+    """One queued change. Once ``is_done`` is true, it has been stored or has an ``error``."""
 
     __slots__ = ("error", "is_done", "is_prerequisite", "write")
 
@@ -44,10 +45,11 @@ class Change:
 
 
 class CommitQueue:
-    """The changes that wait for one file. Any thread may call, and the tasks of one event loop.
+    """The queue of changes for one file, usable from any thread and from one event loop's tasks.
 
-    ``transact`` makes some writes durable, or raises and changes nothing. ``stall_error`` returns
-    an error while the disk does not respond, which ends the changes that no transaction has taken.
+    ``transact`` makes a list of writes durable, or raises and changes nothing. ``stall_error``
+    returns an error while the disk does not respond. Changes that are still queued then fail with
+    that error.
     """
 
     def __init__(
@@ -57,11 +59,12 @@ class CommitQueue:
     ) -> None:
         self._transact = transact
         self._stall_error = stall_error
-        #: Guards the next two, and is notified at the end of a commit.
-        self._turn = threading.Condition()
+        #: Guards ``_waiting`` and ``_is_committing``, and is notified at the end of a commit.
+        self._condition = threading.Condition()
         self._waiting: dict[Change, None] = {}
         self._is_committing = False
-        #: Exists while a task has a thread in :meth:`_await_outcome`, and is set when that returns.
+        #: Not None while a task runs :meth:`_await_outcome` in a thread. The event is set when that
+        #: call returns.
         self._task_returned: anyio.Event | None = None
 
     def write(self, write: Write) -> None:
@@ -77,15 +80,16 @@ class CommitQueue:
         await self.finish(self._add(write, is_prerequisite=False))
 
     def prepare(self, write: Write) -> Change:
-        """Queue a change for the next transaction, but begin none.
+        """Queue a change for the next transaction, without starting a transaction.
 
-        Until :meth:`finish` or :meth:`withdraw` it is a prerequisite: while the disk refuses it, no
-        later change is stored. So two changes can be stored in order, with a single flush.
+        Until :meth:`finish` or :meth:`withdraw` is called, the change is a prerequisite: while the
+        disk refuses it, no later change is stored. A caller can thus store two changes in order
+        with a single flush.
         """
         return self._add(write, is_prerequisite=True)
 
     async def finish(self, change: Change) -> None:
-        """Wait until a prepared change is durable; otherwise as :meth:`commit`."""
+        """Wait until a prepared change is durable. Errors and cancellation are as in commit()."""
         change.is_prerequisite = False
         try:
             while not change.is_done:
@@ -93,12 +97,15 @@ class CommitQueue:
         except anyio.get_cancelled_exc_class():
             if await self.withdraw(change):
                 raise
-            # the change is stored; the cancellation comes again at the caller's next wait
+            # The change is stored, so return normally. The caller's next await is cancelled again.
         if change.error is not None:
             raise change.error
 
     async def withdraw(self, change: Change) -> bool:
-        """Take a change back; return False if it is stored. Waits for a transaction that has it."""
+        """Withdraw a change. Return False if it has already been stored.
+
+        If a running transaction contains the change, wait for that transaction to end.
+        """
         change.is_prerequisite = False
         self._end_if_waiting(change, WriteError("the change was withdrawn"))
         with anyio.CancelScope(shield=True):
@@ -108,19 +115,23 @@ class CommitQueue:
 
     def _add(self, write: Write, *, is_prerequisite: bool) -> Change:
         change = Change(write, is_prerequisite=is_prerequisite)
-        with self._turn:
+        with self._condition:
             self._waiting[change] = None
         return change
 
     def _end_if_waiting(self, change: Change, error: Exception | None) -> None:
-        """Fail a change if there is an error, unless a transaction has taken the change."""
-        with self._turn:
+        """Fail a change with ``error`` if it is still queued. Do nothing if ``error`` is None."""
+        with self._condition:
             if error is not None and change in self._waiting:
                 del self._waiting[change]
                 change.end(error)
 
     async def _advance(self, change: Change) -> None:
-        """Wait for a change in a thread, or for a while for the task that has such a thread."""
+        """Wait in a thread for the outcome of ``change``.
+
+        If another task already has such a thread, wait for that task instead, for at most
+        ``POLL_S``. The caller repeats the call until the change is done.
+        """
         if self._task_returned is not None:
             with anyio.move_on_after(POLL_S):
                 await self._task_returned.wait()
@@ -128,18 +139,18 @@ class CommitQueue:
             return
         returned = self._task_returned = anyio.Event()
         try:
-            # the default threads may all be busy, for example with name lookups
+            # Use a separate limiter, because the default pool may be full, as with name lookups.
             await run_in_thread(self._await_outcome, change, limiter=anyio.CapacityLimiter(1))
         finally:
             self._task_returned = None
             returned.set()
 
     def _await_outcome(self, change: Change) -> None:
-        """Block until a change is done; commit all that wait unless another thread does."""
+        """Block until ``change`` is done. Commit the queue unless another thread is committing."""
         while True:
-            with self._turn:
+            with self._condition:
                 while self._is_committing and not change.is_done:
-                    self._turn.wait(POLL_S)
+                    self._condition.wait(POLL_S)
                     self._end_if_waiting(change, self._stall_error())
                 if change.is_done:
                     return
@@ -147,21 +158,25 @@ class CommitQueue:
             try:
                 self._store(batch)
             finally:
-                with self._turn:
+                with self._condition:
                     left = (each for each in batch if not each.is_done)
                     self._waiting = dict.fromkeys(left) | self._waiting
                     self._is_committing = False
-                    self._turn.notify_all()
+                    self._condition.notify_all()
 
     def _store(self, batch: list[Change]) -> None:
-        """End all changes of a batch, except for prerequisites that the disk refuses."""
+        """Store a batch, and set the outcome of each change.
+
+        A prerequisite that the disk refuses gets no outcome, so it stays queued. The ordinary
+        changes after it fail with the same error.
+        """
         parts = [batch]
         while parts:
             part = parts.pop()
             error = self._attempt(part)
             if error is not None and len(part) > 1:
                 parts += part[len(part) // 2 :], part[: len(part) // 2]
-            elif part[0].is_prerequisite and _is_of_disk(error):
+            elif part[0].is_prerequisite and _is_disk_error(error):
                 for change in batch:
                     if not (change.is_done or change.is_prerequisite):
                         change.end(error)
@@ -178,9 +193,9 @@ class CommitQueue:
         return None
 
 
-def _is_of_disk(error: Exception | None) -> bool:
-    """Return whether a change has failed by the state of the disk, and not by its own content."""
-    is_of_content = isinstance(
+def _is_disk_error(error: Exception | None) -> bool:
+    """Return whether a change failed because of the disk, and not because of its own content."""
+    is_content_error = isinstance(
         error and error.__cause__, sqlite3.IntegrityError | sqlite3.DataError
     )
-    return isinstance(error, WriteError) and not is_of_content
+    return isinstance(error, WriteError) and not is_content_error

@@ -1,10 +1,10 @@
-"""The format of the state file, and the opening of it: for writing, or as a copy in memory.
+"""Defines the state file's SQLite tables, and opens the file for writing or as a copy in memory.
 
-    setting     key TEXT, value TEXT      "name", "running", "neighbours" (name and IP:port of each,
-                                          a line each), "installation";
-                                          of IPAM: "ipam_name", "ipam_range";
-                                          of Weave Net's state: "adopted", "adopting"
-    peer        position, text            the user's peers, in the order given
+    setting     key TEXT, value TEXT      keys such as "name", "running" and "installation";
+                                          "neighbours" (one line of name and IP:port for each);
+                                          for IPAM: "ipam_name", "ipam_range";
+                                          for the take-over from Weave Net: "adopted", "adopting"
+    peer        position, text            the configured peers, in the order given
     ipam_ring   token, peer, version, free    the ring as this node knows it
     ipam_seed   position, peer            the peers that seeded the ring
     ipam_owned  address, prefix_len, ident, is_container, position    addresses in use, in order
@@ -71,7 +71,7 @@ _STEPS: Final = (
     ),
 )
 SCHEMA_VERSION: Final = len(_STEPS)
-#: The texts to replace at the end of a definition, and their replacements.
+#: Text replacements that remove STRICT from the end of a CREATE TABLE statement.
 _REPLACED: Final = ((") STRICT, WITHOUT", ") WITHOUT"), (") STRICT", ")"))
 
 
@@ -93,17 +93,17 @@ def create(path: Path) -> bool:
     Raises:
         ConfigError: the file cannot be created, or is empty.
     """
-    with _explaining(path):
+    with _translate_errors(path):
         if not path.exists():
             make_directory(path.parent)
             with new_file(path) as made, closing(_connect(made)) as connection:
                 _migrate(connection, 0)
             return True
         if path.stat().st_size == 0:
-            rest = f" and {wal_path(path).name}" if wal_path(path).exists() else ""
+            and_wal = f" and {wal_path(path).name}" if wal_path(path).exists() else ""
             raise ConfigError(
                 f"--db-prefix: {path} is empty: this node's state is lost; "
-                f"move it{rest} away to start afresh"
+                f"move it{and_wal} away to start afresh"
             )
     return False
 
@@ -112,13 +112,14 @@ def open_writable(path: Path, held: ExitStack) -> sqlite3.Connection:
     """Open, lock and migrate the file; closing ``held`` closes and unlocks it.
 
     Raises:
-        StateAccessError: the disk refuses that; the file may still be readable.
+        StateAccessError: the file cannot be opened for writing. It may still be readable.
         ConfigError: the file is in use, damaged, of a newer release or of another program.
     """
-    with _explaining(path), ExitStack() as undo:
+    with _translate_errors(path), ExitStack() as undo:
         make_private(path)
         connection = undo.enter_context(closing(_connect(path)))
-        # exclusive first: then SQLite needs no shared-memory file, and a second process is kept out
+        # Set the exclusive mode first. SQLite then needs no shared-memory file, and keeps other
+        # processes out.
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")
         version = _check(connection, path)
         connection.execute("PRAGMA synchronous = FULL")
@@ -138,11 +139,12 @@ def open_copy(path: Path, held: ExitStack) -> sqlite3.Connection:
     Raises:
         ConfigError: the file cannot be read, or is refused as by :func:`open_writable`.
     """
-    # SQLite reads a write-ahead log without a shared-memory file only in the exclusive mode, whose
-    # lock needs write access; "unix-none" takes no locks. Without a log, it would create one.
+    # SQLite can read a write-ahead log without a shared-memory file only in exclusive mode. That
+    # mode's lock needs write access, so use the VFS "unix-none", which takes no locks. If there is
+    # no log, open the file as immutable, because SQLite would otherwise create a log.
     # Ref: sqlite.org, "Write-Ahead Logging", sections 5 and 8.
     access = "mode=ro&vfs=unix-none" if wal_path(path).exists() else "immutable=1"
-    with _explaining(path), ExitStack() as undo:
+    with _translate_errors(path), ExitStack() as undo:
         lock = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         undo.callback(os.close, lock)
         copy = undo.enter_context(closing(_connect(":memory:")))
@@ -150,7 +152,8 @@ def open_copy(path: Path, held: ExitStack) -> sqlite3.Connection:
         with closing(_connect(f"{path.as_uri()}?{access}", uri=True)) as original:
             original.execute("PRAGMA locking_mode = EXCLUSIVE")
             original.backup(copy)
-        # closing any descriptor of a file releases the process's locks on it
+        # Lock again: closing any descriptor of a file releases all the process's locks
+        # on that file.
         fcntl.lockf(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
         _migrate(copy, _check(copy, path))
         held.push(undo.pop_all())
@@ -162,8 +165,8 @@ def _connect(name: Path | str, *, uri: bool = False) -> sqlite3.Connection:
 
 
 @contextmanager
-def _explaining(path: Path) -> Iterator[None]:
-    """Translate the errors of opening a file."""
+def _translate_errors(path: Path) -> Iterator[None]:
+    """Translate the OS and SQLite errors from opening the state file into ConfigError."""
     try:
         yield
     except BlockingIOError as err:
@@ -174,10 +177,11 @@ def _explaining(path: Path) -> Iterator[None]:
         if err.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
             raise StateInUseError(f"--db-prefix: {in_use_message(path)}") from err
         raise StateAccessError(path, str(err)) from err
-    except (sqlite3.DatabaseError, UnicodeDecodeError) as err:  # the latter: in SQLite's text
+    # UnicodeDecodeError arises if SQLite's error message quotes bytes of a damaged file.
+    except (sqlite3.DatabaseError, UnicodeDecodeError) as err:
         with path.open("rb") as file:
-            weaves = is_bolt(file.read(BOLT_START_LEN))
-        if weaves:
+            is_weave_file = is_bolt(file.read(BOLT_START_LEN))
+        if is_weave_file:
             raise ConfigError(
                 f"--db-prefix: {path} belongs to Weave Net; launch with --adopt to take "
                 "over its content, or choose another prefix"
@@ -189,8 +193,8 @@ def _explaining(path: Path) -> Iterator[None]:
 
 
 def _check(connection: sqlite3.Connection, path: Path) -> int:
-    """Check the file and return its format, 0 if it is empty."""
-    # these three are in the file's header, so SQLite reads no table's definition for them
+    """Check the file and return its format version, or 0 if the file is empty."""
+    # These three values are in the file's header, so SQLite parses no table definition for them.
     application, version, tables = (
         connection.execute(f"PRAGMA {name}").fetchone()[0]
         for name in ("application_id", "user_version", "schema_version")
@@ -206,10 +210,10 @@ def _check(connection: sqlite3.Connection, path: Path) -> int:
         )
     if not supports_strict():
         drop_strict(connection)
-    (verdict,) = connection.execute("PRAGMA quick_check(1)").fetchone()
-    if verdict != "ok":
+    (result,) = connection.execute("PRAGMA quick_check(1)").fetchone()
+    if result != "ok":
         raise ConfigError(
-            f"--db-prefix: {path} is damaged ({verdict}); move it away to start afresh"
+            f"--db-prefix: {path} is damaged ({result}); move it away to start afresh"
         )
     return int(version)
 
@@ -230,11 +234,12 @@ def _migrate(connection: sqlite3.Connection, version: int) -> None:
 def supports_strict() -> bool:
     """Return whether this SQLite supports STRICT tables.
 
-    Tables are STRICT where SQLite supports it: its check of a file then also finds values of a
-    wrong type. A file may move between machines, so an older SQLite first rewrites the definitions
-    of tables that a newer one has made. Both kinds of table store rows alike.
+    Tables are STRICT where SQLite supports that, because the integrity check then also finds values
+    of the wrong type. A file may move to a machine with an older SQLite, which cannot parse STRICT.
+    There, :func:`drop_strict` first rewrites the table definitions. This is safe because both kinds
+    of table store their rows in the same way.
 
-    Source of truth: sqlite.org, "STRICT Tables", section 4, and "ALTER TABLE", section 7.
+    Ref: sqlite.org, "STRICT Tables", section 4, and "ALTER TABLE", section 7.
     """
     return sqlite3.sqlite_version_info >= (3, 37)
 

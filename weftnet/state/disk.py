@@ -1,4 +1,4 @@
-"""The time that the state file's disk takes, so that a slow or hanging one can be named."""
+"""Measures how long access to the state file takes, so that a slow or hung disk is reported."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ log = logging.getLogger(__name__)
 
 #: The time after which a disk counts as stalled; a disk that is only busy responds sooner.
 STALL_S: Final = 5.0
-#: The interval at which a caller that waits for the file checks for that.
+#: The interval at which a caller that waits for the file checks whether the disk has stalled.
 POLL_S: Final = 0.5
 
 
@@ -25,11 +25,11 @@ class DiskStalledError(Exception):
 
 
 class DiskWatch:
-    """The lock of a file, with a timer for its disk. Methods may be called from any thread.
+    """A lock for one file that also times each holder. Methods may be called from any thread.
 
-    A broken disk or an unreachable storage network often reports no error: the system call never
-    returns, cannot be interrupted, and its caller keeps the file's lock. That caller waits until
-    the disk responds again. All others get an error after a few seconds, which names the cause.
+    A broken disk or an unreachable storage network often reports no error. The system call never
+    returns and cannot be interrupted, so its caller keeps the lock until the disk responds again.
+    After ``STALL_S``, all other callers get an error that names the cause.
     """
 
     def __init__(self, path: Path) -> None:
@@ -64,11 +64,14 @@ class DiskWatch:
             self._lock.release()
 
     def note_progress(self) -> None:
-        """Restart the timer, with the lock held: many statements on a busy CPU are no stall."""
+        """Restart the stall timer. The caller must hold the lock.
+
+        This keeps a long series of statements on a busy CPU from counting as a stalled disk.
+        """
         self._since_s = time.monotonic()
 
     def waited_s(self) -> float:
-        """Return the total time for which the file has waited for the disk."""
+        """Return the total time that callers have spent holding the lock, mostly on disk I/O."""
         return self._waited_s + self._pending_s()
 
     def _pending_s(self) -> float:
@@ -76,7 +79,7 @@ class DiskWatch:
         return 0.0 if since_s is None else time.monotonic() - since_s
 
     def stall_reason(self) -> str | None:
-        """Return why callers have to wait for the file; None if the disk responds."""
+        """Return a text that says how long the disk has been stalled, or None if it responds."""
         if (waited_s := self._pending_s()) < STALL_S:
             return None
         if not self._logged:

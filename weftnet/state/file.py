@@ -1,6 +1,7 @@
-"""File operations for the state file: its directory, its creation, its mode and its identity.
+"""File system operations for the state file.
 
-Source of truth: :mod:`weftnet.state.store`.
+They create the file and its directory, restrict its mode, test for free space, and identify the
+file by its inode. :mod:`weftnet.state.store` describes the state file.
 """
 
 from __future__ import annotations
@@ -47,10 +48,10 @@ def wal_path(path: Path) -> Path:
 
 
 def check_room(log: Path, room_bytes: int) -> None:
-    """Append zeros to a write-ahead log that nobody writes meanwhile, and remove them again.
+    """Test for free space by appending zeros to a write-ahead log and removing them again.
 
-    Unlike the free space that ``statvfs`` reports, this respects quotas and reserved blocks. If the
-    process dies in between, SQLite ignores the zeros: they are no valid frame.
+    Nobody may write to the log during the call. Unlike ``statvfs``, this test respects quotas and
+    reserved blocks. If the process dies halfway, SQLite ignores the zeros as an invalid frame.
 
     Raises:
         OSError: the file cannot grow by ``room_bytes``.
@@ -83,8 +84,8 @@ def make_directory(directory: Path) -> None:
 def new_file(path: Path) -> Iterator[Path]:
     """Yield a temporary file to be written, which gets the name ``path`` once it is complete.
 
-    An empty file at ``path`` has therefore lost its content. If another process creates ``path``
-    first, that file stays.
+    ``path`` therefore never names an unfinished file, and an empty file there means that content
+    was lost. If another process creates ``path`` first, its file is kept.
 
     Raises:
         OSError: the file cannot be created.

@@ -1,4 +1,8 @@
-"""The installation that ran the node last, stored so that removing another one spares the node."""
+"""Records which installation of Weftnet ran the node last.
+
+A host can have several installations. When one is uninstalled, this record shows whether the node
+belongs to another one and must be left alone.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +23,13 @@ def own_installation() -> str:
 
 
 def save_installation(state: StateStore, *, in_container: bool) -> None:
-    """Store the installation of this run, as a hint."""
+    """Record the installation of this run. If the disk refuses, the write is deferred."""
     state.set_or_defer(_SETTING, CONTAINER if in_container else own_installation())
 
 
 def stored_installation(state: StateStore) -> str | None:
-    """Return the installation of the last run; None up to release 0.5. Raises ConfigError."""
+    """Return the installation of the last run, or None if that was release 0.5 or earlier.
+
+    Raises ConfigError if the state cannot be read.
+    """
     return state.setting(_SETTING)

@@ -1,13 +1,14 @@
-"""The files of a host with a key, next to the state file. Only root can read them.
+"""The files that hold a host's key and its member list, next to the state file.
 
     <db-prefix>host.key        this host's private key
-    <db-prefix>members         the signed member list, and this host's tokens by their hashes
-    <db-prefix>root-ID.key     a network's root key, on the host that made it, until it is moved
+    <db-prefix>members         the signed member list, and the hashes of this host's invite tokens
+    <db-prefix>root-ID.key     a network's root key, until the user moves it off this host
     <db-prefix>next.key        the key that replaces a revoked one, while this host joins again
     <db-prefix>shared          the network's shared options, as this host last ran with them
 
-They are not part of the state file, so that a node on standby can read them, and an earlier release
-opens the state after a rollback.
+Only root can read the files. They are kept outside the state file for two reasons. A standby node
+must read them while the running node has the state file locked. And an earlier release must still
+be able to open the state file after a rollback.
 
 Source of truth: docs/reference/host.md#host-keys.
 """
@@ -48,8 +49,11 @@ class KeyFiles:
         return os.path.lexists(self.members)
 
     def remove(self) -> None:
-        """Remove list and host key; other hosts may need the root keys. Raises ConfigError."""
-        # release 0.4 may have left a token
+        """Remove the member list and the host key. Raises ConfigError.
+
+        Root keys are kept, because the network's other hosts may still need them.
+        """
+        # Release 0.4 may have left an invite token in the file "join".
         for path in (Path(f"{self.db_prefix}join"), self.next_key, self.members, self.key):
             remove(path)
 

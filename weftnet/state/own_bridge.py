@@ -11,7 +11,7 @@ _SETTING: Final = "bridge"
 
 
 def save_bridge(state: StateStore, bridge: str) -> None:
-    """Store the name of the bridge of this run, as a hint."""
+    """Record the name of this run's bridge. If the disk refuses, the write is deferred."""
     state.set_or_defer(_SETTING, bridge)
 
 
@@ -28,4 +28,6 @@ def last_bridge(db_prefix: str) -> str | None:
         with StateStore.open(db_prefix) as state:
             return stored_bridge(state)
     except ConfigError:
-        return None  # in use, or of another program: the next command that opens the file says so
+        # The file is in use or belongs to another program. The next step that opens
+        # it reports that.
+        return None

@@ -1,7 +1,8 @@
-"""The record that a node has had a password or host keys: the empty file ``<db-prefix>encrypted``.
+"""Records that a node last ran with a password or host keys, in the file ``<db-prefix>encrypted``.
 
-It is not part of the state file, which a node on standby cannot open, and which an operator moves
-away when it is damaged. Earlier releases ignore the record.
+The file is empty, and only its existence matters. The record is kept outside the state file because
+a standby node cannot open that file, and because an operator moves it away when it is damaged.
+Earlier releases ignore the record.
 """
 
 from __future__ import annotations

@@ -1,19 +1,23 @@
 """The node's persistent state, in one SQLite file.
 
-The file is ``<db-prefix>data.db``, accessible to root only; :mod:`weftnet.state.database` has its
-format. It is locked for as long as it is open: two control processes never share one. A change is
-durable (write-ahead log, full sync) before the method that makes it returns, so callers may
-acknowledge it. The exception are hints, such as the crash mark, which the store defers while the
-disk refuses them. Changes that wait at the same time share a flush (:mod:`weftnet.state.commits`).
+The file is ``<db-prefix>data.db``, and only root can access it. :mod:`weftnet.state.database`
+defines its format. The file is locked while it is open, so two control processes never share one.
 
-A file that can only be read opens too, so that a node starts on a full or read-only disk. Each
-change then tries to open the file for writing.
+A change is durable (write-ahead log, full sync) before the method that makes it returns, so callers
+may then acknowledge it. Changes that are queued at the same time share one disk flush
+(:mod:`weftnet.state.commits`).
 
-IPAM's tables are read and written by :mod:`weftnet.ipam.database`, the attachments by
-:mod:`weftnet.containers.records`. Settings with a common prefix are a
-:class:`weftnet.state.table.Table`.
+*Hints* are the exception. A hint is a value that the node can run without, such as the marker that
+a run is in progress. If the disk refuses a hint, the store keeps it in memory and writes it with
+the next change that succeeds.
 
-Source of truth: docs/operate/service.md#start-and-stop (stored peers, restart marker),
+If the file can only be read, the store opens a copy in memory, so that a node starts even on a full
+or read-only disk. Each change then tries again to open the file for writing.
+
+:mod:`weftnet.ipam.database` reads and writes IPAM's tables, and :mod:`weftnet.containers.records`
+the attachments. :class:`weftnet.state.table.Table` gives access to settings with a common prefix.
+
+Ref: docs/operate/service.md#start-and-stop (stored peers, restart marker),
 docs/protocol/addresses.md#stored-state.
 """
 
@@ -48,13 +52,14 @@ SET_SETTING: Final = (
     "ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 )
 
-#: A write that changes nothing. SQLite skips an UPDATE of that kind, but not this statement.
+#: Writes to the disk without changing anything. SQLite would skip an UPDATE that changes nothing,
+#: but it does not skip this statement.
 _REWRITE_HEADER: Final = f"PRAGMA user_version = {SCHEMA_VERSION}"
 
-#: The setting of a file that a command has made for a node that has not run yet.
+#: This setting marks a file that a command has created, and on which no node has run yet.
 _NEW: Final = "new"
 _RETRY_S: Final = 2.0
-#: The space that a disk must have left to count as writable; an attach writes about a quarter.
+#: Free space that a disk needs to count as writable. An attach writes about a quarter of this.
 _ROOM_BYTES: Final = 256 * 1024
 
 
@@ -73,18 +78,19 @@ class StateStore:
     """An open state file. Methods may be called from any thread; concurrent calls wait."""
 
     def __init__(self, path: Path) -> None:
-        """Open the file at ``path``. Raises as :meth:`open`."""
+        """Open the file at ``path``. Raises the same errors as :meth:`open`."""
         self.path = path
         self.disk = DiskWatch(path)
-        #: The way of every change into the file. Its methods raise as :meth:`change`.
+        #: The queue through which changes are stored. It raises the errors of :meth:`change`.
         self.commits = CommitQueue(self._transact, self._stall_error)
         self._held = ExitStack()
         #: Why the last write has failed; "" if it has succeeded.
         self.write_error = ""
-        #: The settings (None removes one) and the peers that wait for the disk.
+        #: Hints that are not written yet: settings (None removes one), and the configured peers.
         self._deferred: dict[str, str | None] = {}
         self._deferred_peers: list[str] | None = None
-        #: Guards these two. The file's own lock may be held by a caller that waits for the disk.
+        #: Guards the deferred hints. The file's own lock cannot do that, because its holder may be
+        #: blocked on the disk.
         self._deferring = threading.Lock()
         is_created = database.create(path)
         self._file = file_at(path)
@@ -107,7 +113,7 @@ class StateStore:
 
     def close(self) -> None:
         """Close and unlock the file."""
-        self._is_copy = False  # or a late change would open the file again
+        self._is_copy = False  # Otherwise a change after close() would open the file again.
         self._held.close()
 
     def __enter__(self) -> Self:
@@ -117,14 +123,17 @@ class StateStore:
         self.close()
 
     def set_new(self, *, is_new: bool) -> None:
-        """Set whether a new file is still new at the next :meth:`open`. Raises ConfigError."""
+        """Set whether the next :meth:`open` still reports ``is_new``. Raises ConfigError.
+
+        The call does nothing if the file is no longer new.
+        """
         if self.is_new and is_new:
             self.set_setting(_NEW, "")
         elif self.is_new:
             self.forget_setting(_NEW)
 
     def has_served(self) -> bool:
-        """Return whether the node has a ring or a container, so that others may depend on it."""
+        """Return whether the node has a ring or a container, on which peers or users may rely."""
         return bool(self.rows("SELECT 1 FROM ipam_ring UNION ALL SELECT 1 FROM attachment LIMIT 1"))
 
     # --- identity --------------------------------------------------------------------------------
@@ -142,18 +151,21 @@ class StateStore:
             raise ConfigError(f"--db-prefix: {self.path} is damaged: {err}") from err
 
     def set_name(self, name: PeerName) -> None:
-        """Store the peer name. Raises ConfigError if it is the first one, and the disk refuses."""
+        """Store the peer name.
+
+        If the disk refuses the node's first name, raise ConfigError. A later name is a hint.
+        """
         store = self.set_setting if self.setting("name") is None else self.set_or_defer
         store("name", str(name))
 
-    # --- the user's peers ------------------------------------------------------------------------
+    # --- configured peers ------------------------------------------------------------------------
 
     def peers(self) -> list[str]:
-        """List the user's peers as given, in order."""
+        """List the configured peers as the user gave them, in order."""
         return [str(text) for (text,) in self.rows("SELECT text FROM peer ORDER BY position")]
 
     def set_peers(self, texts: Iterable[str]) -> None:
-        """Replace the user's peers.
+        """Replace the configured peers.
 
         Raises:
             ConfigError: the disk refuses the write; nothing was changed.
@@ -170,11 +182,11 @@ class StateStore:
         self.set_or_defer("neighbours", "\n".join(f"{name} {addr}" for name, addr in addrs.items()))
 
     def peer_addresses(self, key: str) -> dict[str, PeerName]:
-        """Return a setting that has the peer at each of some ``IP:port``."""
+        """Read the setting ``key`` as a map from ``IP:port`` to the peer at that address."""
         return {addr: name for name, addr in self._named_addresses(key)}
 
     def set_peer_addresses(self, key: str, peers: Mapping[str, PeerName]) -> None:
-        """Store the peer at each of some ``IP:port``, as a hint."""
+        """Store a map from ``IP:port`` to the peer at that address under ``key``, as a hint."""
         self.set_or_defer(key, "\n".join(f"{name} {addr}" for addr, name in peers.items()))
 
     def _named_addresses(self, key: str) -> Iterator[tuple[PeerName, str]]:
@@ -190,16 +202,17 @@ class StateStore:
         return self.setting("running") is not None
 
     def begin_run(self, given: Iterable[str], peers: Iterable[str]) -> None:
-        """Mark a run as begun, with the peers ``given`` on its command line and all its ``peers``.
+        """Record that a run has begun.
 
-        Both are hints for the next start.
+        ``given`` are the peers on the command line, and ``peers`` are all configured peers. Both
+        lists are stored as hints for the next start.
         """
         with self._deferring:
             self._deferred["running"] = json.dumps(list(given))
         self.set_or_defer_peers(peers)
 
     def set_or_defer_peers(self, peers: Iterable[str]) -> None:
-        """Replace the user's peers, as a hint. Never fails."""
+        """Replace the configured peers, as a hint. Never fails."""
         with self._deferring:
             self._deferred_peers = list(peers)
         with suppress(StateWriteError):
@@ -250,10 +263,10 @@ class StateStore:
         self.commits.write(lambda _: None)
 
     def probe(self) -> None:
-        """Prove that the file takes a write now, and set or clear :meth:`problem` accordingly.
+        """Test whether the file can be written now, and set or clear :meth:`problem` accordingly.
 
-        The file's header is committed unchanged. That one page can fit where the pages of an attach
-        do not, so the disk must also have room for those. Blocks as long as the disk does.
+        The test commits the file's header unchanged. That single page may fit on a disk that has no
+        room for an attach, so the free space is tested too. The call blocks while the disk stalls.
 
         Raises:
             StateWriteError: as for :meth:`change`, or the disk is full.
@@ -289,7 +302,8 @@ class StateStore:
     def change(self) -> Iterator[sqlite3.Connection]:
         """Run the caller's statements in one transaction: durable at its end, or rolled back.
 
-        The transaction has a flush of its own, so a running node uses :attr:`commits` instead.
+        The transaction flushes the disk by itself. A running node uses :attr:`commits` instead,
+        where concurrent changes share a flush.
 
         Raises:
             StateWriteError: the transaction could not be made durable; nothing was changed.
@@ -310,11 +324,11 @@ class StateStore:
         return None if reason is None else f"{self.path} cannot be written: {reason}"
 
     def problem(self) -> str | None:
-        """Return why no change can be stored; None if the last one was. Never blocks."""
+        """Return why changes cannot be stored, or None if the last one succeeded. Never blocks."""
         return self.stall_reason() or self.write_error or None
 
     async def keep_writable(self) -> None:
-        """After a failed write, try the disk until it takes writes again. Runs until cancelled."""
+        """Probe the disk after each failed write until it is writable. Runs until cancelled."""
 
         async def retry() -> None:
             if self.write_error:
@@ -326,7 +340,7 @@ class StateStore:
         await retries.run()
 
     def stream(self, query: str) -> Iterator[tuple[Any, ...]]:
-        """Yield the rows that a query finds; nothing may be changed before the last one.
+        """Yield the rows that a query finds. Nothing may write until the last row has been read.
 
         Raises:
             ConfigError: the file cannot be read.
@@ -361,8 +375,8 @@ class StateStore:
             self._failed(f"cannot write {self.path}: {err.reason}")
 
     def _reconnect(self) -> None:
-        """Replace the copy by the file. Raises StateWriteError if that still cannot be written."""
-        if not os.access(self.path, os.W_OK):  # spares a read-only disk a new copy at each attempt
+        """Switch from the copy in memory to the file, or raise StateWriteError if that fails."""
+        if not os.access(self.path, os.W_OK):  # Avoids copying a read-only file at each attempt.
             raise StateWriteError(f"--db-prefix: {self.write_error}")
         self._held.close()
         try:
@@ -379,7 +393,7 @@ class StateStore:
             connection, hints, peers = self._connection, dict(self._deferred), self._deferred_peers
         try:
             connection.execute("BEGIN IMMEDIATE")
-            if self.write_error:  # a transaction that changes nothing would not reach the disk
+            if self.write_error:  # Force a real write. An empty transaction would prove nothing.
                 connection.execute(_REWRITE_HEADER)
             for key, value in hints.items():
                 put_setting(connection, key, value)
@@ -410,7 +424,8 @@ class StateStore:
 
     def _failed(self, reason: str) -> StateWriteError:
         """Record why a write has failed, and return the error for its caller."""
-        if not (self.problem() or self._is_copy):  # a command may only want to read the copy
+        # Log only the first failure. Do not log for a copy, since a command may only want to read.
+        if not (self.problem() or self._is_copy):
             log.error("state file cannot be written", extra=kv(reason=reason))
         self.write_error = reason
         return StateWriteError(f"--db-prefix: {reason}")

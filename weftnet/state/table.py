@@ -1,4 +1,4 @@
-"""Settings whose keys have a common prefix, as a table of typed values."""
+"""A typed key-value table in the state file, stored as settings whose keys share a prefix."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ Value = TypeVar("Value")
 
 
 class Table(Generic[Value]):
-    """The settings ``PREFIX + key`` of a state file.
+    """The settings of a state file whose keys start with ``prefix``.
 
-    Methods raise ConfigError if the disk fails, and all but :meth:`commit` block. ``decode`` raises
-    ValueError or msgspec.DecodeError for a damaged text.
+    The methods raise ConfigError if the disk fails, and all except :meth:`commit` block. ``decode``
+    must raise ValueError or msgspec.DecodeError for a damaged text.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class Table(Generic[Value]):
         return {str(key).removeprefix(self._prefix): str(text) for key, text in rows}
 
     def load(self, on_damage: Callable[[str, Exception], None] | None = None) -> dict[str, Value]:
-        """Read all values but the damaged ones; ``on_damage`` gets the whole key of each."""
+        """Read all values, skipping damaged ones. ``on_damage`` gets their keys with the prefix."""
         found = {}
         for key, text in self.texts().items():
             try:
@@ -51,7 +51,7 @@ class Table(Generic[Value]):
 
     async def commit(self, changes: Mapping[str, Value | None]) -> None:
         """Store values and remove those that are None, as one change."""
-        texts = self._encoded(changes)  # now, since the caller's values may change meanwhile
+        texts = self._encoded(changes)  # Encode now: the values may change during the wait.
         await self._state.commits.commit(lambda connection: _put_all(connection, texts))
 
     def write(self, connection: sqlite3.Connection, changes: Mapping[str, Value | None]) -> None:

@@ -1,1 +1,1 @@
-"""The page at ``/ui`` and its picture of the network: pure functions from records to markup."""
+"""The web UI at ``/ui`` and its picture of the network, as pure functions that produce markup."""

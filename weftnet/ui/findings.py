@@ -1,4 +1,4 @@
-"""What needs an operator's attention, the worst first, and what has changed."""
+"""The texts of two sections of the web UI: "Needs attention", worst fault first, and "Changes"."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.ui.formatting import latency
 from weftnet.ui.overview import Host, Level, Overview, State
 
-#: Most hosts that are named for one kind of fault.
-_EACH_MAX: Final = 3
+#: Maximum number of hosts that are named for one kind of fault.
+_NAMED_MAX: Final = 3
 _LEVELS: Final = {
     Severity.ERROR: Level.BAD,
     Severity.WARNING: Level.WARN,
@@ -23,7 +23,10 @@ _HOST_DOWN: Final = (WarningCode.OWNER_UNREACHABLE, WarningCode.PEER_UNREACHABLE
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """A fault in words, with commands in single quotes; ``code`` if it is a warning of the node."""
+    """The description of one fault.
+
+    Commands in ``text`` are in single quotes. ``code`` is set if the fault is a node's warning.
+    """
 
     level: Level
     text: str
@@ -31,9 +34,10 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 def findings(view: Overview) -> list[Finding]:
-    """Return unreachable hosts, then errors, then faults of paths and other warnings."""
+    """Return the findings in this order: unreachable hosts, errors, path faults, other warnings."""
     down = [each for each in view.warnings if each.code in _HOST_DOWN]
-    # the sentence about a host says more than this warning, and takes its remedy
+    # The finding about a silent host says more than the warning LINK_SILENT. So the warning is not
+    # listed by itself, and its remedy is appended to that finding.
     has_silent = any(host.is_silent for host in view.hosts)
     silent = [each for each in view.warnings if each.code is WarningCode.LINK_SILENT and has_silent]
     others = [each for each in view.warnings if each not in (*down, *silent)]
@@ -50,13 +54,16 @@ def findings(view: Overview) -> list[Finding]:
 
 def _warning(view: Overview, warning: NodeWarning, level: Level) -> Finding:
     text = str(warning)
-    for host in view.hosts:  # commands keep the peer name, which is unique
+    for host in view.hosts:  # Shorten NAME(NICKNAME). Commands keep the unique peer name.
         text = text.replace(f"{host.key}({host.name})", host.name)
     return Finding(level, text, warning.code)
 
 
 def _never_reached(view: Overview, warned: set[str]) -> Iterator[Finding]:
-    """Yield the failing targets and the members without addresses that have no warning."""
+    """Yield findings for unreachable hosts that own no addresses and that no warning covers.
+
+    Such hosts are configured peers that cannot be dialled, and members without a part of the range.
+    """
     hosts = [
         host
         for host in view.hosts
@@ -64,7 +71,7 @@ def _never_reached(view: Overview, warned: set[str]) -> Iterator[Finding]:
         and not host.owned
         and not warned & {host.key, host.address}
     ]
-    for host in hosts[:_EACH_MAX]:
+    for host in hosts[:_NAMED_MAX]:
         yield Finding(Level.BAD, f"{host.name} is {host.condition}")
     yield from _more(hosts, Level.BAD, "are unreachable")
 
@@ -76,7 +83,7 @@ def _degraded(view: Overview, silence: NodeWarning | None) -> Iterator[Finding]:
         if host.state is State.PENDING or (host.degraded and host.level is Level.WARN)
     ]
     hosts.sort(key=lambda host: not host.is_silent)
-    for host in hosts[:_EACH_MAX]:
+    for host in hosts[:_NAMED_MAX]:
         state = (
             f"has a degraded path: {host.degraded}" if host.is_direct else f"is {host.condition}"
         )
@@ -91,7 +98,7 @@ def _slow(view: Overview) -> Iterator[Finding]:
     slow = [host for host in view.hosts if host.slow and host.rtt_ms is not None]
     others = [host.rtt_ms for host in view.hosts if host.rtt_ms is not None and not host.slow]
     usual = f", other hosts {latency(statistics.median(others))}" if others else ""
-    for host in slow[:_EACH_MAX]:
+    for host in slow[:_NAMED_MAX]:
         yield Finding(
             Level.WARN,
             f"{host.name} has a round-trip time of {latency(host.rtt_ms or 0.0)}{usual}. "
@@ -101,12 +108,12 @@ def _slow(view: Overview) -> Iterator[Finding]:
 
 
 def _more(hosts: list[Host], level: Level, what: str) -> Iterator[Finding]:
-    if len(hosts) > _EACH_MAX:
-        yield Finding(level, f"{len(hosts) - _EACH_MAX} more hosts {what}")
+    if len(hosts) > _NAMED_MAX:
+        yield Finding(level, f"{len(hosts) - _NAMED_MAX} more hosts {what}")
 
 
 def changes(before: Overview, after: Overview) -> list[str]:
-    """Return what has changed between two moments."""
+    """Return a sentence for each change of a host or container between two views."""
     return [*_hosts_changed(before, after), *_containers_changed(before, after)]
 
 

@@ -1,4 +1,4 @@
-"""Numbers and names as people read them."""
+"""Formats rates, latencies, counts, names and host states as short texts for the web UI."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from weftnet.base.text import milliseconds
 from weftnet.ui.overview import Host, State
 
 _STEPS: Final = ("bit/s", "kbit/s", "Mbit/s", "Gbit/s", "Tbit/s")
-#: Less than this is gossip and heartbeats, which go on in an idle network.
+#: A rate below this counts as idle, since gossip and heartbeats continue in an idle network.
 QUIET_BPS: Final = 20_000
 _ID: Final = re.compile(r"[0-9a-f]{64}")
 _WITH_DOMAIN: Final = re.compile(r"([\w-]+)(?:\.[\w-]+)*\.[A-Za-z]{2,}")
@@ -17,9 +17,9 @@ _DIGITS: Final = re.compile(r"(\d+)")
 
 
 def rate(bits_per_second: float) -> str:
-    """Return a data rate with two or three digits, such as ``1.2 Gbit/s``; "idle" for almost none.
+    """Return a data rate with two or three digits, such as ``1.2 Gbit/s``, or "idle".
 
-    Rates are this coarse so that the text changes only when the traffic does.
+    The rate is rounded coarsely so that the text changes only when the traffic really changes.
     """
     if bits_per_second < QUIET_BPS:
         return "idle"
@@ -52,7 +52,7 @@ def natural(name: str) -> tuple[tuple[str, int], ...]:
 
 
 def shortened(name: str, length: int) -> str:
-    """Cut a name to at most ``length`` characters: first its domain goes, then its middle."""
+    """Shorten a name to ``length`` characters by dropping its domain, and then its middle."""
     if len(name) > length and (found := _WITH_DOMAIN.fullmatch(name)):
         name = found[1]
     if len(name) <= length:
@@ -62,7 +62,7 @@ def shortened(name: str, length: int) -> str:
 
 
 def short_id(ident: str) -> str:
-    """Return a container's id as runtimes show it, with 12 digits; other names stay whole."""
+    """Shorten a container ID to 12 digits, as runtimes do. Return any other name unchanged."""
     return ident[:12] if _ID.fullmatch(ident) else ident
 
 
@@ -93,7 +93,7 @@ def headline(host: Host) -> str:
 
 
 def spoken(host: Host) -> str:
-    """Return a host's description for those who do not see the picture."""
+    """Return a host's description for screen readers."""
     is_relayed = host.state is State.RELAYED
     parts = [host.condition if is_relayed else host.state.value]
     if host.rtt_ms is not None:

@@ -1,12 +1,12 @@
-"""Places of hosts around the host in the middle.
+"""Computes where the hosts go in the picture of the mesh. This host is in the middle.
 
-Up to NAMED_MAX hosts are on its left and right, in rows of equal height, so that each has room for
-its name. More are on an ellipse around it, in several rows, one outside the other: each host has a
-direction of its own, so its line to the middle can be distinguished from the others. There they are
-gathered in groups by their names, with gaps between. Three hosts in all form a triangle.
+Up to ``NAMED_MAX`` other hosts are placed to its left and right, in rows of equal height, so that
+each has room for its name. A larger number is placed on concentric ellipses. Each host then has its
+own angle, so that the lines to the middle do not overlap, and hosts with similar names form groups
+with gaps between them. A network of exactly three hosts is drawn as a triangle.
 
-A narrow picture, as on a phone, has room for one column of names. Up to DETAILED_MAX hosts are in
-it, below this host. More are dots on an ellipse.
+A narrow picture, as on a phone, has room for one column of names. That column holds up to
+``DETAILED_MAX`` hosts, below this host. A larger number is drawn as dots on an ellipse.
 """
 
 from __future__ import annotations
@@ -22,18 +22,19 @@ import msgspec
 
 from weftnet.ui.formatting import natural
 
-#: Most hosts whose names all fit next to them, and most for which there is room for figures, too.
+#: Maximum number of other hosts for which each host's name is shown.
 NAMED_MAX: Final = 56
+#: Maximum number of other hosts for which latency and throughput are shown too.
 DETAILED_MAX: Final = 12
 WIDTH: Final = 960.0
 NARROW_WIDTH: Final = 360.0
-#: Least height of a host with its name, next to others.
+#: Minimum height of the row for one named host.
 _ROW_HEIGHT_PX: Final = 28.0
 _MARGIN_PX: Final = 14.0
 _ACROSS_PX: Final = 226.0
 _STEPS: Final = 720
 _ROW_PX: Final = 22.0
-#: Least distance between two hosts of a row.
+#: Minimum distance between two hosts on the same ellipse.
 _APART_PX: Final = 20.0
 #: The gap between two groups is as wide as this many hosts.
 _GAP: Final = 2
@@ -42,7 +43,7 @@ _GROUP_MIN: Final = 4
 
 
 class Point(msgspec.Struct, frozen=True):
-    """A point of the picture, and the direction from the middle as the cosine and sine."""
+    """A point of the picture. ``cos`` and ``sin`` give its direction from the middle."""
 
     x: float
     y: float
@@ -59,7 +60,7 @@ class Group(msgspec.Struct, frozen=True):
 
 
 class Layout(msgspec.Struct, frozen=True):
-    """A picture's size, the places of the hosts in the order in which they were given, groups."""
+    """A picture's size, its groups, and the position of each host in the order of the input."""
 
     height: float
     middle: Point
@@ -81,26 +82,26 @@ class Layout(msgspec.Struct, frozen=True):
 class _Ellipse:
     """An ellipse whose points are addressed by arc length, clockwise from the top."""
 
-    def __init__(self, middle: Point, across: float, down: float) -> None:
+    def __init__(self, middle: Point, radius_x: float, radius_y: float) -> None:
         self._middle = middle
-        self._across, self._down = across, down
+        self._radius_x, self._radius_y = radius_x, radius_y
         points = [self._at(step / _STEPS * math.tau) for step in range(_STEPS + 1)]
         lengths = [math.dist(one, other) for one, other in itertools.pairwise(points)]
         self._arc = [0.0, *itertools.accumulate(lengths)]
         self.length = self._arc[-1]
 
     def _at(self, angle: float) -> tuple[float, float]:
-        return self._across * math.sin(angle), -self._down * math.cos(angle)
+        return self._radius_x * math.sin(angle), -self._radius_y * math.cos(angle)
 
     def place(self, part: float, outwards: float = 0.0) -> Point:
-        """Return the point at ``part`` (0 to 1) of the circumference, ``outwards`` pixels out."""
+        """Return the point at the fraction ``part`` of the circumference, ``outwards`` px out."""
         arc = part % 1 * self.length
         step = min(max(bisect.bisect_right(self._arc, arc), 1), _STEPS)
         before, after = self._arc[step - 1 : step + 1]
         angle = (step - 1 + (arc - before) / (after - before)) / _STEPS * math.tau
         x, y = self._at(angle)
-        far = math.hypot(x, y)
-        cos, sin = x / far, y / far
+        distance = math.hypot(x, y)
+        cos, sin = x / distance, y / distance
         return Point(
             self._middle.x + x + outwards * cos, self._middle.y + y + outwards * sin, cos, sin
         )
@@ -125,7 +126,7 @@ def arrange(names: Sequence[str], *, narrow: bool = False) -> Layout:
 
 
 def _column(count: int) -> Layout:
-    """Place hosts one below the other, and this one above them on the left."""
+    """Place the other hosts in one column, and this host above them on the left."""
     top, row = Point(44.0, 24.0, 0.0, 0.0), 44.0
     places = tuple(Point(132.0, 76.0 + row * index, 1.0, 0.0) for index in range(count))
     return Layout(60.0 + row * count, top, places, width=NARROW_WIDTH)
@@ -141,23 +142,25 @@ def _ring(count: int) -> Layout:
 
 
 def _triangle() -> Layout:
-    """Place two hosts below this one, since in a row it would be between them."""
+    """Place two other hosts below this host. In a row, this host would sit between the two."""
     top, down = Point(WIDTH / 2, 40.0, 0.0, 0.0), 160.0
     across = 0.6 * _ACROSS_PX
-    far = math.hypot(across, down)
-    places = (Point(top.x + x, top.y + down, x / far, down / far) for x in (-across, across))
+    distance = math.hypot(across, down)
+    places = (
+        Point(top.x + x, top.y + down, x / distance, down / distance) for x in (-across, across)
+    )
     return Layout(down + 2 * top.y, top, tuple(places))
 
 
 def _beside(middle: Point, row: int, rows: int, side: int) -> Point:
     """Return a place on the right (``side`` 1) or left (-1), in one of ``rows`` of equal height.
 
-    So the names, which point away from the middle, never meet.
+    The names extend away from the middle, each in its own row, so they never overlap.
     """
     y = ((row + 0.5) / rows * 2 - 1) * (middle.y - _MARGIN_PX)
     x = side * _ACROSS_PX * math.sqrt(1 - (y / (middle.y * 1.06)) ** 2)
-    far = math.hypot(x, y)
-    return Point(middle.x + x, middle.y + y, x / far, y / far)
+    distance = math.hypot(x, y)
+    return Point(middle.x + x, middle.y + y, x / distance, y / distance)
 
 
 def _in_groups(names: Sequence[str]) -> Layout:
@@ -186,7 +189,7 @@ def grouped(names: Sequence[str]) -> list[tuple[str, tuple[str, ...]]]:
     Names that differ only in their last part belong together: ``rack2-07`` and ``rack2-08``. If
     there are too many such groups, or just one, the names are split evenly.
     """
-    found = [(title, tuple(members)) for title, members in itertools.groupby(names, key=_family)]
+    found = [(title, tuple(members)) for title, members in itertools.groupby(names, key=_name_stem)]
     if 1 < len(found) <= _GROUPS_MAX and len(names) >= _GROUP_MIN * len(found):
         return found
     parts = min(_GROUPS_MAX // 2, math.ceil(len(names) / _GROUP_MIN))
@@ -195,12 +198,12 @@ def grouped(names: Sequence[str]) -> list[tuple[str, tuple[str, ...]]]:
     return [(f"{members[0]} …", members) for members in evenly]
 
 
-def _family(name: str) -> str:
+def _name_stem(name: str) -> str:
     """Return a host's name without its domain and its last part."""
     host = name.partition(".")[0]
     return re.sub(r"[-_]?[^-_]*$", "", host) or host.rstrip("0123456789")
 
 
 def in_order(names: Sequence[str]) -> list[int]:
-    """Return the indexes of ``names`` in the order in which :func:`arrange` wants them."""
+    """Return the indexes of ``names`` in the order that :func:`arrange` expects."""
     return sorted(range(len(names)), key=lambda index: (natural(names[index]), index))

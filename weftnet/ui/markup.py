@@ -1,4 +1,4 @@
-"""Elements of HTML and SVG. Whatever text they hold stays text: the serializer escapes it."""
+"""Helpers that build HTML and SVG elements. The serializer escapes all text in them."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ __all__ = ["Element", "add", "html", "new", "svg"]
 def new(tag: str, text: str = "", /, **attributes: object) -> Element:
     """Make an element.
 
-    An attribute that is None or False is left out, and one that is True has no value. In names of
-    attributes ``_`` stands for ``-``, and a last one is dropped, as in ``class_``.
+    An attribute that is None or False is omitted, and one that is True gets an empty value. In an
+    attribute's name, ``_`` becomes ``-``, and a trailing underscore is dropped, as in ``class_``.
     """
     element = Element(tag, _attributes(attributes))
     element.text = text or None
@@ -34,7 +34,7 @@ def _attributes(given: dict[str, object]) -> dict[str, str]:
 
 
 def _text(value: object) -> str:
-    """Return a value as text; coordinates have one digit after the point, or none."""
+    """Return a value as text. A float is rounded to one decimal place, and ".0" is dropped."""
     return f"{value:.1f}".removesuffix(".0") if isinstance(value, float) else str(value)
 
 
@@ -44,5 +44,5 @@ def html(page: Element) -> str:
 
 
 def svg(picture: Element) -> str:
-    """Return a picture as the text of a file of its own."""
+    """Return a picture as the text of a standalone SVG file."""
     return f"{tostring(picture, encoding='unicode')}\n"

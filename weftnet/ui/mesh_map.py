@@ -1,9 +1,9 @@
-"""The mesh as a picture: this host in the middle, the others around it, a line for each connection.
+"""Draws the mesh as SVG: this host in the middle, and a line to each host that it is connected to.
 
-A line's width is the throughput, its colour the state of the path. In a small network the names and
-figures of all hosts are there, and thin lines show the connections between the others, or in a
-larger, nearly full mesh only the missing ones. In a large network the hosts are dots, and
-:func:`draw_labels` names those that stand out.
+A line's width shows the throughput, and its colour the state of the path. In a small network, every
+host has its name and figures, and thin lines show the connections between the other hosts. In a
+larger mesh that is nearly full, the thin lines show only the missing connections. In a large
+network the hosts are dots, and :func:`draw_labels` names only the notable ones.
 """
 
 from __future__ import annotations
@@ -19,22 +19,24 @@ from weftnet.ui.layout import DETAILED_MAX, Group, Layout, Point, arrange, in_or
 from weftnet.ui.markup import Element, add
 from weftnet.ui.overview import Host, Level, Overview, State
 
-#: Returns the address of a page that shows the host with this key.
+#: A function that returns the URL of the page on which the host with the given key is selected.
 HostLink = Callable[[str], str]
 
 _LEGEND: Final = ((1e6, "1 Mbit/s"), (1e8, "100 Mbit/s"), (1e10, "10 Gbit/s"))
 _LEGEND_HEIGHT: Final = 26.0
 _NAME_LEN: Final = 20
 _SHORT_NAME_LEN: Final = 13
-#: The least distance from the middle to which lines between other hosts are bent.
+#: A line between two other hosts is a curve whose control point is at least this far from the
+#: middle, so that the line does not cross this host.
 _DETOUR_PX: Final = 130.0
 _COLUMN_MAX: Final = 6
-#: Most hosts that have a label just because of their traffic.
+#: Maximum number of hosts that get a label only because they are busy.
 _BUSY_MAX: Final = 4
 _LABEL_HEIGHT: Final = 38.0
 _LABEL_GAP: Final = 8.0
-#: Distance of the columns from the middle, and of their ends from it.
+#: Horizontal distance from the middle to each column of labels.
 _ACROSS: Final = 150.0
+#: Vertical distance from the middle to the top and to the bottom of those columns.
 _DOWN: Final = 134.0
 
 
@@ -45,18 +47,18 @@ def draw_labels(
     layout: Layout,
     chosen: str,
 ) -> None:
-    """Draw the labels into ``parent``. The host with the key ``chosen`` has one in any case.
+    """Draw labels for the notable hosts into ``parent``. The ``chosen`` host always gets one.
 
-    They stand between the middle and the hosts, each with a line to its host.
+    The labels are placed between the middle and the hosts, each with a line to its host.
     """
     labels = add(parent, "g", aria_hidden="true")
     leaders = add(labels, "g")
     place = _above_and_below if layout.is_narrow else _in_columns
     for host, x, y in place(notable(hosts, chosen), places, layout.middle):
-        words, at = f"label {host.level.value} {host.state.name.lower()}", places[host.key]
+        classes, at = f"label {host.level.value} {host.state.name.lower()}", places[host.key]
         path = f"M{x:.1f} {y:.1f}L{at.x:.1f} {at.y:.1f}"
-        add(leaders, "path", class_=f"{words} leader", id=f"leader-{host.key}", d=path)
-        _draw_label(add(labels, "g", class_=words, id=f"label-{host.key}"), host, x, y)
+        add(leaders, "path", class_=f"{classes} leader", id=f"leader-{host.key}", d=path)
+        _draw_label(add(labels, "g", class_=classes, id=f"label-{host.key}"), host, x, y)
 
 
 def _in_columns(
@@ -79,7 +81,7 @@ def _in_columns(
 def _above_and_below(
     wanted: Sequence[Host], places: Mapping[str, Point], middle: Point
 ) -> Iterator[tuple[Host, float, float]]:
-    """Place the first labels, up to three on each side of the middle, near their hosts."""
+    """Place up to three labels above the middle and three below it, each near its host."""
     free = [middle.y + step * (_LABEL_HEIGHT + _LABEL_GAP) for step in (-3, -2, -1, 1, 2, 3)]
     for host in wanted[: len(free)]:
         at = places[host.key].y
@@ -92,7 +94,7 @@ def _above_and_below(
 
 
 def notable(hosts: Sequence[Host], chosen: str) -> list[Host]:
-    """Return the hosts to name: the chosen one, those with a fault, the busiest; or all if few."""
+    """Return the hosts to label: the chosen one, faulty ones, the busiest, and all if few exist."""
     found = [host for host in hosts if host.key == chosen]
     found += [host for host in hosts if host.level is Level.BAD]
     found += [host for host in hosts if host.level is Level.WARN]
@@ -104,9 +106,9 @@ def notable(hosts: Sequence[Host], chosen: str) -> list[Host]:
 
 
 def apart(wanted: Sequence[float], distance: float, top: float, bottom: float) -> list[float]:
-    """Return places near the ``wanted`` ones, which ascend, that are ``distance`` apart or more.
+    """Spread out the ascending positions ``wanted`` so that they are at least ``distance`` apart.
 
-    They lie between ``top`` and ``bottom`` if there is room for all.
+    The returned positions lie between ``top`` and ``bottom`` if there is room for all.
     """
     found: list[float] = []
     for each in wanted:
@@ -135,17 +137,17 @@ def _draw_label(label: Element, host: Host, x: float, y: float) -> None:
 
 
 class Focus(msgspec.Struct, frozen=True):
-    """The part of the network that the reader looks at.
+    """The hosts that the user has selected or searched for.
 
-    ``chosen`` is the key of a host, or "". ``found`` are the keys of the hosts that a search found,
-    None without a search.
+    ``chosen`` is the key of the selected host, or "". ``found`` has the keys of the hosts that
+    match the search, and is None if there is no search.
     """
 
     chosen: str = ""
     found: frozenset[str] | None = None
 
     def leaves_out(self, host: Host) -> bool:
-        """Return whether a host is shown faintly."""
+        """Return whether a host is dimmed because it does not match the search."""
         if self.found is None or host.state is State.HERE:
             return False
         return host.key not in self.found and host.key != self.chosen
@@ -164,7 +166,7 @@ class _Scale(msgspec.Struct, frozen=True):
         return cls(8.0, 0.7) if layout.has_names else cls(4.5, 0.4)
 
     def width(self, bits_per_second: float) -> float:
-        """Return the width of a line, in few steps by the logarithm of the throughput."""
+        """Return a line's width, which grows in coarse steps with the log of the throughput."""
         busy = max(bits_per_second / QUIET_BPS, 1.0)
         return round(2 * (1.5 + 2.2 * math.log10(busy))) / 2 * self.line
 
@@ -174,7 +176,7 @@ def draw_mesh(
 ) -> float:
     """Draw the mesh into ``parent`` and return the height of the drawing.
 
-    With ``link`` the hosts can be chosen. A ``narrow`` drawing is for a phone.
+    If ``link`` is given, each host is a link that selects it. A ``narrow`` drawing is for a phone.
     """
     others = [view.hosts[1 + index] for index in in_order([h.name for h in view.hosts[1:]])]
     layout = arrange([host.name for host in others], narrow=narrow)
@@ -201,12 +203,12 @@ def draw_mesh(
 def _draw_links(
     parent: Element, view: Overview, focus: Focus, places: dict[str, Point], layout: Layout
 ) -> None:
-    """Draw the connections, gaps and relays between other hosts, bent around the middle."""
+    """Draw the connections, missing connections and relay paths between the other hosts."""
 
-    def draw(kind: str, words: str, one: str, other: str) -> None:
+    def draw(kind: str, classes: str, one: str, other: str) -> None:
         if one in places and other in places:
             path = _between(places[one], places[other], layout)
-            add(parent, "path", class_=words, id=f"{kind}-{one}-{other}", d=path)
+            add(parent, "path", class_=classes, id=f"{kind}-{one}-{other}", d=path)
 
     for one, other in sorted(view.links):
         if focus.chosen in (one, other):
@@ -230,12 +232,12 @@ def _between(start: Point, end: Point, layout: Layout) -> str:
 
 
 def _bent(start: Point, end: Point, middle: Point) -> str:
-    """Return the path of a line that leaves the middle free."""
+    """Return the SVG path of a line that curves around the middle of the picture."""
     x, y = (start.x + end.x) / 2 - middle.x, (start.y + end.y) / 2 - middle.y
-    far = math.hypot(x, y)
-    if far < 1:  # opposite hosts: the line may go round on either side
-        x, y, far = start.sin, -start.cos, 1.0
-    stretch = max(1.0, _DETOUR_PX / far)
+    distance = math.hypot(x, y)
+    if distance < 1:  # opposite hosts: the line may go round on either side
+        x, y, distance = start.sin, -start.cos, 1.0
+    stretch = max(1.0, _DETOUR_PX / distance)
     x, y = middle.x + x * stretch, middle.y + y * stretch
     return f"M{start.x:.1f} {start.y:.1f}Q{x:.1f} {y:.1f} {end.x:.1f} {end.y:.1f}"
 
@@ -246,18 +248,18 @@ def _draw_line(
     """Draw the connection between this host in the middle and another one."""
     faint = " faint" if focus.leaves_out(host) else ""
     start = layout.middle
-    way = f"Q{start.x:.1f} {end.y:.1f} " if layout.is_narrow and layout.has_names else "L"
+    command = f"Q{start.x:.1f} {end.y:.1f} " if layout.is_narrow and layout.has_names else "L"
     add(
         *(parent, "path"),
         class_=f"line {host.level.value} {host.state.name.lower()}{faint}",
         id=f"line-{host.key}",
-        d=f"M{start.x:.1f} {start.y:.1f}{way}{end.x:.1f} {end.y:.1f}",
+        d=f"M{start.x:.1f} {start.y:.1f}{command}{end.x:.1f} {end.y:.1f}",
         stroke_width=scale.width(host.traffic.total if host.traffic else 0.0),
     )
 
 
 def _draw_legend(parent: Element, scale: _Scale, layout: Layout, *, gaps: bool) -> float:
-    """Draw the legend below the hosts, and return where it ends."""
+    """Draw the legend below the hosts, and return the y coordinate of its bottom."""
     legend = add(parent, "g", class_="legend", aria_hidden="true")
     x, y = 18.0, layout.height + 10
     for bits_per_second, text in _LEGEND[:: 2 if layout.is_narrow else 1]:
@@ -288,7 +290,7 @@ def _draw_hosts(
     scale: _Scale,
     layout: Layout,
 ) -> None:
-    """Draw hosts, this one first. With ``link`` they are a list of which one can be chosen."""
+    """Draw the hosts, of which this host is the first. With ``link`` they form an ARIA listbox."""
     options = {} if link is None else {"role": "listbox", "aria_label": "Hosts", "id": "hosts"}
     shapes = add(parent, "g", **options)
     for host, place in zip(hosts, (layout.middle, *layout.places), strict=True):
@@ -300,11 +302,11 @@ def _draw_hosts(
             more["aria_selected"] = "true" if chosen else "false"
             more["tabindex"] = 0 if is_entry else -1
             more["href"] = link("" if chosen else host.key)
-        words = ["host", host.level.value, host.state.name.lower()]
-        words += ["chosen"] * chosen + ["faint"] * focus.leaves_out(host)
+        classes = ["host", host.level.value, host.state.name.lower()]
+        classes += ["chosen"] * chosen + ["faint"] * focus.leaves_out(host)
         shape = add(
             *(shapes, "g" if link is None else "a"),
-            class_=" ".join(words),
+            class_=" ".join(classes),
             id=f"host-{host.key}",
             transform=f"translate({place.x:.1f} {place.y:.1f})",
             **more,
@@ -334,13 +336,13 @@ def _draw_other(shape: Element, host: Host, radius: float, place: Point, layout:
         cross = f"M-{arm} -{arm}L{arm} {arm}M-{arm} {arm}L{arm} -{arm}"
         add(shape, "path", class_="cross", d=cross)
     side = 1 if place.cos > 0 else -1
-    words = "start" if side > 0 else "end"
+    classes = "start" if side > 0 else "end"
     x = side * (radius + 7)
     if len(layout.places) <= DETAILED_MAX:
-        add(shape, "text", shortened(host.name, _NAME_LEN), class_=f"name {words}", x=x, y=-3.5)
-        add(shape, "text", figures(host), class_=f"remark {words}", x=x, y=12.5)
+        add(shape, "text", shortened(host.name, _NAME_LEN), class_=f"name {classes}", x=x, y=-3.5)
+        add(shape, "text", figures(host), class_=f"remark {classes}", x=x, y=12.5)
         return
-    name = add(shape, "text", class_=f"name {words}", x=x, y=4.5)
+    name = add(shape, "text", class_=f"name {classes}", x=x, y=4.5)
     name.text = shortened(host.name, _SHORT_NAME_LEN)
     if host.level is not Level.GOOD:
         add(name, "tspan", headline(host), class_="remark", dx=8)

@@ -1,6 +1,6 @@
 """The records that the web UI shows: one node's view of its network at one moment.
 
-All texts are fit for display: control characters that other routers chose are escaped already.
+All texts are safe to display: control characters in texts from other routers are already escaped.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from weftnet.contract.warnings import NodeWarning
 #: A path is slow if its latency is this many times the median of all paths, and at least SLOW_MS.
 SLOW_TIMES: Final = 3
 SLOW_MS: Final = 5.0
-#: A path with this latency is slow whatever the others have.
+#: A path with this latency is slow regardless of the other paths.
 SLOW_ANYWAY_MS: Final = 250.0
-#: The range is nearly full if less than this part of it is free.
+#: The range is nearly full if less than this fraction of it is free.
 SCARCE: Final = 0.1
 
 
@@ -63,13 +63,19 @@ class Traffic(msgspec.Struct, frozen=True):
 class Host(msgspec.Struct, frozen=True):
     """A host of the network.
 
-    ``key`` is the peer's name, or the address of a host that was never reached. ``degraded`` says
-    what is wrong with the path, "" if nothing is. ``rtt_ms`` and ``traffic``, seen from this node,
-    are None when they are not known. ``path`` are further properties of the connection, each with
-    its name. ``owned`` and ``used`` count addresses. ``via`` is the key of the host that relays
-    its frames, and ``via_name`` the name; for such a host, ``degraded`` says why its own connection
-    is not used. ``release`` and ``encryption`` are "" if they are not known, and ``member`` is its
-    entry in the member list.
+    Attributes:
+        key: the peer's name, or the address of a host that was never reached.
+        degraded: what is wrong with the path, or "". For a relayed host, this is the reason why
+            its own connection is not used.
+        rtt_ms: the round-trip time from this node, or None if it is unknown.
+        traffic: the traffic between the host and this node, or None if it is unknown.
+        path: further properties of the connection, as pairs of name and value.
+        owned: the number of addresses in the host's parts of the range.
+        used: how many of those addresses are allocated.
+        via: the key of the host that relays this host's frames. ``via_name`` is the relay's name.
+        release: the host's release, or "" if it is unknown.
+        encryption: how the traffic is encrypted, or "" if that is unknown.
+        member: the host's entry in the member list.
     """
 
     key: str
@@ -102,12 +108,12 @@ class Host(msgspec.Struct, frozen=True):
 
     @property
     def former_name(self) -> str:
-        """The nickname with which the host has joined, if it has another now."""
+        """The nickname under which the host joined, if it has been renamed since. Otherwise ""."""
         return self.member.nick_name if self.member and self.member.renamed_to else ""
 
     @property
     def is_direct(self) -> bool:
-        """True if frames go there without a relay."""
+        """True if frames reach the host without a relay."""
         return self.state in (State.CONNECTED, State.DIRECT)
 
     @property
@@ -121,9 +127,9 @@ class Host(msgspec.Struct, frozen=True):
 
 
 class Piece(msgspec.Struct, frozen=True):
-    """A part of the address range: ``size`` addresses from the number ``start``, ``used`` in use.
+    """A part of the allocation range: ``size`` addresses from the ring address ``start``.
 
-    ``owner`` is the key of a host.
+    ``owner`` is the key of the host that owns the part. ``used`` counts its allocated addresses.
     """
 
     start: int
@@ -133,7 +139,7 @@ class Piece(msgspec.Struct, frozen=True):
 
 
 class Addresses(msgspec.Struct, frozen=True):
-    """The address range as text, and its pieces in order; without a ring there are none.
+    """The allocation range and its pieces in order. There are no pieces until the ring exists.
 
     ``status`` is the state of the allocation in words, ``waiting`` the number of requests on this
     host that wait for a free address.
@@ -152,7 +158,7 @@ class Addresses(msgspec.Struct, frozen=True):
         return sum(piece.used for piece in self.pieces)
 
     def describe(self, piece: Piece) -> str:
-        """Return the first and the last address of a piece, in the containers' first family."""
+        """Return "FIRST-LAST" for a piece, in the address family that containers get first."""
         ends = (IPv4Interface(each) for each in (piece.start, piece.start + piece.size - 1))
         return "-".join(str(self.plan.addresses(each)[0].ip) for each in ends)
 
@@ -178,12 +184,16 @@ class Record(msgspec.Struct, frozen=True):
 class Overview(msgspec.Struct, frozen=True):
     """One node's view of its network.
 
-    ``hosts`` begins with this host. ``links`` are connections between other hosts, and ``gaps``
-    pairs of them without one, as pairs of keys. Only the informative ones are there: those of the
-    chosen host, the gaps of a nearly full mesh, the links of a small sparse one. ``records`` are
-    the DNS names that a search found. ``addresses`` and ``containers`` are None if the node manages
-    none. ``members`` sums up the member list, and is "" without host keys. ``former`` are the
-    revoked and lapsed hosts that are not among ``hosts``.
+    Attributes:
+        hosts: all hosts, beginning with this host.
+        links: pairs of keys of other hosts that are connected. Only the informative pairs are
+            listed: those of the selected host, or all if the mesh is small and sparse.
+        gaps: pairs of keys of other hosts that are not connected, if the mesh is nearly full.
+        records: the DNS names that a search found.
+        addresses: the allocation range, or None if the node allocates no addresses.
+        containers: this host's containers, or None if the node manages none.
+        members: a summary of the member list, or "" if the network has no host keys.
+        former: the hosts whose membership was revoked or has lapsed, and that ``hosts`` lacks.
     """
 
     version: str
@@ -234,7 +244,7 @@ class Overview(msgspec.Struct, frozen=True):
 
 
 def slow_from(latencies_ms: Iterable[float]) -> float:
-    """Return the latency in milliseconds from which a path is slow, compared with all paths."""
+    """Return the latency in ms at which a path counts as slow, given the latencies of all paths."""
     known = list(latencies_ms)
     if not known:
         return SLOW_ANYWAY_MS
@@ -242,7 +252,7 @@ def slow_from(latencies_ms: Iterable[float]) -> float:
 
 
 class DenialRow(msgspec.Struct, frozen=True):
-    """A denied connection as texts; ``clock`` is in UTC."""
+    """One connection that network policy denied, formatted for display. ``clock`` is in UTC."""
 
     number: int
     clock: str
@@ -256,9 +266,11 @@ class DenialRow(msgspec.Struct, frozen=True):
 
 
 class DenialList(msgspec.Struct, frozen=True):
-    """Some of the ``total`` denials of so many ``nodes``; none if ``locked`` for this reader.
+    """The connections that network policy denied, as shown in the web UI.
 
-    ``gaps`` are sentences about the nodes that are missing.
+    ``rows`` is a selection from the ``total`` denials, which were collected from ``nodes`` nodes.
+    ``gaps`` are sentences about the nodes that are missing. ``locked`` is true if this viewer may
+    not see denials, and there are then no rows.
     """
 
     rows: tuple[DenialRow, ...] = ()
@@ -290,7 +302,10 @@ class EndpointRow(msgspec.Struct, frozen=True):
 
 
 class NetworkList(msgspec.Struct, frozen=True):
-    """Some of the networks and endpoints of all hosts; ``unlisted`` hosts announce none."""
+    """A selection from the networks and endpoints of all hosts, with the totals.
+
+    ``unlisted`` names the hosts that do not announce their endpoints, as in earlier releases.
+    """
 
     networks: tuple[NetworkRow, ...]
     networks_total: int

@@ -1,4 +1,4 @@
-"""The web UI as HTML. It is complete without scripts; ``page.js`` keeps it up to date."""
+"""Renders the web UI as HTML. The page works without scripts, and ``page.js`` keeps it current."""
 
 from __future__ import annotations
 
@@ -50,9 +50,10 @@ _DENIAL_COLUMNS: Final = (
 
 
 class Query(msgspec.Struct, frozen=True):
-    """The reader's request: the key of a host, and a text to search for; "" for neither.
+    """The parameters of a request for the page.
 
-    ``narrow``: the script has found that the screen is that of a phone.
+    ``chosen`` is the key of the selected host, and ``find`` is the search text. Each may be "".
+    ``narrow`` is true if ``page.js`` has found that the screen is as narrow as a phone's.
     """
 
     chosen: str = ""
@@ -60,12 +61,12 @@ class Query(msgspec.Struct, frozen=True):
     narrow: bool = False
 
     def link(self, key: str) -> str:
-        """Return the address of the page with another host chosen."""
+        """Return the URL of this page with the host ``key`` selected."""
         asked = {name: text for name, text in (("host", key), ("find", self.find)) if text}
         return f"/ui?{urlencode(asked)}" if asked else "/ui"
 
     def matches(self, *texts: str) -> bool:
-        """Return whether one of the texts holds the text that is searched for."""
+        """Return whether any of ``texts`` contains the search text, ignoring case."""
         return any(self.find.casefold() in text.casefold() for text in texts)
 
 
@@ -76,7 +77,7 @@ def page(
     denials: DenialList | None = None,
     networks: NetworkList | None = None,
 ) -> str:
-    """Return the page as text. ``changes`` are a time and a sentence each, the last one first."""
+    """Return the page as HTML. ``changes`` are pairs of time and sentence, newest first."""
     hosts = [host for host in view.hosts if query.matches(*_search_texts(host))]
     containers = [
         one for one in view.containers or () if query.matches(one.name, one.ident, *one.addresses)
@@ -128,7 +129,7 @@ def _add_head(root: Element, view: Overview) -> None:
 
 
 def _facts(view: Overview) -> Iterator[tuple[str, str]]:
-    """Yield the state of the network in a few words, each with its level."""
+    """Yield pairs of level and short text that summarise the state of the network."""
     yield ("good", "ready") if view.ready else ("bad", "not ready")
     yield "", count(len(view.hosts), "host")
     unreachable = sum(host.state is State.UNREACHABLE for host in view.hosts)
@@ -199,11 +200,11 @@ def _add_findings(main: Element, view: Overview) -> None:
 
 
 def _add_sentence(parent: Element, text: str) -> None:
-    """Add a text in which commands stand out, without their quotes."""
+    """Add a text, and render each quoted command in it as ``<code>`` without the quotes."""
     pieces = _COMMAND.split(text)
     parent.text = pieces[0]
-    for command, rest in zip(pieces[1::2], pieces[2::2], strict=True):
-        add(parent, "code", command).tail = rest
+    for command, tail in zip(pieces[1::2], pieces[2::2], strict=True):
+        add(parent, "code", command).tail = tail
 
 
 def _add_map(main: Element, view: Overview, query: Query, focus: Focus) -> None:
@@ -232,7 +233,7 @@ def _add_map(main: Element, view: Overview, query: Query, focus: Focus) -> None:
 
 
 def _add_chosen(main: Element, view: Overview, query: Query) -> None:
-    """Add what is known about the chosen host, by default this one."""
+    """Add the details of the selected host, or of this host if none is selected."""
     host = view.host(query.chosen) or view.here
     section = _section(main, "chosen", host.name)
     if query.chosen:
@@ -315,7 +316,12 @@ def _add_networks(main: Element, found: NetworkList, query: Query) -> None:
         row = add(rows, "tr", id=f"network-{one.name}-{one.subnets[0]}", class_=level)
         link = Query(find=one.name).link(query.chosen)
         add(add(row, "th", scope="row"), "a", one.name, href=link)
-        for text in (", ".join(one.subnets), one.kind, f"{one.containers:,}", _some(one.hosts)):
+        for text in (
+            ", ".join(one.subnets),
+            one.kind,
+            f"{one.containers:,}",
+            _host_list(one.hosts),
+        ):
             add(row, "td", text)
 
 
@@ -324,7 +330,7 @@ def _add_endpoints(main: Element, found: NetworkList, query: Query) -> None:
     share = _share(shown, range(found.containers_total))
     section = _section(main, "endpoints", f"Containers on all hosts ({share})")
     if found.unlisted:
-        text = f"Not listed: the containers of older nodes ({_some(found.unlisted)})."
+        text = f"Not listed: the containers of older nodes ({_host_list(found.unlisted)})."
         add(section, "p", text, class_="quiet")
     if not found.endpoints:
         add(section, "p", "None matches." if found.endpoints_total else "None yet.", class_="quiet")
@@ -338,7 +344,7 @@ def _add_endpoints(main: Element, found: NetworkList, query: Query) -> None:
         add(row, "td", ", ".join(one.addresses))
 
 
-def _some(hosts: Sequence[str]) -> str:
+def _host_list(hosts: Sequence[str]) -> str:
     more = len(hosts) - _HOSTS_SHOWN
     return ", ".join(hosts[:_HOSTS_SHOWN]) + (f" and {more:,} more" if more > 0 else "")
 
@@ -384,8 +390,10 @@ def _add_hosts(main: Element, view: Overview, query: Query, found: Sequence[Host
     section = _section(main, "list", title)
     if view.members:
         _add_member_counts(section, view, query)
-    of_members = _MEMBER_COLUMNS if view.members else ()
-    rows = _table(section, ("Host", "State", "Release", *of_members, "Encryption", *_PATH_COLUMNS))
+    member_columns = _MEMBER_COLUMNS if view.members else ()
+    rows = _table(
+        section, ("Host", "State", "Release", *member_columns, "Encryption", *_PATH_COLUMNS)
+    )
     urgency = list(Level)[::-1]
     for hosts in (found, former[:_FORMER_SHOWN]):
         for host in sorted(hosts, key=lambda one: (urgency.index(one.level), natural(one.name))):

@@ -1,4 +1,4 @@
-"""The picture of the network as a file of its own, for reports: ``weft status --svg``."""
+"""Renders the picture of the network as a standalone SVG file, as for ``weft status --svg``."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ def asset(name: str) -> str:
 
 
 def picture(view: Overview, moment: str) -> str:
-    """Return mesh and address range as the text of an SVG file.
+    """Return an SVG file that shows the mesh and the allocation range.
 
-    ``moment`` is the time of the picture in words.
+    ``moment`` is the time of the picture, formatted for display.
     """
     root = new("svg", xmlns="http://www.w3.org/2000/svg", class_="picture", role="img")
     hosts = f"{view.here.name}: {count(len(view.hosts), 'host')}"

@@ -1,6 +1,7 @@
-"""The address range as a bar: who owns which part, and how full it is.
+"""Draws the allocation range as a bar that shows which host owns each part, and how full it is.
 
-From left to right are the addresses, and each part is filled as high as its addresses are in use.
+Addresses increase from left to right. The height of a part's fill shows the fraction of its
+addresses that are in use.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from weftnet.ui.markup import Element, add
 from weftnet.ui.overview import Addresses, Host, Level, Overview, Piece, State
 
 HEIGHT: Final = 108.0
-#: The part of the range that is in use when the bar appears.
+#: The bar is shown once this fraction of the range is in use.
 _DRAWN_FROM: Final = 0.1
 _LEFT: Final = 12.0
 _TOP: Final = 32.0
 _BAR: Final = 46.0
-_LETTER: Final = 6.8
-#: A shorter part of a name says nothing.
+_LETTER_PX: Final = 6.8
+#: Minimum length of a shortened name. With fewer letters, the host could not be recognised.
 _LETTERS_MIN: Final = 6
 
 
@@ -38,7 +39,7 @@ def summary(view: Overview) -> str:
 
 
 def is_worth_drawing(view: Overview) -> bool:
-    """Return whether the bar would show more than :func:`summary` says: it is not nearly empty."""
+    """Return whether to draw the bar. For a nearly empty range, :func:`summary` is enough."""
     known = view.addresses
     if known is None or not known.pieces:
         return False
@@ -46,7 +47,7 @@ def is_worth_drawing(view: Overview) -> bool:
 
 
 def draw_range(parent: Element, view: Overview, chosen: str, *, narrow: bool = False) -> None:
-    """Draw the address range into ``parent``, if it has a ring; a ``narrow`` one lacks figures."""
+    """Draw the bar into ``parent`` if the ring exists. A ``narrow`` bar omits the summary."""
     known = view.addresses
     if known is None or not known.pieces:
         return
@@ -56,7 +57,7 @@ def draw_range(parent: Element, view: Overview, chosen: str, *, narrow: bool = F
         add(parent, "text", summary(view), class_=f"figure end {level.value}", x=right, y=20.0)
     scale = (right - _LEFT) / known.size
     hosts = {host.key: host for host in view.hosts}
-    named_to = 0.0
+    previous_end = 0.0
     for piece in joined(known):
         x = _LEFT + (piece.start - known.pieces[0].start) * scale
         width = max(piece.size * scale - (2 if piece.size * scale > 8 else 0), 0.6)
@@ -65,11 +66,11 @@ def draw_range(parent: Element, view: Overview, chosen: str, *, narrow: bool = F
         if piece.owner == chosen:
             shape.set("class", f"{shape.get('class')} chosen")
         urgent = piece.owner == chosen or owner.state is State.UNREACHABLE
-        named_to = _draw_owner(shape, owner.name, x, width, named_to, right, urgent=urgent)
+        previous_end = _draw_owner(shape, owner.name, x, width, previous_end, right, urgent=urgent)
 
 
 def joined(known: Addresses) -> list[Piece]:
-    """Return the pieces in order, adjacent ones of one owner as one."""
+    """Return the pieces in order, merging adjacent pieces that have the same owner."""
     found = []
     for owner, group in itertools.groupby(known.pieces, key=lambda piece: piece.owner):
         pieces = list(group)
@@ -87,15 +88,15 @@ def _draw_piece(
     x: float,
     width: float,
 ) -> Element:
-    words = "piece unreachable" if owner.state is State.UNREACHABLE else "piece"
-    shape = add(parent, "g", class_=words, id=f"piece-{piece.start}")
+    classes = "piece unreachable" if owner.state is State.UNREACHABLE else "piece"
+    shape = add(parent, "g", class_=classes, id=f"piece-{piece.start}")
     add(shape, "title", f"{owner.name}: {known.describe(piece)}, {piece.used:,} in use")
     corner = min(3.0, width / 2)
     add(shape, "rect", class_="owned", x=x, y=_TOP, width=width, height=_BAR, rx=corner)
     if piece.used:
         full = max(2.0, _BAR * piece.used / piece.size)
-        y, words = _TOP + _BAR - full, f"used {level.value}"
-        add(shape, "rect", class_=words, x=x, y=y, width=width, height=full, rx=corner)
+        y, classes = _TOP + _BAR - full, f"used {level.value}"
+        add(shape, "rect", class_=classes, x=x, y=y, width=width, height=full, rx=corner)
     return shape
 
 
@@ -104,24 +105,24 @@ def _draw_owner(
     name: str,
     x: float,
     width: float,
-    named_to: float,
+    previous_end: float,
     right: float,
     *,
     urgent: bool,
 ) -> float:
-    """Write the owner below its part of the bar if there is room; return where the text ends.
+    """Write the owner's name below its part of the bar if it fits. Return where the text ends.
 
-    An ``urgent`` name may be wider than the part, but not cover the one before, which ends at
-    ``named_to``, nor pass the bar's ``right`` end.
+    An ``urgent`` name may be wider than its part. No name may overlap the previous name, which ends
+    at ``previous_end``, or extend past the bar's ``right`` end.
     """
-    letters = int(width / _LETTER)
+    letters = int(width / _LETTER_PX)
     if letters < min(len(name), _LETTERS_MIN) and urgent:
         letters = 2 * _LETTERS_MIN
     text = shortened(name, letters)
-    half = len(text) * _LETTER / 2
-    margin = half + _LETTER  # the ellipsis is wider than a letter
+    half = len(text) * _LETTER_PX / 2
+    margin = half + _LETTER_PX  # the ellipsis is wider than a letter
     middle = min(max(x + width / 2, _LEFT + margin), right - margin)
-    if letters < min(len(name), _LETTERS_MIN) or middle - half < named_to:
-        return named_to
+    if letters < min(len(name), _LETTERS_MIN) or middle - half < previous_end:
+        return previous_end
     add(shape, "text", text, class_="owner middle", x=middle, y=_TOP + _BAR + 18)
-    return middle + half + _LETTER
+    return middle + half + _LETTER_PX
