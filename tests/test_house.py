@@ -145,6 +145,22 @@ ARROWS: dict[str, set[str]] = {
         "state",
     },
 }
+#: The modules of the mesh that other packages may import. All others are private to the mesh, among
+#: them its core, its connections and its gossip router.
+MESH_MODULES = {
+    # Running a mesh, giving it commands, and receiving its events.
+    *("interface", "node", "options", "events"),
+    # Owning a gossip channel.
+    *("gossip.gossip", "gossip.pending", "gossip.table", "gossip.replication", "gossip.peer_info"),
+    # The format of DNS gossip, which the mesh reads in order to relay it.
+    *("gossip.dns_wire", "gossip.dns_relay"),
+    # Handshakes and sockets, for joins and streams, which use the mesh port.
+    *("connection.intro", "connection.key_handshake", "stream_handshake", "listener", "transport"),
+    # Types, constants and helpers.
+    *("connection.close_reason", "dialer", "endpoints", "lookup", "targets", "timers"),
+    *("topology.changes", "topology.departures", "topology.peer", "topology.peers"),
+    *("topology.routes", "topology.topology"),
+}
 FREE = ("bench", "tests")
 #: The packages at the root of the repository; all others are in weftnet/.
 AT_ROOT = ("capture", "cni", "crypto", "native", "router")
@@ -212,6 +228,34 @@ def test_the_arrow_test_sees_arrows(tmp_path: Path) -> None:
         "control → lab",
         "control → kube_pod",
     ]
+
+
+def imported_mesh_modules(path: Path) -> set[str]:
+    """Return the modules of the mesh that a file imports, named as in MESH_MODULES."""
+    names: list[str] = []
+    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"), str(path))):
+        if isinstance(node, ast.Import):
+            names += (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module:
+            is_package = ROOT.joinpath(*node.module.split(".")).is_dir()
+            names += (
+                f"{node.module}.{one.name}" if is_package else node.module for one in node.names
+            )
+    prefix = "weftnet.mesh."
+    return {name.removeprefix(prefix) for name in names if name.startswith(prefix)}
+
+
+@pytest.mark.slow
+def test_other_packages_import_only_the_public_modules_of_the_mesh() -> None:
+    imports = {
+        (str(path.relative_to(ROOT)), module)
+        for package in ARROWS
+        if "mesh" in ARROWS[package]
+        for path in python_files(package)
+        for module in imported_mesh_modules(path)
+    }
+    assert sorted(each for each in imports if each[1] not in MESH_MODULES) == []
+    assert MESH_MODULES - {module for _, module in imports} == set(), "remove unused entries"
 
 
 def test_every_package_is_known() -> None:

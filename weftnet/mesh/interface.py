@@ -13,6 +13,8 @@ Source of truth: docs/protocol/mesh.md#dialling.
 from __future__ import annotations
 
 import dataclasses
+import random
+import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -28,6 +30,7 @@ from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.gossip.gossip import GossipData, Gossiper
 from weftnet.mesh.gossip.peer_info import PeerInfo
+from weftnet.mesh.options import MeshOptions
 from weftnet.mesh.targets import TargetState
 from weftnet.mesh.topology.transit import DRAIN_S, can_be_bypassed
 
@@ -377,6 +380,12 @@ class Mesh:
     def unreachable_peers(self) -> list[UnreachablePeer]:
         """List the configured peers that were never reached, or not for a long time."""
         return unreachable_peers(self._core, self.now())
+
+
+def mesh_without_peers(name: PeerName) -> Mesh:
+    """Return a mesh that has no sockets and never gets a peer, for a subsystem that runs alone."""
+    core = MeshCore(MeshOptions(name=name, nick="", uid=1), time.monotonic(), random.Random())
+    return Mesh(core, time.monotonic, lambda: None)
 
 
 class ConnectionStatus(msgspec.Struct, frozen=True):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import math
-import random
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
@@ -30,9 +29,7 @@ from weftnet.contract.warnings import NodeWarning
 from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Allocation, Change
-from weftnet.mesh.core import MeshCore
-from weftnet.mesh.interface import Mesh
-from weftnet.mesh.options import MeshOptions
+from weftnet.mesh.interface import Mesh, mesh_without_peers
 from weftnet.networks import status
 from weftnet.networks.core import Changes, NetworkCore, Stored
 from weftnet.networks.custom import CheckRoutes, CustomNetworks
@@ -79,7 +76,7 @@ class NetworkService:
         self.name = name
         self._addresses = addresses
         self._node = node
-        self._mesh = _without_peers(name) if node is None else node.mesh
+        self._mesh = mesh_without_peers(name) if node is None else node.mesh
         self._store = None if node is None else node.store
         stored = Stored() if self._store is None else self._store.load()
         self._work = Trigger()
@@ -397,8 +394,3 @@ class NetworkService:
             await self._change(self._obsolete)
         finally:
             self._saved.notify_all()
-
-
-def _without_peers(name: PeerName) -> Mesh:
-    core = MeshCore(MeshOptions(name=name, nick="", uid=1), time.monotonic(), random.Random())
-    return Mesh(core, time.monotonic, lambda: None)
