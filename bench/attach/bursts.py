@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.attach.runtime import start_node
-from bench.startup.plugins import Burst, Pods
+from bench.startup.plugins import Burst, PodNamespaces
 from bench.system import load
 from weftnet.base.errors import WeftError
 from weftnet.lab import cgroups
@@ -39,7 +39,7 @@ async def with_little_cpu(count: int = 250) -> Burst:
         WeftError: the lab does not work, or an address was given twice.
     """
     async with Lab(1, containers=0) as lab, start_node(lab.hosts[0]) as runtime:
-        with Pods(1) as first, Pods(count) as pods:
+        with PodNamespaces(1) as first, PodNamespaces(count) as pods:
             await runtime.call("ADD", "first", first.path(0))
             _limit_cpu(lab.hosts[0])
             return await runtime.add_at_once(pods)
@@ -56,7 +56,7 @@ async def with_slow_disk(build: Path, count: int = 60) -> Burst:
         (host,) = lab.hosts
         lab.namespaces.set_prefix(host.namespace, ["env", f"LD_PRELOAD={library.resolve()}"])
         async with start_node(host) as runtime:
-            with Pods(1) as first, Pods(count) as pods:
+            with PodNamespaces(1) as first, PodNamespaces(count) as pods:
                 if await runtime.call("ADD", "first", first.path(0)) * 1000 < FLUSH_MS:
                     raise WeftError("an ADD took less time than one flush of the slow disk")
                 return await runtime.add_at_once(pods)

@@ -16,8 +16,8 @@ from typing import Final
 import anyio
 import msgspec
 
-from bench.attach.runtime import Runtime, start_node
-from bench.startup.plugins import Pods
+from bench.attach.runtime import CniCaller, start_node
+from bench.startup.plugins import PodNamespaces
 from bench.system import load, usage
 from weftnet.base.errors import WeftError
 from weftnet.lab.host import Host, Role
@@ -71,7 +71,7 @@ class Costs(msgspec.Struct):
 class _Meter:
     """The measurements of one host, which are collected in ``cost``."""
 
-    def __init__(self, host: Host, runtime: Runtime, schedule: Schedule) -> None:
+    def __init__(self, host: Host, runtime: CniCaller, schedule: Schedule) -> None:
         self.cost = HostCost()
         self._runtime = runtime
         self._schedule = schedule
@@ -96,7 +96,7 @@ class _Meter:
         for _ in range(lives.per_round):
             self._started += 1
             name = f"measured{self._started}"
-            with Pods(1) as pod:
+            with PodNamespaces(1) as pod:
                 await self._runtime.call("ADD", name, pod.path(0))
                 await anyio.sleep_until(due_s := due_s + lives.life_s)
                 await self._runtime.call("DEL", name, pod.path(0))
@@ -127,7 +127,7 @@ async def measure(schedule: Schedule) -> Costs:
         meters, ports = [], []
         for host, count in zip(lab.hosts, counts, strict=True):
             runtime = await stack.enter_async_context(start_node(host))
-            pods = stack.enter_context(Pods(count))
+            pods = stack.enter_context(PodNamespaces(count))
             for number in range(count):
                 await runtime.call("ADD", f"resident{number}", pods.path(number))
             meters.append(_Meter(host, runtime, schedule))

@@ -11,30 +11,30 @@ from pathlib import Path
 
 from anyio import to_thread
 
-from bench.startup.plugins import Burst, Caller, Network, Pods
+from bench.startup.plugins import Burst, Caller, CniNetwork, PodNamespaces
 from weftnet.cni.stub.build import TARGET as STUB
 from weftnet.lab.host import Host
 
 
 @dataclass(slots=True, frozen=True)
-class Runtime:
+class CniCaller:
     """The caller of ``weave-net`` on one host. As podman does, it passes each container's name."""
 
     _caller: Caller
-    _network: Network
+    _network: CniNetwork
     _directory: Path
 
     async def call(self, command: str, container: str, netns: str) -> float:
         """Call the plugin as :meth:`Caller.call` does."""
         return await to_thread.run_sync(self._caller.call, command, self._network, container, netns)
 
-    async def add_at_once(self, pods: Pods) -> Burst:
+    async def add_at_once(self, pods: PodNamespaces) -> Burst:
         """Call ADD for all pods as :meth:`Caller.at_once` does."""
         return await to_thread.run_sync(self._caller.at_once, self._network, pods, self._directory)
 
 
 @asynccontextmanager
-async def start_node(host: Host) -> AsyncIterator[Runtime]:
+async def start_node(host: Host) -> AsyncIterator[CniCaller]:
     """Start a node with default options and without peers; yield the runtime of its host.
 
     Raises:
@@ -50,4 +50,4 @@ async def start_node(host: Host) -> AsyncIterator[Runtime]:
             "pendingDir": str(host.run_path / "pending-del"),
         }
         with Caller(host.namespace.net_path, directory, scratch, passes_names=True) as caller:
-            yield Runtime(caller, Network.write(plugin, directory, "weave", config), directory)
+            yield CniCaller(caller, CniNetwork.write(plugin, directory, "weave", config), directory)

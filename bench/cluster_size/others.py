@@ -31,7 +31,7 @@ _REPORT_S: Final = 300
 _LATE_MAX_S: Final = 30
 
 
-async def _churn(mesh: PreparedMesh, neighbours: list[crowd.Neighbour]) -> None:
+async def _churn(mesh: PreparedMesh, neighbours: list[crowd.IdleNeighbour]) -> None:
     objects, rng = Objects(mesh, ""), random.Random(1)
     order = rng.sample(range(PODS_PER_NODE, objects.pods), objects.pods - PODS_PER_NODE)
     step_s, due = _CHANGES / CHANGES_PER_S, anyio.current_time()

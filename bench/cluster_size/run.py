@@ -66,7 +66,7 @@ class ClusterSizeResult(msgspec.Struct):
     empty_add_ms: list[float] = []
 
 
-class _Node:
+class _RealClusterNode:
     """The real node of a cluster, with the pods that its kubelet would start."""
 
     def __init__(self, lab: Lab, directory: Path, nodes: int) -> None:
@@ -170,10 +170,10 @@ class _Node:
 
 
 @asynccontextmanager
-async def _node(nodes: int) -> AsyncIterator[_Node]:
+async def _node(nodes: int) -> AsyncIterator[_RealClusterNode]:
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as scratch:
         async with Lab(1, containers=0) as lab:
-            node = _Node(lab, Path(scratch), nodes)
+            node = _RealClusterNode(lab, Path(scratch), nodes)
             await node.prepare()
             yield node
 

@@ -19,17 +19,19 @@ SECONDS: Final = 1.0
 _PAGE: Final = b"x" * 4096
 
 
-class Disk(msgspec.Struct, frozen=True):
+class DiskRates(msgspec.Struct, frozen=True):
     """The transactions of one row per second, and the writes of a page with ``fdatasync``."""
 
     commits_per_s: float
     syncs_per_s: float
 
 
-def measure(directory: Path, seconds: float = SECONDS) -> Disk:
+def measure(directory: Path, seconds: float = SECONDS) -> DiskRates:
     """Measure the file system of ``directory`` for twice ``seconds``, and leave no files there."""
     with tempfile.TemporaryDirectory(dir=directory) as scratch:
-        return Disk(_commits_per_s(Path(scratch), seconds), _syncs_per_s(Path(scratch), seconds))
+        return DiskRates(
+            _commits_per_s(Path(scratch), seconds), _syncs_per_s(Path(scratch), seconds)
+        )
 
 
 def _commits_per_s(scratch: Path, seconds: float) -> float:

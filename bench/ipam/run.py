@@ -25,7 +25,7 @@ import msgspec
 
 from bench import environment
 from bench.ipam.core import Merging
-from bench.ipam.disk import Disk
+from bench.ipam.disk import DiskRates
 from bench.ipam.disk import measure as measure_disk
 from bench.ipam.donation import Donation
 from bench.ipam.donation import measure as measure_donation
@@ -53,7 +53,7 @@ class Load(msgspec.Struct, frozen=True):
 class IpamResult(msgspec.Struct):
     """All measurements, with ``loads`` by number of callers, then by round."""
 
-    disk: list[Disk]
+    disk: list[DiskRates]
     loads: dict[int, list[Load]]
     control_rss_mb: float
     merging: Merging

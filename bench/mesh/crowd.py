@@ -67,7 +67,7 @@ _ECHO_REQUEST, _ECHO_RESPONSE = 16, 17
 _ECHO_THIN_S, _ECHO_FULL_S = 0.5, 30.0
 
 
-class Neighbour:
+class IdleNeighbour:
     """A neighbour that only keeps its connection to the node alive."""
 
     def __init__(self, number: int, mesh: PreparedMesh, password: bytes, echo_s: float) -> None:
@@ -215,13 +215,13 @@ class Neighbour:
         await self.send(bytes((Tag.OVERLAY_CONTROL, 0, kind)) + data)
 
 
-def _senders(crowd: list[Neighbour], mesh: PreparedMesh) -> int:
+def _senders(crowd: list[IdleNeighbour], mesh: PreparedMesh) -> int:
     """Return the number of neighbours that choose the node for their gossip in an interval."""
     return min(len(crowd), math.floor(2 * math.log2(len(mesh.names))))
 
 
 async def _gossip_topology(
-    crowd: list[Neighbour], mesh: PreparedMesh, records: list[Peer], how: str
+    crowd: list[IdleNeighbour], mesh: PreparedMesh, records: list[Peer], how: str
 ) -> None:
     rng, senders = random.Random(len(crowd)), _senders(crowd, mesh)
     length = len(records) if how == "complete" else min(len(records), PART_RECORDS)
@@ -234,7 +234,7 @@ async def _gossip_topology(
             await anyio.sleep(GOSSIP_INTERVAL_S / senders)
 
 
-async def _gossip_ring(crowd: list[Neighbour], mesh: PreparedMesh) -> None:
+async def _gossip_ring(crowd: list[IdleNeighbour], mesh: PreparedMesh) -> None:
     """Send the ring as often as it arrives on average."""
     for neighbour in itertools.cycle(crowd):
         ring = mesh.ring(neighbour.number)
@@ -242,7 +242,7 @@ async def _gossip_ring(crowd: list[Neighbour], mesh: PreparedMesh) -> None:
         await anyio.sleep(GOSSIP_INTERVAL_S / min(_senders(crowd, mesh), ROUND_BYTES / len(ring)))
 
 
-async def _send_directory(neighbour: Neighbour, mesh: PreparedMesh) -> None:
+async def _send_directory(neighbour: IdleNeighbour, mesh: PreparedMesh) -> None:
     """Respond to the node's request for what all peers say about themselves."""
     infos = [msgspec.Raw(mesh.info(number)) for number in range(1, len(mesh.names))]
     for first in range(0, len(infos), peer_info.RECORDS_MAX):
@@ -252,7 +252,7 @@ async def _send_directory(neighbour: Neighbour, mesh: PreparedMesh) -> None:
         await neighbour.forward(Tag.GOSSIP_UNICAST, envelope)
 
 
-async def _change_on_signal(crowd: list[Neighbour], mesh: PreparedMesh) -> None:
+async def _change_on_signal(crowd: list[IdleNeighbour], mesh: PreparedMesh) -> None:
     """Have a neighbour lose and regain a connection in turn, which changes many routes.
 
     All neighbours send the record. A broadcast follows, for which the node needs routes too.
@@ -275,11 +275,11 @@ async def main(
     mesh: PreparedMesh,
     password: bytes,
     how: str,
-    *more: Callable[[list[Neighbour]], Coroutine[None, None, None]],
+    *more: Callable[[list[IdleNeighbour]], Coroutine[None, None, None]],
 ) -> None:
     """Connect all neighbours, report ``ready``, and gossip and run ``more`` until cancelled."""
     echo_s = _ECHO_THIN_S if how == "thin" else _ECHO_FULL_S
-    crowd = [Neighbour(number, mesh, password, echo_s) for number in mesh.neighbours(0)]
+    crowd = [IdleNeighbour(number, mesh, password, echo_s) for number in mesh.neighbours(0)]
     records = [mesh.record(number) for number in range(1, len(mesh.names))]
     topology = encode_update(records)
     async with anyio.create_task_group() as tasks:

@@ -42,7 +42,7 @@ _JOIN_TIMEOUT_S: Final = 60.0
 _PASSWORD: Final = "a benchmark's password"
 
 
-class _Node:
+class _RealNodeInCrowd:
     """A running node, and the crowd around it."""
 
     def __init__(self, host: Host, mesh: PreparedMesh, kind: str) -> None:
@@ -104,7 +104,7 @@ class _Node:
 
 
 @asynccontextmanager
-async def _node(peers: int, kind: str, *options: str) -> AsyncIterator[_Node]:
+async def _node(peers: int, kind: str, *options: str) -> AsyncIterator[_RealNodeInCrowd]:
     async with Lab(nodes=1) as lab:
         host = lab.hosts[0]
         name = PeerName.parse(host.peer_name)
@@ -112,7 +112,7 @@ async def _node(peers: int, kind: str, *options: str) -> AsyncIterator[_Node]:
         host.ip(*(f"addr add {mesh.addresses[each]}/32 dev lo" for each in mesh.neighbours(0)))
         await host.start_weft(*options, peers=[], password=_PASSWORD)
         await anyio.sleep(2)  # the node's own start is not part of any figure
-        node = _Node(host, mesh, kind)
+        node = _RealNodeInCrowd(host, mesh, kind)
         await node.settle()
         yield node
         await node.check()
@@ -145,7 +145,7 @@ async def measure_thin(peers: int) -> ThinCost:
         return ThinCost(peers, control, router, kb_per_s, control_mb, router_mb, changes)
 
 
-async def _measure_changes(node: _Node) -> Changes:
+async def _measure_changes(node: _RealNodeInCrowd) -> Changes:
     applied = await node.states_applied()
     await node.spend(CHANGE_S, 1, steps=True)  # the crowd's first step sends the names
     control, router = await node.spend(CHANGE_S, CHANGES, steps=True)

@@ -26,7 +26,7 @@ import msgspec
 
 from bench.mesh.result import Scale, Stable
 from tests.sim.mesh import thin
-from tests.sim.mesh.net import Host, Net, ip_of, name_of
+from tests.sim.mesh.net import Net, SimulatedMeshHost, ip_of, name_of
 from weftnet.base.errors import WeftError
 from weftnet.base.go import gob
 from weftnet.base.names import PeerName
@@ -114,7 +114,7 @@ def thin_mesh(count: int) -> Net:
     return net
 
 
-def _received_kb(net: Net, hosts: list[Host]) -> float:
+def _received_kb(net: Net, hosts: list[SimulatedMeshHost]) -> float:
     """Let JOIN_S pass; return what ``hosts`` receive meanwhile, on average."""
     before = sum(host.bytes_received for host in hosts)
     net.run(JOIN_S)

@@ -27,7 +27,7 @@ ROUNDS: Final = 7
 _SETTLE_S: Final = 2.0
 
 
-class Costs(msgspec.Struct):
+class StartCosts(msgspec.Struct):
     """The measurements of one node, by the keys of their figures."""
 
     start_cpu_s: float
@@ -42,8 +42,8 @@ class Costs(msgspec.Struct):
 class NodeStartResult(msgspec.Struct):
     """The costs by round. Without the git history ``reference`` is empty."""
 
-    ours: list[Costs]
-    reference: list[Costs]
+    ours: list[StartCosts]
+    reference: list[StartCosts]
 
 
 async def run(rounds: int = ROUNDS) -> NodeStartResult:
@@ -66,7 +66,7 @@ async def run(rounds: int = ROUNDS) -> NodeStartResult:
     return result
 
 
-async def _measure(code: Path | None) -> Costs:
+async def _measure(code: Path | None) -> StartCosts:
     async with Lab(1, containers=0) as lab:
         host = lab.hosts[0]
         host.code = code
@@ -76,7 +76,7 @@ async def _measure(code: Path | None) -> Costs:
         await anyio.sleep(_SETTLE_S)
         idle_mb = usage.joint_rss_mb(usage.tree(supervisor))
         await host.report()
-        return Costs(
+        return StartCosts(
             start_s,
             idle_mb,
             _cpu_s(supervisor),

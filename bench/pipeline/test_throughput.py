@@ -81,25 +81,25 @@ def test_pipeline(benchmark: BenchmarkFixture, way: str, size: int, count: int) 
 
 
 @dataclass(slots=True, frozen=True)
-class Path:
+class PipelineDirection:
     """One direction through the router. ``load`` supplies a prepared batch and is not timed."""
 
     load: Callable[[int], None]
     work: Callable[[], int]
 
 
-def stages_path(rig: Rig, way: str, batches: list[list[int]]) -> Path:
+def stages_path(rig: Rig, way: str, batches: list[list[int]]) -> PipelineDirection:
     """Return a path without system calls."""
     if way == "egress":
         captured = [rig.captured(SCALE_SIZE, numbers, one_flow=False) for numbers in batches]
-        return Path(lambda turn: rig.fill_captured(captured[turn]), rig.egress)
+        return PipelineDirection(lambda turn: rig.fill_captured(captured[turn]), rig.egress)
     received = [rig.received(SCALE_SIZE, numbers, one_flow=False) for numbers in batches]
-    return Path(lambda turn: rig.fill_received(received[turn]), rig.ingress)
+    return PipelineDirection(lambda turn: rig.fill_received(received[turn]), rig.ingress)
 
 
 def sockets_path(
     rig: Rig, way: str, batches: list[list[int]], sockets: SleeveSockets, port_pair: PortPair
-) -> Path:
+) -> PipelineDirection:
     """Return a path with the system calls that the router makes for the same batch."""
     dp, batch = rig.datapath.c, rig.batch.c
     port = port_pair.ours.fileno()
@@ -118,7 +118,7 @@ def sockets_path(
             lib.wn_udp_send(dp, batch, sockets.c)
             return messages
 
-        return Path(load_port, out)
+        return PipelineDirection(load_port, out)
     received = [rig.received(SCALE_SIZE, numbers, one_flow=False) for numbers in batches]
 
     def load_socket(turn: int) -> None:
@@ -130,13 +130,13 @@ def sockets_path(
         rig.ingress()
         return int(lib.wn_port_write(dp, batch, port))
 
-    return Path(load_socket, back)
+    return PipelineDirection(load_socket, back)
 
 
 @pytest.fixture(params=["stages", "sockets"])
 def make_path(
     request: pytest.FixtureRequest, sockets: SleeveSockets, port_pair: PortPair
-) -> Callable[[Rig, str, list[list[int]]], Path]:
+) -> Callable[[Rig, str, list[list[int]]], PipelineDirection]:
     """Return the function that creates a path with or without system calls."""
     if request.param == "stages":
         return stages_path
@@ -147,7 +147,7 @@ def run_scale(
     benchmark: BenchmarkFixture,
     request: pytest.FixtureRequest,
     rig: Rig,
-    path: Path,
+    path: PipelineDirection,
     batches: int,
 ) -> None:
     """Time one prepared batch after the other, then check that no frame is lost."""
@@ -177,7 +177,7 @@ def run_scale(
 def test_scale_macs(
     benchmark: BenchmarkFixture,
     request: pytest.FixtureRequest,
-    make_path: Callable[[Rig, str, list[list[int]]], Path],
+    make_path: Callable[[Rig, str, list[list[int]]], PipelineDirection],
     way: str,
     macs: int,
     repetition: int,
@@ -197,7 +197,7 @@ def test_scale_macs(
 def test_scale_peers(
     benchmark: BenchmarkFixture,
     request: pytest.FixtureRequest,
-    make_path: Callable[[Rig, str, list[list[int]]], Path],
+    make_path: Callable[[Rig, str, list[list[int]]], PipelineDirection],
     way: str,
     peers: int,
     repetition: int,

@@ -74,7 +74,7 @@ def datapath_of(ourself: int, their_port: int) -> Datapath:
     return datapath
 
 
-class Host:
+class RealDescriptors:
     """The descriptors of a router and of its peer, which are opened in the caller's namespace."""
 
     def __init__(self, opened: ExitStack) -> None:
@@ -102,13 +102,13 @@ class Host:
 
 
 @pytest.fixture(scope="module")
-def host() -> Iterator[Host]:
+def host() -> Iterator[RealDescriptors]:
     """Open TAP and sockets in a network namespace of their own."""
     with ExitStack() as opened:
         namespaces = opened.enter_context(closing(Namespaces()))
         inside = namespaces.create("bench")
         namespaces.ip(inside, ["link set lo up"])
-        made = namespaces.call(inside, lambda: Host(opened))
+        made = namespaces.call(inside, lambda: RealDescriptors(opened))
         namespaces.sysctl(inside, {f"net/ipv6/conf/{TAP}/disable_ipv6": 1})
         namespaces.ip(inside, [f"link set {TAP} up"])
         namespaces.call(inside, lambda: made.bridge.bind((TAP, 0)))
@@ -157,7 +157,7 @@ def drops(datapath: Datapath) -> dict[str, int]:
 @pytest.mark.parametrize("way", ["egress", "ingress"])
 @pytest.mark.parametrize("repetition", range(REPETITIONS))
 def test_workers(
-    benchmark: BenchmarkFixture, host: Host, way: str, workers: int, repetition: int
+    benchmark: BenchmarkFixture, host: RealDescriptors, way: str, workers: int, repetition: int
 ) -> None:
     """Measure how quickly the workers forward a backlog."""
     datapath = datapath_of(0, host.theirs.port)

@@ -24,7 +24,7 @@ from weftnet.lab import syscalls
 
 
 @dataclass(slots=True, frozen=True)
-class Network:
+class CniNetwork:
     """A plugin and the file with its configuration."""
 
     plugin: Path
@@ -51,7 +51,7 @@ class Burst(msgspec.Struct, frozen=True):
         return 1 - len(self.errors) / self.calls
 
 
-class Pods:
+class PodNamespaces:
     """The network namespaces of pods, kept by descriptors."""
 
     def __init__(self, count: int) -> None:
@@ -100,7 +100,7 @@ class Caller:
         self._thread = ThreadPoolExecutor(1, initializer=_enter, initargs=(netns,))
 
     def spawn(
-        self, command: str, network: Network, container: str, netns: str, output: Path
+        self, command: str, network: CniNetwork, container: str, netns: str, output: Path
     ) -> int:
         """Start a plugin and return its process id. Only call it on the caller's own thread."""
         environment = {
@@ -122,7 +122,7 @@ class Caller:
             network.plugin, [str(network.plugin)], environment, file_actions=actions
         )
 
-    def call(self, command: str, network: Network, container: str, netns: str = "") -> float:
+    def call(self, command: str, network: CniNetwork, container: str, netns: str = "") -> float:
         """Call a plugin and return the seconds until its end.
 
         Raises:
@@ -130,7 +130,7 @@ class Caller:
         """
         return self._thread.submit(self._call, command, network, container, netns).result()
 
-    def _call(self, command: str, network: Network, container: str, netns: str) -> float:
+    def _call(self, command: str, network: CniNetwork, container: str, netns: str) -> float:
         begin = time.perf_counter()
         pid = self.spawn(command, network, container, netns, self._output)
         _, status = os.waitpid(pid, 0)
@@ -139,7 +139,7 @@ class Caller:
             raise WeftError(f"{command} of {network.plugin}: {self._output.read_text()}")
         return took_s
 
-    def at_once(self, network: Network, pods: Pods, directory: Path) -> Burst:
+    def at_once(self, network: CniNetwork, pods: PodNamespaces, directory: Path) -> Burst:
         """Call ADD for all pods at once.
 
         Raises:
@@ -147,7 +147,7 @@ class Caller:
         """
         return self._thread.submit(self._at_once, network, pods, directory).result()
 
-    def _at_once(self, network: Network, pods: Pods, directory: Path) -> Burst:
+    def _at_once(self, network: CniNetwork, pods: PodNamespaces, directory: Path) -> Burst:
         outputs = [directory / f"stdout-{number}" for number in range(len(pods.fds))]
         begin = time.perf_counter()
         pids = [

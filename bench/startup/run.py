@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from bench.startup.plugins import Caller, Network, Pods
+from bench.startup.plugins import Caller, CniNetwork, PodNamespaces
 from weftnet.base.errors import WeftError
 from weftnet.cni.stub.build import TARGET as STUB
 from weftnet.lab.lab import Lab
@@ -55,8 +55,8 @@ async def run(rounds: int = ROUNDS, calls: int = CALLS, many: int = MANY) -> Sta
             directory = Path(scratch)
             with (
                 Caller(host.namespace.net_path, directory, str(REFERENCE)) as caller,
-                Pods(1) as one,
-                Pods(many) as others,
+                PodNamespaces(1) as one,
+                PodNamespaces(many) as others,
             ):
                 networks = _networks(directory, host.run_path, dual.run_path)
                 result = StartupResult([], [], [], [], [], 0.0, many)
@@ -70,7 +70,7 @@ async def run(rounds: int = ROUNDS, calls: int = CALLS, many: int = MANY) -> Sta
     return result
 
 
-def _networks(directory: Path, node: Path, dual: Path) -> dict[str, Network]:
+def _networks(directory: Path, node: Path, dual: Path) -> dict[str, CniNetwork]:
     plugins = directory / "bin"
     plugins.mkdir()
     shutil.copy(STUB, plugins / "weave-net")
@@ -90,17 +90,17 @@ def _networks(directory: Path, node: Path, dual: Path) -> dict[str, Network]:
 
     bridge = {"type": "bridge", "bridge": "theirs", "isGateway": True, "ipam": local("bridge")}
     return {
-        "weave": Network.write(
+        "weave": CniNetwork.write(
             plugins / "weave-net", directory, "weave", {"type": "weave-net", **reach}
         ),
-        "dual": Network.write(
+        "dual": CniNetwork.write(
             plugins / "weave-net", directory, "dual", {"type": "weave-net", **reach_dual}
         ),
-        "bridge": Network.write(REFERENCE / "bridge", directory, "theirs", bridge),
-        "ours": Network.write(
+        "bridge": CniNetwork.write(REFERENCE / "bridge", directory, "theirs", bridge),
+        "ours": CniNetwork.write(
             plugins / "weft-host-local", directory, "ours", {"ipam": local("ours"), **reach}
         ),
-        "theirs": Network.write(
+        "theirs": CniNetwork.write(
             REFERENCE / "host-local", directory, "reference", {"ipam": local("theirs")}
         ),
     }
@@ -109,7 +109,7 @@ def _networks(directory: Path, node: Path, dual: Path) -> dict[str, Network]:
 def _turns(
     result: StartupResult,
     caller: Caller,
-    networks: dict[str, Network],
+    networks: dict[str, CniNetwork],
     pod: str,
     rounds: int,
     calls: int,

@@ -74,5 +74,5 @@ if __name__ == "__main__":
         results = uml.Results(sys.argv[1])
         results.put(_RESULT, msgspec.json.encode(anyio.run(_measure, rr_tool)).decode())
     else:
-        with uml.Kernel("bench.underlays.esp") as kernel:
+        with uml.UserModeKernel("bench.underlays.esp") as kernel:
             print(kernel.result(_RESULT, _TIMEOUT_S))

@@ -30,7 +30,7 @@ def run() -> UnderlayResult:
     result = UnderlayResult(anyio.run(measure.measure, ("txoff", "vpn")))
     if uml.installed():
         print("  on Debian's kernel", flush=True)
-        with uml.Kernel(measure.__name__) as kernel:
+        with uml.UserModeKernel(measure.__name__) as kernel:
             text = kernel.result(measure.RESULT, _TIMEOUT_S)
         result.debian = msgspec.json.decode(text, type=KernelResult)
     return result

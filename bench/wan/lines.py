@@ -35,7 +35,7 @@ _IP_MTU: Final = 14
 
 
 @dataclass(slots=True, frozen=True)
-class Settings:
+class WanSettings:
     """The tool ``delay_line``, and the lengths of the measurements."""
 
     delay_tool: Path
@@ -53,7 +53,7 @@ class Settings:
 
 
 Measure = Callable[[], Awaitable[dict[str, float]]]
-Line = Callable[[str, Settings], AbstractAsyncContextManager[Measure]]
+Line = Callable[[str, WanSettings], AbstractAsyncContextManager[Measure]]
 
 
 async def _connect(lab: Lab, variant: str, overlay: str = "sleeve") -> Pair:
@@ -104,7 +104,7 @@ async def _drop(lab: Lab, match: str) -> None:
 
 
 @asynccontextmanager
-async def slow_uplink(variant: str, settings: Settings) -> AsyncIterator[Measure]:
+async def slow_uplink(variant: str, settings: WanSettings) -> AsyncIterator[Measure]:
     """Load the host's own uplink to 75 % with large datagrams; then try reassembly without load."""
 
     async def measure() -> dict[str, float]:
@@ -120,7 +120,7 @@ async def slow_uplink(variant: str, settings: Settings) -> AsyncIterator[Measure
 
 
 @asynccontextmanager
-async def long_line(variant: str, settings: Settings) -> AsyncIterator[Measure]:
+async def long_line(variant: str, settings: WanSettings) -> AsyncIterator[Measure]:
     """Send bursts over 100 Mbit/s and 50 ms. UDP is blocked for Weftnet; the others need it."""
 
     async def measure() -> dict[str, float]:
@@ -146,7 +146,7 @@ async def long_line(variant: str, settings: Settings) -> AsyncIterator[Measure]:
 
 
 @asynccontextmanager
-async def second_uplink(variant: str, settings: Settings) -> AsyncIterator[Measure]:
+async def second_uplink(variant: str, settings: WanSettings) -> AsyncIterator[Measure]:
     """Add a better default route by another provider. Each drops foreign sources (BCP 38)."""
 
     async def measure() -> dict[str, float]:
@@ -185,7 +185,7 @@ async def second_uplink(variant: str, settings: Settings) -> AsyncIterator[Measu
 
 
 @asynccontextmanager
-async def lossy_link(variant: str, settings: Settings) -> AsyncIterator[Measure]:
+async def lossy_link(variant: str, settings: WanSettings) -> AsyncIterator[Measure]:
     """Lose 60 % in one direction, while a third host reaches both ends without loss."""
 
     async def measure() -> dict[str, float]:
@@ -201,7 +201,7 @@ async def lossy_link(variant: str, settings: Settings) -> AsyncIterator[Measure]
 
 
 @asynccontextmanager
-async def policer(variant: str, settings: Settings) -> AsyncIterator[Measure]:
+async def policer(variant: str, settings: WanSettings) -> AsyncIterator[Measure]:
     """Police UDP to 1 Mbit/s while another machine sends twice that; the path MTU stays."""
 
     def path_mtu() -> int:
@@ -234,7 +234,7 @@ async def policer(variant: str, settings: Settings) -> AsyncIterator[Measure]:
 
 
 @asynccontextmanager
-async def idle_line(variant: str, settings: Settings) -> AsyncIterator[Measure]:
+async def idle_line(variant: str, settings: WanSettings) -> AsyncIterator[Measure]:
     """Count the bytes of both directions, with Ethernet headers, while containers are silent."""
 
     def wire_bytes() -> int:

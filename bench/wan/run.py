@@ -13,7 +13,7 @@ import msgspec
 from bench.rivals import programs
 from bench.system import load
 from bench.wan import lines
-from bench.wan.lines import VARIANTS, Line, Measure, Settings
+from bench.wan.lines import VARIANTS, Line, Measure, WanSettings
 from weftnet.base.errors import WeftError
 from weftnet.lab import preflight
 
@@ -32,7 +32,7 @@ class WanResult(msgspec.Struct):
     rounds: dict[str, dict[str, list[float]]]
 
 
-async def measure(settings: Settings, variants: Sequence[str]) -> WanResult:
+async def measure(settings: WanSettings, variants: Sequence[str]) -> WanResult:
     """Measure the idle line once, and meanwhile the rounds of the other lines.
 
     Raises:
@@ -79,4 +79,4 @@ def run(build_dir: Path) -> WanResult:
     """
     preflight.check((*preflight.ALWAYS, "nft", "tc"))
     programs.build()
-    return anyio.run(measure, Settings(load.build_tool("delay_line", build_dir)), VARIANTS)
+    return anyio.run(measure, WanSettings(load.build_tool("delay_line", build_dir)), VARIANTS)

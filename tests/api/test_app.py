@@ -12,7 +12,7 @@ from weftnet.api.app import PacedResponse
 
 
 @pytest.mark.anyio
-async def test_waiting_requests_share_a_page_and_none_gets_an_old_one() -> None:
+async def test_waiting_requests_share_a_response_and_none_gets_an_old_one() -> None:
     numbers = itertools.count()
     got: list[bytes] = []
 

@@ -32,7 +32,7 @@ from weftnet.ipam.idents import EXPOSE_IDENT
 BRIDGE = "ip link add weave type bridge; ip link set weave up"
 
 
-class Node:
+class HostApiWithFakeIpam:
     """A served host: HTTP client, commands, and what is behind them."""
 
     def __init__(self, host: HostService, addresses: FakeAddresses, path: Path) -> None:
@@ -48,7 +48,7 @@ class Node:
 
 
 @asynccontextmanager
-async def served(addresses: FakeAddresses | None = None) -> AsyncIterator[Node]:
+async def served(addresses: FakeAddresses | None = None) -> AsyncIterator[HostApiWithFakeIpam]:
     sh(BRIDGE)
     addresses = addresses or FakeAddresses()
     host = HostService(HostSettings(), addresses)
@@ -64,7 +64,7 @@ async def served(addresses: FakeAddresses | None = None) -> AsyncIterator[Node]:
         async with anyio.create_task_group() as tasks:
             await tasks.start(host.run)
             tasks.start_soon(server.serve, sockets)
-            found = Node(host, addresses, path)
+            found = HostApiWithFakeIpam(host, addresses, path)
             async with found.client:
                 yield found
             server.stop()

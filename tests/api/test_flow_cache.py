@@ -52,7 +52,7 @@ def tables(view: NodeView) -> str:
         ),
     ],
 )
-def test_all_say_the_same(fields: dict[str, Any], text: str) -> None:
+def test_status_web_ui_and_doctor_agree(fields: dict[str, Any], text: str) -> None:
     view = caching(**fields)
     assert f"\n      FlowCache: {text}\n" in status.summary(view)
     assert ("Flow cache", text) in overview(view, None, {}).hosts[0].path

@@ -56,7 +56,7 @@ def test_responses_of_the_vectors(served: Served, each: dict[str, Any]) -> None:
     assert answer.headers.get("content-type") == each["content_type"]
 
 
-def test_the_vectors_are_not_filtered_away() -> None:
+def test_the_filter_leaves_enough_vectors() -> None:
     assert len(_ROWS) >= 12
 
 
@@ -86,7 +86,9 @@ def test_report_wants_one_format(served: Served, query: str) -> None:
 @pytest.mark.parametrize(
     ("path", "key"), [("connections", "Connections"), ("peers", "Peers"), ("targets", "Targets")]
 )
-def test_pages_as_json_are_parts_of_the_report(served: Served, path: str, key: str) -> None:
+def test_status_endpoints_as_json_are_parts_of_the_report(
+    served: Served, path: str, key: str
+) -> None:
     headers = {"Accept": "application/json"}
     with served.client() as client:
         report = client.get("/report", headers=headers).json()

@@ -63,7 +63,7 @@ def test_sealed_connections() -> None:
     }
 
 
-def test_whom_warnings_are_about() -> None:
+def test_warning_metrics_name_the_affected_peers() -> None:
     def named(
         *about: str, code: WarningCode = WarningCode.PASSWORD_MISMATCH
     ) -> set[tuple[str, str]]:
@@ -156,6 +156,6 @@ def test_containers() -> None:
     assert _of(node(), "weft_attachments") == {}
 
 
-def test_an_old_router_keeps_its_series_of_round_trips() -> None:
+def test_a_peer_without_echoes_keeps_its_rtt_metric() -> None:
     view = node(forwarders=(forwarder(rtt_us=7400, echoes=False),))
     assert list(_of(view, "weft_peer_rtt_seconds").values()) == [0.0074]

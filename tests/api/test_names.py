@@ -158,7 +158,7 @@ async def test_responses_of_the_vectors() -> None:
 
 
 @in_netns
-async def test_pages_of_the_vectors() -> None:
+async def test_status_texts_match_the_vectors() -> None:
     async with served() as api:
         view = node(names=api.names.view())
         theirs = sample("/status")["body"]
@@ -248,7 +248,7 @@ async def test_a_port_in_use_is_a_warning_until_it_is_free() -> None:
             assert f"Address: none; {warning}\n" in status.summary(node(names=second.names.view()))
 
 
-def test_a_node_without_names_has_no_pages() -> None:
+def test_a_node_without_dns_has_no_dns_endpoints() -> None:
     assert pages.status(node()) is None
     assert pages.records(node()) is None
     assert "DNS" not in report.build(node())

@@ -26,7 +26,7 @@ from weftnet.host.service import HostView
 STRANGER = PeerName.parse("ce:03::3")
 
 
-def test_pages_of_the_vectors() -> None:
+def test_status_texts_match_the_vectors() -> None:
     view = node()
     for path, page in (
         ("/status/connections", status.connections),

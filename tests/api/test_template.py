@@ -147,7 +147,7 @@ def test_vectors(each: dict[str, Any]) -> None:
         assert Template(text).render(report.build(node())) == each["body"]
 
 
-def test_the_vectors_cover_each_kind_of_answer() -> None:
+def test_the_vectors_cover_each_kind_of_response() -> None:
     assert {each["status"] for each in _VECTORS} == {200, 400, 500}
 
 

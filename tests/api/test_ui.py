@@ -27,7 +27,7 @@ def served(tmp_path: Path) -> Iterator[Served]:
         yield api
 
 
-def test_page_and_parts(served: Served) -> None:
+def test_the_web_ui_and_its_parts_are_served(served: Served) -> None:
     with served.client(tcp=True) as client:
         answer = client.get("/ui")
         assert answer.status_code == 200

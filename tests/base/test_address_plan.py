@@ -20,13 +20,13 @@ PLAN = parse_plan("fd00:32::/56")
         (ip_network, "10.32.7.0/24", "fd00:32::a20:700/120"),
     ],
 )
-def test_a_mapped_address_is_the_prefix_and_the_number(kind, number, mapped):
+def test_a_mapped_address_is_the_prefix_and_the_ring_address(kind, number, mapped):
     assert PLAN.mapped(kind(number)) == kind(mapped)
     assert PLAN.number(kind(mapped)) == PLAN.number(kind(number)) == kind(number)
     assert IPV4_ONLY.number(kind(mapped)) is None
 
 
-def test_the_rest_of_the_prefix_has_no_numbers():
+def test_the_rest_of_the_prefix_maps_to_no_ring_address():
     assert PLAN.number(ip_address("fd00:32::1:a20:5")) is None
     assert PLAN.number(ip_network("fd00:32::/64")) is None
 

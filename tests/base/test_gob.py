@@ -93,7 +93,7 @@ def test_struct_with_every_kind_of_field() -> None:
     assert {key: _plain(value[key]) for key in expected} == expected
 
 
-def test_zero_fields_are_left_out_but_structs() -> None:
+def test_zero_fields_are_left_out_unless_they_are_structs() -> None:
     vector = COMPOSITES["struct outer, all zero (all type descriptions still sent)"]
     assert _read_all(bytes.fromhex(vector["stream"])) == [{"In": {}}]
 
@@ -141,7 +141,7 @@ def test_damaged_streams(stream: str, reason: str) -> None:
         gob.Decoder(bytes.fromhex(stream)).next()
 
 
-def test_text_that_is_no_text_can_still_be_printed() -> None:
+def test_invalid_utf_8_can_still_be_printed() -> None:
     stream = gob.message(gob.STRING, b"\0" + gob.encode_bytes(b"a\xff\xed\xa0\x80"))
     text = gob.Decoder(stream).next_string()
     assert text.startswith("a\ufffd")
@@ -165,7 +165,7 @@ def test_a_map_of_numbers_without_order_can_be_a_key() -> None:
     assert decoded == {((2 + 0j, 5), (1 + 0j, 6)): 7}
 
 
-def test_count_beyond_the_bytes_costs_nothing() -> None:
+def test_a_count_larger_than_the_input_allocates_nothing() -> None:
     stream = gob.define_slice(65, gob.UINT) + gob.message(65, b"\0" + gob.encode_uint(1 << 40))
     with pytest.raises(gob.GobError, match="unexpected EOF"):
         gob.Decoder(stream).next()
@@ -207,5 +207,5 @@ def test_signed_numbers_survive(value: int) -> None:
     assert gob.Decoder(int_value(value)).next() == value
 
 
-def test_no_peer_no_bytes() -> None:
+def test_an_update_without_peers_is_empty() -> None:
     assert encode_update([]) == b""

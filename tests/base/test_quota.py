@@ -15,7 +15,7 @@ def test_a_greedy_client_gets_half_of_what_is_free():
     assert [grab(quota, client) for client in "abc"] == [128, 64, 32]
 
 
-def test_clients_that_grab_in_turn_leave_room_for_a_newcomer():
+def test_successive_greedy_clients_leave_units_for_a_newcomer():
     quota = Quota(110)
     while all([quota.take(f"greedy{number}") for number in range(10)]):  # noqa: C419
         pass

@@ -40,7 +40,7 @@ async def test_tasks_that_arrive_during_a_run_share_the_next(
     assert runs == [[0], expected]
 
 
-async def test_a_failed_run_counts_for_nobody() -> None:
+async def test_a_failed_run_satisfies_no_waiting_task() -> None:
     failed: list[int] = []
 
     async def job(_: list[int]) -> None:

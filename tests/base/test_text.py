@@ -11,7 +11,9 @@ TEXT = 'name = "Zürich"\nport = 6783\n'
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
-def test_what_is_read_alike(encoding: str, line_end: str) -> None:
+def test_byte_order_mark_and_line_endings_do_not_change_the_text(
+    encoding: str, line_end: str
+) -> None:
     assert decode_text(TEXT.replace("\n", line_end).encode(encoding)) == TEXT
 
 

@@ -9,7 +9,7 @@ import pytest
 from bench.attach import bursts, cost
 from bench.attach.cost import Lives, Schedule
 from bench.attach.runtime import start_node
-from bench.startup.plugins import Pods
+from bench.startup.plugins import PodNamespaces
 from tests.netns.support import netns
 from weftnet.lab.lab import Lab
 
@@ -34,7 +34,7 @@ async def test_both_bursts_are_measured(tmp_path: Path) -> None:
 
 async def test_refused_adds_lower_the_share() -> None:
     async with Lab(1, containers=0) as lab, start_node(lab.hosts[0]) as runtime:
-        with Pods(4) as pods:
+        with PodNamespaces(4) as pods:
             await runtime.call("ADD", "has-eth0-already", pods.path(0))
             burst = await runtime.add_at_once(pods)
     assert burst.share == 0.75

@@ -16,7 +16,7 @@ from bench.figures.nodes import add_commands, add_host_restart, add_mesh
 from bench.figures.stages import Benchmark, BenchmarkFile, add_stages, stage_table
 from bench.host_restart.run import HostRestartResult, Restart
 from bench.ipam.core import Merging
-from bench.ipam.disk import Disk
+from bench.ipam.disk import DiskRates
 from bench.ipam.full_range import FullRange
 from bench.ipam.run import IpamResult, Load
 from bench.mesh.result import (
@@ -94,7 +94,7 @@ def test_allocation_figures_are_medians_beside_what_the_disk_gave() -> None:
         callers: [Load(9, 0, 1.0, rate, 50.0, 90.0) for rate in rates]
         for callers, rates in ((1, [900.0, 1200.0, 400.0]), (64, [9000.0, 2000.0, 12000.0]))
     }
-    disk = [Disk(1000.0, 2000.0), Disk(3000.0, 4000.0), Disk(2000.0, 6000.0)]
+    disk = [DiskRates(1000.0, 2000.0), DiskRates(3000.0, 4000.0), DiskRates(2000.0, 6000.0)]
     merging = Merging(3000, 80_000, [6.0, 9.0, 7.0], [5.0, 5.0, 5.0], [4.0, 4.0, 4.0])
     add_ipam(figures, IpamResult(disk, loads, 70.0, merging, FullRange(1022, 30.0, 200.0, 9)))
     assert figures.values["merge_1000_ms"] == pytest.approx(7)

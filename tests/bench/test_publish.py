@@ -32,7 +32,7 @@ SVG = "{http://www.w3.org/2000/svg}"
 
 
 @dataclass
-class Tree:
+class PagesAndResults:
     """A tree with pages, and a directory with results."""
 
     root: Path
@@ -59,8 +59,8 @@ class Tree:
 
 
 @pytest.fixture
-def tree(tmp_path: Path) -> Tree:
-    made = Tree(tmp_path / "tree", tmp_path / "results")
+def tree(tmp_path: Path) -> PagesAndResults:
+    made = PagesAndResults(tmp_path / "tree", tmp_path / "results")
     (made.root / PAGE).parent.mkdir(parents=True)
     made.results.mkdir()
     shutil.copy(ROOT / PAGE, made.root / PAGE)
@@ -70,7 +70,7 @@ def tree(tmp_path: Path) -> Tree:
     return made
 
 
-def test_the_readme_gets_headlines_and_the_weakest_rows(tree: Tree) -> None:
+def test_the_readme_gets_headlines_and_the_weakest_rows(tree: PagesAndResults) -> None:
     tree.publish()
     text = tree.files()[README]
     assert text.startswith("before\n<!-- encrypted -->\n")
@@ -88,7 +88,7 @@ def test_the_readme_gets_headlines_and_the_weakest_rows(tree: Tree) -> None:
     assert "Without the NIC's tunnel offload, the ratio for TCP is " in text
 
 
-def test_ipv6_is_published_next_to_kernel_vxlan_over_ipv6(tree: Tree) -> None:
+def test_ipv6_is_published_next_to_kernel_vxlan_over_ipv6(tree: PagesAndResults) -> None:
     others = ("clear", "gcm", "gcm-tcp6", "underlay6", "underlay6-tcp6")
     ours = {"clear-tcp6": [6.0]} | {name: [10.0] for name in others}
     tree.keep("families", FamilyResult(ours, {"vxlan6": [20.0], "vxlan6-tcp6": [8.0]}))
@@ -97,7 +97,7 @@ def test_ipv6_is_published_next_to_kernel_vxlan_over_ipv6(tree: Tree) -> None:
     assert "TCP by IPv4 over IPv6 ÷ kernel VXLAN over IPv6 | 0.50 |" in tree.region("families")
 
 
-def test_latency_under_load_is_published_for_every_path_and_rival(tree: Tree) -> None:
+def test_latency_under_load_is_published_for_every_path_and_rival(tree: PagesAndResults) -> None:
     tree.publish()
     regions = (tree.region(name).strip() for name in ("loaded", "encrypted-loaded"))
     rows = [row for region in regions for row in region.splitlines()[2:]]
@@ -108,7 +108,7 @@ def test_latency_under_load_is_published_for_every_path_and_rival(tree: Tree) ->
     assert "| 0.05 | 0.03 to 0.07 | `gcm_loaded_rtt_over_wireguard_go` |" in tree.files()[PAGE]
 
 
-def test_the_page_gets_results_machine_and_versions(tree: Tree) -> None:
+def test_the_page_gets_results_machine_and_versions(tree: PagesAndResults) -> None:
     tree.publish()
     text = tree.files()[PAGE]
     for expected in (
@@ -137,14 +137,14 @@ def test_the_page_gets_results_machine_and_versions(tree: Tree) -> None:
     assert "figures are doubtful" not in text
 
 
-def test_a_second_publication_changes_nothing(tree: Tree) -> None:
+def test_a_second_publication_changes_nothing(tree: PagesAndResults) -> None:
     tree.publish()
     first = tree.files()
     tree.publish()
     assert tree.files() == first
 
 
-def test_the_charts_are_linked_and_their_bars_are_to_scale(tree: Tree) -> None:
+def test_the_charts_are_linked_and_their_bars_are_to_scale(tree: PagesAndResults) -> None:
     tree.publish()
     files = tree.files()
     charts = [path for path in files if path.suffix == ".svg"]
@@ -157,7 +157,7 @@ def test_the_charts_are_linked_and_their_bars_are_to_scale(tree: Tree) -> None:
     )
 
 
-def test_another_part_of_the_same_commit_is_published_with_its_date(tree: Tree) -> None:
+def test_another_part_of_the_same_commit_is_published_with_its_date(tree: PagesAndResults) -> None:
     tree.keep("cluster", CLUSTER, replace(RUN, began=RUN.began.replace(day=1)))
     tree.publish()
     text = tree.files()[PAGE]
@@ -165,7 +165,7 @@ def test_another_part_of_the_same_commit_is_published_with_its_date(tree: Tree) 
     assert "`python -m bench cluster` on 2001-02-01" in text
 
 
-def test_large_policies_and_exports_are_published(tree: Tree) -> None:
+def test_large_policies_and_exports_are_published(tree: PagesAndResults) -> None:
     tree.keep("policy-size", SizeResult([2.0, 3.0, 4.0], [0.5], [1.25]))
     tree.keep("export", ExportResult({}, {"yaml": 90.0, "json": 70.0}, {"yaml": 8.0, "json": 1.0}))
     tree.publish()
@@ -176,14 +176,18 @@ def test_large_policies_and_exports_are_published(tree: Tree) -> None:
 
 
 @pytest.mark.parametrize("other", ["commit", "cpu", "kernel"])
-def test_a_part_of_other_code_or_another_machine_names_its_own_run(tree: Tree, other: str) -> None:
+def test_a_part_of_other_code_or_another_machine_names_its_own_run(
+    tree: PagesAndResults, other: str
+) -> None:
     tree.keep("cluster", CLUSTER, replace(RUN, **{other: "elsewhere"}))
     tree.publish()
     assert "elsewhere" in tree.region("cluster")
     assert "elsewhere" not in tree.region("system")
 
 
-def test_a_machine_is_named_once_and_a_section_that_stays_keeps_its_own(tree: Tree) -> None:
+def test_a_machine_is_named_once_and_a_section_that_stays_keeps_its_own(
+    tree: PagesAndResults,
+) -> None:
     tree.keep("cluster", CLUSTER)
     tree.publish()
     assert tree.files()[PAGE].count("Z80") == 1
@@ -197,7 +201,7 @@ def test_a_machine_is_named_once_and_a_section_that_stays_keeps_its_own(tree: Tr
     assert tree.region("cluster").count("Machine: Z80") == 1
 
 
-def test_a_part_without_a_result_keeps_what_was_published(tree: Tree) -> None:
+def test_a_part_without_a_result_keeps_what_was_published(tree: PagesAndResults) -> None:
     tree.keep("cluster", CLUSTER)
     tree.publish()
     before = tree.files()
@@ -206,7 +210,7 @@ def test_a_part_without_a_result_keeps_what_was_published(tree: Tree) -> None:
     assert tree.files() == before
 
 
-def test_one_part_is_published_without_the_others(tree: Tree) -> None:
+def test_one_part_is_published_without_the_others(tree: PagesAndResults) -> None:
     tree.refuses("no result of wan; run `python -m bench wan`", "ciphers", "wan")
     tree.refuses("unknown part lan", "lan")
     shares = ("uplink", "reassembly", "stream", "lossy")
@@ -222,7 +226,7 @@ def test_one_part_is_published_without_the_others(tree: Tree) -> None:
     assert (tree.region("encrypted"), tree.files()[README]) == before
 
 
-def test_each_figure_stands_once_under_its_subject(tree: Tree) -> None:
+def test_each_figure_appears_once_under_its_subject(tree: PagesAndResults) -> None:
     tree.publish()
     for key, region in (
         ("rr_over_vxlan", "vxlan-ratios"),
@@ -235,11 +239,11 @@ def test_each_figure_stands_once_under_its_subject(tree: Tree) -> None:
         assert tree.files()[PAGE].count(f"`{key}`") == 1
 
 
-def test_the_page_has_a_region_for_every_part(tree: Tree) -> None:
+def test_the_page_has_a_region_for_every_part(tree: PagesAndResults) -> None:
     assert [name for name in PARTS if f"`python -m bench {name}`" not in tree.region(name)] == []
 
 
-def test_a_result_without_the_record_of_its_run_is_left_out(tree: Tree) -> None:
+def test_a_result_without_the_record_of_its_run_is_left_out(tree: PagesAndResults) -> None:
     tree.publish()
     before = tree.region("cluster")
     (tree.results / "cluster.json").write_bytes(msgspec.json.encode(CLUSTER))
@@ -247,7 +251,7 @@ def test_a_result_without_the_record_of_its_run_is_left_out(tree: Tree) -> None:
     assert tree.region("cluster") == before
 
 
-def test_a_busy_machine_and_uncommitted_changes_are_named(tree: Tree) -> None:
+def test_a_busy_machine_and_uncommitted_changes_are_named(tree: PagesAndResults) -> None:
     run = replace(RUN, commit="abc123+", busy_before_percent=50.0)
     tree.keep("system", system_result(), run)
     tree.keep("ciphers", cipher_result(), run)
@@ -264,20 +268,22 @@ def test_the_record_of_this_machine_has_no_path_or_host_name() -> None:
 
 
 @pytest.mark.parametrize("part", ["system", "ciphers"])
-def test_a_missing_or_damaged_result_is_refused(tree: Tree, part: str) -> None:
+def test_a_missing_or_damaged_result_is_refused(tree: PagesAndResults, part: str) -> None:
     (tree.results / f"{part}.json").write_text("{", encoding="utf-8")
     tree.refuses(f"no result of {part}; run `python -m bench {part}`", part)
     PARTS[part].forget(tree.results)
     tree.refuses(f"no result of {part};", part)
 
 
-def test_no_results_at_all_are_refused(tree: Tree) -> None:
+def test_no_results_at_all_are_refused(tree: PagesAndResults) -> None:
     for part in PARTS.values():
         part.forget(tree.results)
     tree.refuses("there are no results")
 
 
-def test_ciphers_from_another_machine_leave_the_unencrypted_results_alone(tree: Tree) -> None:
+def test_ciphers_from_another_machine_leave_the_unencrypted_results_alone(
+    tree: PagesAndResults,
+) -> None:
     tree.publish()
     kept = ("machine", "unencrypted", "loaded", "settings", "system")
     before = [tree.region(name) for name in kept]
@@ -290,7 +296,7 @@ def test_ciphers_from_another_machine_leave_the_unencrypted_results_alone(tree: 
     assert "(Z80, 2 cores)" in unencrypted
 
 
-def test_the_cost_of_containers_and_the_bursts_have_their_tables(tree: Tree) -> None:
+def test_the_cost_of_containers_and_the_bursts_have_their_tables(tree: PagesAndResults) -> None:
     tree.keep("attach", attach_result())
     tree.publish("attach")
     assert "| 2.00 | 1.25 to 3.50 | `attach_cpu_250_over_2` |" in tree.region("attach-cpu")
@@ -301,6 +307,6 @@ def test_the_cost_of_containers_and_the_bursts_have_their_tables(tree: Tree) -> 
 @pytest.mark.parametrize(
     "text", ["", "<!-- encrypted -->\n", "<!-- /encrypted -->\n<!-- encrypted -->\n", MARKS * 2]
 )
-def test_wrong_marks_are_refused(tree: Tree, text: str) -> None:
+def test_wrong_marks_are_refused(tree: PagesAndResults, text: str) -> None:
     (tree.root / README).write_text(text, encoding="utf-8")
     tree.refuses("README.md needs one line <!-- encrypted -->")

@@ -16,7 +16,7 @@ import pytest
 from bench.system import load
 
 
-class Server(socketserver.TCPServer):
+class FaultyEchoServer(socketserver.TCPServer):
     """A server that adds ``error`` to each byte, and counts before it responds."""
 
     connections = requests = error = 0
@@ -36,8 +36,8 @@ def tool(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def server() -> Iterator[Server]:
-    with Server(("127.0.0.1", 0), socketserver.BaseRequestHandler) as running:
+def server() -> Iterator[FaultyEchoServer]:
+    with FaultyEchoServer(("127.0.0.1", 0), socketserver.BaseRequestHandler) as running:
         thread = threading.Thread(target=running.serve_forever, args=(0.01,))
         thread.start()
         yield running
@@ -46,21 +46,21 @@ def server() -> Iterator[Server]:
 
 
 def client(
-    tool: Path, server: Server, mode: str, seconds: str = "0.1"
+    tool: Path, server: FaultyEchoServer, mode: str, seconds: str = "0.1"
 ) -> subprocess.CompletedProcess[str]:
     argv = [str(tool), mode, "127.0.0.1", str(server.server_address[1]), seconds]
     return subprocess.run(argv, capture_output=True, text=True, check=False, timeout=20)
 
 
 @pytest.mark.parametrize("mode", ["rr", "crr"])
-def test_it_reports_what_the_server_saw(tool: Path, server: Server, mode: str) -> None:
+def test_it_reports_what_the_server_saw(tool: Path, server: FaultyEchoServer, mode: str) -> None:
     found = msgspec.json.decode(client(tool, server, mode).stdout, type=load.Requests)
     assert found.requests == server.requests > 0
     assert server.connections == (1 if mode == "rr" else found.requests)
     assert found.seconds >= 0.1
 
 
-def test_a_wrong_response_is_an_error(tool: Path, server: Server) -> None:
+def test_a_wrong_response_is_an_error(tool: Path, server: FaultyEchoServer) -> None:
     server.error = 1
     done = client(tool, server, "rr")
     assert (done.returncode, done.stdout) == (1, "")
@@ -68,7 +68,7 @@ def test_a_wrong_response_is_an_error(tool: Path, server: Server) -> None:
 
 
 @pytest.mark.parametrize(("mode", "seconds"), [("stream", "1"), ("rr", "0"), ("rr", "1s")])
-def test_bad_arguments(tool: Path, server: Server, mode: str, seconds: str) -> None:
+def test_bad_arguments(tool: Path, server: FaultyEchoServer, mode: str, seconds: str) -> None:
     done = client(tool, server, mode, seconds)
     assert (done.returncode, server.connections) == (2, 0)
     assert done.stderr.startswith("usage:")

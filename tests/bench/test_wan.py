@@ -10,7 +10,7 @@ from bench.figures import Figures
 from bench.figures.datapath import add_wan
 from bench.system.load import build_tool
 from bench.wan import run
-from bench.wan.lines import Settings
+from bench.wan.lines import WanSettings
 from bench.wan.run import WanResult
 from weftnet.router.connections.forwarder import FRAG_TEST_S
 
@@ -26,7 +26,7 @@ def test_the_worse_line_counts_for_bursts() -> None:
 
 
 def test_the_idle_line_is_watched_for_a_whole_period_of_the_fragmentation_test() -> None:
-    assert Settings(Path()).idle_s >= FRAG_TEST_S
+    assert WanSettings(Path()).idle_s >= FRAG_TEST_S
 
 
 @pytest.mark.netns
@@ -34,7 +34,7 @@ def test_the_idle_line_is_watched_for_a_whole_period_of_the_fragmentation_test()
 @pytest.mark.anyio
 @pytest.mark.daily
 async def test_every_line_is_measured(tmp_path: Path) -> None:
-    short = Settings(
+    short = WanSettings(
         build_tool("delay_line", tmp_path),
         rounds=1,
         bursts_s=1,

@@ -117,7 +117,7 @@ def test_a_target_joins_the_row_of_the_only_peer_at_its_address(is_shared: bool)
     assert (joined in text, "- 10.95.0.9 failed" in text) == (not is_shared, is_shared)
 
 
-def test_nicknames_neither_shift_the_columns_nor_pass_for_another_host() -> None:
+def test_nicknames_neither_shift_the_columns_nor_imitate_another_host() -> None:
     nicks = ("db", "db ", "", "東京e\u0301", "x" * 255, "a\nb")
     records = [
         live(peer=PeerName.from_int(number), nick=nick, address="10.95.0.2:7000")

@@ -52,7 +52,7 @@ def printed(capsys: pytest.CaptureFixture[str], *words: str) -> str:
 
 
 @pytest.mark.parametrize("is_terminal", [False, True], ids=["pipe", "terminal"])
-def test_no_name_is_cut_off_and_no_example_is_wrapped(is_terminal, capsys, monkeypatch) -> None:
+def test_no_name_is_truncated_and_no_example_is_wrapped(is_terminal, capsys, monkeypatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setattr(terminal, "is_terminal", lambda: is_terminal)
     monkeypatch.setattr("sys.stdout.isatty", lambda: is_terminal)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from tests.api.networks import NETWORKS, SHOP, endpoint
 from tests.api.served import Served
-from tests.ui.network import Network, name_of
+from tests.ui.network import SimulatedMeshView, name_of
 from weftnet.api.views.network_records import ROWS_MAX, NetworksView
 from weftnet.cli import client
 from weftnet.cli.main import main
@@ -21,7 +21,7 @@ from weftnet.ui.page import Query
 @pytest.fixture
 def weft(tmp_path, capsys, request):
     api = Served(tmp_path, networks=getattr(request, "param", SHOP))
-    api.view = Network.of(5).view()
+    api.view = SimulatedMeshView.of(5).view()
 
     def run(*words):
         return main([*words, "--http-addr", str(api.unix)]), *capsys.readouterr()
@@ -100,7 +100,7 @@ def test_networks_of_one_name_have_their_own_containers():
         name_of(host): [endpoint(name, one, f"10.32.{one}/22") for one in found]
         for host, found in addresses.items()
     }
-    view = NetworksView(Network.of(3).view(), [winner, moved, closed], endpoints, ())
+    view = NetworksView(SimulatedMeshView.of(3).view(), [winner, moved, closed], endpoints, ())
     assert [one["Containers"] for one in view.networks()] == [0, 3, 2, 1]
     assert {one["Peer"] for one in view.hosts(name)} == set(map(str, endpoints))
 
@@ -108,7 +108,7 @@ def test_networks_of_one_name_have_their_own_containers():
 def test_the_web_ui_has_bounded_tables_and_finds_the_rest():
     networks = [replace(NETWORKS[0], name=f"n{index}") for index in range(500)]
     endpoints = {name_of(1): [endpoint(one.name, "db", "10.32.4.1/22") for one in networks]}
-    view = NetworksView(Network.of(2).view(), networks, endpoints, ())
+    view = NetworksView(SimulatedMeshView.of(2).view(), networks, endpoints, ())
     shown = view.tables(Query())
     assert (len(shown.networks), len(shown.endpoints)) == (ROWS_MAX, ROWS_MAX)
     assert (shown.networks_total, shown.endpoints_total, shown.containers_total) == (501, 500, 1)
@@ -117,7 +117,7 @@ def test_the_web_ui_has_bounded_tables_and_finds_the_rest():
 
 def test_a_container_with_two_interfaces_on_a_network_counts_once():
     both = [endpoint("shop_front", "app", f"10.32.4.{last}/22") for last in (1, 2)]
-    view = NetworksView(Network.of(2).view(), NETWORKS[:1], {name_of(1): both}, ())
+    view = NetworksView(SimulatedMeshView.of(2).view(), NETWORKS[:1], {name_of(1): both}, ())
     assert [one["Containers"] for one in view.networks()] == [0, 1]
 
 

@@ -249,7 +249,7 @@ def test_portmap_with_invalid_output(tmp_path: Path, text: str) -> None:
     assert portmap_versions(tmp_path) is None
 
 
-def test_written_when_absent_changed_when_ours(tmp_path: Path) -> None:
+def test_the_conflist_is_written_if_absent_and_updated_if_ours(tmp_path: Path) -> None:
     path = tmp_path / CONFLIST
     into = Installed()
     write_conflist(tmp_path, conflist(ConflistOptions(), None), into)

@@ -13,7 +13,14 @@ import anyio
 import pytest
 
 from tests.cni.calls.runtime import Outcome
-from tests.containers.attached_node import DEFAULT_SUBNET, NAME, Node, hosted, on_a_host, running
+from tests.containers.attached_node import (
+    DEFAULT_SUBNET,
+    NAME,
+    RealAttachments,
+    hosted,
+    on_a_host,
+    running,
+)
 from tests.containers.wires import new_netns
 from tests.waiting import until
 from weftnet.base.errors import ConfigError
@@ -30,10 +37,10 @@ from weftnet.state.store import StateWriteError
 ONE, TWO = "10.32.8.0/24", "10.32.9.0/24"
 
 
-class Runtime:
+class PluginCaller:
     """The caller of a node's plugins."""
 
-    def __init__(self, node: Node, directory: Path, held: ExitStack) -> None:
+    def __init__(self, node: RealAttachments, directory: Path, held: ExitStack) -> None:
         allocator, on_bridge = node.attachments.allocations.allocator, node.host.addresses
         assert allocator is not None
         self.node, self._held, self._directory = node, held, directory
@@ -85,10 +92,10 @@ class Runtime:
 
 
 @asynccontextmanager
-async def serving(directory: Path) -> AsyncIterator[Runtime]:
+async def serving(directory: Path) -> AsyncIterator[PluginCaller]:
     async with running(directory) as node, hosted(node):
         with ExitStack() as held:
-            runtime = Runtime(node, directory, held)
+            runtime = PluginCaller(node, directory, held)
             async with anyio.create_task_group() as tasks:
                 await tasks.start(runtime.cni.run)
                 yield runtime
@@ -187,7 +194,7 @@ async def test_configurations_from_before_the_upgrade(tmp_path: Path, is_upgrade
 
 
 @on_a_host
-async def test_podmans_networks_are_released_only_without_doubt(tmp_path: Path) -> None:
+async def test_podmans_networks_are_released_only_when_certainly_removed(tmp_path: Path) -> None:
     async with serving(tmp_path) as podman:
         await podman.create("unseen", "10.32.10.0/24", into="elsewhere")
         damaged, removed = await podman.create("damaged", ONE), await podman.create("removed", TWO)

@@ -379,7 +379,9 @@ def test_request_and_response() -> None:
     st.lists(st.integers(0, 12), min_size=2, max_size=6, unique=True).map(sorted),
     st.integers(0, 15),
 )
-def test_candidates_are_each_address_once_but_gateways(edges: list[int], last: int) -> None:
+def test_candidates_are_all_addresses_except_gateways_once_each(
+    edges: list[int], last: int
+) -> None:
     found = []
     for number, (low, high) in enumerate(zip(edges[::2], edges[1::2], strict=False)):
         subnet = f"10.0.{number}.0/28"

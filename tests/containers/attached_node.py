@@ -59,7 +59,7 @@ def on_a_host(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     return marked
 
 
-class Node:
+class RealAttachments:
     """One run of a node's attachments; see :func:`running`."""
 
     def __init__(
@@ -149,7 +149,7 @@ async def running(
     clock: Callable[[], float] = time.monotonic,
     writable: bool = True,
     default_mtu: Callable[[], int] = lambda: 0,
-) -> AsyncIterator[Node]:
+) -> AsyncIterator[RealAttachments]:
     """Start a node on the state file in ``directory``; at the end it stops as if it were killed."""
     with StateStore.open(str(directory / "weft-")) as state, closing(Attacher()) as attacher:
         store = AttachmentStore(state)
@@ -193,12 +193,12 @@ async def running(
             if not writable:
                 set_writable(state, False)
             await tasks.start(containers.run)
-            yield Node(state, containers, service, others.records, host)
+            yield RealAttachments(state, containers, service, others.records, host)
             tasks.cancel_scope.cancel()
 
 
 @asynccontextmanager
-async def hosted(node: Node) -> AsyncIterator[HostService]:
+async def hosted(node: RealAttachments) -> AsyncIterator[HostService]:
     """Run the host service of a node, without a packet filter."""
     async with anyio.create_task_group() as tasks:
         await tasks.start(node.host.run)

@@ -12,7 +12,14 @@ from pathlib import Path
 import pytest
 
 from tests.containers.attached_node import Fault, on_a_host, running
-from tests.containers.wires import Wire, addresses_in, interface, links_here, links_in, new_netns
+from tests.containers.wires import (
+    RealBridge,
+    addresses_in,
+    interface,
+    links_here,
+    links_in,
+    new_netns,
+)
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import NetlinkError, PlatformError
 from weftnet.cni.codes import Code
@@ -39,7 +46,7 @@ def test_a_fault_in_any_exchange_with_the_kernel(
     monkeypatch: pytest.MonkeyPatch, late: bool
 ) -> None:
     fault = Fault()
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         monkeypatch.setattr(
             RouteSocket, "_exchange", fault.around(RouteSocket._exchange, late=late)
         )
@@ -60,7 +67,7 @@ def test_a_fault_in_any_exchange_with_the_kernel(
 @in_new_netns
 def test_a_fault_in_any_setting(monkeypatch: pytest.MonkeyPatch) -> None:
     fault = Fault()
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         monkeypatch.setattr(sysctl, "_set", fault.around(sysctl._set))
         for step in range(1, STEPS_MAX):
             inner = wire.netns()
@@ -76,9 +83,9 @@ def test_a_fault_in_any_setting(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @in_new_netns
-def test_a_fault_while_adding_takes_only_that_away(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_fault_while_adding_undoes_only_the_addition(monkeypatch: pytest.MonkeyPatch) -> None:
     fault = Fault()
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         inner = wire.container("c1", "10.32.0.2/12")
         monkeypatch.setattr(RouteSocket, "_exchange", fault.around(RouteSocket._exchange))
         for step in range(1, STEPS_MAX):
@@ -94,7 +101,7 @@ def test_a_fault_while_adding_takes_only_that_away(monkeypatch: pytest.MonkeyPat
 
 @in_new_netns
 def test_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         inner = wire.netns()
 
         def interrupted(*_: object) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import anyio
 
-from tests.containers.attached_node import Node, on_a_host, running
+from tests.containers.attached_node import RealAttachments, on_a_host, running
 from tests.containers.wires import interface, make_bridge, new_netns
 from weftnet.cni.records import IpamRecord
 from weftnet.containers.attaching import AttachRequest
@@ -16,7 +16,7 @@ from weftnet.ipam.idents import expose_ident, exposed_bridge
 from weftnet.ipam.service import IpamService
 
 
-def addresses(node: Node) -> IpamService:
+def addresses(node: RealAttachments) -> IpamService:
     assert node.ipam is not None
     return node.ipam
 

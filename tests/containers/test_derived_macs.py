@@ -45,7 +45,7 @@ def is_silent(macs: DerivedMacs, asked: str = "", *, announced: bool = True) -> 
     return bool(silent)
 
 
-def test_a_mac_is_of_one_address_on_one_host() -> None:
+def test_a_derived_mac_depends_on_the_address_and_the_host() -> None:
     mac = node().choose("weave", [ADDRESS], ())
     assert mac is not None
     assert mac.endswith(":20:00:05")

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from tests.containers.wires import (
-    Wire,
+    RealBridge,
     addresses_in,
     interface,
     links_here,
@@ -21,7 +21,7 @@ from weftnet.base.errors import NetlinkError
 
 @in_new_netns
 def test_both_ends_are_deleted() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         inner = wire.container("c1", "10.32.0.2/12")
         assert wire.attacher.detach("c1", "ethwe", netns=inner)
         assert links_in(inner) == {"lo"}
@@ -31,7 +31,7 @@ def test_both_ends_are_deleted() -> None:
 
 @in_new_netns
 def test_the_namespace_need_not_be_there() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         wire.container("c1", "10.32.0.2/12")
         assert wire.attacher.detach("c1", "ethwe")
         assert not wire.attacher.detach("c1", "ethwe")
@@ -40,7 +40,7 @@ def test_the_namespace_need_not_be_there() -> None:
 
 @in_new_netns
 def test_only_that_interface_of_that_container() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         one, other = wire.container("c1", "10.32.0.2/12"), wire.container("c2", "10.32.0.3/12")
         assert not wire.attacher.detach("c1", "eth0", netns=other)
         assert not wire.attacher.detach("c3", "ethwe", netns=other)
@@ -49,7 +49,7 @@ def test_only_that_interface_of_that_container() -> None:
 
 @in_new_netns
 def test_an_interface_that_weave_net_made() -> None:
-    with Wire.up() as wire, new_netns() as inner:
+    with RealBridge.up() as wire, new_netns() as inner:
         path = f"/proc/self/fd/{inner.fileno()}"
         peer = f"peer name eth0 netns {path}"
         made = f"ip link add vethwepl0123456 type veth {peer}"
@@ -63,7 +63,7 @@ def test_an_interface_that_weave_net_made() -> None:
 
 @in_new_netns
 def test_an_unmanaged_interface_stays() -> None:
-    with Wire.up() as wire, new_netns() as inner:
+    with RealBridge.up() as wire, new_netns() as inner:
         run_in(inner, "ip", "link", "add", "eth0", "type", "veth", "peer", "name", "eth1")
         assert not wire.attacher.detach("c1", "eth0", netns=inner)
         assert links_in(inner) == {"lo", "eth0", "eth1"}
@@ -71,7 +71,7 @@ def test_an_unmanaged_interface_stays() -> None:
 
 @in_new_netns
 def test_single_addresses() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         inner = wire.container("c1", "10.32.0.2/12", "10.33.0.2/24")
         gone = [interface("10.33.0.2/24"), interface("10.34.0.2/24")]
         assert wire.attacher.remove_addresses(inner, "ethwe", gone) == (gone[0],)

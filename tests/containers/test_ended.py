@@ -13,7 +13,7 @@ import anyio
 import pytest
 
 from tests.base.fake_clock import FakeClock
-from tests.containers.attached_node import Node, on_a_host, running
+from tests.containers.attached_node import RealAttachments, on_a_host, running
 from tests.containers.wires import addresses_in, links_here, make_bridge, new_netns
 from tests.waiting import until
 from weftnet.base.errors import NetlinkError
@@ -24,11 +24,11 @@ from weftnet.linux import link_requests as req
 from weftnet.linux.devices import index_of
 
 
-async def check(node: Node) -> None:
+async def check(node: RealAttachments) -> None:
     await node.containers.releases.watches.check()
 
 
-async def is_left_with(node: Node, *containers: str) -> None:
+async def is_left_with(node: RealAttachments, *containers: str) -> None:
     def is_so() -> bool:
         return {record.container for record in node.attachments.registry.records} == set(containers)
 
@@ -224,7 +224,7 @@ async def test_simultaneous_ends_share_one_list_of_links(
         assert dumps.call_args_list.count(call()) == 1
 
 
-async def ask_for_more(node: Node, container: str, *, check_alive: bool) -> None:
+async def ask_for_more(node: RealAttachments, container: str, *, check_alive: bool) -> None:
     addresses = node.attachments.allocations.allocator
     assert addresses is not None
     await addresses.allocate(container, IPv4Network("10.32.2.0/24"), is_container=check_alive)
@@ -259,7 +259,7 @@ async def test_check_alive_ends_also_while_the_node_is_down(tmp_path: Path) -> N
 
 
 @on_a_host
-async def test_an_end_is_found_without_a_look_at_other_ports(
+async def test_an_ended_container_is_found_without_reading_other_ports(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sources, "ENDED_S", 0.0)

@@ -9,7 +9,7 @@ import pytest
 
 from tests.containers.wires import (
     BRIDGE_MTU,
-    Wire,
+    RealBridge,
     addresses_in,
     brport,
     interface,
@@ -34,7 +34,7 @@ DEFAULT = ipaddress.ip_network("0.0.0.0/0")
 
 @in_new_netns
 def test_a_container_is_attached() -> None:
-    with Wire.up("10.32.0.1/12") as wire:
+    with RealBridge.up("10.32.0.1/12") as wire:
         inner = wire.netns()
         made = wire.attacher.attach(inner, DesiredInterface("c1", (interface("10.32.0.2/12"),)))
         assert made.created
@@ -50,7 +50,7 @@ def test_a_container_is_attached() -> None:
 
 @in_new_netns
 def test_what_is_set_on_both_ends() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         inner = wire.container("c1", "10.32.0.2/12")
         (host_end,) = links_here() - {"lo", "weave"}
         for family in ("ipv4", "ipv6"):
@@ -70,7 +70,7 @@ def test_what_is_set_on_both_ends() -> None:
 @in_new_netns
 @pytest.mark.parametrize("hairpin", [True, False])
 def test_hairpin(hairpin: bool) -> None:
-    with Wire.up("10.32.0.1/12") as wire:
+    with RealBridge.up("10.32.0.1/12") as wire:
         wanted = DesiredInterface("c1", (interface("10.32.0.2/12"),), hairpin=hairpin)
         made = wire.attacher.attach(wire.netns(), wanted)
         assert brport(made.host_ifname, "hairpin") == str(hairpin)
@@ -81,7 +81,7 @@ def test_hairpin(hairpin: bool) -> None:
 @pytest.mark.parametrize("wanted", [True, False])
 def test_the_multicast_route_as_asked(wanted: bool) -> None:
     """Row 195 of docs/internals/testing.md#weave-nets-smoke-tests."""
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         inner = wire.netns()
         address = (interface("10.32.0.2/12"),)
         wire.attacher.attach(inner, DesiredInterface("c1", address, multicast_route=wanted))
@@ -90,7 +90,7 @@ def test_the_multicast_route_as_asked(wanted: bool) -> None:
 
 @in_new_netns
 def test_mtu_mac_and_name_as_asked() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         inner = wire.netns()
         address = (interface("10.32.0.2/12"),)
         wanted = DesiredInterface("c1", address, ifname="eth0.7", mtu=1300, mac="02:00:00:00:00:07")
@@ -104,7 +104,7 @@ def test_mtu_mac_and_name_as_asked() -> None:
 
 @in_new_netns
 def test_a_gateway_on_the_link() -> None:
-    with Wire.up("10.32.0.1/12") as wire:
+    with RealBridge.up("10.32.0.1/12") as wire:
         inner = wire.netns()
         routes = (
             Route(DEFAULT, ipaddress.ip_address("10.32.0.1")),
@@ -121,7 +121,7 @@ def test_a_gateway_on_the_link() -> None:
 
 @in_new_netns
 def test_a_gateway_off_the_link_gets_a_route_of_its_own() -> None:
-    with Wire.up("10.32.0.1/16") as wire:
+    with RealBridge.up("10.32.0.1/16") as wire:
         inner = wire.netns()
         gateway = ipaddress.ip_address("10.32.0.1")
         other = ipaddress.ip_network("172.16.0.0/12")
@@ -137,7 +137,7 @@ def test_a_gateway_off_the_link_gets_a_route_of_its_own() -> None:
 
 @in_new_netns
 def test_an_ipv6_address_is_valid_at_once() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         inner = wire.container("c1", "fd00::2/64", "10.32.0.2/12")
         shown = run_in(inner, "ip", "-6", "addr", "show", "ethwe")
         assert "inet6 fd00::2/64 scope global nodad" in shown
@@ -145,7 +145,7 @@ def test_an_ipv6_address_is_valid_at_once() -> None:
 
 @in_new_netns
 def test_several_addresses_of_several_subnets() -> None:
-    with Wire.up("10.32.0.1/24", "10.33.0.1/24") as wire:
+    with RealBridge.up("10.32.0.1/24", "10.33.0.1/24") as wire:
         inner = wire.container("c1", "10.32.0.2/24", "10.33.0.2/24", "10.32.0.3/24")
         assert addresses_in(inner) == ["10.32.0.2/24", "10.33.0.2/24", "10.32.0.3/24"]
         assert responds_to_ping(inner, "10.32.0.1")
@@ -154,7 +154,7 @@ def test_several_addresses_of_several_subnets() -> None:
 
 @in_new_netns
 def test_attached_again_only_adds() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         inner = wire.container("c1", "10.32.0.2/12")
         before = run_in(inner, "ip", "-o", "link")
         run_in(inner, "ip", "route", "add", "192.0.2.0/24", "dev", "ethwe")
@@ -169,7 +169,7 @@ def test_attached_again_only_adds() -> None:
 
 @in_new_netns
 def test_attached_again_is_put_back_on_its_bridge() -> None:
-    with Wire.up("10.32.0.1/24") as wire:
+    with RealBridge.up("10.32.0.1/24") as wire:
         wanted = DesiredInterface("c1", (interface("10.32.0.2/24"),))
         inner = wire.container("c1", "10.32.0.2/24")
         subprocess.run(["ip", "link", "set", wanted.host_ifname, "nomaster"], check=True)
@@ -179,7 +179,7 @@ def test_attached_again_is_put_back_on_its_bridge() -> None:
 
 @in_new_netns
 def test_an_interface_that_is_on_another_bridge() -> None:
-    with Wire.up("10.32.0.1/24") as wire:
+    with RealBridge.up("10.32.0.1/24") as wire:
         make_bridge("blue")
         inner = wire.container("c1", "10.32.0.2/24")
         elsewhere = DesiredInterface("c1", (interface("10.33.0.2/24"),), bridge="blue")
@@ -191,7 +191,7 @@ def test_an_interface_that_is_on_another_bridge() -> None:
 
 @in_new_netns
 def test_two_networks_of_one_container_on_two_bridges() -> None:
-    with Wire.up("10.32.0.1/24") as wire:
+    with RealBridge.up("10.32.0.1/24") as wire:
         make_bridge("blue", "10.33.0.1/24")
         inner = wire.container("c1", "10.32.0.2/24")
         second = DesiredInterface("c1", (interface("10.33.0.2/24"),), ifname="net1", bridge="blue")
@@ -206,7 +206,7 @@ def test_two_networks_of_one_container_on_two_bridges() -> None:
 @in_new_netns
 @pytest.mark.parametrize("container", ["a", "0" * 200, "similar-0000001", "similar-0000002"])
 def test_ids_of_all_lengths(container: str) -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         wire.container("similar-0000000", "10.32.0.9/12")
         inner = wire.container(container, "10.32.0.2/12")
         assert links_in(inner) == {"lo", "ethwe"}
@@ -217,7 +217,7 @@ def test_ids_of_all_lengths(container: str) -> None:
 @in_new_netns
 def test_a_label_of_any_length() -> None:
     """Namespace and name of a pod have up to 63 and 253 characters."""
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         wanted = DesiredInterface(
             "0" * 64, (interface("10.32.0.2/12"),), label=f"{'n' * 63}/{'p' * 253}"
         )
@@ -229,7 +229,7 @@ def test_a_label_of_any_length() -> None:
 
 @in_new_netns
 def test_legacy_names() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         wanted = DesiredInterface("0123456789ab", (interface("10.32.0.2/12"),), legacy_name=True)
         assert wire.attacher.attach(wire.netns(), wanted).host_ifname == "vethwepl0123456"
         assert wire.attacher.detach("0123456789ab", "ethwe")
@@ -237,12 +237,12 @@ def test_legacy_names() -> None:
 
 
 @in_new_netns
-def test_a_reused_address_answers_at_once() -> None:
+def test_a_reused_address_is_reachable_at_once() -> None:
     """Row 300 of docs/internals/testing.md#weave-nets-smoke-tests.
 
     Neighbours learn of the new MAC before they are asked.
     """
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         witness = wire.container("witness", "10.32.0.2/12")
         wire.container("old", "10.32.0.3/12")
         assert responds_to_ping(witness, "10.32.0.3")
@@ -258,9 +258,9 @@ def test_a_reused_address_answers_at_once() -> None:
 
 
 @in_new_netns
-def test_a_moved_address_answers_at_once() -> None:
+def test_a_moved_address_is_reachable_at_once() -> None:
     """The old container keeps running, with its address and with its host end unplugged."""
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         witness = wire.container("witness", "10.32.0.2/12")
         old = wire.container("old", "10.32.0.3/12")
         assert responds_to_ping(witness, "10.32.0.3")
@@ -274,7 +274,7 @@ def test_a_moved_address_answers_at_once() -> None:
 
 @in_new_netns
 def test_the_hosts_own_namespace_is_refused() -> None:
-    with Wire.up() as wire, Netns.open("/proc/thread-self/ns/net") as own:
+    with RealBridge.up() as wire, Netns.open("/proc/thread-self/ns/net") as own:
         with pytest.raises(NetnsError, match="host's own"):
             wire.attacher.attach(own, DesiredInterface("c1", (interface("10.32.0.2/12"),)))
         assert links_here() == {"lo", "weave"}
@@ -282,7 +282,7 @@ def test_the_hosts_own_namespace_is_refused() -> None:
 
 @in_new_netns
 def test_no_bridge() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         with pytest.raises(BridgeMissingError, match="no such bridge"):
             wire.attacher.attach(wire.netns(), DesiredInterface("c1", bridge="green"))
         with pytest.raises(BridgeMissingError, match="not a bridge"):
@@ -292,20 +292,20 @@ def test_no_bridge() -> None:
 @in_new_netns
 @pytest.mark.parametrize("mtu", [BRIDGE_MTU + 1, 70000])
 def test_an_mtu_above_the_bridges_gives_the_bridges(mtu: int) -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         assert wire.attacher.attach(wire.netns(), DesiredInterface("c1", mtu=mtu)).mtu == BRIDGE_MTU
 
 
 @in_new_netns
 @pytest.mark.parametrize("mtu", [0, 67])
 def test_an_mtu_too_small_for_ip(mtu: int) -> None:
-    with Wire.up() as wire, pytest.raises(ConfigError, match="at least 68"):
+    with RealBridge.up() as wire, pytest.raises(ConfigError, match="at least 68"):
         wire.attacher.attach(wire.netns(), DesiredInterface("c1", mtu=mtu))
 
 
 @in_new_netns
 def test_an_unmanaged_interface_of_the_same_name() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         inner = wire.netns()
         run_in(inner, "ip", "link", "add", "ethwe", "type", "veth", "peer", "name", "other")
         with pytest.raises(InterfaceExistsError, match="was not created for this container"):
@@ -316,7 +316,7 @@ def test_an_unmanaged_interface_of_the_same_name() -> None:
 
 @in_new_netns
 def test_an_interface_of_another_container() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         inner = wire.container("c1", "10.32.0.2/12")
         with pytest.raises(InterfaceExistsError, match="shares its network namespace"):
             wire.attacher.attach(inner, DesiredInterface("c2", (interface("10.32.0.3/12"),)))
@@ -325,7 +325,7 @@ def test_an_interface_of_another_container() -> None:
 
 @in_new_netns
 def test_a_name_on_the_host_that_is_not_ours() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         wanted = DesiredInterface("c1", (interface("10.32.0.2/12"),))
         argv = ["ip", "link", "add", wanted.host_ifname, "type", "veth", "peer", "name", "x"]
         subprocess.run(argv, check=True)
@@ -338,7 +338,7 @@ def test_a_name_on_the_host_that_is_not_ours() -> None:
 @in_new_netns
 def test_a_container_with_a_new_namespace() -> None:
     """The runtime made it again under the same id before the old namespace was gone."""
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         old = wire.container("c1", "10.32.0.2/12")
         new = wire.container("c1", "10.32.0.2/12")
         assert links_in(old) == {"lo"}
@@ -347,7 +347,7 @@ def test_a_container_with_a_new_namespace() -> None:
 
 @in_new_netns
 def test_what_the_kernel_refuses_leaves_nothing() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         inner = wire.netns()
         nobody = Route(DEFAULT, ipaddress.ip_address("10.47.255.255"))
         wanted = DesiredInterface("c1", (interface("10.32.0.2/12"),), routes=(nobody,))

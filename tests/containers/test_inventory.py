@@ -7,7 +7,14 @@ import subprocess
 
 import msgspec
 
-from tests.containers.wires import Wire, brport, interface, make_bridge, responds_to_ping, run_in
+from tests.containers.wires import (
+    RealBridge,
+    brport,
+    interface,
+    make_bridge,
+    responds_to_ping,
+    run_in,
+)
 from tests.native.namespace import in_new_netns
 from weftnet.containers.interfaces import Attacher, DesiredInterface
 from weftnet.containers.inventory import container_end, host_ends, is_other_end_in
@@ -30,7 +37,7 @@ def ip(*words: str) -> None:
 
 @in_new_netns
 def test_attachments_are_found_by_the_hosts_ends() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         make_bridge("blue")
         wire.container("c1", "10.32.0.2/12", "10.33.0.2/24", "fd00::2/64")
         blue = DesiredInterface(
@@ -50,7 +57,7 @@ def test_attachments_are_found_by_the_hosts_ends() -> None:
 
 @in_new_netns
 def test_the_other_end_is_seen_without_a_path() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         inner = wire.container("c1", "10.32.0.2/12", "10.33.0.2/24", "fd00::2/64")
         (end,) = host_ends(wire.attacher.host)
         found = container_end(wire.attacher.host, end.link)
@@ -68,13 +75,13 @@ def test_the_other_end_is_seen_without_a_path() -> None:
         assert container_end(wire.attacher.host, end.link) is None
 
 
-def found_problems(wire: Wire, inner: Netns, wanted: DesiredInterface = WANTED) -> list[str]:
+def found_problems(wire: RealBridge, inner: Netns, wanted: DesiredInterface = WANTED) -> list[str]:
     return problems(wire.attacher.host, inner, wanted)
 
 
 @in_new_netns
 def test_a_good_attachment_has_no_problems() -> None:
-    with Wire.up("10.32.0.1/12") as wire:
+    with RealBridge.up("10.32.0.1/12") as wire:
         inner = wire.netns()
         made = wire.attacher.attach(inner, WANTED)
         assert problems(wire.attacher.host, inner, WANTED, mac=made.mac) == []
@@ -85,7 +92,7 @@ def test_a_good_attachment_has_no_problems() -> None:
 
 @in_new_netns
 def test_every_problem_is_reported() -> None:
-    with Wire.up("10.32.0.1/12") as wire:
+    with RealBridge.up("10.32.0.1/12") as wire:
         inner = wire.netns()
         made = wire.attacher.attach(inner, WANTED)
         other = "02:00:00:00:00:01"
@@ -115,7 +122,7 @@ def test_every_problem_is_reported() -> None:
 
 @in_new_netns
 def test_the_interface_of_another_pair() -> None:
-    with Wire.up("10.32.0.1/12") as wire:
+    with RealBridge.up("10.32.0.1/12") as wire:
         wire.attacher.attach(wire.netns(), WANTED)
         wrong = wire.container("c2", "10.32.0.2/12")
         (text,) = [each for each in found_problems(wire, wrong) if "other end" in each]
@@ -124,7 +131,7 @@ def test_the_interface_of_another_pair() -> None:
 
 @in_new_netns
 def test_ports_of_a_bridge_that_was_made_again() -> None:
-    with Wire.up("10.32.0.1/12") as wire:
+    with RealBridge.up("10.32.0.1/12") as wire:
         inner = wire.netns()
         wire.attacher.attach(inner, WANTED)
         ip("link", "del", "weave")
@@ -142,7 +149,7 @@ def test_ports_of_a_bridge_that_was_made_again() -> None:
 
 @in_new_netns
 def test_a_port_moved_to_another_bridge_stays_there() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         wire.attacher.attach(wire.netns(), WANTED)
         make_bridge("blue")
         ip("link", "set", WANTED.host_ifname, "master", "blue")
@@ -154,7 +161,7 @@ def test_a_port_moved_to_another_bridge_stays_there() -> None:
 
 @in_new_netns
 def test_a_host_end_that_is_down() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         wire.container("c1", "10.32.0.2/12")
         wanted = DesiredInterface("c1")
         ip("link", "set", wanted.host_ifname, "down")
@@ -165,7 +172,7 @@ def test_a_host_end_that_is_down() -> None:
 
 @in_new_netns
 def test_another_attacher_sees_the_same() -> None:
-    with Wire.up() as wire:
+    with RealBridge.up() as wire:
         wire.container("c1", "10.32.0.2/12")
         again = Attacher()
         assert [end.alias for end in host_ends(again.host)] == [Alias("c1", "ethwe")]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.containers.attached_node import Node, on_a_host, running
+from tests.containers.attached_node import RealAttachments, on_a_host, running
 from tests.containers.wires import interface, new_netns
 from tests.waiting import until
 from weftnet.cni import orphans
@@ -74,7 +74,7 @@ async def test_host_local_addresses_of_containers_that_are_gone(
             await node.clean()
 
 
-def attachment_gone(node: Node, link: str) -> bool:
+def attachment_gone(node: RealAttachments, link: str) -> bool:
     return find_link(node.attacher.host, link) is None
 
 

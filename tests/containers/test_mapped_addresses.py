@@ -9,7 +9,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.containers.attached_node import Node, on_a_host, running
+from tests.containers.attached_node import RealAttachments, on_a_host, running
 from tests.containers.wires import (
     BRIDGE_MTU,
     addresses_in,
@@ -49,7 +49,7 @@ def listed(record: Attachment) -> list[str]:
 
 
 @on_a_host
-async def test_a_number_and_its_mapped_address_come_and_go_together(tmp_path: Path) -> None:
+async def test_a_ring_address_and_its_mapped_address_come_and_go_together(tmp_path: Path) -> None:
     pair = ["10.32.2.7/24", "fd00:32::a20:207/120"]
     async with running(tmp_path, plan=DUAL) as node:
         with new_netns() as netns:
@@ -218,7 +218,7 @@ async def test_a_reused_address_is_announced(tmp_path: Path) -> None:
             await until(lambda: known_mac(peer) == record.mac)
 
 
-async def _set_mtu(node: Node, mtus: list[int], mtu: int) -> None:
+async def _set_mtu(node: RealAttachments, mtus: list[int], mtu: int) -> None:
     mtus.append(mtu)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(node.containers.mtus.run)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from tests.containers.attached_node import BRIDGE_ADDRESS, Node, on_a_host, running
+from tests.containers.attached_node import BRIDGE_ADDRESS, RealAttachments, on_a_host, running
 from tests.containers.wires import BRIDGE_MTU, ip_json, make_bridge, new_netns, responds_to_ping
 from tests.waiting import until
 from weftnet.containers import watch as attachment_watch
@@ -178,7 +178,7 @@ async def test_repeatedly_undone_repairs_raise_a_warning(tmp_path: Path) -> None
             assert "NetworkManager" in text
 
 
-def warnings(node: Node) -> tuple[str, ...]:
+def warnings(node: RealAttachments) -> tuple[str, ...]:
     return tuple(map(str, node.containers.view().warnings))
 
 

@@ -108,7 +108,7 @@ def brport(ifname: str, name: str) -> str:
     return str(found["linkinfo"]["info_slave_data"][name])
 
 
-class Wire:
+class RealBridge:
     """A bridge and what it takes to attach containers to it."""
 
     def __init__(self) -> None:

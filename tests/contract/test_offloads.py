@@ -20,7 +20,7 @@ def summary(joins: tuple[str, ...], refused: tuple[str, ...], *peers: ForwarderR
     )
 
 
-def test_what_is_joined() -> None:
+def test_the_summary_names_the_coalesced_protocols() -> None:
     assert summary(ALL, ()) == "TCP joined, UDP joined"
     assert summary(ALL[:2], ()) == "TCP joined, UDP not joined"
     refused = "UDP not joined (the bridge port refuses that)"

@@ -19,7 +19,7 @@ from weftnet.mesh.connection.key_handshake import Keyless
 BOTH = "aes-256-gcm secretbox"
 
 
-class Line:
+class ThreeHostsInLine:
     """The hosts 1 and 3, which only have a connection to 2; 2 knows nothing of paths."""
 
     def __init__(self, first=None, last=None, *, ciphers=BOTH, middle=None):
@@ -52,14 +52,14 @@ class Line:
 
 
 def test_without_a_password_the_path_is_unencrypted():
-    ours, _ = Line().agree()
+    ours, _ = ThreeHostsInLine().agree()
     assert (ours.cipher, ours.key) == ("none", b"")
     assert ours.candidates == (Candidate(ip_of(3), PORT, own=True),)
 
 
 @pytest.mark.parametrize("ciphers", [BOTH, "secretbox"])
 def test_each_path_has_its_own_key(ciphers):
-    line = Line({"password": b"secret"}, ciphers=ciphers)
+    line = ThreeHostsInLine({"password": b"secret"}, ciphers=ciphers)
     first, second = line.agree()[0], line.agree()[0]
     assert (first.cipher, len(first.key)) == (ciphers.split()[0], 32)
     assert first.key != second.key
@@ -70,11 +70,15 @@ def test_each_path_has_its_own_key(ciphers):
 
 def test_a_password_change_leaves_one_in_common():
     old = {"password": b"old"}
-    assert Line({"password": b"new", "old_password": b"old"}, old, middle=old).agree()[0].key
+    assert (
+        ThreeHostsInLine({"password": b"new", "old_password": b"old"}, old, middle=old)
+        .agree()[0]
+        .key
+    )
 
 
 def test_ends_without_a_common_password_get_no_path():
-    line = Line(
+    line = ThreeHostsInLine(
         {"password": b"a"}, {"password": b"b"}, middle={"password": b"a", "old_password": b"b"}
     )
     line.want(1, 3)
@@ -88,21 +92,21 @@ def test_ends_without_a_common_password_get_no_path():
 def test_only_trust_on_both_sides_leaves_it_unencrypted():
     sealed = {"password": b"secret"}
     trusting = sealed | {"trusted_subnets": (ip_network("10.0.0.0/24"),)}
-    line = Line(trusting)
+    line = ThreeHostsInLine(trusting)
     assert [(each.key, each.trusted) for each in line.agree()] == [(b"", ("10.0.0.0/24",))] * 2
     assert line.agree(failures=1)[0].key
-    assert Line(trusting, sealed).agree()[0].key
-    assert Line(sealed, trusting).agree()[0].key
+    assert ThreeHostsInLine(trusting, sealed).agree()[0].key
+    assert ThreeHostsInLine(sealed, trusting).agree()[0].key
 
 
 def test_of_two_offers_at_once_that_of_the_lower_name_counts():
-    line = Line()
+    line = ThreeHostsInLine()
     line.want(3, 1)
     line.agree()
 
 
 def test_peers_that_cannot_have_a_path_are_named():
-    line = Line()
+    line = ThreeHostsInLine()
     line.net.hosts[3].mesh.describe(features=())
     line.net.add(4, discovery=False).connect(2)
     line.net.run(25.0)
@@ -116,7 +120,7 @@ def test_peers_that_cannot_have_a_path_are_named():
 
 
 def test_a_node_without_a_router_does_not_answer():
-    line = Line()
+    line = ThreeHostsInLine()
     for _ in range(2 * offers.OFFERS_MAX + 1):
         line.has_router = True
         line.want(1, 3)
@@ -126,7 +130,7 @@ def test_a_node_without_a_router_does_not_answer():
 
 
 def test_only_a_neighbour_says_how_it_sees_us():
-    line = Line()
+    line = ThreeHostsInLine()
     for source, ip in ((2, "11.0.0.3"), (1, "11.0.0.9"), (2, "127.0.0.1")):
         seen = messages.encode(messages.Seen(messages.pack_endpoint(ip, 40000)))
         line.offers[3].on_unicast(name_of(source), seen, line.net.now)
@@ -137,7 +141,7 @@ def test_only_a_neighbour_says_how_it_sees_us():
 
 
 def test_a_late_copy_of_an_offer_does_not_replace_its_path():
-    line, offer = Line(), messages.encode(messages.Offer(bytes(8), 1))
+    line, offer = ThreeHostsInLine(), messages.encode(messages.Offer(bytes(8), 1))
     for _ in range(100):
         line.offers[3].on_unicast(name_of(1), offer, line.net.now)
     assert len(line.to_router[3]) == 1
@@ -145,7 +149,7 @@ def test_a_late_copy_of_an_offer_does_not_replace_its_path():
 
 @pytest.mark.parametrize("has_crossed", [False, True])
 def test_a_late_copy_of_an_earlier_offer_does_not_replace_a_later_path(has_crossed):
-    line, offer = Line(), messages.encode(messages.Offer(bytes(8), 1))
+    line, offer = ThreeHostsInLine(), messages.encode(messages.Offer(bytes(8), 1))
     if has_crossed:
         line.want(1, 3)
     line.offers[1].on_unicast(name_of(3), offer, line.net.now)
@@ -156,14 +160,14 @@ def test_a_late_copy_of_an_earlier_offer_does_not_replace_a_later_path(has_cross
 
 
 def test_one_peer_cannot_keep_control_busy():
-    line = Line()
+    line = ThreeHostsInLine()
     for uid in range(100):
         offer = messages.encode(messages.Offer(uid.to_bytes(8), 1))
         line.offers[3].on_unicast(name_of(1), offer, line.net.now)
     assert len(line.to_router[3]) == 5
 
 
-class KeyedLine(Line):
+class KeyedLine(ThreeHostsInLine):
     """A line whose hosts have changed from their password to host keys, and are locked."""
 
     def __init__(self, **options):

@@ -22,7 +22,7 @@ API, STATUS, METRICS, MESH = 6784, 6782, 6781, 6783
 NOBODY, GAMES = 65534, 5
 
 
-class Limited(Running):
+class ProcessWithFileLimit(Running):
     def command(self, argv: list[str]) -> list[str]:
         return ["prlimit", f"--nofile={FILES}", sys.executable, *argv]
 
@@ -63,7 +63,7 @@ def test_greedy_clients_harm_nobody_else(tmp_path: Path) -> None:
         f"--http-addr={api},127.0.0.1:{API}",
         *(f"--status-addr=127.0.0.1:{STATUS}", f"--metrics-addr=127.0.0.1:{METRICS}"),
     ]
-    with Limited(tmp_path, argv) as control:
+    with ProcessWithFileLimit(tmp_path, argv) as control:
         control.until_notified("READY=1")
         assert ("open-files-low", "") in warned(api)  # for the 200 of --conn-limit
         with ExitStack() as held:

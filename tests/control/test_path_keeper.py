@@ -18,7 +18,7 @@ GRANT = make_grant(name_of(1), b"old")
 NOTHING, KEPT = PathVerdicts(), PathVerdicts(frozenset({PEER.octets}))
 
 
-class Site:
+class KeeperOnSimulatedMesh:
     def __init__(self, grant: PathGrant | None = GRANT, **options) -> None:
         self.net, self.admitted, self.owners, self.sent = Net(), {ip_of(3)}, set(), [NOTHING]
         options.setdefault("password", b"old")
@@ -47,7 +47,7 @@ def ended(reason: str) -> PathVerdicts:
 
 
 def test_a_path_is_kept_only_while_its_peer_is_missing():
-    site = Site(password=b"new", old_password=b"old")
+    site = KeeperOnSimulatedMesh(password=b"new", old_password=b"old")
     assert site.verdicts() == NOTHING
     assert site.without_hub() == site.verdicts(100) == KEPT
     site.net.add(2, discovery=False, password=b"new").connect(1, 3)
@@ -65,17 +65,19 @@ def test_a_path_is_kept_only_while_its_peer_is_missing():
     ids=["changed", "removed", "added", "renamed node"],
 )
 def test_another_password_ends_a_path_even_to_a_member(grant, password):
-    assert Site(grant, password=password).verdicts() == ended(path_keeper.PASSWORD_CHANGED)
+    assert KeeperOnSimulatedMesh(grant, password=password).verdicts() == ended(
+        path_keeper.PASSWORD_CHANGED
+    )
 
 
 def test_a_path_of_unknown_password_is_left_to_the_routers_timer():
-    assert Site(None).without_hub() == NOTHING
-    assert Site(None, password=None).without_hub() == KEPT
+    assert KeeperOnSimulatedMesh(None).without_hub() == NOTHING
+    assert KeeperOnSimulatedMesh(None, password=None).without_hub() == KEPT
 
 
 @pytest.mark.parametrize("is_drained", [False, True])
 def test_a_take_over_ends_a_path_and_a_drain_does_not(is_drained):
-    site = Site()
+    site = KeeperOnSimulatedMesh()
     site.owners.add(int(PEER))
     assert site.verdicts() == NOTHING
     if is_drained:
@@ -87,52 +89,52 @@ def test_a_take_over_ends_a_path_and_a_drain_does_not(is_drained):
 
 
 def test_a_new_control_sees_an_earlier_take_over():
-    site = Site(msgspec.structs.replace(GRANT, to_owner=True))
+    site = KeeperOnSimulatedMesh(msgspec.structs.replace(GRANT, to_owner=True))
     assert site.without_hub() == ended(path_keeper.REMOVED)
 
 
 def test_an_address_that_may_not_connect_keeps_no_path_of_its_own():
-    site = Site()
+    site = KeeperOnSimulatedMesh()
     site.admitted.clear()
     assert site.verdicts(100) == site.without_hub() == NOTHING
     assert site.verdicts(path_keeper.GRACE_S) == ended(path_keeper.NOT_ADMITTED)
 
 
 def test_a_path_ends_when_a_running_node_drops_its_password():
-    site = Site()
+    site = KeeperOnSimulatedMesh()
     site.net.hosts[1].mesh.change_passwords(b"new", b"old")
     assert site.verdicts() == NOTHING
     site.net.hosts[1].mesh.change_passwords(b"new", None)
     assert site.verdicts() == ended(path_keeper.PASSWORD_CHANGED)
 
 
-def retain(site: Site, of: int, *behind: int) -> None:
+def retain(site: KeeperOnSimulatedMesh, of: int, *behind: int) -> None:
     names = tuple(name_of(each).octets for each in (of, *behind))
     site.keeper.note(PathAddress(names[0], ip_of(3), PORT, GRANT, True, True, names))
 
 
 def test_a_retained_connection_ends_once_both_controls_have_a_detour():
-    site = Site()
+    site = KeeperOnSimulatedMesh()
     retain(site, 3)
     assert site.verdicts() == NOTHING
     assert site.verdicts(path_keeper.REROUTED_S) == ended(path_keeper.REROUTED)
 
 
 def test_a_retained_connection_stays_while_a_hung_control_is_in_the_topology():
-    site = Site()
+    site = KeeperOnSimulatedMesh()
     site.keeper.note(PathAddress(PEER.octets))
     retain(site, 2)  # its record lists host 1
     assert site.verdicts() == site.verdicts(100) == NOTHING
 
 
 def test_a_retained_connection_ends_with_its_password():
-    site = Site(password=b"new")
+    site = KeeperOnSimulatedMesh(password=b"new")
     retain(site, 3)
     assert site.without_hub() == ended(path_keeper.PASSWORD_CHANGED)
 
 
 def test_as_many_retained_peers_are_announced_as_fit_the_record():
-    site = Site()
+    site = KeeperOnSimulatedMesh()
     mesh = site.net.hosts[1].mesh
     mesh.describe(groups=bytes(1024))
     retain(site, 3, *range(4, 250))
@@ -148,7 +150,7 @@ def test_as_many_retained_peers_are_announced_as_fit_the_record():
 
 
 def test_the_grant_of_a_connection_follows_a_rotation_of_the_password():
-    site = Site(features=((Feature.KEY_RENEWAL, "true"),))
+    site = KeeperOnSimulatedMesh(features=((Feature.KEY_RENEWAL, "true"),))
     host = site.net.hosts[1]
     links = MeshLinks(host.mesh, "")
     links.added(host.seen(events.ConnectionAdded)[-1])

@@ -253,7 +253,7 @@ def test_a_shared_nickname_is_ambiguous():
     assert resolve(network, network.label(FAR)) == FAR
 
 
-def test_no_nickname_takes_the_place_of_a_peer_name():
+def test_no_nickname_shadows_a_peer_name():
     view = Star().network().view
     peers = tuple(replace(each, nick=str(FAR)) for each in view.membership.peers)
     assert resolve(Network(replace(view, membership=member(peers=peers))), str(FAR)) == FAR

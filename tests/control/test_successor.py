@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.control.membership.meshed import Member, free_port
+from tests.control.membership.meshed import MeshControlProcess, free_port
 from tests.control.processes import Control, Running
 from weftnet.base.standby import PREPARED, STANDBY, SUCCESSOR
 from weftnet.cli.commands.ranges import resolve_range
@@ -28,16 +28,16 @@ def check_succession(predecessor: Running, successor: Running) -> None:
 
 def test_it_waits_for_the_state_file_and_keeps_the_range(tmp_path: Path) -> None:
     port, elsewhere = free_port(), f"--control-socket={tmp_path}/old/router.sock"
-    with Member(tmp_path, 1, port, "--ipalloc-range=10.50.0.0/16", elsewhere) as old:
+    with MeshControlProcess(tmp_path, 1, port, "--ipalloc-range=10.50.0.0/16", elsewhere) as old:
         old.until_ready()
         address = old.text("POST", "/ip/c1")
-        with Member(tmp_path, 1, port, **{STANDBY: SUCCESSOR}) as new:
+        with MeshControlProcess(tmp_path, 1, port, **{STANDBY: SUCCESSOR}) as new:
             check_succession(old, new)
             assert new.text("GET", "/ip/c1") == address
 
 
 def test_a_state_file_in_use_does_not_yield_the_default_range(tmp_path: Path) -> None:
-    with Member(tmp_path, 1, free_port(), "--ipalloc-range=10.50.0.0/16") as running:
+    with MeshControlProcess(tmp_path, 1, free_port(), "--ipalloc-range=10.50.0.0/16") as running:
         running.until_ready()
         with pytest.raises(StateInUseError):
             resolve_range(None, "weave1", [], f"{tmp_path}/1-")

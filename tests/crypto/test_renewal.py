@@ -39,7 +39,7 @@ def test_messages_and_key_are_those_of_the_protocol_page() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_lost_repeated_and_reordered_messages_never_part_the_ends(seed: int) -> None:
+def test_lost_repeated_and_reordered_messages_keep_the_ends_in_sync(seed: int) -> None:
     """A message arrives only while its receiver has the key that sealed it."""
     rng, ends, now = random.Random(seed), pair(), 0.0
     in_flight: list[tuple[float, int, bytes, bytes]] = []

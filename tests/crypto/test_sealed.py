@@ -7,7 +7,7 @@ import os
 import pytest
 
 from tests.native.batch_content import injects_of, messages_of, put_captured
-from tests.native.crypto.nodes import FORWARDER, NAMES, NOW_S, Node, some_frames
+from tests.native.crypto.nodes import FORWARDER, NAMES, NOW_S, KeyedDatapath, some_frames
 from weftnet.base.errors import CryptoError
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import SealedBox, backend, put_records, set_key
@@ -17,9 +17,9 @@ from weftnet.router.pipeline.stages import Box
 
 
 @pytest.mark.parametrize("cipher", list(Cipher))
-def test_takes_the_place_of_the_plain_box(cipher: Cipher) -> None:
+def test_the_sealed_box_replaces_the_plain_box(cipher: Cipher) -> None:
     """One box for all neighbours, those without a key included."""
-    ours, theirs = Node(0), Node(1)
+    ours, theirs = KeyedDatapath(0), KeyedDatapath(1)
     key = b"" if cipher is Cipher.NONE else os.urandom(32)
     set_key(ours.datapath, FORWARDER, cipher, key, outbound=True)
     set_key(theirs.datapath, FORWARDER, cipher, key, outbound=False)
@@ -43,7 +43,7 @@ def test_takes_the_place_of_the_plain_box(cipher: Cipher) -> None:
 
 @pytest.mark.parametrize("cipher", list(Cipher))
 def test_a_heartbeat_of_our_own(cipher: Cipher) -> None:
-    ours, theirs = Node(0), Node(1)
+    ours, theirs = KeyedDatapath(0), KeyedDatapath(1)
     key = b"" if cipher is Cipher.NONE else os.urandom(32)
     set_key(ours.datapath, FORWARDER, cipher, key, outbound=True)
     set_key(theirs.datapath, FORWARDER, cipher, key, outbound=False)
@@ -69,7 +69,7 @@ def test_overheads_and_labels() -> None:
 
 
 def test_keys_are_refused_with_a_reason() -> None:
-    node, key = Node(0), os.urandom(32)
+    node, key = KeyedDatapath(0), os.urandom(32)
     set_key(node.datapath, FORWARDER, Cipher.GCM, key, outbound=True)
     set_key(node.datapath, FORWARDER, Cipher.GCM, key, outbound=True)
     with pytest.raises(CryptoError, match="is not set"):

@@ -308,7 +308,7 @@ def test_joined_bridges() -> None:
 
 
 @in_new_netns
-def test_a_pair_that_a_router_reads_is_well() -> None:
+def test_a_veth_pair_that_a_router_reads_is_healthy() -> None:
     sh(WELL)
     install()
     sh(f"{NO_TAP}; ip link add vethwe-bridge type veth peer vethwe-pcap")

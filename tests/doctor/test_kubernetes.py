@@ -116,7 +116,7 @@ def test_a_policy_controller_that_still_runs() -> None:
 
 
 @pytest.mark.slow
-def test_a_pod_that_does_not_start_tells_why(
+def test_a_pod_that_does_not_start_reports_why(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with ApiServer(tmp_path / "account", listen()) as server:
@@ -151,7 +151,9 @@ def test_an_option_is_named_by_its_variable(
 
 
 @pytest.mark.slow
-def test_nobody_to_tell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_an_api_server_an_init_error_is_one_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert "KUBERNETES_SERVICE_HOST" not in os.environ
     monkeypatch.setenv("IPALLOC_RANGE6", "no prefix")
     done = weft("kube-init", "--plugin-dir", str(tmp_path))

@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass
 from typing import Literal
 
-from tests.faults.scene import Site
+from tests.faults.scene import FaultableLabHost
 from tests.waiting import until
 from weftnet.contract.warnings import WarningCode
 
@@ -41,7 +41,7 @@ class Finding:
         return check["State"] == self.state and is_subject and bool(fits)
 
 
-async def examine(site: Site) -> list[Check]:
+async def examine(site: FaultableLabHost) -> list[Check]:
     """Run the doctor; return the checks that have not passed."""
     done = await site.sh("weft doctor --json", check=False)
     assert done.stdout, done.stderr
@@ -50,7 +50,7 @@ async def examine(site: Site) -> list[Check]:
     return found
 
 
-async def until_named(site: Site, finding: Finding, *, harms: bool) -> Check:
+async def until_named(site: FaultableLabHost, finding: Finding, *, harms: bool) -> Check:
     """Wait for the finding. While the fault ``harms`` anything, all must never be well."""
     found: list[Check] = []
 
@@ -66,7 +66,7 @@ async def until_named(site: Site, finding: Finding, *, harms: bool) -> Check:
     return next(filter(finding.is_in, found))
 
 
-async def follow_remedy(site: Site, finding: Finding, remedy: str) -> None:
+async def follow_remedy(site: FaultableLabHost, finding: Finding, remedy: str) -> None:
     """Run the commands of a remedy as they are."""
     assert finding.runs or finding.advice, f"the row does not say how to follow: {remedy}"
     if finding.runs:
@@ -76,7 +76,7 @@ async def follow_remedy(site: Site, finding: Finding, remedy: str) -> None:
             await site.sh(command)
 
 
-async def until_all_is_well(site: Site) -> None:
+async def until_all_is_well(site: FaultableLabHost) -> None:
     said = ""
 
     async def is_well() -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import socket
 from contextlib import asynccontextmanager
 
-from tests.faults.scene import PORT, Scene, Site, Staged
+from tests.faults.scene import PORT, FaultableLabHost, Scene, Staged
 from tests.waiting import until
 
 #: Frames take TCP after 10 s without UDP, also after a restart; the rest is for a busy machine.
@@ -18,7 +18,7 @@ _TCP_FALLBACK_S = 20.0
 # --- the host's firewall -------------------------------------------------------------------------
 
 
-async def _close(site: Site, hook: str) -> None:
+async def _close(site: FaultableLabHost, hook: str) -> None:
     """Allow only SSH and what is established, and everything between the host and containers."""
     device = {"input": "iifname", "output": "oifname"}[hook]
     await site.sh(
@@ -31,7 +31,7 @@ async def _close(site: Site, hook: str) -> None:
     )
 
 
-def _connects(source: Site, target: Site) -> bool:
+def _connects(source: FaultableLabHost, target: FaultableLabHost) -> bool:
     with source.host.call(socket.socket) as client:
         client.settimeout(1)
         return client.connect_ex((target.host.address, PORT)) == 0
@@ -97,7 +97,7 @@ async def flushed_ruleset(scene: Scene) -> Staged:
 # --- the host's routes ---------------------------------------------------------------------------
 
 
-def _start_vpn(site: Site) -> None:
+def _start_vpn(site: FaultableLabHost) -> None:
     site.host.ip("tuntap add tun0 mode tun", "link set tun0 up")
 
 

@@ -37,7 +37,7 @@ OUTSIDE = "10.99.0.254"
 _IN_FLIGHT_S = 1.0
 
 
-class Site:
+class FaultableLabHost:
     """A host with a state directory on a small disk of its own, and a log that is a pipe.
 
     Its node is launched below the command ``wrapper``, with ``options`` stored in its file.
@@ -123,7 +123,12 @@ class Scene:
     """The host with the fault, the healthy one, and the traffic between their containers."""
 
     def __init__(
-        self, lab: Lab, faulty: Site, healthy: Site, traffic: Traffic, scratch: Path
+        self,
+        lab: Lab,
+        faulty: FaultableLabHost,
+        healthy: FaultableLabHost,
+        traffic: Traffic,
+        scratch: Path,
     ) -> None:
         self.lab = lab
         self.faulty, self.healthy, self.traffic, self.scratch = faulty, healthy, traffic, scratch
@@ -149,7 +154,7 @@ class Scene:
         flowing = await self.traffic.until_flowing()
         self.outages.append((begun, min(flowing, ready + self.reconnect_s)))
 
-    async def restart(self, site: Site | None = None, *, kill: bool = False) -> None:
+    async def restart(self, site: FaultableLabHost | None = None, *, kill: bool = False) -> None:
         """Stop or kill a node, by default the faulty host's, and launch it again."""
         site = site or self.faulty
         async with self.outage():
@@ -183,7 +188,7 @@ async def running_scene(
     """Build the network, and keep its traffic running."""
     async with Lab(2, containers=0) as lab:
         lab.switch.ip(f"addr add {OUTSIDE}/24 dev {SWITCH}")
-        first, second = sites = [Site(lab, host, patch) for host in lab.hosts]
+        first, second = sites = [FaultableLabHost(lab, host, patch) for host in lab.hosts]
         for site in sites:
             await site.prepare()
         first.options = [f"--ipalloc-range={RANGE}", f"--port={PORT}"]

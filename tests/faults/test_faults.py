@@ -10,7 +10,7 @@ import pytest
 
 from tests.faults import doctor
 from tests.faults.doctor import Finding
-from tests.faults.scene import Scene, Site, running_scene
+from tests.faults.scene import FaultableLabHost, Scene, running_scene
 from tests.faults.services import Probes
 from tests.faults.table import FAULTS, NAMES, REMOTE, Fault
 from tests.netns.support import netns
@@ -24,28 +24,28 @@ ROWS = [
 ]
 
 
-async def until_resolves(site: Site, other: Site):
+async def until_resolves(site: FaultableLabHost, other: FaultableLabHost):
     async def resolves():
         return await site.resolve(other.container.name) == [other.container.address]
 
     await until(resolves, f"{site.host.name} resolves {other.container.name}")
 
 
-async def until_nothing_leaks(site: Site):
+async def until_nothing_leaks(site: FaultableLabHost):
     async def is_clean():
         return not any((await site.host.audit()).values())
 
     await until(is_clean, f"weft audit finds nothing on {site.host.name}")
 
 
-async def until_warns(site: Site, code: str):
+async def until_warns(site: FaultableLabHost, code: str):
     async def warns():
         return code in await site.warnings()
 
     await until(warns, f"{site.host.name} warns with {code}")
 
 
-async def diagnose(site: Site, finding: Finding | None, *, harms: bool) -> str:
+async def diagnose(site: FaultableLabHost, finding: Finding | None, *, harms: bool) -> str:
     """Wait until the doctor has the finding, and return its remedy."""
     if finding is None:
         found = await doctor.examine(site)

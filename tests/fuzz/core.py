@@ -64,7 +64,7 @@ class Neighbour:
 
 
 @dataclass
-class Run:
+class ScriptRun:
     """The core under one script. ``single``: deliver byte by byte."""
 
     single: bool
@@ -155,14 +155,14 @@ def _features(source: Source) -> Features:
     )
 
 
-def _start(run: Run, ident: int, intro: Intro | None) -> None:
+def _start(run: ScriptRun, ident: int, intro: Intro | None) -> None:
     run.neighbours[ident] = Neighbour(intro)
     run.settle()
     if intro is not None:
         run.deliver(ident, intro.bytes_to_send())
 
 
-def _operate(run: Run, op: Op, source: Source, password: bytes | None) -> None:
+def _operate(run: ScriptRun, op: Op, source: Source, password: bytes | None) -> None:
     if op in (Op.ACCEPT, Op.STRANGER) and len(run.neighbours) < CONNECTIONS_MAX:
         ident = run.core.accepted(f"10.0.{len(run.log) % 250}.{source.byte() & 3}:40000", run.now)
         intro = None
@@ -188,7 +188,7 @@ def _operate(run: Run, op: Op, source: Source, password: bytes | None) -> None:
         _talk(run, op, idents[source.byte() % len(idents)], source)
 
 
-def _talk(run: Run, op: Op, ident: int, source: Source) -> None:
+def _talk(run: ScriptRun, op: Op, ident: int, source: Source) -> None:
     if op is Op.GOSSIP:
         tag = Tag.GOSSIP + source.byte() % 3
         channel = CHANNELS[source.byte() % len(CHANNELS)]
@@ -223,7 +223,7 @@ def play(data: bytes, *, single: bool) -> object:
         discovery=not choice & 8,
         trusted_subnets=subnets,
     )
-    run = Run(single, MeshCore(options, 1000.0, random.Random(1)))
+    run = ScriptRun(single, MeshCore(options, 1000.0, random.Random(1)))
     if choice & 16:
         run.core.describe(run.now, addresses=(bytes((10, 0, 0, 9)),), port=6783)
     for _ in range(OPS_MAX):

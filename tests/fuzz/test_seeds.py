@@ -38,6 +38,6 @@ def test_mutants_of_seeds(target: str) -> None:
             raise AssertionError(f"{target}: {data.hex()}") from err
 
 
-def test_chance_is_repeatable() -> None:
+def test_mutations_are_repeatable() -> None:
     first, second = (itertools.islice(mutated([b"abc", b"d"], 7), 50) for _ in range(2))
     assert list(first) == list(second)

@@ -51,7 +51,7 @@ FAULTS = {
 Task = tuple[Steps[object], Callable[[], do.Action]]
 
 
-class Host:
+class CoreOnSimulatedHost:
     """Kernel, allocator, state file and containers, and the node that runs on them."""
 
     def __init__(self, seed: int) -> None:
@@ -302,16 +302,16 @@ class Host:
 
 
 EVENTS = {
-    Host.step: 100,
-    Host.request: 25,
-    Host.grant: 15,
-    Host.begin_attach: 6,
-    Host.end_attach: 8,
-    Host.detach: 5,
-    Host.recover: 4,
-    Host.make_bridges: 5,
-    Host.lose_bridge: 2,
-    Host.restart: 2,
+    CoreOnSimulatedHost.step: 100,
+    CoreOnSimulatedHost.request: 25,
+    CoreOnSimulatedHost.grant: 15,
+    CoreOnSimulatedHost.begin_attach: 6,
+    CoreOnSimulatedHost.end_attach: 8,
+    CoreOnSimulatedHost.detach: 5,
+    CoreOnSimulatedHost.recover: 4,
+    CoreOnSimulatedHost.make_bridges: 5,
+    CoreOnSimulatedHost.lose_bridge: 2,
+    CoreOnSimulatedHost.restart: 2,
 }
 
 
@@ -320,7 +320,7 @@ EVENTS = {
 def test_no_address_is_duplicated_leaked_or_released_on_unknown(first_seed: int) -> None:
     seen = Counter[str]()
     for seed in range(first_seed, first_seed + 100):
-        host = Host(seed)
+        host = CoreOnSimulatedHost(seed)
         try:
             for event in host.rng.choices([*EVENTS], [*EVENTS.values()], k=400):
                 event(host)
@@ -340,7 +340,7 @@ def test_no_address_is_duplicated_leaked_or_released_on_unknown(first_seed: int)
 
 
 def test_a_round_reads_nothing_while_the_bridge_is_in_order() -> None:
-    host = Host(0)
+    host = CoreOnSimulatedHost(0)
     host.fault_rate = 0
     host.recover()
     host.finish(host.core.expose([FromSubnet(None)], masquerade=True), *host.round())
@@ -348,7 +348,7 @@ def test_a_round_reads_nothing_while_the_bridge_is_in_order() -> None:
 
 
 def test_a_gateway_is_restored_that_no_round_has_seen_with_its_container() -> None:
-    host, gateway = Host(0), IPv4Interface("192.0.2.1/24")
+    host, gateway = CoreOnSimulatedHost(0), IPv4Interface("192.0.2.1/24")
     host.fault_rate = 0
     host.records[gateway.ip] = f"{EXPOSE_IDENT}:{OTHER}"
     host.recover()
@@ -359,9 +359,9 @@ def test_a_gateway_is_restored_that_no_round_has_seen_with_its_container() -> No
     assert [*host.bridges[OTHER]] == [gateway]
 
 
-def test_hide_frees_the_number_whatever_error_the_rules_end_with() -> None:
+def test_hide_frees_the_address_whatever_error_the_rules_end_with() -> None:
     """Applying the rules also deletes the flows of published ports, by netlink."""
-    host = Host(0)
+    host = CoreOnSimulatedHost(0)
     host.fault_rate = 0
     host.recover()
     host.finish(host.core.expose([FromSubnet(None)], masquerade=True))

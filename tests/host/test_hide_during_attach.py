@@ -12,7 +12,13 @@ import anyio
 import anyio.from_thread
 import pytest
 
-from tests.containers.attached_node import DEFAULT_SUBNET, Node, hosted, on_a_host, running
+from tests.containers.attached_node import (
+    DEFAULT_SUBNET,
+    RealAttachments,
+    hosted,
+    on_a_host,
+    running,
+)
 from tests.containers.wires import new_netns
 from tests.host.exposing import DEFAULT
 from tests.host.netns_host import sh
@@ -32,7 +38,7 @@ GATEWAY = "10.32.1.1/24"
 @asynccontextmanager
 async def exposed(
     directory: Path, **options: Any
-) -> AsyncIterator[tuple[Node, Callable[[str], Awaitable[None]]]]:
+) -> AsyncIterator[tuple[RealAttachments, Callable[[str], Awaitable[None]]]]:
     """Yield an exposed node, and a function that makes the CNI ADD of ``c1`` in a subnet."""
 
     async def add(subnet: str) -> None:
@@ -88,7 +94,7 @@ async def test_an_add_after_a_hide_does_not_choose_the_cached_gateway(
 
 @pytest.mark.slow
 @on_a_host
-async def test_a_failed_attach_frees_the_number_on_a_busy_node(tmp_path: Path) -> None:
+async def test_a_failed_attach_frees_the_address_on_a_busy_node(tmp_path: Path) -> None:
     async with exposed(tmp_path) as (node, _):
         with node.host.addresses.attaching():
             await node.host.addresses.hide(DEFAULT)

@@ -55,7 +55,7 @@ async def has(host: HostService, *addresses: str) -> None:
 
 @pytest.mark.slow
 @in_netns
-async def test_a_number_and_its_mapped_address_come_and_go_together() -> None:
+async def test_a_ring_address_and_its_mapped_address_come_and_go_together() -> None:
     sh(BRIDGE)
     addresses = FakeAddresses()
     async with node(addresses) as host:
@@ -132,7 +132,7 @@ async def test_the_ipv4_gateway_stays_for_older_containers() -> None:
 
 
 @in_netns
-async def test_a_number_is_kept_if_containers_are_known_before_the_bridge_is_checked() -> None:
+async def test_an_address_is_kept_if_containers_are_known_before_the_bridge_is_checked() -> None:
     sh(f"{BRIDGE}; ip addr add {NUMBER} dev weave")
     addresses, number = FakeAddresses(), IPv4Interface(NUMBER)
     await addresses.claim(EXPOSE_IDENT, number)
@@ -193,7 +193,7 @@ async def test_a_lost_mapped_address_is_restored() -> None:
 
 
 @in_netns
-async def test_a_mapped_address_goes_with_a_number_that_a_peer_has_reallocated() -> None:
+async def test_a_mapped_address_is_removed_if_a_peer_reallocates_its_ring_address() -> None:
     sh(BRIDGE)
     addresses = Elsewhere()
     async with node(addresses) as host:

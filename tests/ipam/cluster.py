@@ -33,10 +33,10 @@ def name_of(number: int) -> PeerName:
     return PeerName.from_int(0xCE_00_00_00_00_00 + number)
 
 
-class Host:
+class InMemoryIpamHost:
     """One allocator and its shell."""
 
-    def __init__(self, cluster: Cluster, number: int, **options: Any) -> None:
+    def __init__(self, cluster: InMemoryCluster, number: int, **options: Any) -> None:
         self.cluster = cluster
         self.number = number
         self.name = name_of(number)
@@ -108,7 +108,7 @@ def text_of(answer: RequestResult | None) -> str:
     return "ok" if answer.value is None else str(answer.value)
 
 
-class Cluster:
+class InMemoryCluster:
     """Hosts, all connected unless ``disconnected``."""
 
     def __init__(self, count: int, universe: str = "10.32.0.0/26", **options: Any) -> None:
@@ -120,12 +120,12 @@ class Cluster:
         self.disconnected: set[int] = set()
         #: Deliver lists of addresses outside the range; tests of these do it themselves.
         self.announces_outside = False
-        self.queue: deque[tuple[Host, Host, str, bytes]] = deque()
+        self.queue: deque[tuple[InMemoryIpamHost, InMemoryIpamHost, str, bytes]] = deque()
         self.messages: list[tuple[int, int, str]] = []
         options.setdefault("expected", count)
         options.setdefault("reuse_delay_s", 0.0)
         options.setdefault("stale_s", 0.0)
-        self.hosts = [Host(self, number, **options) for number in range(1, count + 1)]
+        self.hosts = [InMemoryIpamHost(self, number, **options) for number in range(1, count + 1)]
         self.topology()
         for host in self.hosts:
             host.core.restore(host.store.load(), (), self.now)
@@ -136,7 +136,7 @@ class Cluster:
             self.last_request = number
             yield number
 
-    def up(self) -> list[Host]:
+    def up(self) -> list[InMemoryIpamHost]:
         return [host for host in self.hosts if host.number not in self.disconnected]
 
     def topology(self) -> None:
@@ -173,7 +173,7 @@ class Cluster:
                 for event in to.step():
                     self._act(to, event)
 
-    def _act(self, host: Host, event: Event) -> None:
+    def _act(self, host: InMemoryIpamHost, event: Event) -> None:
         if isinstance(event, RequestResult):
             host.results[event.request] = event
         elif isinstance(event, Notice):
@@ -215,11 +215,11 @@ class Cluster:
             self.settle()
 
 
-def alone(universe: str = "10.32.0.0/26", **options: object) -> Host:
-    return Cluster(1, universe, **options).hosts[0]
+def alone(universe: str = "10.32.0.0/26", **options: object) -> InMemoryIpamHost:
+    return InMemoryCluster(1, universe, **options).hosts[0]
 
 
-def gossip(host: Host, entries: list[Entry], seeds: tuple[int, ...] = ()) -> None:
+def gossip(host: InMemoryIpamHost, entries: list[Entry], seeds: tuple[int, ...] = ()) -> None:
     ring = RingState(host.cluster.universe.range, int(name_of(2)), tuple(entries), seeds)
     host.core.on_gossip(wire.encode_state(GossipState(1, {}, None, ring)), 1.0)
     host.cluster.settle()

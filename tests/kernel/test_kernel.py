@@ -11,7 +11,7 @@ import pytest
 
 from tests.kernel.fast_path import ESP_S
 from tests.kernel.scenarios import SCENARIOS
-from tests.kernel.uml import KERNEL, Kernel, installed
+from tests.kernel.uml import KERNEL, UserModeKernel, installed
 
 _SCENARIO_TIMEOUT_S = 1500.0 + ESP_S
 
@@ -23,19 +23,19 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module")
-def kernel(request: pytest.FixtureRequest) -> Iterator[Kernel]:
+def kernel(request: pytest.FixtureRequest) -> Iterator[UserModeKernel]:
     """Start the kernel, which runs the chosen scenarios."""
     chosen = [
         str(item.callspec.params["name"])
         for item in request.session.items
         if isinstance(item, pytest.Function) and item.module is request.module
     ]
-    with Kernel("tests.kernel.inside", chosen) as started:
+    with UserModeKernel("tests.kernel.inside", chosen) as started:
         yield started
         print(started.output())
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_on_debians_kernel(kernel: Kernel, name: str) -> None:
+def test_on_debians_kernel(kernel: UserModeKernel, name: str) -> None:
     fault = kernel.result(name, _SCENARIO_TIMEOUT_S)
     assert not fault, fault

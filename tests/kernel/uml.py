@@ -29,7 +29,7 @@ def installed() -> bool:
     return shutil.which(KERNEL) is not None
 
 
-class Kernel(GuestKernel):
+class UserModeKernel(GuestKernel):
     """A kernel that runs ``python -m MODULE DIRECTORY ARGUMENT...``; see :class:`Results`."""
 
     def __init__(self, module: str, arguments: Sequence[str] = ()) -> None:

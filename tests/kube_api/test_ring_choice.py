@@ -35,7 +35,7 @@ def foreign(*peers: Peer) -> list[bool]:
     return [each.planner.rings.is_foreign() for each in peers]
 
 
-def test_the_name_of_a_ring_tells_all_seeds_apart() -> None:
+def test_the_name_of_a_ring_differs_for_different_seeds() -> None:
     assert (ring_name(()), ring_name((0xCE0000000001,))) == ("", OLD)
     assert len({ring_name(each) for each in ((1,), (1, 2), (1, 3), (2,))}) == 4
 
@@ -57,7 +57,7 @@ def test_the_record_counts_before_the_seed_has_written_its_node() -> None:
 
 
 @pytest.mark.parametrize("loss", ["deleted", "down", "restored"])
-def test_a_lost_ring_holds_nobody_up(loss: str) -> None:
+def test_a_lost_ring_blocks_no_node(loss: str) -> None:
     model = Model()
     seeded(model)
     del model.running["n11"]

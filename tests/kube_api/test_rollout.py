@@ -124,7 +124,7 @@ async def test_a_first_node_that_is_down_is_replaced_once(update: Update) -> Non
 
 
 @pytest.mark.fake_clock
-async def test_the_cure_does_not_wait(update: Update) -> None:
+async def test_a_pod_that_repairs_a_failed_update_does_not_wait(update: Update) -> None:
     assert await update.reason("a") == ""
     update.set_pods("a", pod("a", 2, **FAILS))
     for pods in (

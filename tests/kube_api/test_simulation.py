@@ -19,7 +19,7 @@ LIVES = int(os.environ.get("WEFT_CLUSTER_LIVES", "30"))
 STEP_S = 5.0
 
 
-class Life:
+class SimulatedClusterLife:
     """One cluster."""
 
     def __init__(self, seed: int, *, has_bad_days: bool = False) -> None:
@@ -130,7 +130,7 @@ class Life:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(LIVES))
 def test_one_ring_and_no_stale_peer(seed: int) -> None:
-    life = Life(seed)
+    life = SimulatedClusterLife(seed)
     for _ in range(life.rng.randint(1, 4)):
         life.join()
     life.run(1800.0, events=True)
@@ -144,7 +144,7 @@ def test_one_ring_and_no_stale_peer(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(LIVES))
 def test_returning_hosts_and_restores_end_in_one_ring(seed: int) -> None:
-    life = Life(seed, has_bad_days=True)
+    life = SimulatedClusterLife(seed, has_bad_days=True)
     life.join()
     life.run(1800.0, events=True)
     life.run(300.0, events=False)

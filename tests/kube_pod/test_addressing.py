@@ -88,7 +88,7 @@ def choose_mapped(ips: str, subnet: str = "") -> Cidr | list[int]:
     )
 
 
-def test_a_mapped_address_stands_for_its_number() -> None:
+def test_a_mapped_address_is_treated_as_its_ring_address() -> None:
     first = parse_address("10.33.0.1")
     assert choose_mapped("fd00:32::a21:1 - FD00:32::10.33.0.2") == [first, first + 1]
     assert choose_mapped("10.33.0.1,fd00:32::a21:1") == [first]

@@ -80,7 +80,7 @@ def test_a_new_node_admits_nobody_until_the_nodes_are_listed() -> None:
     assert admitted(rule) == admitted(AllowedPeers(None, rule.known)) == [NODE]
 
 
-def test_of_the_earlier_peers_those_are_kept_that_connect_and_were_no_nodes() -> None:
+def test_earlier_peers_are_kept_if_they_connect_and_were_not_nodes() -> None:
     rule = AllowedPeers(None, Known(former=frozenset(ALL)))
     rule.connected(ALL, 0)
     assert (admitted(rule), rule.kept) == (list(ALL), frozenset())

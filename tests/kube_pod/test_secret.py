@@ -76,7 +76,7 @@ def test_a_missing_volume_is_refused(tmp_path: Path) -> None:
         password_variables({"WEAVE_PASSWORD_DIR": str(tmp_path / "none")})
 
 
-class Container:
+class ContainerWithSecret:
     """A container that starts with these keys in its Secret."""
 
     def __init__(self, directory: Path, keys: dict[str, bytes]) -> None:
@@ -101,7 +101,7 @@ class Container:
 def test_a_replaced_password_is_accepted_until_all_kubelets_have_the_new_one(
     tmp_path: Path,
 ) -> None:
-    pod = Container(tmp_path, {NEW: b"first"})
+    pod = ContainerWithSecret(tmp_path, {NEW: b"first"})
     assert pod.sees({NEW: b"second"}) == pod.restart() == (b"second", b"first")
     assert pod.sees({NEW: b"first"}) == (b"first", b"second"), "a rollback"
     assert pod.sees({NEW: b"first"}, GRACE_S) == pod.restart() == (b"first", None)
@@ -111,12 +111,14 @@ def test_a_replaced_password_is_accepted_until_all_kubelets_have_the_new_one(
     assert pod.sees({NEW: b"third"}, GRACE_S) == (b"third", None)
     assert not pod.stored.warnings
     assert b"third" not in pod.copy.read_bytes()
-    assert Container(tmp_path, {NEW: b"other"}).restart() == (b"other", None), "the next pod"
+    assert ContainerWithSecret(tmp_path, {NEW: b"other"}).restart() == (b"other", None), (
+        "the next pod"
+    )
 
 
 @pytest.mark.parametrize("keys", [{}, {NEW: b""}, {OLD: b"first"}, {NEW: b"\0"}], ids=str)
 def test_a_broken_secret_leaves_the_last_password(tmp_path: Path, keys: dict[str, bytes]) -> None:
-    pod = Container(tmp_path, {NEW: b"first"})
+    pod = ContainerWithSecret(tmp_path, {NEW: b"first"})
     pod.sees({NEW: b"second"})
     assert pod.sees(keys, GRACE_S) == pod.restart() == (b"second", None)
     assert [each.code for each in pod.stored.warnings] == ["secret-not-applied"]
@@ -125,14 +127,14 @@ def test_a_broken_secret_leaves_the_last_password(tmp_path: Path, keys: dict[str
 
 
 def test_a_long_standby_revives_no_password(tmp_path: Path) -> None:
-    pod = Container(tmp_path, {NEW: b"first"})
+    pod = ContainerWithSecret(tmp_path, {NEW: b"first"})
     mounted(tmp_path, {NEW: b"second"})
     os.utime(tmp_path, (0, time.time() - GRACE_S - 1))
     assert pod.restart() == (b"second", None)
 
 
 def test_a_first_password_waits_for_the_next_pod(tmp_path: Path) -> None:
-    pod = Container(tmp_path, {})
+    pod = ContainerWithSecret(tmp_path, {})
     assert not pod.stored.warnings
     assert pod.sees({NEW: b"first"}) == pod.restart() == (None, None)
     assert "does not encrypt" in pod.stored.warnings[0].text

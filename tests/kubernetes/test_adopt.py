@@ -39,7 +39,7 @@ POLICY = {
 }
 
 
-class Reader:
+class GuideReader:
     """Somebody who follows the document on a cluster."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -65,7 +65,7 @@ class Reader:
 
 
 @pytest.fixture(scope="module")
-async def reader(anyio_backend: object) -> AsyncIterator[Reader]:
+async def reader(anyio_backend: object) -> AsyncIterator[GuideReader]:
     """Start a cluster that has Weave Net as its pod network."""
     async with Cluster(2) as cluster:
         weave_net.prepare(cluster)
@@ -76,7 +76,7 @@ async def reader(anyio_backend: object) -> AsyncIterator[Reader]:
         await cluster.until_ready()
         await cluster.rolled_out()
         await weave_net.register(cluster)
-        yield Reader(cluster)
+        yield GuideReader(cluster)
 
 
 async def pods(cluster: Cluster) -> dict[str, str]:
@@ -113,7 +113,7 @@ async def has_policy_tables(node: KubeNode) -> bool:
     return "weave_npc" in (await node.host.run("nft", "list", "tables")).stdout
 
 
-async def test_there_and_back_and_there_again(reader: Reader) -> None:
+async def test_there_and_back_and_there_again(reader: GuideReader) -> None:
     cluster = reader.cluster
     first, second = cluster.nodes
     servers = await web.start(cluster)

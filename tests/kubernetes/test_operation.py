@@ -69,7 +69,7 @@ async def test_pods_notice_nothing_of_an_update(cluster: Cluster, servers: web.W
     assert [line for each in answers for line in web.missing(servers, each)] == []
 
 
-async def test_the_spare_stands_in_for_a_killed_container(
+async def test_the_spare_takes_over_from_a_killed_container(
     cluster: Cluster, servers: web.Web
 ) -> None:
     """After its second death, the kubelet lets a container wait for ten seconds."""
@@ -133,7 +133,7 @@ async def test_a_wrong_setting_reaches_no_node(cluster: Cluster, servers: web.We
 
 
 @pytest.mark.daily
-async def test_the_api_server_is_away(cluster: Cluster, servers: web.Web) -> None:
+async def test_the_api_server_is_unreachable(cluster: Cluster, servers: web.Web) -> None:
     """Meanwhile a pod's sandbox is killed, so that its kubelet has to make another."""
     node = cluster.nodes[2]
     place = json.dumps({"spec": {"nodeName": node.name, "terminationGracePeriodSeconds": 0}})

@@ -79,7 +79,7 @@ async def test_a_lab_works_with_descriptors_beyond_the_limit_of_select() -> None
                 await until(lambda: traffic.is_arriving(0), "the broadcasts arrive")
 
 
-async def test_an_error_in_a_lab_carries_the_logs_of_its_nodes() -> None:
+async def test_an_error_in_a_lab_includes_the_logs_of_its_nodes() -> None:
     async def fail() -> None:
         async with Lab(2) as lab:
             await lab.hosts[1].start_weft()

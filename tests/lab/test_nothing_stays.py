@@ -70,7 +70,7 @@ def _outside() -> tuple[str, str, list[str], str]:
     return names, links, own, mounts
 
 
-class Running:
+class LabProcess:
     """A lab in a process of its own, and the witness tied to its first host."""
 
     def __init__(self, witness: Namespaces) -> None:
@@ -114,10 +114,10 @@ class Running:
 
 
 @pytest.fixture
-def running() -> Iterator[Running]:
+def running() -> Iterator[LabProcess]:
     """Start a lab with processes that do not end by themselves."""
     witness = Namespaces()
-    lab = Running(witness)
+    lab = LabProcess(witness)
     yield lab
     lab.close()
     witness.close()
@@ -135,7 +135,7 @@ def running() -> Iterator[Running]:
         ("SIGQUIT", {-signal.SIGQUIT}),
     ],
 )
-def test_nothing_stays(running: Running, how: str, status: set[int]) -> None:
+def test_nothing_stays(running: LabProcess, how: str, status: set[int]) -> None:
     assert running.witnessed()
     assert running.end(how) in status
     until_sync(lambda: not processes(running.token))
@@ -155,7 +155,7 @@ def test_the_lab_is_invisible_outside(how: str, tmp_path: Path) -> None:
 def check_invisible(how: str) -> None:
     before = _outside()
     witness = Namespaces()
-    lab = Running(witness)
+    lab = LabProcess(witness)
     try:
         assert (now := _outside()) == before, (before, now)  # not even while it runs
         lab.end(how)
@@ -195,7 +195,7 @@ def test_interrupted_while_it_builds(delay_s: float, number: signal.Signals) -> 
         process.communicate()
 
 
-def test_killing_the_guardian_removes_the_lab(running: Running) -> None:
+def test_killing_the_guardian_removes_the_lab(running: LabProcess) -> None:
     guardians = [
         pid
         for pid in processes(running.token)

@@ -10,7 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.containers.wires import Wire, addresses_in, interface, links_in, new_netns, sysctl_in
+from tests.containers.wires import (
+    RealBridge,
+    addresses_in,
+    interface,
+    links_in,
+    new_netns,
+    sysctl_in,
+)
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import PlatformError
 from weftnet.containers.interfaces import DesiredInterface
@@ -61,7 +68,7 @@ def test_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_process_without_proc() -> None:
     script = "umount -l /proc && echo ready && exec sleep 60"
     argv = ["unshare", "--mount", "sh", "-c", script]
-    with Wire.up() as wire, new_netns() as inner:
+    with RealBridge.up() as wire, new_netns() as inner:
         child = inner.run(lambda: subprocess.Popen(argv, stdout=subprocess.PIPE))
         try:
             assert child.stdout is not None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.members.test_service import Host, network
+from tests.members.test_service import MemberWithoutRouter, network
 from tests.sim.mesh.net import name_of
 from tests.waiting import until
 from weftnet.base.errors import ConfigError
@@ -47,7 +47,7 @@ async def rename(tasks, admin, host, nick):
 
 
 async def join(tasks, admin, directory, number, nick):
-    host = Host(directory, number)
+    host = MemberWithoutRouter(directory, number)
     host.newcomer = host.newcomer._replace(nick=nick)
     await (await host.start(tasks)).do.join(await admin.invite())
     await until(lambda: row(admin, host).reachable)

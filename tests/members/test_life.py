@@ -51,10 +51,10 @@ WEIGHTS = {
 }
 
 
-class Machine:
+class SimulatedMachine:
     """A host with its disk. ``had`` are the tokens with which a launch has succeeded."""
 
-    def __init__(self, life: Life, number: int):
+    def __init__(self, life: MembershipLife, number: int):
         self.life, self.number = life, number
         self.backup = None
         self.install()
@@ -95,13 +95,13 @@ class Machine:
         return self.key.public, self.roster and self.roster.list.network
 
 
-class Life:
+class MembershipLife:
     def __init__(self, seed: int, directory: Path):
         self.rng, self.net, self.step = random.Random(seed), Net(seed), 0
         self.files, self.serials = KeyFiles(f"{directory}/"), itertools.count(1)
         #: The machines that the present step has started anew.
         self.told = set()
-        self.machines = [Machine(self, number) for number in range(1, HOSTS + 1)]
+        self.machines = [SimulatedMachine(self, number) for number in range(1, HOSTS + 1)]
         self.roots, self.tokens, self.seen = {}, [], Counter()
         #: The steps in which tokens were made, keys admitted, and revocations signed.
         self.made, self.admitted, self.revoked = {}, {}, {}
@@ -335,7 +335,7 @@ class Life:
 
 def live(seed, directory, monkeypatch) -> Counter:
     monkeypatch.setattr(invitations.secrets, "token_bytes", random.Random(seed).randbytes)
-    life = Life(seed, directory)
+    life = MembershipLife(seed, directory)
     life.run()
     return life.seen
 

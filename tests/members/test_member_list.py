@@ -195,7 +195,7 @@ def test_a_forged_record_spoils_its_whole_message():
     assert members_of(admin) == [1]
 
 
-def test_one_admin_cannot_use_up_the_room_of_another(monkeypatch):
+def test_one_admin_cannot_use_up_the_quota_of_another(monkeypatch):
     for module in (member_list, roster):
         monkeypatch.setattr(module, "SIGNED_MAX", 8)
     admin = founder()

@@ -36,7 +36,7 @@ def _booted_long_ago(monkeypatch):
     monkeypatch.setattr(commands, "_BOOTED_S", 0.0)
 
 
-class Host:
+class MemberWithoutRouter:
     def __init__(self, directory: Path, number: int, **options):
         self.number, self.options, self.port = number, options, 0
         self.files = KeyFiles(f"{directory}/{number}-")
@@ -125,7 +125,10 @@ class Host:
 async def network(directory, count, **options):
     """Start an admin and its members, all connected to each other."""
     async with anyio.create_task_group() as tasks:
-        hosts = [await Host(directory, n + 1, **options).start(tasks) for n in range(count)]
+        hosts = [
+            await MemberWithoutRouter(directory, n + 1, **options).start(tasks)
+            for n in range(count)
+        ]
         for at, host in enumerate(hosts[1:], 1):
             if not options:
                 await host.do.join(await hosts[0].invite())
@@ -161,7 +164,7 @@ async def test_a_revocation_is_confirmed_once_it_is_applied_whatever_the_disk(
 
 async def test_an_admission_that_cannot_be_stored_is_not_made(tmp_path):
     async with network(tmp_path, 1) as (tasks, (admin,)):
-        token, newcomer = await admin.invite(), await Host(tmp_path, 2).start(tasks)
+        token, newcomer = await admin.invite(), await MemberWithoutRouter(tmp_path, 2).start(tasks)
         blocked = admin.files.members.with_name(f".{admin.files.members.name}.new")
         blocked.mkdir()
         with pytest.raises(WriteError, match="cannot write"):  # which the API turns into 503
@@ -176,7 +179,7 @@ async def test_an_admission_that_cannot_be_stored_is_not_made(tmp_path):
         await admin.stop()
         await admin.start(tasks)
         with pytest.raises(ConfigError, match="the token is used"):
-            await (await Host(tmp_path, 3).start(tasks)).do.join(token)
+            await (await MemberWithoutRouter(tmp_path, 3).start(tasks)).do.join(token)
 
 
 async def test_of_hosts_that_race_for_a_token_only_its_uses_join(tmp_path):
@@ -189,7 +192,7 @@ async def test_of_hosts_that_race_for_a_token_only_its_uses_join(tmp_path):
             except ConfigError as err:
                 refused.append(str(err))
 
-        hosts = [await Host(tmp_path, number).start(tasks) for number in range(2, 7)]
+        hosts = [await MemberWithoutRouter(tmp_path, number).start(tasks) for number in range(2, 7)]
         async with anyio.create_task_group() as joins:
             for host in hosts:
                 joins.start_soon(join, host)
@@ -206,7 +209,7 @@ def closed_address():
 async def test_a_member_dials_nobody_for_a_token_of_its_network(tmp_path, monkeypatch):
     async with network(tmp_path, 1) as (tasks, (admin,)):
         used, unused = await admin.invite(), await admin.invite()
-        member = await Host(tmp_path, 2).start(tasks)
+        member = await MemberWithoutRouter(tmp_path, 2).start(tasks)
         assert (await member.do.join(used)).applied
         await member.stop()
         await member.start(tasks)
@@ -218,7 +221,7 @@ async def test_a_member_dials_nobody_for_a_token_of_its_network(tmp_path, monkey
 
 async def test_a_host_that_refuses_the_settings_spends_no_token(tmp_path):
     async with network(tmp_path, 1) as (tasks, (admin,)):
-        token, host = await admin.invite(), await Host(tmp_path, 2).start(tasks)
+        token, host = await admin.invite(), await MemberWithoutRouter(tmp_path, 2).start(tasks)
         host.refuses = True
         with pytest.raises(ConfigError, match="other settings"):
             await host.do.join(token)
@@ -230,7 +233,7 @@ async def test_a_host_that_refuses_the_settings_spends_no_token(tmp_path):
 @pytest.mark.slow
 async def test_a_join_waits_for_an_inviter_that_restarts(tmp_path, monkeypatch):
     async with network(tmp_path, 1) as (tasks, (admin,)):
-        token, host = await admin.invite(), await Host(tmp_path, 2).start(tasks)
+        token, host = await admin.invite(), await MemberWithoutRouter(tmp_path, 2).start(tasks)
         await admin.stop()
         with monkeypatch.context() as patched:
             patched.setattr(join_client, "PATIENCE_S", 0.3)
@@ -244,7 +247,7 @@ async def test_a_join_waits_for_an_inviter_that_restarts(tmp_path, monkeypatch):
 
 async def test_a_name_stays_a_name(tmp_path):
     async with network(tmp_path, 1) as (tasks, (admin,)):
-        host, name = await Host(tmp_path, 2).start(tasks), f"localhost:{admin.port}"
+        host, name = await MemberWithoutRouter(tmp_path, 2).start(tasks), f"localhost:{admin.port}"
         token = await admin.invite(address=name)
         assert Token.parse(token).names == (name,)
         await host.do.join(token)
@@ -256,7 +259,7 @@ async def test_a_name_stays_a_name(tmp_path):
 async def test_a_host_that_cannot_dial_its_inviter_joins(tmp_path, closed_address, way):
     async with network(tmp_path, 2) as (tasks, (admin, member)):
         token = await admin.invite(address=closed_address)
-        host = await Host(tmp_path, 3).start(tasks)
+        host = await MemberWithoutRouter(tmp_path, 3).start(tasks)
         if way != "dials a member":
             await (admin if way == "by the inviter" else member).mesh.connect([host.address])
         await host.do.join(token, [member.address] if way == "dials a member" else [])
@@ -274,7 +277,7 @@ async def test_a_peer_of_an_open_network_joins_over_its_connection(tmp_path, clo
 
 async def test_a_host_leaves_no_network_for_a_strangers_token(tmp_path):
     async with network(tmp_path, 2) as (tasks, (admin, member)):
-        stranger = await Host(tmp_path, 3).start(tasks)
+        stranger = await MemberWithoutRouter(tmp_path, 3).start(tasks)
         token = await stranger.invite()
         for host, other in ((admin, 2), (member, 1)):
             with pytest.raises(ConfigError, match=rf"would leave \S+\(host{other}\);"):
@@ -302,7 +305,7 @@ async def test_tokens_are_listed_cancelled_singly_and_their_refusals_logged(tmp_
         assert await admin.do.cancel_tokens([ids[0]]) == 0
         with pytest.raises(ConfigError, match="no such token"):
             await admin.do.cancel_tokens(["0" * 12])
-        host = await Host(tmp_path, 2).start(tasks)
+        host = await MemberWithoutRouter(tmp_path, 2).start(tasks)
         with caplog.at_level(logging.WARNING), pytest.raises(ConfigError, match="was cancelled"):
             await host.do.join(first)
         (fields,) = (one.weft_fields for one in caplog.records if one.msg == "token refused")
@@ -331,7 +334,7 @@ async def test_a_reinstalled_first_host_founds_no_second_network_by_itself(tmp_p
     async with network(tmp_path, 2) as (tasks, (admin, member)):
         root = admin.root_key()
         await admin.stop()
-        again = Host(tmp_path, 3)
+        again = MemberWithoutRouter(tmp_path, 3)
         again.newcomer, again.port = again.newcomer._replace(nick="host1"), admin.port
         await again.start(tasks)
         await until(again.service.warnings)
@@ -409,7 +412,7 @@ async def test_the_lock_names_hosts_without_keys_and_rival_roots(tmp_path):
             await admin.do.lock("", force=False)
         await admin.do.approve(["HOST3"])
 
-        rival = await Host(tmp_path, 4, password=b"secret").start(tasks)
+        rival = await MemberWithoutRouter(tmp_path, 4, password=b"secret").start(tasks)
         await rival.invite()
         await rival.do.unlock("", no_password=False)
         await rival.connect(admin)
@@ -432,7 +435,7 @@ async def test_an_unlock_without_a_password_has_to_be_asked_for(tmp_path):
 
 async def test_equal_nicknames_need_the_key(tmp_path):
     async with network(tmp_path, 2) as (tasks, (admin, member)):
-        twin = Host(tmp_path, 3)
+        twin = MemberWithoutRouter(tmp_path, 3)
         twin.newcomer = twin.newcomer._replace(nick="host2")
         await (await twin.start(tasks)).do.join(await admin.invite())
         with pytest.raises(ConfigError, match='"host2" is ambiguous'):
@@ -461,7 +464,7 @@ async def test_soon_after_a_boot_the_first_invitation_waits_for_members(tmp_path
     async with network(tmp_path, 2) as (tasks, (admin, _)):
         await admin.stop()
         monkeypatch.setattr(commands, "_BOOTED_S", math.inf)
-        again = Host(tmp_path, 3)
+        again = MemberWithoutRouter(tmp_path, 3)
         again.port = admin.port
         await again.start(tasks)
         with pytest.raises(ConfigError, match="this host is no member of the network of"):
@@ -487,7 +490,7 @@ async def test_the_limit_of_admissions_is_announced_and_its_remedy_works(tmp_pat
     async with network(tmp_path, 2) as (tasks, (admin, heir)):
         for number in range(3, 7):
             assert bool(warned(admin)) == (number == 6)
-            runner = await Host(tmp_path, number).start(tasks)
+            runner = await MemberWithoutRouter(tmp_path, number).start(tasks)
             await runner.do.join(await admin.invite())
             await runner.connect(admin)
             assert await runner.do.leave()
@@ -502,6 +505,6 @@ async def test_the_limit_of_admissions_is_announced_and_its_remedy_works(tmp_pat
         await heir.do.remove_admin(admin.root_key(), str(name_of(1)), None, revoke=False)
         assert heir.service.roster.room(Admit) == 4
         assert not heir.service.roster.list.left
-        await (await Host(tmp_path, 7).start(tasks)).do.join(await heir.invite())
+        await (await MemberWithoutRouter(tmp_path, 7).start(tasks)).do.join(await heir.invite())
         await until(lambda: len(admin.roles()) == 3)
         assert warned(admin) == warned(heir) == []

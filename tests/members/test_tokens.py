@@ -152,7 +152,7 @@ def test_the_tokens_of_a_removed_admin_lapse_for_good():
     assert "lapsed" in inviter.join(3).refusal
 
 
-def test_ended_tokens_make_room_for_new_ones(monkeypatch):
+def test_ended_tokens_are_evicted_for_new_ones(monkeypatch):
     monkeypatch.setattr(invitations, "INVITATIONS_MAX", 2)
     admin = founder()
     table = Invitations().with_new(admin, 1, 10, 0)[0].with_new(admin, 1, 99, 0)[0]

@@ -31,7 +31,7 @@ def free_port(host: str = HOST) -> int:
     raise AssertionError("no port is free")
 
 
-class Recorder:
+class RecordingMeshNode:
     """A node, and an overlay that works at once."""
 
     def __init__(
@@ -61,9 +61,11 @@ class Recorder:
 
 
 @asynccontextmanager
-async def running_nodes(count: int, password: bytes | None = None) -> AsyncIterator[list[Recorder]]:
+async def running_nodes(
+    count: int, password: bytes | None = None
+) -> AsyncIterator[list[RecordingMeshNode]]:
     port = free_port()
-    recorders = [Recorder(number, port, password) for number in range(1, count + 1)]
+    recorders = [RecordingMeshNode(number, port, password) for number in range(1, count + 1)]
     async with AsyncExitStack() as stack:
         tasks = await stack.enter_async_context(anyio.create_task_group())
         for recorder in recorders:

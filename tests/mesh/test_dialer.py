@@ -129,7 +129,7 @@ def test_at_the_limit_only_unreachable_peers_are_dialled() -> None:
     assert dialer.targets[configured].last_error == "full"
 
 
-def test_with_room_again_targets_are_dialled_one_after_the_other() -> None:
+def test_below_the_limit_again_targets_are_dialled_one_after_the_other() -> None:
     dialer, peers = _dialer(), [_announced(True, "192.0.2.3:6783")]
     dialer.add([ConfiguredPeer("two", "192.0.2.2")], replace=False, now=0)
     assert dialer.evaluate([], peers, 0, full="full") == ([], None)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.sim.mesh.net import Host, Items, Net, SetChannel, name_of
+from tests.sim.mesh.net import Items, Net, SetChannel, SimulatedMeshHost, name_of
 from weftnet.base.ip import Family
 from weftnet.base.names import PeerName
 from weftnet.control.membership.mesh_links import MeshLinks
@@ -30,7 +30,7 @@ def _net(*edges: tuple[int, int]) -> tuple[Net, dict[int, SetChannel]]:
     return net, channels
 
 
-def _calculations(host: Host) -> int:
+def _calculations(host: SimulatedMeshHost) -> int:
     return len(host.seen(events.RoutesChanged))
 
 
@@ -137,7 +137,7 @@ def test_a_large_state_goes_to_fewer_neighbours(length: int, copies: float) -> N
     assert all(received)
 
 
-def test_a_lost_short_id_is_replaced_once_an_old_router_is_a_neighbour(
+def test_a_lost_short_id_is_replaced_once_a_legacy_peer_is_a_neighbour(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(peers, "COMPETING_PEERS_MAX", 1)

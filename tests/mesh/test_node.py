@@ -10,7 +10,7 @@ import anyio.lowlevel
 import pytest
 from anyio.abc import SocketStream
 
-from tests.mesh.loopback import HOST, Recorder, running_nodes
+from tests.mesh.loopback import HOST, RecordingMeshNode, running_nodes
 from tests.waiting import until
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
@@ -37,7 +37,7 @@ async def test_three_nodes_from_one_target(password: bytes | None) -> None:
 
 async def test_a_node_that_stops_is_forgotten() -> None:
     async with running_nodes(2) as nodes:
-        other = Recorder(3, nodes[0].node.port, None)
+        other = RecordingMeshNode(3, nodes[0].node.port, None)
         async with anyio.create_task_group() as tasks:
             await tasks.start(other.node.run)
             await other.node.connect([HOST.format(1)])
@@ -92,7 +92,7 @@ async def test_a_refused_peer_receives_our_introduction() -> None:
 
 async def test_a_port_in_use_is_reported_in_one_line() -> None:
     async with running_nodes(1) as nodes:
-        duplicate = Recorder(1, nodes[0].node.port, None)
+        duplicate = RecordingMeshNode(1, nodes[0].node.port, None)
         with pytest.raises(ConfigError, match="in use; is another router running here"):
             await duplicate.node.run()
 
@@ -210,7 +210,7 @@ async def test_a_live_peer_keeps_its_connection() -> None:
         await two.node.connect([HOST.format(1)])
         await until(lambda: one.established() == 1)
         (conn,) = one.node._core.connections()
-        clone = Recorder(3, one.node.port, None, name=two.node.options.name)
+        clone = RecordingMeshNode(3, one.node.port, None, name=two.node.options.name)
         async with anyio.create_task_group() as tasks:
             await tasks.start(clone.node.run)
             await clone.node.connect([HOST.format(1)])

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.containers import attached_node
-from tests.containers.attached_node import Node, on_a_host, running
+from tests.containers.attached_node import RealAttachments, on_a_host, running
 from tests.containers.wires import addresses_in, ip_json, links_here, links_in, new_netns
 from tests.waiting import until
 from weftnet.containers.interfaces import Attacher
@@ -61,7 +61,7 @@ def lose(directory: Path) -> None:
         file.unlink()
 
 
-def names(node: Node) -> dict[str, str]:
+def names(node: RealAttachments) -> dict[str, str]:
     """Link → container."""
     return {record.host_ifname: record.container for record in node.attachments.registry.records}
 

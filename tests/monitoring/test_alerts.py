@@ -26,7 +26,7 @@ RULES = [
 _SEVERITIES = {code.value: code.severity for code in WarningCode}
 
 
-class Network:
+class SimulatedMetrics:
     """The series of the healthy hosts h1, h2 and so on, and faults that change them.
 
     Nodes of an earlier release do not say whom their warnings are about.
@@ -119,7 +119,9 @@ FIVE = ALL[:5]
 ATTACH_FAILURES = 'weft_attach_failures_total{operation="attach"}'
 #: Cause → how it shows among six hosts, its alerts, and those with an earlier release if others.
 CAUSES: dict[
-    str, tuple[Callable[[Network], Network], str] | tuple[Callable[[Network], Network], str, str]
+    str,
+    tuple[Callable[[SimulatedMetrics], SimulatedMetrics], str]
+    | tuple[Callable[[SimulatedMetrics], SimulatedMetrics], str, str],
 ] = {
     "nothing": (lambda net: net, ""),
     "a host is off": (lambda net: net.off(6), "Down h6"),
@@ -276,7 +278,7 @@ CAUSES: dict[
     ),
 }
 #: The same for two hosts, where a fault that both ends see alike may be that of either.
-OF_TWO: dict[str, tuple[Callable[[Network], Network], str]] = {
+OF_TWO: dict[str, tuple[Callable[[SimulatedMetrics], SimulatedMetrics], str]] = {
     "off": (lambda net: net.off(2), "Down h2"),
     "revoked": (lambda net: net.revoked(2), "Error not-a-member h2"),
     "cut off": (lambda net: net.split([2]), "Partitioned h1, h2"),
@@ -286,7 +288,7 @@ OF_TWO: dict[str, tuple[Callable[[Network], Network], str]] = {
 }
 
 
-def raised(directory: Path, networks: dict[str, Network]) -> dict[str, str]:
+def raised(directory: Path, networks: dict[str, SimulatedMetrics]) -> dict[str, str]:
     """Return the alerts, pending ones too, of networks that one Prometheus scrapes as clusters."""
     series: dict[str, str] = {}
     for name, net in networks.items():
@@ -301,13 +303,15 @@ def raised(directory: Path, networks: dict[str, Network]) -> dict[str, str]:
 
 @pytest.mark.parametrize("is_earlier", [False, True], ids=["this release", "an earlier release"])
 def test_one_cause_raises_one_alert(tmp_path: Path, is_earlier: bool) -> None:
-    networks = {name: stage(Network(is_earlier=is_earlier)) for name, (stage, *_) in CAUSES.items()}
+    networks = {
+        name: stage(SimulatedMetrics(is_earlier=is_earlier)) for name, (stage, *_) in CAUSES.items()
+    }
     wanted = {name: each[-1] if is_earlier else each[1] for name, each in CAUSES.items()}
     assert raised(tmp_path, networks) == wanted
 
 
 def test_two_hosts(tmp_path: Path) -> None:
-    networks = {name: stage(Network(2)) for name, (stage, _) in OF_TWO.items()}
+    networks = {name: stage(SimulatedMetrics(2)) for name, (stage, _) in OF_TWO.items()}
     assert raised(tmp_path, networks) == {name: wanted for name, (_, wanted) in OF_TWO.items()}
 
 
@@ -318,7 +322,7 @@ def test_each_alert_has_a_cause_in_these_tests(tmp_path: Path) -> None:
 
 
 def test_each_warning_alone_raises_one_alert(tmp_path: Path) -> None:
-    found = raised(tmp_path, {code: Network(3).warn([1], code) for code in WarningCode})
+    found = raised(tmp_path, {code: SimulatedMetrics(3).warn([1], code) for code in WarningCode})
     for code, text in found.items():
         assert bool(text) == (_SEVERITIES[code] is not Severity.INFO), code
         assert ";" not in text, code
@@ -333,19 +337,19 @@ def test_the_rules_name_only_codes_that_exist() -> None:
 
 
 def test_an_alert_has_the_labels_of_the_faulty_hosts_target(tmp_path: Path) -> None:
-    series = Network().mutual("udp-blocked", [6]).series('job="weave-net",team="a"')
+    series = SimulatedMetrics().mutual("udp-blocked", [6]).series('job="weave-net",team="a"')
     (alert,) = alerts(tmp_path, series)[30]
     assert (alert["instance"], alert["team"]) == ("192.0.2.6:6782", "a")
     assert (alert["severity"], alert["summary"]) == ("warning", "Degraded links: h6")
 
 
 def test_a_summary_without_a_host_names_the_nodes_that_report_it(tmp_path: Path) -> None:
-    (alert,) = alerts(tmp_path, Network(8).warn(range(1, 9), "addresses-low").series())[30]
+    (alert,) = alerts(tmp_path, SimulatedMetrics(8).warn(range(1, 9), "addresses-low").series())[30]
     assert alert["summary"] == "addresses-low: reported by h1, h2, h3, h4, h5, h6 and others"
 
 
 def test_each_job_is_a_network(tmp_path: Path) -> None:
-    series = Network(3).series() | Network().split([6]).series('job="other"')
+    series = SimulatedMetrics(3).series() | SimulatedMetrics().split([6]).series('job="other"')
     assert not alerts(tmp_path, series)[30]
     rules = tmp_path / "alerts.yaml"
     rules.write_text(ALERTS.read_text().replace('job="weave-net"', 'job=~"weave-net|other"'))
@@ -353,8 +357,8 @@ def test_each_job_is_a_network(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("size", "named"), [(6, "h6"), (2, "h1, h2")])
-def test_a_host_that_is_cut_off_again_and_again(tmp_path: Path, size: int, named: str) -> None:
-    net = Network(size).mutual("link-flapping", [size])
+def test_a_host_that_is_partitioned_repeatedly(tmp_path: Path, size: int, named: str) -> None:
+    net = SimulatedMetrics(size).mutual("link-flapping", [size])
     for host in net.hosts:
         lost = size - 1 if host == size else 1
         net.set(host, 'weft_routes{route="unreachable"}', f"0 0 0 {lost} {lost} " * 8)
@@ -365,7 +369,7 @@ def test_a_host_that_is_cut_off_again_and_again(tmp_path: Path, size: int, named
 
 def test_passing_events_fire_no_alert(tmp_path: Path) -> None:
     """An update, a restarted peer and one failed pod."""
-    net = Network(3)
+    net = SimulatedMetrics(3)
     for key, values in {
         "up{}": "1 1 0 0 1x36",
         'weft_info{name="p1",nickname="h1",version="1"}': "1 1 stale",
@@ -403,7 +407,7 @@ def test_the_manual_has_a_configuration_for_hosts(tmp_path: Path) -> None:
 
 
 @needs_helm
-def test_the_chart_carries_the_files_and_the_values() -> None:
+def test_the_chart_contains_the_files_and_the_values() -> None:
     found = rendered(
         port=9782,
         podMonitor={"interval": "1m", "labels": {"release": "one"}},

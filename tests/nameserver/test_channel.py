@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.golden import load
-from tests.nameserver.world import NOW, ONE, THREE, TWO, US, Clock, Router, entries, said
+from tests.nameserver.world import NOW, ONE, THREE, TWO, US, Clock, SimulatedDnsPeer, entries, said
 from tests.sim.mesh.net import Net
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.dns_wire import CHANNEL, TOMBSTONE_LIFE_S, Name, State, decode, encode
@@ -24,7 +24,7 @@ NEW = State(0, 0)
 
 @pytest.mark.parametrize("vector", VECTORS["merge"], ids=lambda vector: vector["name"])
 def test_merges_of_the_vectors(vector: dict[str, Any]) -> None:
-    ours = Router(PeerName.parse("ce:99::99"), US, ONE, TWO)
+    ours = SimulatedDnsPeer(PeerName.parse("ce:99::99"), US, ONE, TWO)
     ours.receive(*entries(vector["ours"]))
     updates = ours.receive(*entries(vector["incoming"]))
     assert sorted(updates) == sorted(entries(vector["new_or_changed"]))
@@ -39,7 +39,9 @@ def test_merges_of_the_vectors(vector: dict[str, Any]) -> None:
 def test_received_messages_of_the_vectors(vector: dict[str, Any]) -> None:
     known = [] if vector["unknown_origins"] else [ONE]
     for way in ("gossip", "broadcast"):
-        ours = Router(PeerName.parse(vector["ourself"]), *known, clock=Clock(vector["our_clock"]))
+        ours = SimulatedDnsPeer(
+            PeerName.parse(vector["ourself"]), *known, clock=Clock(vector["our_clock"])
+        )
         for name, state in entries(vector["ours"]):
             ours.table._put(name, state)
         message = encode(vector["incoming_timestamp"], entries(vector["incoming"]))
@@ -59,7 +61,7 @@ def test_received_messages_of_the_vectors(vector: dict[str, Any]) -> None:
 
 
 def test_a_name_is_announced_deleted_and_revived() -> None:
-    ours = Router(US)
+    ours = SimulatedDnsPeer(US)
     ours.channel.add(OURS.hostname, OURS.container, OURS.addr)
     ours.channel.add(OURS.hostname, OURS.container, OURS.addr)
     assert (ours.woken, ours.updates(), ours.updates()) == (1, [(OURS, NEW)], [])
@@ -72,7 +74,7 @@ def test_a_name_is_announced_deleted_and_revived() -> None:
 
 
 def test_after_a_restart_old_names_die_and_living_ones_win() -> None:
-    ours, gone = Router(US, ONE), OURS._replace(container="gone")
+    ours, gone = SimulatedDnsPeer(US, ONE), OURS._replace(container="gone")
     ours.channel.add(OURS.hostname, OURS.container, OURS.addr)
     ours.updates()
     ours.receive((OURS, State(4, NOW - 9)), (gone, State(3, 0)))
@@ -80,7 +82,7 @@ def test_after_a_restart_old_names_die_and_living_ones_win() -> None:
 
 
 def test_a_missed_deletion_is_announced_again() -> None:
-    ours = Router(US, ONE)
+    ours = SimulatedDnsPeer(US, ONE)
     ours.channel.add(OURS.hostname, OURS.container, OURS.addr)
     assert ours.receive((OURS, NEW)) == []
     ours.channel.remove([OURS])
@@ -91,7 +93,7 @@ def test_a_missed_deletion_is_announced_again() -> None:
 
 
 def test_spellings_of_one_name_never_share_a_message() -> None:
-    ours, other = Router(US, ONE), WEB._replace(hostname="Web.weave.local.")
+    ours, other = SimulatedDnsPeer(US, ONE), WEB._replace(hostname="Web.weave.local.")
     message = encode(NOW, [(other, State(1, NOW)), (WEB, NEW)])
     passed = ours.channel.on_gossip(message, 0.0)
     assert passed is not None
@@ -104,7 +106,7 @@ def test_spellings_of_one_name_never_share_a_message() -> None:
 
 
 def test_deleted_names_are_forgotten_in_time_and_do_not_come_back() -> None:
-    ours = Router(US, ONE)
+    ours = SimulatedDnsPeer(US, ONE)
     dead = (WEB, State(1, NOW))
     assert ours.receive(dead) == [dead]
     ours.clock.now += TOMBSTONE_LIFE_S + 1
@@ -114,7 +116,7 @@ def test_deleted_names_are_forgotten_in_time_and_do_not_come_back() -> None:
 
 
 def test_names_go_with_their_router_and_come_back_with_it() -> None:
-    ours = Router(US, ONE, TWO)
+    ours = SimulatedDnsPeer(US, ONE, TWO)
     other = WEB._replace(origin=int(TWO))
     assert len(ours.receive((WEB, NEW), (other, NEW))) == 2
     assert ours.receive((WEB, NEW), (other, NEW)) == []
@@ -130,7 +132,7 @@ def test_names_go_with_their_router_and_come_back_with_it() -> None:
 
 
 def test_the_names_of_a_silent_router_go_at_once() -> None:
-    ours = Router(US, ONE)
+    ours = SimulatedDnsPeer(US, ONE)
     ours.receive((WEB, NEW))
     ours.channel.fell_silent(ONE)  # but others still reach it
     ours.channel.topology_changed()
@@ -142,7 +144,7 @@ def test_the_names_of_a_silent_router_go_at_once() -> None:
 
 
 def test_names_that_arrive_before_the_topology() -> None:
-    ours = Router(US, ONE)
+    ours = SimulatedDnsPeer(US, ONE)
     early = WEB._replace(origin=int(TWO))
     assert ours.receive((early, NEW)) == []
     assert ours.table.lookup(early.hostname) == []
@@ -158,7 +160,7 @@ def test_names_that_arrive_before_the_topology() -> None:
 
 
 def test_a_broadcast_cannot_change_another_routers_entries() -> None:
-    ours = Router(US, ONE, TWO)
+    ours = SimulatedDnsPeer(US, ONE, TWO)
     message = encode(NOW, [(WEB, NEW)])
     assert ours.channel.on_broadcast(TWO, message, 0.0) is None
     assert len(ours.table) == 0
@@ -166,7 +168,7 @@ def test_a_broadcast_cannot_change_another_routers_entries() -> None:
 
 
 def test_a_broadcast_keeps_its_time_and_gossip_gets_a_new_one() -> None:
-    ours = Router(US, ONE)
+    ours = SimulatedDnsPeer(US, ONE)
     other = WEB._replace(addr=7)
     passed = [
         ours.channel.on_broadcast(ONE, encode(NOW - 100 + late, [(name, NEW)]), 0.0)
@@ -184,7 +186,7 @@ def test_a_broadcast_keeps_its_time_and_gossip_gets_a_new_one() -> None:
 
 def test_queued_updates_merge_with_a_part_of_the_table(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channel, "PART_ENTRIES", 1)
-    ours = Router(US, ONE, TWO, THREE)
+    ours = SimulatedDnsPeer(US, ONE, TWO, THREE)
     others = [WEB._replace(origin=int(peer)) for peer in (TWO, THREE)]
     updates = ours.channel.on_gossip(encode(NOW, [(WEB, NEW)]), 0.0)
     ours.receive(*((name, NEW) for name in others))
@@ -199,7 +201,7 @@ def test_queued_updates_merge_with_a_part_of_the_table(monkeypatch: pytest.Monke
 
 
 def test_damaged_messages_cost_no_connection() -> None:
-    ours = Router(US, ONE)
+    ours = SimulatedDnsPeer(US, ONE)
     assert ours.channel.on_gossip(b"\x07damaged", 0.0) is None
     assert ours.channel.on_broadcast(ONE, b"", 0.0) is None
     assert ours.channel.damaged == 2
@@ -208,7 +210,7 @@ def test_damaged_messages_cost_no_connection() -> None:
 
 @pytest.mark.parametrize("skew_s", [-86400, -901, 1200, 86400])
 def test_names_follow_their_versions_whatever_the_clocks_say(skew_s: int) -> None:
-    ours, then = Router(US, ONE), NOW + skew_s
+    ours, then = SimulatedDnsPeer(US, ONE), NOW + skew_s
     assert ours.receive((WEB, NEW), at=then) == [(WEB, NEW)]
     assert ours.channel.on_broadcast(ONE, encode(then, [(WEB, State(1, then - 5))]), 0.0) is None
     assert ours.table.lookup(WEB.hostname) == []
@@ -221,7 +223,7 @@ def test_names_follow_their_versions_whatever_the_clocks_say(skew_s: int) -> Non
 
 
 def test_a_router_with_a_wrong_clock_does_not_correct_its_own_tombstones() -> None:
-    ours = Router(US, ONE)
+    ours = SimulatedDnsPeer(US, ONE)
     ours.channel.add(OURS.hostname, OURS.container, OURS.addr)
     ours.channel.remove([OURS])
     ours.updates()
@@ -230,7 +232,7 @@ def test_a_router_with_a_wrong_clock_does_not_correct_its_own_tombstones() -> No
 
 
 def test_a_deletion_from_before_the_clock_was_set_back_reaches_those_who_missed_it() -> None:
-    ours = Router(US, ONE, clock=Clock(NOW + 86400))
+    ours = SimulatedDnsPeer(US, ONE, clock=Clock(NOW + 86400))
     ours.channel.add(OURS.hostname, OURS.container, OURS.addr)
     ours.channel.remove([OURS])
     ours.clock.now = NOW
@@ -240,7 +242,7 @@ def test_a_deletion_from_before_the_clock_was_set_back_reaches_those_who_missed_
 
 @pytest.mark.parametrize("has_prefix", [None, True], ids=["IPv4", "IPv6"])
 def test_a_wrong_clock_is_reported_until_its_next_right_message(has_prefix: bool | None) -> None:
-    ours = Router(US, ONE, has_prefix=has_prefix)
+    ours = SimulatedDnsPeer(US, ONE, has_prefix=has_prefix)
     ours.channel.sender = lambda: ONE
     wire, name = ours.channel.wire, WEB._replace(addr=ours.table.numbers.start + 1)
     for skew_s in (900, -1200, 0, 901):  # all but the first message are known by their digest
@@ -268,7 +270,7 @@ def test_gossip_names_the_neighbour_with_the_wrong_clock() -> None:
 def test_a_large_table_is_sent_in_parts_and_decoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channel, "PART_ENTRIES", 50)
     peers = [PeerName.from_int(100 + number) for number in range(20)]
-    ours, theirs = Router(US, *peers), Router(ONE, US, *peers)
+    ours, theirs = SimulatedDnsPeer(US, *peers), SimulatedDnsPeer(ONE, US, *peers)
     found = [
         (WEB._replace(origin=int(peer), addr=number), NEW) for peer in peers for number in range(10)
     ]

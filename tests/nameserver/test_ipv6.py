@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from tests.nameserver.responders import DOMAIN, addresses, ask, responder, scoped, tables
-from tests.nameserver.world import NOW, ONE, TWO, US, Clock, Router
+from tests.nameserver.world import NOW, ONE, TWO, US, Clock, SimulatedDnsPeer
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.dns_wire import NEW, Name, State, parse_address
 from weftnet.nameserver import catch_up
@@ -109,7 +109,10 @@ def test_the_form_on_the_wire():
 
 
 def test_each_channel_takes_only_its_family():
-    ipv4, ipv6 = Router(US, ONE).channel, Router(US, ONE, has_prefix=True).channel
+    ipv4, ipv6 = (
+        SimulatedDnsPeer(US, ONE).channel,
+        SimulatedDnsPeer(US, ONE, has_prefix=True).channel,
+    )
     ipv4.on_gossip(message((WEB._replace(addr=1 << 40), NEW), wire=WIRE4), 0.0)
     ipv6.on_gossip(message((WEB._replace(addr=0x0A200001), NEW)), 0.0)
     assert (len(ipv4.table), len(ipv6.table)) == (0, 0)
@@ -117,7 +120,7 @@ def test_each_channel_takes_only_its_family():
 
 @pytest.mark.parametrize("data", [b"", b"\1", b"\2", b"\2\x91\x01", b"\3" * 20, message()[:-1] * 2])
 def test_malformed_messages_are_counted(data):
-    channel = Router(US, ONE, has_prefix=True).channel
+    channel = SimulatedDnsPeer(US, ONE, has_prefix=True).channel
     channel.on_unicast(ONE, data, 0.0)
     channel.on_broadcast(ONE, data, 0.0)
     assert (channel.damaged, channel.take_unicasts()) == (2, [])
@@ -131,15 +134,15 @@ def test_texts_that_are_no_address_of_an_entry(text):
 # Requests ----------------------------------------------------------------------------------------
 
 
-def requests(router: Router) -> list[tuple[PeerName, bytes]]:
+def requests(router: SimulatedDnsPeer) -> list[tuple[PeerName, bytes]]:
     router.clock.now += PAUSE_S
     return router.channel.take_unicasts()
 
 
 def test_a_peer_responds_only_with_what_the_other_lacks():
     clock = Clock()
-    ours = Router(US, clock=clock, has_prefix=True)
-    theirs = Router(ONE, US, clock=clock, has_prefix=False)
+    ours = SimulatedDnsPeer(US, clock=clock, has_prefix=True)
+    theirs = SimulatedDnsPeer(ONE, US, clock=clock, has_prefix=False)
     theirs.channel.add(WEB.hostname, WEB.container, WEB.addr)
     ours.meet(ONE)
     assert ours.channel.take_unicasts() == [], "a neighbour's table may still come"
@@ -158,13 +161,13 @@ def test_a_peer_responds_only_with_what_the_other_lacks():
 
 
 def test_a_network_without_ipv6_sends_nothing():
-    ours = Router(US, has_prefix=False)
+    ours = SimulatedDnsPeer(US, has_prefix=False)
     ours.meet(ONE)
     assert (ours.woken, requests(ours), ours.channel.complete()) == (0, [], None)
 
 
-def test_the_entries_of_a_router_that_was_rolled_back_go_and_stay_away():
-    ours = Router(US, ONE, has_prefix=True)
+def test_the_entries_of_a_rolled_back_router_are_removed_for_good():
+    ours = SimulatedDnsPeer(US, ONE, has_prefix=True)
     ours.channel.on_gossip(message((WEB, NEW)), 0.0)
     ours.channel.set_legacy_peers([ONE])
     assert ours.state() == {}
@@ -175,15 +178,15 @@ def test_the_entries_of_a_router_that_was_rolled_back_go_and_stay_away():
 
 
 def test_requests_are_paced():
-    ours = Router(US, *map(PeerName.from_int, range(1, BATCH + 2)), has_prefix=True)
+    ours = SimulatedDnsPeer(US, *map(PeerName.from_int, range(1, BATCH + 2)), has_prefix=True)
     ours.channel.topology_changed()
     assert len(requests(ours)) == BATCH
     assert ours.channel.take_unicasts() == []
     assert (len(requests(ours)), ours.channel.has_unicasts) == (1, False)
 
 
-def asked_by(*peers: PeerName, known: bool) -> Router:
-    ours = Router(ONE, *(peers if known else ()), has_prefix=False)
+def asked_by(*peers: PeerName, known: bool) -> SimulatedDnsPeer:
+    ours = SimulatedDnsPeer(ONE, *(peers if known else ()), has_prefix=False)
     ours.channel.add(WEB.hostname, WEB.container, WEB.addr)
     for peer in peers:
         ours.channel.on_unicast(peer, encode_request({int(ONE): bytes(16)}), 0.0)

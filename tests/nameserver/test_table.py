@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.nameserver.world import NOW, ONE, TWO, US, Entry, Router, said
+from tests.nameserver.world import NOW, ONE, TWO, US, Entry, SimulatedDnsPeer, said
 from weftnet.base.errors import ConfigError
 from weftnet.mesh.gossip.dns_wire import VERSION_MAX, Name, State, decode, encode
 from weftnet.nameserver import table as module
@@ -78,7 +78,9 @@ def test_routers_agree_on_what_each_of_them_has(
 ) -> None:
     """Three routers add, delete, restart and gossip; then all know exactly what each one has."""
     names = (US, ONE, TWO)
-    routers = [Router(name, *(other for other in names if other != name)) for name in names]
+    routers = [
+        SimulatedDnsPeer(name, *(other for other in names if other != name)) for name in names
+    ]
     wanted: list[set[tuple[str, str, int]]] = [set(), set(), set()]
 
     def spread() -> None:
@@ -100,7 +102,7 @@ def test_routers_agree_on_what_each_of_them_has(
             wanted[at].discard(mine)
         elif kind == "restart":
             # it has the same containers as before, and its clock goes on
-            fresh = Router(names[at], *(other for other in names if other != names[at]))
+            fresh = SimulatedDnsPeer(names[at], *(other for other in names if other != names[at]))
             fresh.clock.now = router.clock.now
             for own in wanted[at]:
                 fresh.channel.add(*own)
@@ -143,7 +145,7 @@ WEB = Name("web.weave.local.", int(ONE), "c0ffee", 1)
     ],
 )
 def test_entries_that_are_rejected(name: Name, state: State) -> None:
-    ours = Router(US, ONE)
+    ours = SimulatedDnsPeer(US, ONE)
     assert ours.receive((name, state)) == []
     assert len(ours.table) == 0
 
@@ -151,7 +153,7 @@ def test_entries_that_are_rejected(name: Name, state: State) -> None:
 def test_the_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "ORIGIN_MAX", 3)
     monkeypatch.setattr(module, "ENTRIES_MAX", 5)
-    ours = Router(US, ONE, TWO)
+    ours = SimulatedDnsPeer(US, ONE, TWO)
     for origin in (ONE, TWO):
         many = [(WEB._replace(origin=int(origin), addr=at), State(0, 0)) for at in range(5)]
         ours.receive(*many)
@@ -165,7 +167,7 @@ def test_the_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_messages_of_a_table_cover_all_entries() -> None:
-    ours = Router(US, ONE)
+    ours = SimulatedDnsPeer(US, ONE)
     many = [(WEB._replace(addr=at), State(at % 3, 0)) for at in range(2500)]
     ours.receive(*many)
     assert said(ours.channel.complete()) == sorted(many)

@@ -31,7 +31,7 @@ class Clock:
         return self.now
 
 
-class Router:
+class SimulatedDnsPeer:
     """One router's channel, of IPv6 if ``has_prefix`` is given, and what it asked of its shell."""
 
     def __init__(

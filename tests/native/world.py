@@ -88,7 +88,7 @@ def split_datagram(data: bytes) -> tuple[bytes, list[tuple[bytes, bytes, bytes]]
 
 
 @dataclass(slots=True, frozen=True)
-class Sent:
+class SentRecord:
     """One record on its way to a neighbour."""
 
     to: int
@@ -99,7 +99,7 @@ class Sent:
 
 
 @dataclass(slots=True)
-class Outcome:
+class BatchOutcome:
     """The results of a batch; ``rounds`` is the number of calls that the slowest stage needed."""
 
     messages: list[Message] = field(default_factory=list)
@@ -119,7 +119,7 @@ class Outcome:
         return [data for message in self.messages for data in message.datagrams]
 
     @property
-    def sent(self) -> list[Sent]:
+    def sent(self) -> list[SentRecord]:
         """All records of all datagrams; reading them also checks sizes and counts."""
         out = []
         for message in self.messages:
@@ -132,7 +132,7 @@ class Outcome:
                 assert sender == self._sender
                 count += len(records)
                 to = message.forwarder - FORWARDER_BASE
-                out += [Sent(to, message.df, *parts) for parts in records]
+                out += [SentRecord(to, message.df, *parts) for parts in records]
             assert count == message.frames
         return out
 
@@ -219,11 +219,11 @@ class World:
         """Return the growth of each drop counter since the last call of :meth:`counted` or this."""
         return {key: count for key, count in self.counted().items() if key.startswith("drop_")}
 
-    def capture(self, *frames: Captured) -> Outcome:
+    def capture(self, *frames: Captured) -> BatchOutcome:
         """Look up and encapsulate one batch of captured frames."""
         batch = captured_batch(*frames)
         self.lookup(batch)
-        return self._encap(batch, Outcome(_sender=self.name(self.us)))
+        return self._encap(batch, BatchOutcome(_sender=self.name(self.us)))
 
     def lookup(self, batch: Batch) -> int:
         """Run only the lookup stage."""
@@ -231,7 +231,7 @@ class World:
 
     def receive(
         self, *datagrams: bytes, sender: int | None = None, gso_size: int = 0, coalesce: bool = True
-    ) -> Outcome:
+    ) -> BatchOutcome:
         """Split, deliver and relay one batch of received datagrams.
 
         Each comes from the address of the peer ``sender``, by default of the one that it names.
@@ -243,9 +243,9 @@ class World:
             assert put_datagram(batch, data, addr, PORT, gso_size) == lib.WN_OK
         return self.ingress(batch, coalesce=coalesce)
 
-    def ingress(self, batch: Batch, *, coalesce: bool = True) -> Outcome:
+    def ingress(self, batch: Batch, *, coalesce: bool = True) -> BatchOutcome:
         """Run all stages of a received batch."""
-        outcome = Outcome(_sender=self.name(self.us))
+        outcome = BatchOutcome(_sender=self.name(self.us))
         while True:
             got = lib.wn_decap(self.datapath.c, batch.c, self.now_s)
             outcome.events += batch.events()
@@ -258,7 +258,7 @@ class World:
             if not got & lib.WN_MORE:
                 return outcome
 
-    def _encap(self, batch: Batch, outcome: Outcome) -> Outcome:
+    def _encap(self, batch: Batch, outcome: BatchOutcome) -> BatchOutcome:
         while True:
             got = lib.wn_encap(self.datapath.c, batch.c, self.now_s)
             outcome.rounds += 1

@@ -59,7 +59,7 @@ def test_the_choice_avoids_what_other_hosts_use():
 
 
 @pytest.mark.parametrize("other", ["down", "silent", "old", "default subnet"])
-def test_the_choice_avoids_the_space_of(other):
+def test_the_choice_avoids_the_space_of_absent_peers_and_the_default_subnet(other):
     net, upper = Net(), "10.40.0.0/13"
     if other == "default subnet":
         (node,) = start(net, 1, space=Space(RANGE, Cidr.parse(upper)))

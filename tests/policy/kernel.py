@@ -7,7 +7,7 @@ import subprocess
 
 from tests.policy.chance import ALIASES6, ONLY_PODS, OWN, POD_RANGES, Chance, both
 from tests.policy.wire import Station
-from tests.policy.world import World, policy
+from tests.policy.world import ClusterFromYaml, policy
 from weftnet.base.ip import Family
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.policy.kernel.layout import Tables
@@ -25,7 +25,9 @@ def tables(spec: str, *, filtered: bool = True, audit: bool = False) -> Tables:
         f"x/p{at}": Pod("x", f"p{at}", {"pod": f"p{at}"}, addresses=(f"10.32.0.{at + 1}",))
         for at in range(3)
     }
-    policies = {str(each): each for each in World(policy(spec)).read.policies} if spec else {}
+    policies = (
+        {str(each): each for each in ClusterFromYaml(policy(spec)).read.policies} if spec else {}
+    )
     api = ApiChanges({key: KnownPod(pod) for key, pod in pods.items()}, {"x": {}}, policies)
     host = HostState(attached(pods), filtered=tuple(Family) if filtered else ())
     return Rounds(Modes(audit=audit)).run(api, {}, host)
@@ -66,7 +68,7 @@ def attached(pods: dict[str, Pod]) -> tuple[Attached, ...]:
     return tuple(Attached(port, pod.addresses, key) for key, pod, port in found if port != ROUTER)
 
 
-class Control:
+class PolicyRounds:
     """The rounds of one process, which get only what has changed."""
 
     def __init__(self, modes: Modes) -> None:

@@ -28,7 +28,7 @@ LOCAL = Attached("vethwepl1", ("10.32.0.1",), "x/a", "uid-a")
 
 
 @dataclass
-class Node:
+class PolicyOnRealKernel:
     """A node's enforcement, with the API server that it watches."""
 
     api: ApiServer
@@ -67,7 +67,7 @@ class Node:
 @asynccontextmanager
 async def running(
     api: ApiServer, own=(("192.0.2.9",), ["10.32.0.9"]), local: Attached = LOCAL
-) -> AsyncIterator[Node]:
+) -> AsyncIterator[PolicyOnRealKernel]:
     """Run the enforcement for the pod x/a."""
     mesh = MeshNode(MeshOptions(PeerName.from_int(1), "one", 1), is_recursive=never_recursive)
     client = Api(Server.of(api.environ))
@@ -82,7 +82,7 @@ async def running(
     async with anyio.create_task_group() as tasks:
         await tasks.start(service.run)
         service.set_attached([local])
-        yield Node(api, service, mesh, client)
+        yield PolicyOnRealKernel(api, service, mesh, client)
         tasks.cancel_scope.cancel()
 
 

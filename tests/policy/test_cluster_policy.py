@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.policy.world import World, cluster_policy, policy
+from tests.policy.world import ClusterFromYaml, cluster_policy, policy
 from weftnet.policy.rules.cluster_policy import read_cluster_policy
 from weftnet.policy.rules.describe import describe_rule
 from weftnet.policy.rules.evaluator import Connection, End, Reason, Rules, decide
@@ -20,60 +20,60 @@ OTHERS = "xb xc ya yb yc za zb zc"
 
 
 def test_a_pod_is_not_isolated_where_no_rule_matches() -> None:
-    assert World(cluster_policy(DENY_Y)).reaching("x/a") == "xb xc za zb zc"
+    assert ClusterFromYaml(cluster_policy(DENY_Y)).reaching("x/a") == "xb xc za zb zc"
 
 
 def test_admin_comes_before_network_policy() -> None:
     everything = policy("podSelector: {}\ningress: [{}]")
-    assert World(cluster_policy(DENY_Y) + everything).reaching("x/a") == "xb xc za zb zc"
+    assert ClusterFromYaml(cluster_policy(DENY_Y) + everything).reaching("x/a") == "xb xc za zb zc"
     accept = cluster_policy(f"{X}ingress: [{{action: Accept, {FROM_Y}}}]")
-    assert World(accept + policy("podSelector: {}")).reaching("x/a") == "ya yb yc"
+    assert ClusterFromYaml(accept + policy("podSelector: {}")).reaching("x/a") == "ya yb yc"
 
 
 def test_pass_skips_the_rest_of_its_tier() -> None:
     first = cluster_policy(f"{X}ingress: [{{action: Pass, {FROM_Y}}}]", "first", priority=1)
     deny = cluster_policy(f"{X}ingress: [{{action: Deny, {FROM_ALL}}}]", "second", priority=2)
-    assert World(first + deny).reaching("x/a") == "ya yb yc"
+    assert ClusterFromYaml(first + deny).reaching("x/a") == "ya yb yc"
     peers = "[{namespaceSelector: {}, podSelector: {matchLabels: {pod: b}}}]"
     isolated = policy(f"podSelector: {{}}\ningress: [{{from: {peers}}}]")
-    assert World(first + deny + isolated).reaching("x/a") == "yb"
+    assert ClusterFromYaml(first + deny + isolated).reaching("x/a") == "yb"
 
 
 def test_the_first_rule_and_the_lowest_priority_decide() -> None:
     rules = f"{X}ingress: [{{action: Accept, {FROM_Y}}}, {{action: Deny, {FROM_Y}}}]"
-    assert World(cluster_policy(rules)).reaching("x/a") == OTHERS
+    assert ClusterFromYaml(cluster_policy(rules)).reaching("x/a") == OTHERS
     low = cluster_policy(DENY_Y, "z-first", priority=60)
     high = cluster_policy(f"{X}ingress: [{{action: Accept, {FROM_Y}}}]", "a", priority=50)
-    assert World(low + high).reaching("x/a") == OTHERS
-    assert World(low.replace("60", "40") + high).reaching("x/a") == "xb xc za zb zc"
+    assert ClusterFromYaml(low + high).reaching("x/a") == OTHERS
+    assert ClusterFromYaml(low.replace("60", "40") + high).reaching("x/a") == "xb xc za zb zc"
 
 
 def test_baseline_is_only_for_pods_without_network_policy() -> None:
     baseline = cluster_policy(DENY_Y, tier="Baseline")
-    assert World(baseline).reaching("x/a") == "xb xc za zb zc"
+    assert ClusterFromYaml(baseline).reaching("x/a") == "xb xc za zb zc"
     everything = policy("podSelector: {matchLabels: {pod: a}}\ningress: [{}]")
-    world = World(baseline + everything)
+    world = ClusterFromYaml(baseline + everything)
     assert world.reaching("x/a") == OTHERS
     assert world.reaching("x/b") == "xa xc za zb zc"
     egress_only = policy("podSelector: {}\npolicyTypes: [Egress]\negress: [{}]")
-    assert World(baseline + egress_only).reaching("x/a") == "xb xc za zb zc"
+    assert ClusterFromYaml(baseline + egress_only).reaching("x/a") == "xb xc za zb zc"
 
 
 def test_accepted_egress_still_needs_the_destination() -> None:
     accept = cluster_policy(
         "subject: {namespaces: {}}\negress: [{action: Accept, to: [{namespaces: {}}]}]"
     )
-    assert World(accept + policy("podSelector: {}")).reaching("x/a") == ""
+    assert ClusterFromYaml(accept + policy("podSelector: {}")).reaching("x/a") == ""
 
 
 def test_networks_match_every_address_in_them() -> None:
     deny = cluster_policy(f"{X}egress: [{{action: Deny, to: [{{networks: [0.0.0.0/0, '::/0']}}]}}]")
-    world = World(deny)
+    world = ClusterFromYaml(deny)
     assert world.reached("x/a") == ""
     assert not world.allows("x/a", "192.0.2.1", 0, "ICMP")
     deny_networks = "{action: Deny, to: [{networks: [0.0.0.0/0]}]}"
     pods_first = f"{X}egress: [{{action: Pass, to: [{{namespaces: {{}}}}]}}, {deny_networks}]"
-    world = World(cluster_policy(pods_first))
+    world = ClusterFromYaml(cluster_policy(pods_first))
     assert world.reached("x/a") == OTHERS
     assert not world.allows("x/a", "192.0.2.1")
 
@@ -91,7 +91,7 @@ def test_protocols() -> None:
         "{udp: {destinationPort: {range: {start: 1, end: 65535}}}},"
         " {sctp: {destinationPort: {number: 9003}}}, {destinationNamedPort: admin}]"
     )
-    world = World(
+    world = ClusterFromYaml(
         cluster_policy(f"{X}ingress: [{{action: Deny, {FROM_ALL}, protocols: {protocols}}}]")
     )
     denied = [port for port in (79, 80, 81, 82) if not world.allows("y/a", "x/a", port, TCP)]
@@ -104,13 +104,13 @@ def test_protocols() -> None:
 
 def test_missing_namespace_selector_matches_all_namespaces() -> None:
     peers = "[{pods: {podSelector: {matchLabels: {pod: b}}}}]"
-    world = World(cluster_policy(f"{X}ingress: [{{action: Deny, from: {peers}}}]"))
+    world = ClusterFromYaml(cluster_policy(f"{X}ingress: [{{action: Deny, from: {peers}}}]"))
     assert world.reaching("x/a") == "xc ya yc za zc"
 
 
 def test_hairpin_traffic_is_filtered() -> None:
     """This happens through a Service; packets to its own address never leave the pod."""
-    world = World(cluster_policy(f"{X}ingress: [{{action: Deny, {FROM_ALL}}}]"))
+    world = ClusterFromYaml(cluster_policy(f"{X}ingress: [{{action: Deny, {FROM_ALL}}}]"))
     assert not world.allows("x/a", "x/a")
 
 
@@ -154,7 +154,7 @@ items:
 """
 
 
-def reaches_own_node(world: World, port: int) -> bool:
+def reaches_own_node(world: ClusterFromYaml, port: int) -> bool:
     rules = Rules.of(world.read.policies, world.namespaces, nodes=world.nodes)
     own = End("192.0.2.1", is_node=True)
     return decide(rules, Connection(world.end("x/a"), own, "TCP", port)).allowed
@@ -163,7 +163,7 @@ def reaches_own_node(world: World, port: int) -> bool:
 def test_nodes_stand_for_all_their_addresses() -> None:
     api = "protocols: [{tcp: {destinationPort: {number: 6443}}}]"
     accept = f"{{action: Accept, to: [{{nodes: {{matchLabels: {{role: control}}}}}}], {api}}}"
-    world = World(
+    world = ClusterFromYaml(
         cluster_policy(f"{X}egress: [{accept}, {{action: Deny, to: [{{nodes: {{}}}}]}}]") + NODES
     )
     addresses = ("192.0.2.1", "192.0.2.2", "198.51.100.2", "192.0.2.3")
@@ -190,7 +190,7 @@ def test_only_rules_about_nodes_keep_a_pod_from_its_own(
     text = cluster_policy(f"{X}egress: [{{action: Deny, to: [{peers}]}}]", tier=tier) + NODES
     if isolated:
         text += policy("podSelector: {}\npolicyTypes: [Egress]")
-    assert reaches_own_node(World(text), 22) is expected
+    assert reaches_own_node(ClusterFromYaml(text), 22) is expected
 
 
 def with_peer(peer: object, action: str = "Accept", direction: str = "egress") -> Policy:

@@ -12,7 +12,7 @@ from scapy.layers.l2 import Ether
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.kernel import tables, transact
-from tests.policy.wire import Probe, Station, Wire, packet
+from tests.policy.wire import Probe, RealPodBridge, Station, packet
 from weftnet.router.floods import igmp_query
 
 PORTS = ("vethwepl0", "vethwepl1", "vethwepl2")
@@ -34,7 +34,7 @@ def plain(source: int, kind: bytes, target: bytes = ALL) -> tuple[str, bytes]:
     return PORTS[source], target + MACS[source] + kind + packet
 
 
-def receivers(wire: Wire, sent: tuple[str, bytes]) -> list[int]:
+def receivers(wire: RealPodBridge, sent: tuple[str, bytes]) -> list[int]:
     """Send a frame; return the pods that receive it."""
     source, frame = sent
     found = wire.exchange([sent])
@@ -54,7 +54,7 @@ def test_multicast_reaches_a_pod_only_from_allowed_senders() -> None:
     - from: [{podSelector: {matchLabels: {pod: p1}}}]
       ports: [{port: 5353, protocol: UDP}]
     """
-    with Wire(PORTS) as wire:
+    with RealPodBridge(PORTS) as wire:
         assert receivers(wire, group_frame(2)) == [0, 1]
         transact(tables(spec).replace())
         assert receivers(wire, group_frame(1)) == [0, 2]
@@ -70,7 +70,7 @@ def test_multicast_reaches_a_pod_only_from_allowed_senders() -> None:
 @pytest.mark.parametrize(("audit", "counter"), [(False, "denied"), (True, "audited")])
 @in_new_netns
 def test_denied_multicast_is_counted(audit: bool, counter: str) -> None:
-    with Wire(PORTS) as wire:
+    with RealPodBridge(PORTS) as wire:
         transact(tables("podSelector: {matchLabels: {pod: p0}}", audit=audit).replace())
         assert (0 in receivers(wire, group_frame(1))) is audit
         assert (0 in receivers(wire, plain(1, b"\x86\xdd"))) is audit
@@ -82,7 +82,7 @@ def test_denied_multicast_is_counted(audit: bool, counter: str) -> None:
 
 @in_new_netns
 def test_only_arp_and_ipv4_lead_from_a_pod_under_a_policy_to_its_host() -> None:
-    with Wire(PORTS) as wire:
+    with RealPodBridge(PORTS) as wire:
         transact(tables("podSelector: {matchLabels: {pod: p0}}\npolicyTypes: [Egress]").replace())
         port = bytes.fromhex(sh(f"ip -br link show {PORTS[0]}").split()[2].replace(":", ""))
         with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as host:
@@ -106,7 +106,7 @@ def test_only_arp_and_ipv4_lead_from_a_pod_under_a_policy_to_its_host() -> None:
 @in_new_netns
 def test_multicast_egress() -> None:
     spec = "podSelector: {matchLabels: {pod: p0}}\npolicyTypes: [Egress]"
-    with Wire(PORTS) as wire:
+    with RealPodBridge(PORTS) as wire:
         transact(tables(spec).replace())
         assert receivers(wire, group_frame(0)) == []
         assert receivers(wire, group_frame(1)) == [0, 2]
@@ -125,7 +125,7 @@ def test_igmp_passes_so_that_the_router_knows_the_groups_of_isolated_pods() -> N
     )
     routable = bytes(Ether(report[:14]) / IP(src="10.32.0.1", dst=GROUP, proto=2) / bytes(16))
     spec = "podSelector: {matchLabels: {pod: p0}}\npolicyTypes: [Ingress, Egress]"
-    with Wire(PORTS) as wire:
+    with RealPodBridge(PORTS) as wire:
         transact(tables(spec).replace())
         assert receivers(wire, (PORTS[2], igmp_query())) == [0, 1]
         assert receivers(wire, (PORTS[0], report)) == [1, 2]
@@ -136,7 +136,7 @@ def test_igmp_passes_so_that_the_router_knows_the_groups_of_isolated_pods() -> N
 @in_new_netns
 def test_pods_under_a_policy_exchange_only_arp_and_ipv4(types: str) -> None:
     ipv6, tagged, arp = b"\x86\xdd", b"\x81\x00\x00\x05\x08\x00", b"\x08\x06"
-    with Wire(PORTS) as wire:
+    with RealPodBridge(PORTS) as wire:
         assert receivers(wire, plain(0, ipv6)) == [1, 2]
         spec = f"podSelector: {{matchLabels: {{pod: p0}}}}\npolicyTypes: {types}"
         transact(tables(spec).replace())
@@ -151,7 +151,7 @@ def test_pods_under_a_policy_exchange_only_arp_and_ipv4(types: str) -> None:
 @in_new_netns
 def test_nothing_passes_unfiltered_without_br_netfilter() -> None:
     everything = "podSelector: {matchLabels: {pod: p0}}\ningress: [{}]"
-    with Wire(PORTS) as wire:
+    with RealPodBridge(PORTS) as wire:
         transact(tables(everything, filtered=False).replace())
         assert receivers(wire, group_frame(1)) == [2]
         assert receivers(wire, group_frame(0)) == []
@@ -171,7 +171,10 @@ def test_packets_that_the_host_sends_for_pods_are_filtered() -> None:
     """
     pods = [Station(f"10.32.0.{at + 1}", PORTS[at], MACS[at]) for at in range(3)]
     stranger, host = Station("10.40.0.7", ""), Station("10.32.255.254", "")
-    with Wire(PORTS) as wire, socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_RAW) as raw:
+    with (
+        RealPodBridge(PORTS) as wire,
+        socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_RAW) as raw,
+    ):
 
         def passes(source: Station, target: Station, port: int) -> bool:
             sent = packet(Probe(source, target, "TCP", port), 1)
@@ -194,7 +197,7 @@ def test_without_policies_there_are_no_tables() -> None:
     transact(tables("").replace())
     isolated = tables("podSelector: {}")
     transact(isolated.changes(tables("")))
-    with Wire(PORTS) as wire:
+    with RealPodBridge(PORTS) as wire:
         assert receivers(wire, group_frame(1)) == []
         transact(tables("").changes(isolated))
         assert receivers(wire, group_frame(1)) == [0, 2]

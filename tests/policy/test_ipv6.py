@@ -14,8 +14,17 @@ from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.chance import both, mapped
 from tests.policy.kernel import DUAL, V4, V6, attached, station, transact
-from tests.policy.wire import HOST_MAC, ICMPV6, IPV6, Probe, Wire, ident_of, packet, packet6
-from tests.policy.world import World, cluster_policy, policy
+from tests.policy.wire import (
+    HOST_MAC,
+    ICMPV6,
+    IPV6,
+    Probe,
+    RealPodBridge,
+    ident_of,
+    packet,
+    packet6,
+)
+from tests.policy.world import ClusterFromYaml, cluster_policy, policy
 from weftnet.base.ip import Family
 from weftnet.linux.packet_filter.packet_log import NflogSocket, decode_packets
 from weftnet.policy.kernel.chains import LOG_GROUP
@@ -64,7 +73,7 @@ def tables(
     for pod, wanted in zip(PODS, (*families, DUAL, DUAL, DUAL), strict=False):
         addresses = tuple(each for each in pod.addresses if Family.of(each) in wanted)
         pods[pod.key] = msgspec.structs.replace(pod, addresses=addresses)
-    policies = {str(each): each for each in World(text).read.policies}
+    policies = {str(each): each for each in ClusterFromYaml(text).read.policies}
     api = ApiChanges({key: KnownPod(pod) for key, pod in pods.items()}, {"x": {}}, policies)
     return Rounds(Modes(audit=audit)).run(api, {}, HostState(attached(pods), filtered=filtered))
 
@@ -84,10 +93,10 @@ def fragments(following: int, body: bytes, cut: int, number: int = 1) -> list[by
     return [struct.pack(">BxHI", following, field, number) + part for field, part in parts]
 
 
-class Link:
+class PodTraffic:
     """Packets from one pod to another, to the HOST or to EVERYBODY."""
 
-    def __init__(self, wire: Wire) -> None:
+    def __init__(self, wire: RealPodBridge) -> None:
         self.wire = wire
         self._ident = 0
 
@@ -115,10 +124,10 @@ class Link:
 
 
 @contextmanager
-def link() -> Iterator[Link]:
-    with Wire([each.port for each in STATIONS], ipv6=True) as wire:
+def link() -> Iterator[PodTraffic]:
+    with RealPodBridge([each.port for each in STATIONS], ipv6=True) as wire:
         wire.know(STATIONS)
-        yield Link(wire)
+        yield PodTraffic(wire)
 
 
 @in_new_netns

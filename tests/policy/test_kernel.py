@@ -36,11 +36,11 @@ from tests.policy.kernel import (
     PODS,
     ROUTER,
     STEPS,
-    Control,
+    PolicyRounds,
     station,
     transact,
 )
-from tests.policy.wire import HOST, WORLD, Probe, Station, Wire
+from tests.policy.wire import HOST, WORLD, Probe, RealPodBridge, Station
 from weftnet.base.ip import Family
 from weftnet.linux.packet_filter import nft
 from weftnet.policy.kernel import matches
@@ -79,7 +79,7 @@ def host(number: int, address: str) -> Station:
     return Station(address, WORLD)
 
 
-class Round:
+class ProbeRound:
     """The probes of one set of policies, and what the evaluator says about them."""
 
     def __init__(self, chance: Chance, rng: random.Random, modes: Modes) -> None:
@@ -138,7 +138,7 @@ class Round:
 def test_random_policies_do_what_the_evaluator_says() -> None:
     ports = [f"vethwepl{number}" for number in range(LOCAL)]
     counts = Counter[tuple[Family, bool]]()
-    with Wire([*ports, ROUTER], ipv6=True) as wire, pytest.MonkeyPatch.context() as patch:
+    with RealPodBridge([*ports, ROUTER], ipv6=True) as wire, pytest.MonkeyPatch.context() as patch:
         sh(f"ip addr add {OWN[2]}/32 dev weave; ip addr add {mapped(OWN[2])}/128 dev weave")
         wire.know(host(at, one) for at, address in enumerate(OUTSIDE) for one in both(address))
         pods = (Pod("", f"p{at}", addresses=both(f"10.32.0.{at + 1}")) for at in range(PODS))
@@ -149,14 +149,14 @@ def test_random_policies_do_what_the_evaluator_says() -> None:
             chance.start(PODS, *CLUSTERS[first // STEPS % len(CLUSTERS)])
             modes = Modes(audit=first // STEPS % 8 == 7, own_node=first // STEPS % 2 == 1)
             patch.setattr(matches, "POOLED_MIN", rng.choice((1, 4)))
-            control = Control(modes)
+            control = PolicyRounds(modes)
             for step in range(min(STEPS, SEED + ROUNDS - first)):
                 if step:
                     chance.step()
                 if step == RESTART:
-                    control = Control(modes)
+                    control = PolicyRounds(modes)
                 control.apply(chance)
-                probes = Round(chance, rng, modes)
+                probes = ProbeRound(chance, rng, modes)
                 arrived = wire.send(probes.probes)
                 wrong = probes.differences(arrived)
                 assert not wrong, "\n".join([f"seed {first}, step {step}", *wrong[:9]])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.policy.world import World, policy
+from tests.policy.world import ClusterFromYaml, policy
 from weftnet.policy.rules.evaluator import Reason
 from weftnet.policy.rules.model import SCTP, TCP, UDP, Direction
 
@@ -13,16 +13,16 @@ OTHERS = "xb xc ya yb yc za zb zc"
 
 
 def test_pods_that_no_policy_selects_are_open() -> None:
-    world = World(policy("podSelector: {matchLabels: {pod: a}}"))
+    world = ClusterFromYaml(policy("podSelector: {matchLabels: {pod: a}}"))
     assert world.reaching("x/a") == ""
     assert world.reaching("x/b") == "xa xc ya yb yc za zb zc"
     assert world.reaching("y/a") == "xa xb xc yb yc za zb zc"
 
 
 def test_a_direction_is_isolated_by_policy_types_alone() -> None:
-    both = World(policy("podSelector: {}\npolicyTypes: [Ingress, Egress]"))
+    both = ClusterFromYaml(policy("podSelector: {}\npolicyTypes: [Ingress, Egress]"))
     assert both.reaching("x/a") == both.reached("x/a") == ""
-    egress = World(policy("podSelector: {}\npolicyTypes: [Egress]"))
+    egress = ClusterFromYaml(policy("podSelector: {}\npolicyTypes: [Egress]"))
     assert egress.reached("x/a") == ""
     assert egress.reaching("x/a") == "ya yb yc za zb zc"  # those of x may not send
 
@@ -38,14 +38,14 @@ def test_a_direction_is_isolated_by_policy_types_alone() -> None:
     ],
 )
 def test_missing_policy_types_follow_from_the_rules(spec: str, directions: set[str]) -> None:
-    (found,) = World(policy(spec)).read.policies
+    (found,) = ClusterFromYaml(policy(spec)).read.policies
     assert set(found.rules) == directions
 
 
 def test_policies_add_up() -> None:
     first = policy("podSelector: {}\ningress: [{ports: [{port: 80}]}]", "one")
     second = policy("podSelector: {}\ningress: [{ports: [{port: 81}]}]", "two")
-    world = World(first + second + policy("podSelector: {}", "deny"))
+    world = ClusterFromYaml(first + second + policy("podSelector: {}", "deny"))
     assert world.reaching("x/a", 80) == world.reaching("x/a", 81) == OTHERS
     assert world.reaching("x/a", 82) == ""
 
@@ -53,7 +53,7 @@ def test_policies_add_up() -> None:
 def test_both_ends_have_to_allow() -> None:
     open_ingress = policy("podSelector: {}\ningress: [{}]", "open", "y")
     closed_egress = policy("podSelector: {matchLabels: {pod: a}}\npolicyTypes: [Egress]")
-    world = World(open_ingress + closed_egress)
+    world = ClusterFromYaml(open_ingress + closed_egress)
     decision = world.decide("x/a", "y/a")
     assert not decision.allowed
     assert not decision.egress.allowed
@@ -63,12 +63,12 @@ def test_both_ends_have_to_allow() -> None:
 
 @pytest.mark.parametrize("spec", ["ingress: []", "policyTypes: [Ingress]"])
 def test_no_rule_allows_nothing(spec: str) -> None:
-    assert World(policy(f"podSelector: {{}}\n{spec}")).reaching("x/a") == ""
+    assert ClusterFromYaml(policy(f"podSelector: {{}}\n{spec}")).reaching("x/a") == ""
 
 
 @pytest.mark.parametrize("rule", ["{}", "{from: []}", "{from: [], ports: []}", "{ports: []}"])
 def test_an_empty_rule_allows_everything(rule: str) -> None:
-    world = World(policy(f"podSelector: {{}}\ningress: [{rule}]"))
+    world = ClusterFromYaml(policy(f"podSelector: {{}}\ningress: [{rule}]"))
     assert world.reaching("x/a", 4711, UDP) == OTHERS
     assert world.allows("192.0.2.1", "x/a", 0, "ICMP")
 
@@ -106,18 +106,18 @@ def test_an_empty_rule_allows_everything(rule: str) -> None:
     ],
 )
 def test_peer_selectors(peers: str, expected: str) -> None:
-    world = World(policy(f"podSelector: {{}}\ningress: [{{from: {peers}}}]"))
+    world = ClusterFromYaml(policy(f"podSelector: {{}}\ningress: [{{from: {peers}}}]"))
     assert world.reaching("x/a") == expected
 
 
 def test_ip_block_with_except() -> None:
     block = "ipBlock: {cidr: 10.32.0.0/24, except: [10.32.0.11/32]}"
     one = policy(f"podSelector: {{}}\ningress: [{{from: [{{{block}}}]}}]")
-    world = World(one)
+    world = ClusterFromYaml(one)
     assert world.reaching("x/a") == "xb xc yb yc za zb zc"
     assert not world.allows("192.0.2.1", "x/a")
     rest = "podSelector: {}\ningress: [{from: [{ipBlock: {cidr: 10.32.0.11/32}}]}]"
-    assert World(one + policy(rest, "two")).reaching("x/a") == OTHERS
+    assert ClusterFromYaml(one + policy(rest, "two")).reaching("x/a") == OTHERS
 
 
 def test_ports_by_number_range_and_name() -> None:
@@ -130,7 +130,7 @@ def test_ports_by_number_range_and_name() -> None:
       - {protocol: UDP}
       - {port: 53, protocol: SCTP}
     """
-    world = World(policy(spec))
+    world = ClusterFromYaml(policy(spec))
     tried = (80, 81, 7999, 8000, 8010, 8011)
     assert [port for port in tried if world.allows("y/a", "x/a", port)] == [81, 8000, 8010]
     assert world.allows("y/a", "x/a", 4711, UDP)
@@ -145,7 +145,7 @@ def container(spec: str, name: str, *, kind: str = "containers") -> str:
 
 def test_a_name_is_looked_up_in_the_receiving_pod() -> None:
     port = "name: admin, containerPort: 9"
-    world = World(
+    world = ClusterFromYaml(
         policy("podSelector: {}\negress: [{ports: [{port: admin}]}]")
         + container(f"{{ports: [{{{port}}}]}}", "q")
         + container(f"{{ports: [{{{port}, protocol: UDP}}]}}", "r")
@@ -159,20 +159,24 @@ def test_a_name_is_looked_up_in_the_receiving_pod() -> None:
 
 
 def test_protocols_are_matched_separately() -> None:
-    world = World(policy("podSelector: {}\ningress: [{ports: [{port: 80, protocol: SCTP}]}]"))
+    world = ClusterFromYaml(
+        policy("podSelector: {}\ningress: [{ports: [{port: 80, protocol: SCTP}]}]")
+    )
     assert world.reaching("x/a", 80, SCTP) == OTHERS
     assert world.reaching("x/a", 80, TCP) == world.reaching("x/a", 80, UDP) == ""
 
 
 def test_icmp_passes_where_a_rule_has_no_ports() -> None:
-    ports = World(policy("podSelector: {}\ningress: [{ports: [{port: 80}]}]"))
+    ports = ClusterFromYaml(policy("podSelector: {}\ningress: [{ports: [{port: 80}]}]"))
     assert not ports.allows("y/a", "x/a", 0, "ICMP")
-    without = World(policy("podSelector: {}\ningress: [{from: [{namespaceSelector: {}}]}]"))
+    without = ClusterFromYaml(
+        policy("podSelector: {}\ningress: [{from: [{namespaceSelector: {}}]}]")
+    )
     assert without.allows("y/a", "x/a", 0, "ICMP")
 
 
 def test_the_own_node_always_passes() -> None:
-    world = World(policy("podSelector: {}\npolicyTypes: [Ingress, Egress]"))
+    world = ClusterFromYaml(policy("podSelector: {}\npolicyTypes: [Ingress, Egress]"))
     assert world.decide("node", "x/a").ingress.reason is Reason.OWN_NODE
     assert world.allows("node", "x/a")
     assert world.allows("x/a", "node")
@@ -180,13 +184,15 @@ def test_the_own_node_always_passes() -> None:
 
 
 def test_a_pod_reaches_itself() -> None:
-    world = World(policy("podSelector: {}\npolicyTypes: [Ingress, Egress]"))
+    world = ClusterFromYaml(policy("podSelector: {}\npolicyTypes: [Ingress, Egress]"))
     assert world.allows("x/a", "x/a")
 
 
 def test_host_network_pods_count_as_the_node() -> None:
     host = "---\n{kind: Pod, metadata: {name: h, namespace: x}, spec: {hostNetwork: true}}"
-    world = World(policy("podSelector: {}\ningress: [{from: [{podSelector: {}}]}]") + host)
+    world = ClusterFromYaml(
+        policy("podSelector: {}\ningress: [{from: [{podSelector: {}}]}]") + host
+    )
     assert "x/h" not in world.pods
 
 
@@ -194,12 +200,12 @@ def test_host_network_pods_count_as_the_node() -> None:
 def test_finished_pod_matches_no_selector(phase: str) -> None:
     status = f"{{phase: {phase}, podIP: 10.32.0.2}}"
     over = f"---\n{{kind: Pod, metadata: {{name: o, namespace: x}}, status: {status}}}"
-    world = World(policy("podSelector: {}") + over)
+    world = ClusterFromYaml(policy("podSelector: {}") + over)
     assert "x/o" not in world.pods
 
 
 def test_a_policy_reaches_no_further_than_its_namespace() -> None:
-    world = World(policy("podSelector: {matchLabels: {pod: a}}", namespace="y"))
+    world = ClusterFromYaml(policy("podSelector: {matchLabels: {pod: a}}", namespace="y"))
     assert world.reaching("y/a") == ""
     assert world.reaching("x/a") == "xb xc ya yb yc za zb zc"
     assert EVERYBODY.replace("za ", "") == world.reaching("z/a")
@@ -207,7 +213,7 @@ def test_a_policy_reaches_no_further_than_its_namespace() -> None:
 
 def test_the_decision_names_its_rule() -> None:
     rules = "podSelector: {}\ningress: [{ports: [{port: 1}]}, {from: [{namespaceSelector: {}}]}]"
-    verdict = World(policy(rules)).decide("y/a", "x/a").ingress
+    verdict = ClusterFromYaml(policy(rules)).decide("y/a", "x/a").ingress
     assert verdict.reason is Reason.RULE
     assert str(verdict.policy) == "NetworkPolicy x/p"
     assert verdict.rule is not None

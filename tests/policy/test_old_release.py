@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from tests.policy.chance import both, mapped
-from tests.policy.world import World, cluster_policy, policy
+from tests.policy.world import ClusterFromYaml, cluster_policy, policy
 from tests.releases import OLD_ROUTER, built
 from weftnet.policy.knowledge import announcements, snapshot
 from weftnet.policy.knowledge.pod_addresses import Attached, PodRef
@@ -63,7 +63,7 @@ async def test_it_confirms_pods_with_ipv6_and_takes_their_ipv4() -> None:
 
 async def test_each_opens_the_others_saved_policies(tmp_path: Path) -> None:
     block = "{cidr: '::/0', except: ['fd00::/8', '2001:db8:1:2:3:4:5:6/128']}"
-    allow, deny = World(
+    allow, deny = ClusterFromYaml(
         policy(f"podSelector: {{}}\ningress: [{{from: [{{ipBlock: {block}}}]}}, {{}}]")
         + cluster_policy(
             "subject: {namespaces: {}}\n"

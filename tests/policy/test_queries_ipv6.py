@@ -32,7 +32,7 @@ def dual(name: str, number: int) -> str:
     return pod(name, f"app: {name}", "here").replace("podIP: here", addresses)
 
 
-def test_a_block_speaks_for_its_own_family() -> None:
+def test_an_ip_block_applies_only_to_its_own_family() -> None:
     cluster = cluster_of(egress_to("0.0.0.0/0"), dual("web", 1), dual("db", 2))
     found = explain(cluster, "shop/web", "shop/db", "80")
     assert [line for line in found.lines() if "→" in line] == [

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from tests.cluster.server import PODS
 from tests.host.netns_host import in_netns, ruleset, sh
 from tests.policy.chance import both
-from tests.policy.served import LOCAL, Node, running, serving
+from tests.policy.served import LOCAL, PolicyOnRealKernel, running, serving
 from tests.waiting import until
 from weftnet.base.ip import Family, pack
 from weftnet.linux.packet_filter.conntrack import flow_addresses
@@ -48,7 +48,7 @@ def is_allowed() -> bool:
 
 
 @asynccontextmanager
-async def connected() -> AsyncIterator[Node]:
+async def connected() -> AsyncIterator[PolicyOnRealKernel]:
     """Run a node whose pod allows WEB, and which has connections of it."""
     sh("nft flush ruleset")
     with serving() as api:

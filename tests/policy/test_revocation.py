@@ -19,8 +19,8 @@ from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.chance import both, mapped
 from tests.policy.kernel import transact
-from tests.policy.wire import Probe, Station, Wire, packet
-from tests.policy.world import World, cluster_policy, policy
+from tests.policy.wire import Probe, RealPodBridge, Station, packet
+from tests.policy.world import ClusterFromYaml, cluster_policy, policy
 from tests.waiting import until
 from weftnet.base.ip import Family
 from weftnet.host.firewall.ruleset import HostRules, replace_table
@@ -55,7 +55,7 @@ class Enforced:
     """The pods x/a, x/b and x/c under the policies of a text."""
 
     def __init__(self, text: str, local: tuple[str, ...] = (A, B, C), **modes: bool) -> None:
-        world = World(text)
+        world = ClusterFromYaml(text)
         self.written = Rules.of(world.read.policies, world.namespaces, modes=Modes(**modes))
         self.local = [LocalPod(each, both(each)) for each in local]
         self.node_addresses = ()
@@ -328,7 +328,7 @@ def test_other_protocols_end(protocol: str) -> None:
         for each in (stations[0], stations[2])
         for probe in [Probe(each, stations[1], protocol, 80)]
     ]
-    with Wire([each.port for each in stations]) as wire:
+    with RealPodBridge([each.port for each in stations]) as wire:
         wire.know(stations)
         for state in ("closed", "cookie_wait"):  # nobody answers the INIT
             sh(f"sysctl -qw net.netfilter.nf_conntrack_sctp_timeout_{state}=300")

@@ -11,7 +11,7 @@ import pytest
 from tests.cluster.server import NAMESPACES, PODS, POLICIES
 from tests.host.netns_host import in_netns, ruleset
 from tests.policy.served import LOCAL, running, serving
-from tests.policy.world import World, cluster_policy, policy
+from tests.policy.world import ClusterFromYaml, cluster_policy, policy
 from tests.waiting import until
 from weftnet.kube_api.api import Api, Server
 from weftnet.policy import service
@@ -120,7 +120,7 @@ def test_many_selectors_are_not_compared_with_all_namespaces(monkeypatch) -> Non
 
 def restarted(text: str) -> api_cache.ApiCache:
     """Return a cache that has only its saved state: one pod, and one policy."""
-    (saved,) = World(text).read.policies
+    (saved,) = ClusterFromYaml(text).read.policies
     kinds = ({"x/p": saved}, {}) if saved.subject.namespace else ({}, {"c": saved})
     pods = {"x/a": KnownPod(Pod("x", "a"), node="own")}
     state = snapshot.ClusterSnapshot(pods, {"x": {}}, *kinds)

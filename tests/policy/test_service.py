@@ -16,7 +16,7 @@ from tests.cluster.server import (
 from tests.host.firewall.kernels import lacking
 from tests.host.netns_host import in_netns, ruleset, sh
 from tests.policy.chance import both, mapped
-from tests.policy.served import LOCAL, Node, running, serving
+from tests.policy.served import LOCAL, PolicyOnRealKernel, running, serving
 from tests.waiting import until
 from weftnet.base.errors import NftError
 from weftnet.base.reconciler import failing_tasks
@@ -406,7 +406,7 @@ def fail(*_: object, **__: object) -> None:
     raise MemoryError
 
 
-async def codes(node: Node) -> list[str]:
+async def codes(node: PolicyOnRealKernel) -> list[str]:
     return [each.code for each in (await node.service.view()).warnings]
 
 

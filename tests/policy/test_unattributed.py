@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.policy.chance import ALIASES, ONLY_PODS, POD_RANGES, PORTS, UNATTRIBUTED, Chance
-from tests.policy.world import World, cluster_policy, policy
+from tests.policy.world import ClusterFromYaml, cluster_policy, policy
 from weftnet.policy.knowledge.scopes import CLUSTER, Need, is_by_records, peers_of
 from weftnet.policy.rules.describe import describe_verdict
 from weftnet.policy.rules.evaluator import Connection, End, Rules, decide
@@ -19,7 +19,9 @@ from weftnet.policy.rules.model import ALL_PODS, TCP, NamedPort, Pod
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ranges", [POD_RANGES, ()])
-def test_what_passes_would_for_any_pod_and_watching_more_changes_nothing(ranges: tuple) -> None:
+def test_unwatched_pods_get_no_extra_access_and_watching_more_changes_nothing(
+    ranges: tuple,
+) -> None:
     def passes(own: End, other: End, port: int) -> list[bool]:
         egress = decide(rules, Connection(own, other, TCP, port)).egress
         ingress = decide(rules, Connection(other, own, TCP, port)).ingress
@@ -51,7 +53,7 @@ def test_what_passes_would_for_any_pod_and_watching_more_changes_nothing(ranges:
 
 @pytest.mark.parametrize("action", ["Deny", "Pass"])
 def test_hosts_and_known_pods_are_not_concerned(action: str) -> None:
-    world = World(
+    world = ClusterFromYaml(
         cluster_policy(f"""
         subject: {{namespaces: {{}}}}
         egress:
@@ -70,7 +72,9 @@ def test_hosts_and_known_pods_are_not_concerned(action: str) -> None:
 
 
 def test_a_rule_for_all_pods_matches_the_addresses_that_only_pods_have() -> None:
-    world = World(policy("{podSelector: {}, ingress: [{from: [{namespaceSelector: {}}]}]}"))
+    world = ClusterFromYaml(
+        policy("{podSelector: {}, ingress: [{from: [{namespaceSelector: {}}]}]}")
+    )
     rules = Rules.of(world.read.policies, world.namespaces, ALIASES)
     rules = replace(rules, pod_ranges=POD_RANGES, only_pods=ONLY_PODS)
     allowed = [

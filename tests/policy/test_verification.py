@@ -30,7 +30,7 @@ def deny(subject: dict) -> dict:
 
 
 @in_netns
-async def test_a_pod_overtakes_no_dead_watch() -> None:
+async def test_a_new_pod_gets_the_changes_that_a_dead_watch_missed() -> None:
     changes = {
         POLICIES: {"metadata": {"name": "p", "namespace": "x"}, "spec": {"podSelector": {}}},
         CLUSTER_POLICIES: deny({}),
@@ -50,7 +50,7 @@ async def test_a_pod_overtakes_no_dead_watch() -> None:
 
 
 @in_netns
-async def test_a_pod_overtakes_no_definition() -> None:
+async def test_a_new_pod_gets_the_policies_of_a_crd_that_was_just_installed() -> None:
     with serving() as api:
         api.policy_versions = None
         async with running(api) as node:

@@ -77,7 +77,7 @@ class Probe:
 
 
 @dataclass
-class Wire:
+class RealPodBridge:
     """The bridge with these ports, and the links to them. Use it as a context.
 
     With ``ipv6`` the host has and forwards IPv6, too.

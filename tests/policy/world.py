@@ -21,7 +21,7 @@ def pod(name: str, ports: tuple[ContainerPort, ...] = PORTS, **labels: str) -> P
     return Pod(namespace, own, {"pod": own} | labels, ports, (f"10.32.0.{number}",))
 
 
-class World:
+class ClusterFromYaml:
     """The nine pods under the policies of a YAML text. Further objects may stand in the text."""
 
     def __init__(self, text: str) -> None:

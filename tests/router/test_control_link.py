@@ -51,14 +51,14 @@ class QuickThenEndless(Backoff):
         return 0.01 if super().next_delay() == control_link.RETRY_FIRST_S else 3600.0
 
 
-class Control:
+class FakeControlServer:
     """The other end: one connection at a time."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._accepted, self._links = anyio.create_memory_object_stream[anyio.abc.SocketStream](9)
         self.dials = 0
-        self._ends: list[End] = []
+        self._ends: list[FakeControlConnection] = []
 
     async def close(self) -> None:
         """Hang up what is still open.
@@ -80,14 +80,14 @@ class Control:
         self.dials += 1
         await self._accepted.send(stream)
 
-    async def link(self) -> End:
+    async def link(self) -> FakeControlConnection:
         """The next connection."""
         with anyio.fail_after(3):
-            self._ends.append(End(await self._links.receive()))
+            self._ends.append(FakeControlConnection(await self._links.receive()))
         return self._ends[-1]
 
 
-class End:
+class FakeControlConnection:
     """Control's end of one connection."""
 
     def __init__(self, stream: anyio.abc.SocketStream) -> None:
@@ -121,9 +121,9 @@ class End:
 
 
 @asynccontextmanager
-async def control_at(path: Path) -> AsyncIterator[Control]:
+async def control_at(path: Path) -> AsyncIterator[FakeControlServer]:
     """A control that listens."""
-    control = Control(path)
+    control = FakeControlServer(path)
     async with anyio.create_task_group() as tasks:
         await tasks.start(control.listen)
         yield control

@@ -43,7 +43,7 @@ _COMMANDS = (
 )
 
 
-class Host:
+class RealBridgeWithCache:
     """A bridge whose ports lead to one namespace, and the cache's devices on it."""
 
     def __init__(self, events: EventSocket, inside: Netns) -> None:
@@ -72,11 +72,11 @@ class Host:
 
 
 @contextmanager
-def host_with_cache(monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
+def host_with_cache(monkeypatch: pytest.MonkeyPatch) -> Iterator[RealBridgeWithCache]:
     monkeypatch.setattr(devices, "NEW_PORT_WAIT_S", 0.0)
     make_bridge()
     with EventSocket(socket.NETLINK_ROUTE, GROUPS) as events, new_netns() as inside:
-        host = Host(events, inside)
+        host = RealBridgeWithCache(events, inside)
         yield host
         host.devices.detach_all(to_successor=True)
 
@@ -112,7 +112,7 @@ def test_a_port_costs_the_same_with_many_others(monkeypatch: pytest.MonkeyPatch)
         received.extend(found := list(split(datagram)))
         return found
 
-    def count_messages(host: Host) -> int:
+    def count_messages(host: RealBridgeWithCache) -> int:
         received.clear()
         host.add("new")
         host.follow()

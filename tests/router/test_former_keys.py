@@ -16,7 +16,7 @@ from weftnet.native.paths import forwarder_of
 from weftnet.router.held_routes import HOLD_S
 
 
-class End(Router):
+class RouterWithFormerKey(Router):
     def __init__(self, name: bytes, other: bytes) -> None:
         super().__init__()
         self.other = other
@@ -53,11 +53,13 @@ class End(Router):
 
 
 @pytest.fixture
-def ends() -> tuple[End, End]:
-    return End(P1, P2), End(P2, P1)
+def ends() -> tuple[RouterWithFormerKey, RouterWithFormerKey]:
+    return RouterWithFormerKey(P1, P2), RouterWithFormerKey(P2, P1)
 
 
-def test_frames_pass_at_each_step_and_the_former_key_ends(ends: tuple[End, End]) -> None:
+def test_frames_pass_at_each_step_and_the_former_key_ends(
+    ends: tuple[RouterWithFormerKey, RouterWithFormerKey],
+) -> None:
     early, late = ends
     for each in ends:
         each.connect(1)
@@ -75,7 +77,9 @@ def test_frames_pass_at_each_step_and_the_former_key_ends(ends: tuple[End, End])
     assert late.opens(early.frame()), "the heartbeat has shown that it has the new key"
 
 
-def test_with_an_old_router_the_key_changes_at_once(ends: tuple[End, End]) -> None:
+def test_with_an_earlier_release_the_key_changes_at_once(
+    ends: tuple[RouterWithFormerKey, RouterWithFormerKey],
+) -> None:
     early, late = ends
     for each in ends:
         each.connect(1, overlaps=False)
@@ -84,7 +88,9 @@ def test_with_an_old_router_the_key_changes_at_once(ends: tuple[End, End]) -> No
     assert not early.opens(late.frame())
 
 
-def test_a_connection_takes_the_key_of_a_direct_path(ends: tuple[End, End]) -> None:
+def test_a_connection_takes_the_key_of_a_direct_path(
+    ends: tuple[RouterWithFormerKey, RouterWithFormerKey],
+) -> None:
     early, late = ends
     late.connect(1)
     index = early.table.index_of(P2)

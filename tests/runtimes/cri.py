@@ -54,7 +54,7 @@ _MESSAGES: Final[Mapping[str, Fields]] = {
 
 
 @dataclass(frozen=True)
-class Sandbox:
+class SandboxConfig:
     """A pod sandbox's description."""
 
     name: str
@@ -84,12 +84,12 @@ class Cri(CriClient):
         """Conditions of the runtime: RuntimeReady, NetworkReady."""
         return {each.type: each.status for each in self.call("Status").status.conditions}
 
-    def run(self, sandbox: Sandbox) -> str:
+    def run(self, sandbox: SandboxConfig) -> str:
         """Make and start a sandbox; its id."""
         ident: str = self.call("RunPodSandbox", config=sandbox.config()).pod_sandbox_id
         return ident
 
-    def start(self, sandbox_id: str, sandbox: Sandbox, name: str, image: str) -> str:
+    def start(self, sandbox_id: str, sandbox: SandboxConfig, name: str, image: str) -> str:
         """Make and start a container in a sandbox; its id."""
         made = self.call(
             "CreateContainer",

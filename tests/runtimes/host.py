@@ -28,7 +28,7 @@ DOCUMENT = GUIDE.text
 TIMEOUT_S = 90
 
 
-class Node:
+class RuntimeLabHost:
     """Directories and commands of one host."""
 
     def __init__(self, host: Host, directory: Path) -> None:
@@ -131,7 +131,7 @@ PODMAN_WITH_CNI = [
 ]
 
 
-def wait_for_cleanup(node: Node) -> None:
+def wait_for_cleanup(node: RuntimeLabHost) -> None:
     """Wait for the ``podman container cleanup`` that conmon runs after a container's end.
 
     It may outlast ``podman rm``, and would write to the storage while that is deleted.
@@ -143,7 +143,7 @@ def wait_for_cleanup(node: Node) -> None:
 class Podman:
     """podman with storage of its own, and with the CNI back end if it has one."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: RuntimeLabHost) -> None:
         self._node = node
         self._containers: set[str] = set()
         directory = node.directory

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from tests.runtimes.docker import box_archive, missing
-from tests.runtimes.host import Node
+from tests.runtimes.host import RuntimeLabHost
 from tests.tree import ROOT
 
 CONDA = ROOT / "build" / "conda"
@@ -69,7 +69,7 @@ CONTAINERS_CONF={directory}/containers.conf exec {prefix}/bin/podman --root={dir
 class Podman5:
     """A podman with storage of its own that has :data:`IMAGE`; the driver needs a running node."""
 
-    def __init__(self, node: Node, *, with_driver: bool = True) -> None:
+    def __init__(self, node: RuntimeLabHost, *, with_driver: bool = True) -> None:
         self.node = node
         self.host = node.host
         directory, run = node.directory, node.host.run_path

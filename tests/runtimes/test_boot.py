@@ -21,7 +21,7 @@ import pytest
 
 from tests.cni.calls.runtime import inside
 from tests.netns.addresses import clean
-from tests.runtimes.host import PODMAN_WITH_CNI, Node, Podman, build_root
+from tests.runtimes.host import PODMAN_WITH_CNI, Podman, RuntimeLabHost, build_root
 from weftnet.lab.lab import Lab
 
 pytestmark = [
@@ -41,10 +41,10 @@ CONTAINERS = {
 }
 
 
-class Machine:
+class RebootableLabHost:
     """A lab host with podman, whose power can go."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: RuntimeLabHost) -> None:
         self._node = node
         self._host = node.host
         self.podman = Podman(node)
@@ -108,8 +108,8 @@ async def test_containers_are_on_their_networks_after_each_boot() -> None:
         directory = Path(short)
         root = build_root(directory)
         async with Lab(1, containers=0) as lab:
-            node = Node(lab.hosts[0], directory / "host")
-            machine = Machine(node)
+            node = RuntimeLabHost(lab.hosts[0], directory / "host")
+            machine = RebootableLabHost(node)
             try:
                 await machine.boot()
                 node.setup_cni()

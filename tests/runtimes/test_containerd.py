@@ -12,8 +12,8 @@ import pytest
 
 from tests.cni.calls.runtime import REFERENCE
 from tests.runtimes.containerd import IMAGE, Containerd
-from tests.runtimes.cri import Cri, Sandbox
-from tests.runtimes.host import Node, build_root
+from tests.runtimes.cri import Cri, SandboxConfig
+from tests.runtimes.host import RuntimeLabHost, build_root
 from tests.waiting import until_sync
 from weftnet.containers.runtimes.cri.sandboxes import list_sandboxes
 from weftnet.lab.lab import Lab
@@ -40,7 +40,7 @@ async def test_sandbox_made_checked_and_removed(short: Path) -> None:
     build_image(root / "server", IMAGE, short / "pause.tar")
     async with Lab(1) as lab:
         (host,) = lab.hosts
-        node = Node(host, short / "h1")
+        node = RuntimeLabHost(host, short / "h1")
         node.bin.mkdir()
         node.configs.mkdir()
         for plugin in ("portmap", "loopback"):
@@ -60,7 +60,9 @@ async def test_sandbox_made_checked_and_removed(short: Path) -> None:
                 await host.start_weft(peers=[], attach=False)
                 node.setup_cni()
                 until_sync(lambda: cri.ready()["NetworkReady"], "network ready")
-                sandboxes = [cri.run(Sandbox(f"pod{n}", f"uid{n}", 8080 + n)) for n in range(2)]
+                sandboxes = [
+                    cri.run(SandboxConfig(f"pod{n}", f"uid{n}", 8080 + n)) for n in range(2)
+                ]
                 addresses = [cri.address(one) for one in sandboxes]
                 attached = await node.attached()
                 assert attached == {

@@ -18,7 +18,7 @@ from tests.cni.calls.runtime import REFERENCE, inside
 from tests.containers.wires import make_bridge
 from tests.native.namespace import in_new_netns
 from tests.runtimes.containerd import IMAGE, Containerd
-from tests.runtimes.cri import Cri, Sandbox
+from tests.runtimes.cri import Cri, SandboxConfig
 from tests.runtimes.host import build_root
 from weftnet.containers.runtimes.names import CRI_VARIABLE
 from weftnet.lab.oci_image import build_image
@@ -73,12 +73,12 @@ def test_pods_attached_by_hand(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         monkeypatch.setenv(CRI_VARIABLE, f"unix://{containerd.socket}")
         asked = node.refuses("attach", "default/web-0")
         assert f"not known here; asked: {containerd.socket}; name" in asked
-        web, db = Sandbox("web-0", "uid0"), Sandbox("db-0", "uid1")
+        web, db = SandboxConfig("web-0", "uid0"), SandboxConfig("db-0", "uid1")
         first, second = cri.run(web), cri.run(db)
         app = cri.start(first, web, "app", IMAGE)
         cri.start(first, web, "sidecar", IMAGE)
         cri.start(second, db, "app", IMAGE)
-        cri.run(Sandbox("agent", "uid2", host_network=True))
+        cri.run(SandboxConfig("agent", "uid2", host_network=True))
         # each way to name a pod; it is the pod that is attached, once
         for name in ("default/web-0", "web-0", "sidecar", app, app[:20], first, first[:20]):
             assert node.says("attach", name) == "10.32.1.1\n"

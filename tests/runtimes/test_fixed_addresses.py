@@ -15,7 +15,7 @@ import pytest
 
 from tests.runtimes.docker import NEEDS_DOCKER, Docker, start_dockers
 from tests.runtimes.docker_driver import OURS, until_network
-from tests.runtimes.host import Node, wait_for_cleanup
+from tests.runtimes.host import RuntimeLabHost, wait_for_cleanup
 from tests.runtimes.netavark import NEEDS_PODMAN_5, Podman5
 from tests.runtimes.sockets import reaches, run
 from tests.waiting import until
@@ -39,7 +39,7 @@ async def hosts() -> AsyncIterator[Hosts]:
             await one.start_weft(DUAL_STACK, peers=[two.address])
             await two.start_weft(DUAL_STACK, peers=[one.address])
             await until_network(docker)
-            podman = Podman5(Node(two, Path(directory, two.name)))
+            podman = Podman5(RuntimeLabHost(two, Path(directory, two.name)))
             try:
                 yield docker, podman, lan
             finally:
@@ -78,7 +78,7 @@ async def succeeds(podman: Podman5, name: str, command: str) -> None:
     await until(lambda: not podman.shell(script, check=False).returncode, script)
 
 
-async def test_hosts_move_away_under_their_containers(hosts: Hosts) -> None:
+async def test_hosts_give_up_their_address_while_their_containers_run(hosts: Hosts) -> None:
     docker, podman, lan = hosts
     subnet = "10.40.1.0/24"
     await docker(*OURS, f"--subnet={subnet}", "shop")

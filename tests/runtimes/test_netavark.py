@@ -20,7 +20,7 @@ from tests.cached_stream import CLIENT, SERVER, cached_packets
 from tests.docs.pages import Page, Step
 from tests.netns.containers.names import FOREIGN, UPSTREAM, start_upstream
 from tests.netns.support import http_get
-from tests.runtimes.host import Node, wait_for_cleanup
+from tests.runtimes.host import RuntimeLabHost, wait_for_cleanup
 from tests.runtimes.netavark import CONDA, IMAGE, NEEDS_PODMAN_5, Podman5, quadlet_commands
 from tests.tree import ROOT
 from tests.waiting import until
@@ -46,7 +46,9 @@ async def shared(anyio_backend: object) -> AsyncIterator[Pair]:
             await one.wait_established(1)
             for host in lab.hosts:
                 host.sysctl({"net/ipv4/ip_forward": 0})
-            first, second = (Podman5(Node(host, Path(directory, host.name))) for host in lab.hosts)
+            first, second = (
+                Podman5(RuntimeLabHost(host, Path(directory, host.name))) for host in lab.hosts
+            )
             yield first, second
             for each in (first, second):
                 wait_for_cleanup(each.node)
@@ -339,7 +341,7 @@ async def test_ipv6(tmp_path_factory: pytest.TempPathFactory) -> None:
     async with Lab(1, containers=0, underlay="both") as lab:
         (host,) = lab.hosts
         await host.start_weft("--ipalloc-range6=fd00:32::/56", peers=[])
-        podman = Podman5(Node(host, tmp_path_factory.mktemp("six") / "h"))
+        podman = Podman5(RuntimeLabHost(host, tmp_path_factory.mktemp("six") / "h"))
         try:
             podman("network create -d weave --ipv6 --subnet fd00:32::a28:0/120 six")
             podman.start("web", "--network six --ip6 fd00:32::a28:7 -p 8080:80", HELLO)

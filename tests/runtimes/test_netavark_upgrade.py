@@ -17,7 +17,7 @@ from tests.netns.containers.cni_calls import call
 from tests.releases import WITHOUT_RENEWAL, built
 from tests.runtimes.docker import NEEDS_DOCKER, start_dockers
 from tests.runtimes.docker_driver import SERVER, address_of, until_network
-from tests.runtimes.host import Node, wait_for_cleanup
+from tests.runtimes.host import RuntimeLabHost, wait_for_cleanup
 from tests.runtimes.netavark import NEEDS_PODMAN_5, Podman5
 from tests.waiting import until
 from weftnet.lab.lab import Lab
@@ -39,7 +39,7 @@ async def upgraded(anyio_backend: object) -> AsyncIterator[tuple[Lab, Podman5]]:
             host = lab.hosts[0]
             host.code = old_code
             await host.start_weft(peers=[])
-            podman = Podman5(Node(host, Path(directory, host.name)))
+            podman = Podman5(RuntimeLabHost(host, Path(directory, host.name)))
             try:
                 podman("network create -d weave plain")
                 podman("network create -d weave --subnet 10.41.0.0/24 --gateway 10.41.0.1 shop")
@@ -119,7 +119,7 @@ async def test_a_new_host_among_old_nodes(tmp_path_factory: pytest.TempPathFacto
         old.code = await built(WITHOUT_RENEWAL)
         await old.start_weft(peers=[])
         await new.start_weft("--ipalloc-init=observer", peers=[])
-        podman = Podman5(Node(new, tmp_path_factory.mktemp("new") / "h"))
+        podman = Podman5(RuntimeLabHost(new, tmp_path_factory.mktemp("new") / "h"))
         add = partial(call, podman.node.bin / "weave-net", command="ADD", name="apps")
         with closing(Pod("first")) as first, closing(Pod("second")) as second:
             address = add(old, pod=first).result["ips"][0]["address"].removesuffix("/12")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.cni.calls.runtime import REFERENCE, Outcome, run_plugin
-from tests.runtimes.host import DOCUMENT, PODMAN_WITH_CNI, Node, Podman, build_root
+from tests.runtimes.host import DOCUMENT, PODMAN_WITH_CNI, Podman, RuntimeLabHost, build_root
 from weftnet.lab.lab import Lab
 
 pytestmark = [
@@ -30,14 +30,16 @@ def short() -> Iterator[Path]:
 
 
 @asynccontextmanager
-async def hosts(directory: Path, *options: str) -> AsyncIterator[tuple[list[Node], list[Podman]]]:
+async def hosts(
+    directory: Path, *options: str
+) -> AsyncIterator[tuple[list[RuntimeLabHost], list[Podman]]]:
     """Two hosts in a mesh, launched with ``options``, each with our plugins and a podman."""
     async with Lab(2) as lab:
         first, second = lab.hosts
         await first.start_weft(*options, peers=[second.address], attach=False)
         await second.start_weft(*options, peers=[first.address], attach=False)
         await first.wait_established(1)
-        nodes = [Node(host, directory / host.name) for host in (first, second)]
+        nodes = [RuntimeLabHost(host, directory / host.name) for host in (first, second)]
         for node in nodes:
             node.setup_cni()
             node.host.sysctl({"net/ipv4/ip_forward": 1})  # as every host of containers has it
@@ -147,7 +149,7 @@ async def test_host_local_and_the_reference_plugin_share_a_directory(short: Path
         assert await node.attached() == {}
 
 
-def reference(node: Node, command: str, config: Mapping[str, object]) -> Outcome:
+def reference(node: RuntimeLabHost, command: str, config: Mapping[str, object]) -> Outcome:
     """Call the reference host-local for a container called ``other``."""
     environment = {
         "CNI_COMMAND": command,

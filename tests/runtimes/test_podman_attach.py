@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.control.processes import ROOT
-from tests.runtimes.host import TIMEOUT_S, Node, Podman, build_root
+from tests.runtimes.host import TIMEOUT_S, Podman, RuntimeLabHost, build_root
 from tests.waiting import until_sync
 from weftnet.lab.host import weft_argv, weft_environment
 from weftnet.lab.lab import Lab
@@ -44,7 +44,7 @@ async def test_it_comes_back_until_it_is_removed() -> None:
         directory = Path(short)
         root = build_root(directory)
         async with Lab(1, containers=0) as lab:
-            node = Node(lab.hosts[0], directory / "host")
+            node = RuntimeLabHost(lab.hosts[0], directory / "host")
             podman = Podman(node)
             program = directory / "podman"
             program.write_text(f'#!/bin/sh\nexec {" ".join(podman.command)} "$@"\n')

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cni.calls.runtime import Pod, run_plugin
-from tests.runtimes.host import Node
+from tests.runtimes.host import RuntimeLabHost
 from weftnet.cni.install import CONFLIST
 from weftnet.lab.lab import Lab
 
@@ -22,7 +22,7 @@ async def test_the_network_is_on_the_nodes_bridge() -> None:
         async with Lab(1) as lab:
             (host,) = lab.hosts
             await host.start_weft("--weave-bridge", "wb7", peers=[], attach=False)
-            node = Node(host, Path(directory) / "h1")
+            node = RuntimeLabHost(host, Path(directory) / "h1")
             node.setup_cni()
             network = json.loads((node.configs / CONFLIST).read_text())
             plugin = network["plugins"][0]

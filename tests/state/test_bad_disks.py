@@ -20,7 +20,7 @@ CLONE_NEWNS = 0x20000
 WAL_FRAME_LEN = 24 + 4096
 
 
-class Disk:
+class SmallTmpfs:
     """A small tmpfs in the calling thread's own mount namespace."""
 
     def __init__(self, path):
@@ -53,7 +53,7 @@ def on_disk(tmp_path):
     def run(scenario):
         (tmp_path / "disk").mkdir()
         with ThreadPoolExecutor(1) as thread:
-            thread.submit(lambda: scenario(Disk(tmp_path / "disk"))).result()
+            thread.submit(lambda: scenario(SmallTmpfs(tmp_path / "disk"))).result()
 
     return run
 
@@ -113,7 +113,7 @@ def write_like_an_attach(store, number):
 
 
 @pytest.mark.parametrize("free_pages", [0, 2, 8, 32, 80])
-def test_the_probe_fails_before_a_larger_write_does_and_until_there_is_room(on_disk, free_pages):
+def test_the_probe_fails_before_a_larger_write_does_and_until_there_is_space(on_disk, free_pages):
     def scenario(disk):
         with StateStore.open(disk.prefix) as store:
             (spare := disk.path / "spare").write_bytes(bytes(4096 * free_pages))

@@ -31,7 +31,7 @@ METRICS = "--metrics-addr=127.0.0.1:6782"
 NO_CLOUD_INIT = {"/etc/cloud/cloud-init.disabled": ""}
 
 
-class Site:
+class BootedHosts:
     """Boots hosts on one switch, and switches them off when the test ends."""
 
     def __init__(self, directory: Path, held: ExitStack) -> None:
@@ -49,15 +49,15 @@ class Site:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
+def site(tmp_path: Path) -> Iterator[BootedHosts]:
     with ExitStack() as held:
-        yield Site(tmp_path, held)
+        yield BootedHosts(tmp_path, held)
 
 
 class Workstation:
     """The administrator's machine, with a copy of examples/ansible and the package."""
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: BootedHosts) -> None:
         self._site = site
         files = {f"{HOME}/{file.name}": file.read_text() for file in EXAMPLES.glob("ansible/*")}
         files[f"{HOME}/.ssh/config"] = "User admin\nStrictHostKeyChecking accept-new\n"
@@ -178,7 +178,7 @@ def check_failed_join(desk: Workstation, admin: Machine) -> None:
     del desk.inventory["hosts"]["host3"]["weftnet_options"]
 
 
-def test_the_playbook(site: Site) -> None:
+def test_the_playbook(site: BootedHosts) -> None:
     desk = Workstation(site)
     one, two, three = hosts = [desk.provide(f"host{number}", number) for number in (1, 2, 3)]
     assert desk.converge() == {"host1", "host2", "host3"}
@@ -215,12 +215,12 @@ def test_the_playbook(site: Site) -> None:
     assert not reinstalled.is_active("weft")
 
 
-def install(site: Site, name: str, number: int) -> Machine:
+def install(site: BootedHosts, name: str, number: int) -> Machine:
     """Boot a host with the package."""
     return site.boot(name, number, roots.installed(roots.OLDER), {})
 
 
-def test_cloud_init(site: Site) -> None:
+def test_cloud_init(site: BootedHosts) -> None:
     admin = site.boot("host1", 1, roots.server(), NO_CLOUD_INIT)
     shutil.copy(roots.package(), admin.path("/srv/weftnet.deb"))
     admin.start("python3 -m http.server --directory /srv 8000")
@@ -249,7 +249,7 @@ def test_cloud_init(site: Site) -> None:
     check_reachable({each: attach(each) for each in (admin, host)})
 
 
-def test_a_backup_restores_an_admin_on_other_hardware(site: Site) -> None:
+def test_a_backup_restores_an_admin_on_other_hardware(site: BootedHosts) -> None:
     page = PAGE.section("Backups")
     one, two = install(site, "host1", 1), install(site, "host2", 2)
     one.run("weft", "launch", "--detach", METRICS)

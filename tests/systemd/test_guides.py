@@ -19,7 +19,7 @@ import pytest
 from tests.cluster.server import NAMESPACES, PODS, POLICIES, ApiServer, listen
 from tests.docs.pages import Page
 from tests.runtimes.containerd import CONFIG, IMAGE
-from tests.runtimes.cri import Cri, Sandbox
+from tests.runtimes.cri import Cri, SandboxConfig
 from tests.systemd import roots
 from tests.systemd.examples import ADDRESSES, allow_ssh, follow, shell_on
 from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
@@ -64,7 +64,7 @@ def pod(host: Machine, name: str) -> str:
     host.shell("systemctl restart containerd; ctr -n k8s.io images import /root/image.tar")
     with Cri(host.path("/run/containerd/containerd.sock")) as cri:
         until_sync(lambda: cri.ready()["NetworkReady"], "containerd's network")
-        return cri.address(cri.run(Sandbox(name, f"uid-of-{name}")))
+        return cri.address(cri.run(SandboxConfig(name, f"uid-of-{name}")))
 
 
 def is_up(host: Machine) -> bool:

@@ -12,7 +12,7 @@ import pytest
 from tests.api.networks import SHOP
 from tests.api.served import Served
 from tests.ui.browser import Browser, browser
-from tests.ui.network import Network, container
+from tests.ui.network import SimulatedMeshView, container
 from weftnet.api.attach import ContainerHost
 from weftnet.api.guard import RefusedError
 from weftnet.api.node_view import NodeView
@@ -27,10 +27,12 @@ from weftnet.state.store import StateStore
 CONTAINERS = (container("web1", 1, "lo"), container("default/frontend-7d9c5b6f4-x2x8p", 2))
 
 
-class Site(Served):
+class WebUiServer(Served):
     """An API on loopback; ``network`` may be changed while it runs, and it may be ``broken``."""
 
-    def __init__(self, directory: Path, network: Network, attachments: Attachments) -> None:
+    def __init__(
+        self, directory: Path, network: SimulatedMeshView, attachments: Attachments
+    ) -> None:
         super().__init__(directory, containers=ContainerHost(attachments), networks=SHOP)
         self.network = network
         self.attachments = attachments
@@ -52,11 +54,11 @@ class Site(Served):
 
 
 @pytest.fixture
-def serve(tmp_path: Path) -> Iterator[Callable[[Network], Site]]:
+def serve(tmp_path: Path) -> Iterator[Callable[[SimulatedMeshView], WebUiServer]]:
     """Start an API for a network; it runs until the test ends."""
     with ExitStack() as held:
 
-        def start(network: Network) -> Site:
+        def start(network: SimulatedMeshView) -> WebUiServer:
             state = held.enter_context(StateStore.open(f"{tmp_path}/weft-"))
             attacher = Attacher()
             held.callback(attacher.close)
@@ -67,7 +69,7 @@ def serve(tmp_path: Path) -> Iterator[Callable[[Network], Site]]:
                 CniAddresses(tmp_path, state, HostFiles()),
             )
             attachments.registry.open(CONTAINERS)
-            site = Site(tmp_path, network, attachments)
+            site = WebUiServer(tmp_path, network, attachments)
             held.enter_context(site.running())
             return site
 

@@ -27,7 +27,7 @@ def name_of(index: int) -> PeerName:
 
 
 @dataclass
-class Network:
+class SimulatedMeshView:
     """A full mesh as its first host sees it. ``slow`` and ``unreachable`` are indexes of hosts.
 
     ``rates`` are bytes a second to and from each other host. ``used`` is the part of the addresses
@@ -43,7 +43,7 @@ class Network:
     range: Cidr = RANGE
 
     @classmethod
-    def of(cls, size: int) -> Network:
+    def of(cls, size: int) -> SimulatedMeshView:
         """Make a network of this size with the usual faults and some busy paths."""
         chance = random.Random(size)
         if size < 20:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from msgspec.structs import replace as with_fields
 
-from tests.ui.network import Network
+from tests.ui.network import SimulatedMeshView
 from tests.ui.views import seen
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.password import NO_PASSWORD
@@ -16,13 +16,15 @@ from weftnet.ui.overview import Level, slow_from
 
 
 def test_a_quiet_network_needs_nothing() -> None:
-    view = seen(replace(Network.of(5), unreachable=set(), slow=set()))
+    view = seen(replace(SimulatedMeshView.of(5), unreachable=set(), slow=set()))
     assert findings(view) == []
     assert {host.level for host in view.hosts} == {Level.GOOD}
 
 
 def test_addresses_that_run_short() -> None:
-    small = replace(Network.of(4), unreachable=set(), slow=set(), range=Cidr.parse("10.32.0.0/26"))
+    small = replace(
+        SimulatedMeshView.of(4), unreachable=set(), slow=set(), range=Cidr.parse("10.32.0.0/26")
+    )
     assert seen(replace(small, used=0.75)).free() == 14  # the first and the last cannot be used
     assert seen(replace(small, used=0.75)).range_level is Level.GOOD
     (low,) = findings(seen(replace(small, used=0.88)))
@@ -46,14 +48,16 @@ def test_what_is_slow_depends_on_the_others() -> None:
 
 
 def test_many_slow_paths_are_summed_up() -> None:
-    found = findings(seen(replace(Network.of(30), unreachable=set(), slow=set(range(2, 10)))))
+    found = findings(
+        seen(replace(SimulatedMeshView.of(30), unreachable=set(), slow=set(range(2, 10))))
+    )
     assert len(found) == 4
     assert found[0].text.startswith("rack1-03 has a round-trip time of 122 ms, other hosts 0.3")
     assert found[-1].text == "5 more hosts are slow"
 
 
 def test_the_worst_fault_comes_first_and_hosts_have_their_nicknames():
-    view = seen(Network.of(5))
+    view = seen(SimulatedMeshView.of(5))
     hosts = (view.hosts[0], with_fields(view.hosts[1], degraded="MTU 552"), *view.hosts[2:])
     error = NodeWarning(WarningCode.FORWARDING_DISABLED, "forwarding is off")
     found = findings(with_fields(view, hosts=hosts, warnings=(NO_PASSWORD, error, *view.warnings)))
@@ -68,7 +72,7 @@ def test_the_worst_fault_comes_first_and_hosts_have_their_nicknames():
 
 
 def test_changes_between_two_samples() -> None:
-    network = replace(Network.of(5), unreachable=set(), slow=set())
+    network = replace(SimulatedMeshView.of(5), unreachable=set(), slow=set())
     before = seen(network)
     assert changes(before, seen(network)) == []
     unreachable = seen(replace(network, unreachable={4}))
@@ -84,5 +88,5 @@ def test_changes_between_two_samples() -> None:
 
 def test_every_warning_of_the_node_is_shown() -> None:
     given = tuple(NodeWarning(code, "text") for code in WarningCode)
-    view = with_fields(seen(Network(["a", "b"])), warnings=given)
+    view = with_fields(seen(SimulatedMeshView(["a", "b"])), warnings=given)
     assert sorted(each.code for each in findings(view)) == sorted(WarningCode)

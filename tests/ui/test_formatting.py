@@ -27,7 +27,7 @@ def test_latencies() -> None:
     ]
 
 
-def test_names_are_sorted_as_people_do() -> None:
+def test_names_are_sorted_in_natural_order() -> None:
     names = ["h10", "h2", "H1", "a", "rack2-1", "rack10-1", "rack2-10", "7"]
     assert sorted(names, key=natural) == [
         *("7", "a", "H1", "h2", "h10", "rack2-1", "rack2-10", "rack10-1"),

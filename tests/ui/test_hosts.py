@@ -7,7 +7,7 @@ import re
 import pytest
 from msgspec.structs import replace
 
-from tests.ui.network import Network, name_of
+from tests.ui.network import SimulatedMeshView, name_of
 from weftnet.api.views.overview import overview
 from weftnet.contract.members import Member, MembersView, Role
 from weftnet.contract.status import ConnectionRecord
@@ -27,7 +27,9 @@ def rows(view, find=""):
 
 def with_members(*members):
     listed = tuple(Member(str(name_of(index)), *rest) for index, *rest in members)
-    return replace(Network(["a", "b", "c"]).view(), members=MembersView("", True, "", listed))
+    return replace(
+        SimulatedMeshView(["a", "b", "c"]).view(), members=MembersView("", True, "", listed)
+    )
 
 
 def test_a_renamed_member_is_shown_and_found_under_both_nicknames():
@@ -55,7 +57,7 @@ def test_members_that_are_down_are_shown_and_former_ones_only_on_request():
 
 
 def test_releases_are_shown_as_text_and_found():
-    view = Network(["a", "b", "c"]).view()
+    view = SimulatedMeshView(["a", "b", "c"]).view()
     view = replace(view, membership=replace(view.membership, releases={name_of(1): "<b>\x1b"}))
     assert [cells[2] for cells in rows(view).values()] == ["1.0", "&lt;b&gt;\\x1b", "–"]
     assert list(rows(view, "<b>")) == [1]
@@ -63,7 +65,7 @@ def test_releases_are_shown_as_text_and_found():
 
 def second_host_through(via, **report):
     """Return a view whose route to the second host leads to ``via``."""
-    view = Network(["a", "b", "c"]).view()
+    view = SimulatedMeshView(["a", "b", "c"]).view()
     (own, other), (route, direct) = view.membership.connections, view.snapshot.unicast
     first, second = view.report.forwarders
     return replace(

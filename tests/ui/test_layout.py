@@ -60,7 +60,7 @@ def test_every_name_is_in_a_group(names: list[str]) -> None:
 
 @settings(deadline=None)
 @given(st.lists(st.floats(0, 300), max_size=7))
-def test_labels_stand_apart(wanted: list[float]) -> None:
+def test_labels_do_not_overlap(wanted: list[float]) -> None:
     found = apart(sorted(wanted), 40, 10, 290)
     assert len(found) == len(wanted)
     assert all(other - one > 39.9 for one, other in itertools.pairwise(found))

@@ -16,7 +16,7 @@ def test_traffic_is_the_difference_of_two_readings() -> None:
     assert meter.read({"a": (9999, 9999)}, 102.5) == {"a": Traffic(8000, 2000)}  # too soon
 
 
-def test_what_says_nothing() -> None:
+def test_a_counter_reset_or_a_stale_reading_gives_no_rate() -> None:
     meter = Meter()
     meter.read({"a": (1000, 1000), "b": (1000, 1000)}, 0)
     assert meter.read({"a": (10, 2000), "b": (1000, 1000)}, 2) == {"b": Traffic(0, 0)}

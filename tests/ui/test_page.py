@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from tests.ui.browser import Browser, missing
-from tests.ui.conftest import Site
-from tests.ui.network import Network, container, name_of
+from tests.ui.conftest import WebUiServer
+from tests.ui.network import SimulatedMeshView, container, name_of
 from weftnet.ipam.address import Cidr
 
 pytestmark = [
@@ -17,7 +17,7 @@ pytestmark = [
     pytest.mark.timeout(240),
     pytest.mark.slow,
 ]
-Serve = Callable[[Network], Site]
+Serve = Callable[[SimulatedMeshView], WebUiServer]
 
 #: Texts whose contrast with what is behind them is lower than WCAG's 4.5 to 1, with the contrast.
 _FAINT_TEXTS = """
@@ -57,7 +57,7 @@ return found;
 def test_every_host_is_in_the_picture_and_in_the_table(
     serve: Serve, chromium: Browser, size: int
 ) -> None:
-    network = Network.of(size)
+    network = SimulatedMeshView.of(size)
     network.nicks = [f"worker-eu-central-{nick}" for nick in network.nicks]
     site = serve(replace(network, slow=set(range(1, size // 2, 3))))
     chromium.open(site.page)
@@ -80,7 +80,7 @@ def test_every_host_is_in_the_picture_and_in_the_table(
 
 
 def test_faults_are_shown_and_read_aloud(serve: Serve, chromium: Browser) -> None:
-    network = replace(Network.of(5), range=Cidr.parse("10.32.0.0/26"), used=0.95)
+    network = replace(SimulatedMeshView.of(5), range=Cidr.parse("10.32.0.0/26"), used=0.95)
     site = serve(network)
     chromium.open(site.page)
     chromium.until_text("#host-ce\\:01\\:00\\:00\\:00\\:02", "slow")
@@ -108,9 +108,9 @@ def test_faults_are_shown_and_read_aloud(serve: Serve, chromium: Browser) -> Non
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 def test_texts_are_readable(serve: Serve, chromium: Browser, scheme: str) -> None:
     chromium.prefer(prefers_color_scheme=scheme)
-    site = serve(replace(Network.of(5), used=0.99))
+    site = serve(replace(SimulatedMeshView.of(5), used=0.99))
     for size in (5, 60):
-        site.network = replace(Network.of(size), used=0.99)
+        site.network = replace(SimulatedMeshView.of(size), used=0.99)
         chromium.open(f"{site.page}?host={name_of(2)}")
         chromium.until_text("#live", "Live")
         assert chromium.run(_FAINT_TEXTS) == []
@@ -120,7 +120,7 @@ def test_texts_are_readable(serve: Serve, chromium: Browser, scheme: str) -> Non
 
 @pytest.mark.parametrize("size", [2, 6, 13, 50, 300])
 def test_a_phone_shows_all_hosts_at_a_readable_size(serve, chromium, size):
-    network = Network.of(size)
+    network = SimulatedMeshView.of(size)
     network.nicks = [f"worker-eu-central-{nick}" for nick in network.nicks]
     site = serve(network)
     chromium.resize(390, 844)
@@ -154,7 +154,7 @@ def test_a_phone_shows_all_hosts_at_a_readable_size(serve, chromium, size):
 
 
 def test_keyboard(serve: Serve, chromium: Browser) -> None:
-    site = serve(Network.of(30))
+    site = serve(SimulatedMeshView.of(30))
     chromium.open(site.page)
     chromium.until_text("#live", "Live")
     chromium.type("/")
@@ -184,7 +184,7 @@ def test_keyboard(serve: Serve, chromium: Browser) -> None:
 
 
 def test_search(serve: Serve, chromium: Browser) -> None:
-    site = serve(Network.of(300))
+    site = serve(SimulatedMeshView.of(300))
     chromium.open(site.page)
     chromium.until_text("#live", "Live")
     chromium.type("/", *"rack7-1")
@@ -199,7 +199,7 @@ def test_search(serve: Serve, chromium: Browser) -> None:
 
 
 def test_a_network_leads_to_its_containers_on_all_hosts(serve, chromium):
-    chromium.open(serve(Network.of(5)).page)
+    chromium.open(serve(SimulatedMeshView.of(5)).page)
     chromium.until_text("#live", "Live")
     assert chromium.text("#endpoints h2") == "Containers on all hosts (4)"
     assert "<b>job</b>\\x1b" in chromium.text("#endpoints")
@@ -213,7 +213,7 @@ def test_a_network_leads_to_its_containers_on_all_hosts(serve, chromium):
 
 
 def test_changes_appear_by_themselves(serve: Serve, chromium: Browser) -> None:
-    site = serve(replace(Network.of(5), unreachable=set(), slow=set()))
+    site = serve(replace(SimulatedMeshView.of(5), unreachable=set(), slow=set()))
     chromium.open(site.page)
     chromium.until_text("#live", "Live")
     assert "Nothing. All is well." in chromium.text("#attention")
@@ -239,7 +239,7 @@ def test_names_are_only_text(serve: Serve, chromium: Browser) -> None:
         "x" * 255,
         "&lt;b&gt; ' onfocus='alert(1)",
     ]
-    site = serve(Network(hostile, unreachable={1}, slow={2}))
+    site = serve(SimulatedMeshView(hostile, unreachable={1}, slow={2}))
     site.attachments.registry.open([container("<svg/onload=alert(1)>")])
     chromium.open(site.page)
     for key in ("", f"?host={name_of(2)}", "?find=%3Cimg%20onerror%3Dalert(1)%3E"):
@@ -257,7 +257,7 @@ def test_names_are_only_text(serve: Serve, chromium: Browser) -> None:
 
 
 def test_a_hidden_tab_does_not_poll(serve: Serve, chromium: Browser) -> None:
-    site = serve(Network.of(3))
+    site = serve(SimulatedMeshView.of(3))
     chromium.open(site.page)
     chromium.until_text("#live", "Live")
     hide = "Object.defineProperty(document, 'hidden', {value: arguments[0], configurable: true});"
@@ -273,7 +273,7 @@ def test_a_hidden_tab_does_not_poll(serve: Serve, chromium: Browser) -> None:
 
 
 def test_a_node_that_does_not_respond(serve: Serve, chromium: Browser) -> None:
-    site = serve(Network.of(3))
+    site = serve(SimulatedMeshView.of(3))
     chromium.open(site.page)
     chromium.until_text("#live", "Live")
     site.broken = True

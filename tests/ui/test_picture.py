@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace as with_fields
 
-from tests.ui.network import Network, name_of
+from tests.ui.network import SimulatedMeshView, name_of
 from tests.ui.views import seen
 from weftnet.api.views.overview import overview
 from weftnet.ui.markup import svg
@@ -29,7 +29,7 @@ def shapes(text: str) -> dict[str, ET.Element]:
 
 
 def test_faults_are_drawn() -> None:
-    text = picture(seen(Network.of(5)), "now")
+    text = picture(seen(SimulatedMeshView.of(5)), "now")
     assert text.startswith('<svg xmlns="http://www.w3.org/2000/svg"')
     found = shapes(text)
     words = {index: str(found[f"host-{name_of(index)}"].get("class")) for index in range(5)}
@@ -47,13 +47,13 @@ def test_faults_are_drawn() -> None:
 
 def test_busier_lines_are_wider() -> None:
     rates = {1: 0, 2: 10_000, 3: 1_000_000, 4: 1_000_000_000}
-    found = shapes(picture(seen(Network(["a", "b", "c", "d", "e"], rates=rates)), "now"))
+    found = shapes(picture(seen(SimulatedMeshView(["a", "b", "c", "d", "e"], rates=rates)), "now"))
     widths = [float(found[f"line-{name_of(index)}"].get("stroke-width", 0)) for index in rates]
     assert widths == sorted(set(widths))
 
 
 def test_a_full_mesh_shows_only_its_missing_connections():
-    view = replace(Network.of(8), unreachable=set()).view()
+    view = replace(SimulatedMeshView.of(8), unreachable=set()).view()
     assert 'class="link' not in picture(overview(view, (), {}), "now")
     ends = {name_of(1), name_of(2)}
     peers = tuple(
@@ -69,7 +69,7 @@ def test_a_full_mesh_shows_only_its_missing_connections():
 
 @pytest.mark.parametrize("size", [3, 4, 5, 6])
 def test_a_small_mesh_shows_every_connection_clear_of_other_hosts(size: int) -> None:
-    drawn = shapes(picture(seen(Network([f"h{index}" for index in range(size)])), "now"))
+    drawn = shapes(picture(seen(SimulatedMeshView([f"h{index}" for index in range(size)])), "now"))
 
     def points(shape: ET.Element, name: str) -> list[complex]:
         found = re.findall(r"([\d.]+) ([\d.]+)", shape.get(name, ""))
@@ -85,13 +85,13 @@ def test_a_small_mesh_shows_every_connection_clear_of_other_hosts(size: int) -> 
 
 
 def test_a_nearly_empty_range_is_one_line():
-    html = page(seen(replace(Network.of(5), used=0.05)), Query())
+    html = page(seen(replace(SimulatedMeshView.of(5), used=0.05)), Query())
     assert "10.32.0.0/16: 3,275 of 65,536 addresses in use" in html
     assert "piece-" not in html
 
 
 def test_a_chosen_host_shows_its_connections() -> None:
-    view = seen(Network.of(60), str(name_of(7)))
+    view = seen(SimulatedMeshView.of(60), str(name_of(7)))
     assert len(view.links) == 57  # without the one that is unreachable, itself, and this host
     html = page(view, Query(str(name_of(7))))
     assert html.count('class="link chosen many"') == 57
@@ -105,7 +105,7 @@ def test_a_chosen_host_shows_its_connections() -> None:
 )
 @settings(max_examples=50, deadline=None)
 def test_any_name_is_text(nicks: list[str], find: str) -> None:
-    view = seen(Network(nicks, unreachable={1} if len(nicks) > 1 else set()))
+    view = seen(SimulatedMeshView(nicks, unreachable={1} if len(nicks) > 1 else set()))
     drawn = ET.fromstring(picture(view, "now"))
     tags = {each.tag.removeprefix(_SVG) for each in drawn.iter()}
     assert tags <= {"svg", "title", "style", "rect", "text", "tspan", "g", "path", "circle"}
@@ -115,8 +115,8 @@ def test_any_name_is_text(nicks: list[str], find: str) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2, 5, 30, 100])
-def test_the_page_has_the_same_picture(size: int) -> None:
-    view = seen(Network.of(size))
+def test_the_web_ui_has_the_same_picture(size: int) -> None:
+    view = seen(SimulatedMeshView.of(size))
     alone = ET.Element("g")
     draw_mesh(alone, view, Focus(), None)
     drawn = svg(alone).removeprefix("<g>").removesuffix("</g>\n")

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from tests.ui.network import Network
+from tests.ui.network import SimulatedMeshView
 from weftnet.api.views.overview import counts, overview
 from weftnet.ui.meter import Meter
 from weftnet.ui.overview import Overview
 
 
-def seen(network: Network, chosen: str = "") -> Overview:
+def seen(network: SimulatedMeshView, chosen: str = "") -> Overview:
     """Return what two looks a second apart show, without containers."""
     meter = Meter()
     for second in (0.0, 1.0):

@@ -23,7 +23,7 @@ import anyio
 
 from tests.kernel.guest import RESULTS, put_result
 from tests.runtimes import docker, netavark
-from tests.runtimes.host import Node, Podman, wait_for_cleanup
+from tests.runtimes.host import Podman, RuntimeLabHost, wait_for_cleanup
 from tests.systemd import roots
 from tests.systemd.machine import Machine, Switch
 from tests.tree import ROOT
@@ -100,7 +100,7 @@ async def podman_host(directory: Path) -> str:
     (root / "server").write_text("#!/bin/busybox sh\nexec /bin/busybox sleep 999\n")
     (root / "server").chmod(0o755)
     async with Lab(1, containers=0) as lab:
-        podman = Podman(Node(lab.hosts[0], directory / "h1"))
+        podman = Podman(RuntimeLabHost(lab.hosts[0], directory / "h1"))
         try:
             return podman("exec", podman.run("box", root, *_OPTIONS), *_SHOW_LIMIT)
         finally:
@@ -109,7 +109,7 @@ async def podman_host(directory: Path) -> str:
 
 async def podman_5_host(directory: Path) -> str:
     async with Lab(1, containers=0) as lab:
-        podman = netavark.Podman5(Node(lab.hosts[0], directory / "h1"), with_driver=False)
+        podman = netavark.Podman5(RuntimeLabHost(lab.hosts[0], directory / "h1"), with_driver=False)
         shown = podman(" ".join(["run", "--rm", *_OPTIONS, netavark.IMAGE, *_SHOW_LIMIT]))
         wait_for_cleanup(podman.node)
         return shown

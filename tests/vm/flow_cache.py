@@ -8,7 +8,7 @@ from tests.netns.flow_cache import network as plans
 from tests.netns.flow_cache.changes import Change, Command, Policy, nft
 from tests.netns.flow_cache.endings import check_endings
 from tests.netns.flow_cache.flows import Plan
-from tests.netns.flow_cache.pair import FOLLOWS_S, Traffic, find_broken
+from tests.netns.flow_cache.pair import FOLLOWS_S, ComparedTraffic, find_broken
 from tests.netns.flow_cache.streams import transfer_cached
 from tests.vm import uplinks
 from tests.vm.probes import expect
@@ -18,13 +18,13 @@ from weftnet.lab.node import Node
 _BULK_LEN: Final = 2_000_000
 
 
-async def flows_are_cached(traffic: Traffic, driver: str) -> None:
+async def flows_are_cached(traffic: ComparedTraffic, driver: str) -> None:
     """Run TCP and UDP of both families, to pods and to Services of iptables and nftables."""
     uplinks.use(traffic.cached.lab, driver)
     traffic.warm_up()
 
 
-async def cached_streams_arrive_intact(traffic: Traffic, driver: str) -> None:
+async def cached_streams_arrive_intact(traffic: ComparedTraffic, driver: str) -> None:
     """Send super-frames, which the uplinks segment and coalesce, and compare each byte."""
     network = traffic.cached
     uplinks.use(network.lab, driver)
@@ -49,13 +49,13 @@ def _checksum_errors(node: Node) -> int:
     )
 
 
-async def connections_end_as_usual(traffic: Traffic) -> None:
+async def connections_end_as_usual(traffic: ComparedTraffic) -> None:
     """Check the entries that they leave in this kernel's conntrack."""
     traffic.warm_up()
     check_endings(traffic.networks, [plans.SERVICE_TCP], patience_s=60)
 
 
-async def only_ports_with_a_qdisc_are_hooked(traffic: Traffic) -> None:
+async def only_ports_with_a_qdisc_are_hooked(traffic: ComparedTraffic) -> None:
     """Check that the router, without tcx, adds no qdisc to a port in use."""
     host, port = traffic.cached.hosts["h1"], traffic.cached.pods["b"].port
 
@@ -69,20 +69,20 @@ async def only_ports_with_a_qdisc_are_hooked(traffic: Traffic) -> None:
     traffic.warm_up()
 
 
-async def a_drop_rule_stops_cached_flows(traffic: Traffic) -> None:
+async def a_drop_rule_stops_cached_flows(traffic: ComparedTraffic) -> None:
     """Add a rule of another program."""
     dropped = {plans.REMOTE_TCP, plans.LOCAL_UDP, plans.UDP6_OVER_4}
     rules = (f"{plan.protocol} dport {plan.port} drop" for plan in dropped)
     _check_stopped(traffic, nft("h1", "inet", "forward", *rules), dropped)
 
 
-async def a_policy_ends_cached_flows(traffic: Traffic) -> None:
+async def a_policy_ends_cached_flows(traffic: ComparedTraffic) -> None:
     """Deny two of the flows to a pod."""
     denied = plans.REMOTE_UDP, plans.TCP6_OVER_4
     _check_stopped(traffic, Policy(*denied, is_egress=False), set(denied))
 
 
-def _check_stopped(traffic: Traffic, change: Change, stopped: set[Plan]) -> None:
+def _check_stopped(traffic: ComparedTraffic, change: Change, stopped: set[Plan]) -> None:
     try:
         with traffic.changed(change):
             traffic.run(FOLLOWS_S)

@@ -19,7 +19,7 @@ import anyio
 
 from tests.kernel.guest import RESULTS, put_result
 from tests.netns.flow_cache.cluster import clustered
-from tests.netns.flow_cache.pair import Traffic
+from tests.netns.flow_cache.pair import ComparedTraffic
 from tests.vm import flow_cache, ipvs, packet_filter, uplinks
 from tests.vm.probes import expect
 from weftnet.base.ip import Family
@@ -31,13 +31,13 @@ _LOG_LINES: Final = 40
 _ERRORS: Final = "--level=emerg,alert,crit,err"
 
 
-async def the_nodes_log_no_error(traffic: Traffic) -> None:
+async def the_nodes_log_no_error(traffic: ComparedTraffic) -> None:
     """Read what the nodes have logged during all checks."""
     lines = [line for host in traffic.cached.lab.hosts for line in _node_log(host)]
     expect([line for line in lines if " ERROR " in line], [])
 
 
-async def the_kernel_logs_no_error(traffic: Traffic) -> None:
+async def the_kernel_logs_no_error(traffic: ComparedTraffic) -> None:
     """Read what the kernel has logged since the boot ended; a WARN or an oops also taints it."""
     expect(_kernel_log(_ERRORS), [])
     expect(traffic.cached.lab.switch.read("/proc/sys/kernel/tainted"), "0")
@@ -113,7 +113,7 @@ async def _run(waiting: list[str]) -> None:
             uplinks.use(network.lab, uplinks.DRIVERS[0])
             ipvs.add_services(network)
             await network.wait_for_fast_path()
-            traffic = Traffic(network)
+            traffic = ComparedTraffic(network)
             while waiting:
                 check, *arguments = CHECKS[waiting[0]]
                 fault = ""

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from tests.cluster.server import POLICIES
 from tests.netns.flow_cache.flows import Flow, Plan
-from tests.netns.flow_cache.network import Network
-from tests.netns.flow_cache.pair import FOLLOWS_S, Traffic, find_broken
+from tests.netns.flow_cache.network import FlowLab
+from tests.netns.flow_cache.pair import FOLLOWS_S, ComparedTraffic, find_broken
 from tests.vm.probes import PORT, address_of, expect, source_seen
 from tests.waiting import until
 from weftnet.base.ip import Family, join_host_port
@@ -29,7 +29,7 @@ def _cluster_ip(pod: str, family: Family) -> str:
     return f"10.97.0.{ord(pod)}" if family is Family.IPV4 else f"fd97::{pod}"
 
 
-def add_services(network: Network) -> None:
+def add_services(network: FlowLab) -> None:
     """Give each pod a Service, with ports for probes and for the network's flows."""
     ends = [(pod, family) for pod in network.pods for family in Family]
     ports = [(*end, "tcp", _SERVICE_PORT, PORT) for end in ends]
@@ -46,7 +46,7 @@ def add_services(network: Network) -> None:
         host.sysctl({"net/ipv4/vs/conntrack": 1, "net/ipv4/vs/conn_reuse_mode": 0})
 
 
-def _connect(network: Network, client: str, server: str, family: Family) -> str | None:
+def _connect(network: FlowLab, client: str, server: str, family: Family) -> str | None:
     address = _cluster_ip(server, family)
     return source_seen(network.nodes[client], network.pods[server], address, _SERVICE_PORT)
 
@@ -58,7 +58,7 @@ def _apps(pods: Iterable[str]) -> dict[str, Any]:
 
 
 @contextmanager
-def _policy(network: Network, pod: str, direction: str, peers: str) -> Iterator[None]:
+def _policy(network: FlowLab, pod: str, direction: str, peers: str) -> Iterator[None]:
     """Allow a pod only ``peers``, at the probes' target port, in one direction."""
     assert network.api is not None
     rule = {"from" if direction == "Ingress" else "to": [_apps(peers)], "ports": [{"port": PORT}]}
@@ -72,7 +72,7 @@ def _policy(network: Network, pod: str, direction: str, peers: str) -> Iterator[
 
 
 @asynccontextmanager
-async def _enforced(network: Network, direction: str, peer: str) -> AsyncIterator[None]:
+async def _enforced(network: FlowLab, direction: str, peer: str) -> AsyncIterator[None]:
     """Allow pod a only one peer. The waits observe connections with d that use no Service."""
     client, server = (network.pods[name] for name in ("da" if direction == "Ingress" else "ad"))
     try:
@@ -83,14 +83,14 @@ async def _enforced(network: Network, direction: str, peer: str) -> AsyncIterato
         await until(lambda: source_seen(client, server, server.ipv4), "the policy is gone")
 
 
-async def ipvs_keeps_the_source(traffic: Traffic, family: Family) -> None:
+async def ipvs_keeps_the_source(traffic: ComparedTraffic, family: Family) -> None:
     """Connect to a local and a remote endpoint, without a policy."""
     network = traffic.cached
     for server in "bc":
         expect(_connect(network, "a", server, family), address_of(network.pods["a"], family))
 
 
-async def ipvs_obeys_ingress_policy(traffic: Traffic, family: Family) -> None:
+async def ipvs_obeys_ingress_policy(traffic: ComparedTraffic, family: Family) -> None:
     """Allow the local client and deny the remote one, then the reverse."""
     network = traffic.cached
     for allowed in "bc":
@@ -98,7 +98,7 @@ async def ipvs_obeys_ingress_policy(traffic: Traffic, family: Family) -> None:
             expect([each for each in "bc" if _connect(network, each, "a", family)], [allowed])
 
 
-async def ipvs_obeys_egress_policy(traffic: Traffic, family: Family) -> None:
+async def ipvs_obeys_egress_policy(traffic: ComparedTraffic, family: Family) -> None:
     """Allow the local endpoint and deny the remote one, then the reverse."""
     network = traffic.cached
     for allowed in "bc":
@@ -106,7 +106,7 @@ async def ipvs_obeys_egress_policy(traffic: Traffic, family: Family) -> None:
             expect([each for each in "bc" if _connect(network, "a", each, family)], [allowed])
 
 
-async def ipvs_opens_no_port_of_the_host(traffic: Traffic, family: Family) -> None:
+async def ipvs_opens_no_port_of_the_host(traffic: ComparedTraffic, family: Family) -> None:
     """Connect to a port that no Service has, where the host listens; with --policy-own-node."""
     network = traffic.cached
     probe = network.pods["a"], network.hosts["h1"], _cluster_ip("b", family)
@@ -116,7 +116,7 @@ async def ipvs_opens_no_port_of_the_host(traffic: Traffic, family: Family) -> No
 
 
 @contextmanager
-def _flows_through_ipvs(traffic: Traffic) -> Iterator[set[Plan]]:
+def _flows_through_ipvs(traffic: ComparedTraffic) -> Iterator[set[Plan]]:
     """Replace the network's flows by those of pod a, each through its server's Service."""
     network, usual = traffic.cached, traffic.cached.flows
     network.flows = {}
@@ -135,7 +135,7 @@ def _flows_through_ipvs(traffic: Traffic) -> Iterator[set[Plan]]:
         traffic.reopen(usual)
 
 
-async def ipvs_flows_are_cached_until_denied(traffic: Traffic) -> None:
+async def ipvs_flows_are_cached_until_denied(traffic: ComparedTraffic) -> None:
     """Deny running flows at their client."""
     with _flows_through_ipvs(traffic) as plans:
         traffic.warm_up()

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Final
 
-from tests.netns.flow_cache.pair import Traffic
+from tests.netns.flow_cache.pair import ComparedTraffic
 from tests.policy.domains.packets import resolved
 from tests.vm.probes import PORT, address_of, expect, source_seen
 from tests.waiting import until
@@ -57,7 +57,7 @@ async def _send_until_received(
     await until(arrives, "multicast reaches the sender's subnet")
 
 
-async def multicast_stays_in_its_subnet(traffic: Traffic, family: Family) -> None:
+async def multicast_stays_in_its_subnet(traffic: ComparedTraffic, family: Family) -> None:
     """Send from a local pod, a remote pod and the host, next to a container of another subnet."""
     network = traffic.cached
     stranger = network.lab.new_guest(network.hosts["h1"], f"stranger{family.version}")
@@ -77,7 +77,7 @@ async def multicast_stays_in_its_subnet(traffic: Traffic, family: Family) -> Non
         stranger.end()
 
 
-async def multicast_does_not_return(traffic: Traffic, family: Family) -> None:
+async def multicast_does_not_return(traffic: ComparedTraffic, family: Family) -> None:
     """Send by a port in hairpin mode."""
     pods = traffic.cached.pods
     with _member(pods["a"], "eth0", family) as sender, _member(pods["b"], "eth0", family) as other:
@@ -85,7 +85,7 @@ async def multicast_does_not_return(traffic: Traffic, family: Family) -> None:
         assert not _has_datagram(sender), "the sender receives its own multicast"
 
 
-async def port_security_drops_other_sources(traffic: Traffic, family: Family) -> None:
+async def port_security_drops_other_sources(traffic: ComparedTraffic, family: Family) -> None:
     """Send from an address that the pod was not given, and then from its own."""
     client, server = (traffic.cached.pods[name] for name in "ab")
     own = address_of(client, family)
@@ -103,7 +103,7 @@ async def port_security_drops_other_sources(traffic: Traffic, family: Family) ->
         expect(receiver.recvfrom(1)[1][0], own)
 
 
-async def only_outbound_traffic_is_masqueraded(traffic: Traffic) -> None:
+async def only_outbound_traffic_is_masqueraded(traffic: ComparedTraffic) -> None:
     """Connect to pods, and to the other host's underlay address."""
     pods, (first, second) = traffic.cached.pods, traffic.cached.lab.hosts
     for server in (pods["b"], pods["c"]):
@@ -111,7 +111,7 @@ async def only_outbound_traffic_is_masqueraded(traffic: Traffic) -> None:
     expect(source_seen(pods["a"], second, second.address), first.address)
 
 
-async def pods_do_not_reach_routers(traffic: Traffic) -> None:
+async def pods_do_not_reach_routers(traffic: ComparedTraffic) -> None:
     """Connect to each host, through the chains ``input`` and ``forward``."""
     pod = traffic.cached.pods["a"]
     for host in traffic.cached.lab.hosts:
@@ -119,7 +119,7 @@ async def pods_do_not_reach_routers(traffic: Traffic) -> None:
         expect(source_seen(pod, host, host.address, _ROUTER_PORT), None)
 
 
-async def a_forward_policy_of_drop_is_opened(traffic: Traffic) -> None:
+async def a_forward_policy_of_drop_is_opened(traffic: ComparedTraffic) -> None:
     """Set the policy as Docker and ufw do."""
     network, pods = traffic.cached, traffic.cached.pods
     with ExitStack() as undoing:
@@ -128,7 +128,7 @@ async def a_forward_policy_of_drop_is_opened(traffic: Traffic) -> None:
         await until(lambda: source_seen(pods["a"], pods["c"], pods["c"].ipv4), "a reaches c")
 
 
-async def a_deleted_table_is_restored(traffic: Traffic) -> None:
+async def a_deleted_table_is_restored(traffic: ComparedTraffic) -> None:
     """Delete the table that masquerades."""
     network, (first, second) = traffic.cached, traffic.cached.lab.hosts
     network.run(first.name, "nft delete table ip weave")
@@ -138,7 +138,7 @@ async def a_deleted_table_is_restored(traffic: Traffic) -> None:
     )
 
 
-async def saved_rules_load_at_boot(traffic: Traffic) -> None:
+async def saved_rules_load_at_boot(traffic: ComparedTraffic) -> None:
     """Load a host's ruleset where none of its interfaces exists."""
     network, pods = traffic.cached, traffic.cached.pods
     family = Family.IPV6
@@ -148,7 +148,7 @@ async def saved_rules_load_at_boot(traffic: Traffic) -> None:
     await network.lab.new_node("booted").run("nft", "-f", "-", stdin=saved.encode())
 
 
-async def dns_responses_are_diverted_by_rules_that_load(traffic: Traffic) -> None:
+async def dns_responses_are_diverted_by_rules_that_load(traffic: ComparedTraffic) -> None:
     """Use nft_queue, which not every kernel that runs the other suites has."""
     lab, address = traffic.cached.lab, "127.0.0.1"
     node = lab.new_node("diverting")

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.cni.calls.runtime import Node, Pod, running
+from tests.cni.calls.runtime import Pod, RealCniService, running
 
 _counter = 0
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCniService]:
     """Start the node that all tests of this directory use."""
     directory: Path = tmp_path_factory.mktemp("node")
     with running(directory) as node:
@@ -21,7 +21,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 
 @pytest.fixture
-def node(shared: Node) -> Iterator[Node]:
+def node(shared: RealCniService) -> Iterator[RealCniService]:
     """Return the shared node, and remove everything that the test left on it."""
     yield shared
     for pod in shared.pods:
@@ -35,7 +35,7 @@ def node(shared: Node) -> Iterator[Node]:
 
 
 @pytest.fixture
-def pod(node: Node) -> Pod:
+def pod(node: RealCniService) -> Pod:
     """Make a container that no other test has used."""
     global _counter
     _counter += 1

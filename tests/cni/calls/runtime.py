@@ -126,7 +126,7 @@ def inside(netns: str, *argv: str, check: bool = True) -> str:
     return done.stdout
 
 
-class Node:
+class RealCniService:
     """The service in a namespace of its own with a bridge, and the executables that reach it."""
 
     def __init__(self, directory: Path, *ranges: str) -> None:
@@ -318,9 +318,9 @@ def run_plugin(
 
 
 @contextlib.contextmanager
-def running(directory: Path, *ranges: str, address: str = "") -> Iterator[Node]:
+def running(directory: Path, *ranges: str, address: str = "") -> Iterator[RealCniService]:
     """Start a node with its bridge and its service."""
-    with Node(directory, *ranges) as node:
+    with RealCniService(directory, *ranges) as node:
         node.bridge(address=address)
         node.start()
         yield node

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.cni.calls.runtime import Node, Pod
+from tests.cni.calls.runtime import Pod, RealCniService
 from tests.cni.calls.shapes import check_result
 from tests.waiting import until_sync
 from weftnet.cni.result import SUPPORTED
@@ -19,13 +19,13 @@ from weftnet.cni.result import SUPPORTED
 pytestmark = pytest.mark.netns
 
 
-def hairpin_of(node: Node, pod: Pod, result: dict[str, Any]) -> bool:
+def hairpin_of(node: RealCniService, pod: Pod, result: dict[str, Any]) -> bool:
     host_end = result["interfaces"][1]["name"]
     (shown,) = json.loads(node.host.run("ip", "-j", "-d", "link", "show", host_end))
     return bool(shown["linkinfo"]["info_slave_data"]["hairpin"])
 
 
-def bridge_address(node: Node, bridge: str = "weave") -> str:
+def bridge_address(node: RealCniService, bridge: str = "weave") -> str:
     (shown,) = json.loads(node.host.run("ip", "-j", "-4", "addr", "show", "dev", bridge))
     return str(shown["addr_info"][0]["local"])
 
@@ -34,7 +34,7 @@ def bridge_address(node: Node, bridge: str = "weave") -> str:
 
 
 @pytest.mark.parametrize("version", SUPPORTED)
-def test_result_format_of_every_version(node: Node, pod: Pod, version: str) -> None:
+def test_result_format_of_every_version(node: RealCniService, pod: Pod, version: str) -> None:
     config = node.config(cniVersion=version)
     result = node.add(pod, config)
     check_result(result, version)
@@ -43,12 +43,12 @@ def test_result_format_of_every_version(node: Node, pod: Pod, version: str) -> N
     node.delete(pod, config)
 
 
-def test_missing_version_means_the_oldest(node: Node, pod: Pod) -> None:
+def test_missing_version_means_the_oldest(node: RealCniService, pod: Pod) -> None:
     check_result(node.add(pod, node.config(cniVersion=None)), "0.1.0")
     node.delete(pod, node.config(cniVersion=None))
 
 
-def test_interfaces_are_bridge_host_end_and_container_end(node: Node, pod: Pod) -> None:
+def test_interfaces_are_bridge_host_end_and_container_end(node: RealCniService, pod: Pod) -> None:
     result = node.add(pod, node.config(cniVersion="1.1.0"))
     bridge, host_end, inner = result["interfaces"]
     (shown,) = json.loads(node.host.run("ip", "-j", "link", "show", "weave"))
@@ -67,7 +67,7 @@ def test_interfaces_are_bridge_host_end_and_container_end(node: Node, pod: Pod) 
     node.delete(pod)
 
 
-def test_dns_is_passed_on(node: Node, pod: Pod) -> None:
+def test_dns_is_passed_on(node: RealCniService, pod: Pod) -> None:
     dns = {"nameservers": ["10.32.0.10"], "search": ["weave.local"], "options": ["ndots:2"]}
     assert node.add(pod, node.config(dns=dns))["dns"] == dns
     node.delete(pod)
@@ -77,13 +77,13 @@ def test_dns_is_passed_on(node: Node, pod: Pod) -> None:
 
 
 @pytest.mark.parametrize(("given", "found"), [(True, True), (False, False), (None, True)])
-def test_hairpin(node: Node, pod: Pod, given: bool | None, found: bool) -> None:
+def test_hairpin(node: RealCniService, pod: Pod, given: bool | None, found: bool) -> None:
     result = node.add(pod, node.config(hairpinMode=given))
     assert hairpin_of(node, pod, result) is found
     node.delete(pod)
 
 
-def test_mtu(node: Node, pod: Pod) -> None:
+def test_mtu(node: RealCniService, pod: Pod) -> None:
     node.add(pod, node.config(mtu=1300))
     (shown,) = json.loads(pod.run("ip", "-j", "link", "show", "eth0"))
     assert shown["mtu"] == 1300
@@ -91,36 +91,38 @@ def test_mtu(node: Node, pod: Pod) -> None:
 
 
 @pytest.mark.parametrize("mtu", [0, 1500])
-def test_mtu_is_the_bridges_by_default_and_at_most(node: Node, pod: Pod, mtu: int) -> None:
+def test_mtu_is_the_bridges_by_default_and_at_most(
+    node: RealCniService, pod: Pod, mtu: int
+) -> None:
     node.add(pod, node.config(mtu=mtu))
     (shown,) = json.loads(pod.run("ip", "-j", "link", "show", "eth0"))
     assert shown["mtu"] == 1376
     node.delete(pod)
 
 
-def test_an_mtu_too_small_for_ip_is_refused(node: Node, pod: Pod) -> None:
+def test_an_mtu_too_small_for_ip_is_refused(node: RealCniService, pod: Pod) -> None:
     assert node.call("ADD", node.config(mtu=67), pod).code == 7
     assert pod.links() == {"lo"}
 
 
-def test_gateway_functionality_is_refused_by_key_and_value(node: Node, pod: Pod) -> None:
+def test_gateway_functionality_is_refused_by_key_and_value(node: RealCniService, pod: Pod) -> None:
     error = node.call("ADD", node.config(isGateway=True), pod).error
     assert error["code"] == 2
     assert "isGateway: true" in error["msg"]
 
 
-def test_masquerading_is_refused_by_key_and_value(node: Node, pod: Pod) -> None:
+def test_masquerading_is_refused_by_key_and_value(node: RealCniService, pod: Pod) -> None:
     error = node.call("ADD", node.config(ipMasq=True), pod).error
     assert error["code"] == 2
     assert "ipMasq: true" in error["msg"]
 
 
-def test_bandwidth_is_left_to_its_plugin(node: Node, pod: Pod) -> None:
+def test_bandwidth_is_left_to_its_plugin(node: RealCniService, pod: Pod) -> None:
     config = node.config(runtimeConfig={"bandwidth": {"ingressRate": 1000}})
     assert node.call("ADD", config, pod).code == 2
 
 
-def test_mac_of_podman(node: Node, pod: Pod) -> None:
+def test_mac_of_podman(node: RealCniService, pod: Pod) -> None:
     args = "IgnoreUnknown=1;K8S_POD_NAME=web;MAC=02:00:00:00:07:07"
     result = node.add(pod, CNI_ARGS=args)
     assert result["interfaces"][2]["mac"] == "02:00:00:00:07:07"
@@ -128,14 +130,14 @@ def test_mac_of_podman(node: Node, pod: Pod) -> None:
     node.delete(pod)
 
 
-def test_mac_of_the_runtime(node: Node, pod: Pod) -> None:
+def test_mac_of_the_runtime(node: RealCniService, pod: Pod) -> None:
     config = node.config(runtimeConfig={"mac": "0A:58:0a:20:00:09"})
     result = node.add(pod, config)
     assert result["interfaces"][2]["mac"] == "0a:58:0a:20:00:09"
     node.delete(pod)
 
 
-def test_multicast_route_only_when_asked_for(node: Node, pod: Pod) -> None:
+def test_multicast_route_only_when_asked_for(node: RealCniService, pod: Pod) -> None:
     node.add(pod)
     assert "224.0.0.0/4" not in pod.routes()
     node.delete(pod)
@@ -144,7 +146,7 @@ def test_multicast_route_only_when_asked_for(node: Node, pod: Pod) -> None:
     node.delete(pod)
 
 
-def test_unknown_keys_are_ignored(node: Node, pod: Pod) -> None:
+def test_unknown_keys_are_ignored(node: RealCniService, pod: Pod) -> None:
     config = node.config(isGW=True, weaveMTU=1, ipam={"ips": ["10.32.0.222/16"]})
     node.add(pod, config)
     assert pod.addresses() != ["10.32.0.222/16"]
@@ -152,7 +154,7 @@ def test_unknown_keys_are_ignored(node: Node, pod: Pod) -> None:
 
 
 @pytest.mark.parametrize("ask", ["runtime", "args", "variable"])
-def test_static_address(node: Node, pod: Pod, ask: str) -> None:
+def test_static_address(node: RealCniService, pod: Pod, ask: str) -> None:
     address = "10.32.200.7"
     variables = {"CNI_ARGS": f"IgnoreUnknown=1;IP={address}"} if ask == "variable" else {}
     keys: dict[str, Any] = {}
@@ -166,7 +168,7 @@ def test_static_address(node: Node, pod: Pod, ask: str) -> None:
     node.delete(pod)
 
 
-def test_static_address_in_use(node: Node, pod: Pod) -> None:
+def test_static_address_in_use(node: RealCniService, pod: Pod) -> None:
     other = node.pod("static-other")
     config = node.config(runtimeConfig={"ips": ["10.32.200.8/16"]})
     node.add(other, config)
@@ -175,7 +177,7 @@ def test_static_address_in_use(node: Node, pod: Pod) -> None:
     node.delete(other)
 
 
-def test_pod_is_recorded(node: Node, pod: Pod) -> None:
+def test_pod_is_recorded(node: RealCniService, pod: Pod) -> None:
     args = "IgnoreUnknown=1;K8S_POD_NAMESPACE=default;K8S_POD_NAME=web-0;K8S_POD_UID=u1"
     result = node.add(pod, CNI_ARGS=args)
     (record,) = node.attachments()
@@ -191,13 +193,15 @@ def test_pod_is_recorded(node: Node, pod: Pod) -> None:
 
 
 @pytest.mark.parametrize("ipam", [None, {}, {"type": ""}, {"type": "weave-ipam"}])
-def test_weave_ipam_is_the_default(node: Node, pod: Pod, ipam: dict[str, Any] | None) -> None:
+def test_weave_ipam_is_the_default(
+    node: RealCniService, pod: Pod, ipam: dict[str, Any] | None
+) -> None:
     node.add(pod, node.config(ipam=ipam))
     assert node.allocations()[pod.container] == pod.addresses()
     node.delete(pod, node.config(ipam=ipam))
 
 
-def test_first_container_gives_the_bridge_an_address(node: Node, pod: Pod) -> None:
+def test_first_container_gives_the_bridge_an_address(node: RealCniService, pod: Pod) -> None:
     node.add(pod)
     assert bridge_address(node) != pod.addresses()[0].partition("/")[0]
     assert node.allocations()["weave:expose"] == [f"{bridge_address(node)}/16"]
@@ -206,7 +210,7 @@ def test_first_container_gives_the_bridge_an_address(node: Node, pod: Pod) -> No
     node.delete(pod)
 
 
-def test_two_containers_reach_each_other(node: Node, pod: Pod) -> None:
+def test_two_containers_reach_each_other(node: RealCniService, pod: Pod) -> None:
     other = node.pod("neighbour")
     node.add(pod)
     there = node.add(other)["ips"][0]["address"].partition("/")[0]
@@ -215,7 +219,7 @@ def test_two_containers_reach_each_other(node: Node, pod: Pod) -> None:
     node.delete(other)
 
 
-def test_empty_routes_are_none(node: Node, pod: Pod) -> None:
+def test_empty_routes_are_none(node: RealCniService, pod: Pod) -> None:
     config = node.config(ipam={"type": "weave-ipam", "routes": []})
     result = node.add(pod, config)
     assert "routes" not in result
@@ -223,7 +227,7 @@ def test_empty_routes_are_none(node: Node, pod: Pod) -> None:
     node.delete(pod, config)
 
 
-def test_listed_routes_replace_the_default(node: Node, pod: Pod) -> None:
+def test_listed_routes_replace_the_default(node: RealCniService, pod: Pod) -> None:
     routes = [{"dst": "10.96.0.0/12"}, {"dst": "192.0.2.0/24", "gw": "10.32.0.77"}]
     config = node.config(ipam={"gateway": "10.32.0.99", "routes": routes})
     result = node.add(pod, config)
@@ -236,21 +240,21 @@ def test_listed_routes_replace_the_default(node: Node, pod: Pod) -> None:
     node.delete(pod, config)
 
 
-def test_a_route_that_is_there_already_is_ignored(node: Node, pod: Pod) -> None:
+def test_a_route_that_is_there_already_is_ignored(node: RealCniService, pod: Pod) -> None:
     config = node.config(ipam={"gateway": "10.32.0.99", "routes": [{"dst": "10.32.0.0/16"}]})
     node.add(pod, config)
     assert pod.routes() == {"10.32.0.0/16": ""}
     node.delete(pod, config)
 
 
-def test_given_gateway_is_the_default(node: Node, pod: Pod) -> None:
+def test_given_gateway_is_the_default(node: RealCniService, pod: Pod) -> None:
     config = node.config(ipam={"gateway": "10.32.0.99"})
     node.add(pod, config)
     assert pod.routes()["default"] == "10.32.0.99"
     node.delete(pod, config)
 
 
-def test_gateway_off_link_gets_a_route_first(node: Node, pod: Pod) -> None:
+def test_gateway_off_link_gets_a_route_first(node: RealCniService, pod: Pod) -> None:
     config = node.config(ipam={"type": "weave-ipam", "subnet": "10.32.7.0/24"})
     other = node.pod("whole-range")
     node.add(other)  # so that the bridge has its address
@@ -273,7 +277,7 @@ def test_gateway_off_link_gets_a_route_first(node: Node, pod: Pod) -> None:
         {"routes": {}},
     ],
 )
-def test_bad_record_keys(node: Node, pod: Pod, ipam: dict[str, Any]) -> None:
+def test_bad_record_keys(node: RealCniService, pod: Pod, ipam: dict[str, Any]) -> None:
     assert node.call("ADD", node.config(ipam=ipam), pod).code == 7
     assert pod.links() == {"lo"}
 
@@ -281,21 +285,21 @@ def test_bad_record_keys(node: Node, pod: Pod, ipam: dict[str, Any]) -> None:
 # --- twice, and several ---------------------------------------------------------------------------
 
 
-def test_repeated_add_returns_the_same_result(node: Node, pod: Pod) -> None:
+def test_repeated_add_returns_the_same_result(node: RealCniService, pod: Pod) -> None:
     first = node.add(pod)
     assert node.add(pod) == first
     assert len(node.host_links()) == 1
     node.delete(pod)
 
 
-def test_an_unmanaged_interface_is_a_conflict(node: Node, pod: Pod) -> None:
+def test_an_unmanaged_interface_is_a_conflict(node: RealCniService, pod: Pod) -> None:
     pod.run("ip", "link", "add", "eth0", "type", "bridge")
     assert node.call("ADD", None, pod).code == 101
     assert pod.links() == {"lo", "eth0"}
     assert pod.container not in node.allocations()
 
 
-def test_second_network_second_interface(node: Node, pod: Pod) -> None:
+def test_second_network_second_interface(node: RealCniService, pod: Pod) -> None:
     node.bridge("second", "10.40.0.1/16")
     other = node.config(name="other", bridge="second", ipam={"subnet": "10.32.64.0/24"})
     try:
@@ -311,7 +315,9 @@ def test_second_network_second_interface(node: Node, pod: Pod) -> None:
         node.host.run("ip", "link", "del", "second")
 
 
-def test_second_network_of_the_same_subnet_has_another_address(node: Node, pod: Pod) -> None:
+def test_second_network_of_the_same_subnet_has_another_address(
+    node: RealCniService, pod: Pod
+) -> None:
     other = node.config(name="other", ipam={"routes": []})
     first = node.add(pod)["ips"][0]["address"]
     second = node.add(pod, other, ifname="net1")["ips"][0]["address"]
@@ -321,7 +327,7 @@ def test_second_network_of_the_same_subnet_has_another_address(node: Node, pod: 
     node.delete(pod, other, ifname="net1")
 
 
-def test_an_address_is_not_reused_until_del(node: Node, pod: Pod) -> None:
+def test_an_address_is_not_reused_until_del(node: RealCniService, pod: Pod) -> None:
     first = node.add(pod)["ips"][0]["address"]
     others = [node.pod(f"reuse{number}") for number in range(3)]
     assert first not in [node.add(one)["ips"][0]["address"] for one in others]
@@ -329,7 +335,7 @@ def test_an_address_is_not_reused_until_del(node: Node, pod: Pod) -> None:
         node.delete(one)
 
 
-def test_previous_result_is_kept_and_ours_added(node: Node, pod: Pod) -> None:
+def test_previous_result_is_kept_and_ours_added(node: RealCniService, pod: Pod) -> None:
     before = {
         "cniVersion": "1.0.0",
         "interfaces": [{"name": "lo", "sandbox": pod.netns}],
@@ -343,7 +349,7 @@ def test_previous_result_is_kept_and_ours_added(node: Node, pod: Pod) -> None:
     node.delete(pod)
 
 
-def test_subnets_that_overlap_are_warned_of(node: Node, pod: Pod) -> None:
+def test_subnets_that_overlap_are_warned_of(node: RealCniService, pod: Pod) -> None:
     node.bridge("storage")
     inside = node.config(
         name="in", bridge="storage", ipam={"subnet": "10.32.99.0/24", "routes": []}
@@ -368,30 +374,30 @@ def test_subnets_that_overlap_are_warned_of(node: Node, pod: Pod) -> None:
 # --- failures -------------------------------------------------------------------------------------
 
 
-def test_netns_that_is_gone(node: Node, pod: Pod) -> None:
+def test_netns_that_is_gone(node: RealCniService, pod: Pod) -> None:
     assert node.call("ADD", None, pod, CNI_NETNS="/var/run/netns/nowhere").code == 3
     assert node.allocations().get(pod.container) is None
 
 
-def test_path_that_is_not_a_netns(node: Node, pod: Pod, tmp_path: Path) -> None:
+def test_path_that_is_not_a_netns(node: RealCniService, pod: Pod, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     for path in (str(tmp_path / "file"), "/dev/null", f"/proc/{os.getpid()}/ns/mnt"):
         assert node.call("ADD", None, pod, CNI_NETNS=path).code == 8
 
 
-def test_the_hosts_own_netns(node: Node, pod: Pod) -> None:
+def test_the_hosts_own_netns(node: RealCniService, pod: Pod) -> None:
     assert node.call("ADD", None, pod, CNI_NETNS=node.host.netns).code == 8
     assert node.host_links() == []
 
 
-def test_bridge_is_missing(node: Node, pod: Pod) -> None:
+def test_bridge_is_missing(node: RealCniService, pod: Pod) -> None:
     config = node.config(bridge="nobridge", ipam={"routes": []})
     error = node.call("ADD", config, pod).error
     assert error["code"] == 102
     assert "ip link add nobridge type bridge" in error["details"]  # the node makes only its own
 
 
-def test_bridge_of_a_node_that_is_starting(node: Node, pod: Pod) -> None:
+def test_bridge_of_a_node_that_is_starting(node: RealCniService, pod: Pod) -> None:
     config = node.config(bridge="late", ipam={"routes": []})
     (node.directory / "not-ready").write_text("the router is not ready")
     maker = threading.Timer(0.3, node.bridge, ["late"])
@@ -406,12 +412,12 @@ def test_bridge_of_a_node_that_is_starting(node: Node, pod: Pod) -> None:
         node.host.run("ip", "link", "del", "late")
 
 
-def test_dhcp_needs_the_interface_first(node: Node, pod: Pod) -> None:
+def test_dhcp_needs_the_interface_first(node: RealCniService, pod: Pod) -> None:
     error = node.call("ADD", node.config(ipam={"type": "dhcp"}), pod).error
     assert (error["code"], error["msg"]) == (2, 'unsupported field ipam.type: "dhcp"')
 
 
-def test_pool_exhausted(node: Node, pod: Pod) -> None:
+def test_pool_exhausted(node: RealCniService, pod: Pod) -> None:
     config = node.config(ipam={"subnet": "10.32.80.0/30", "routes": []})
     fillers = [node.pod(f"filler{number}") for number in range(2)]
     for one in fillers:
@@ -422,7 +428,7 @@ def test_pool_exhausted(node: Node, pod: Pod) -> None:
 
 
 @pytest.mark.parametrize("obstacle", ["wait", "hang"])
-def test_a_timeout_names_its_cause(node: Node, pod: Pod, obstacle: str) -> None:
+def test_a_timeout_names_its_cause(node: RealCniService, pod: Pod, obstacle: str) -> None:
     """For an address, or for a disk that hangs, which nothing interrupts."""
     (node.directory / obstacle).touch()
     (node.directory / "not-ready").write_text("as the node says")
@@ -438,7 +444,7 @@ def test_a_timeout_names_its_cause(node: Node, pod: Pod, obstacle: str) -> None:
     assert "eth0" not in pod.links()
 
 
-def test_waiting_for_an_address_blocks_no_other_call(node: Node, pod: Pod) -> None:
+def test_waiting_for_an_address_blocks_no_other_call(node: RealCniService, pod: Pod) -> None:
     others = [node.pod(f"waiter{number}") for number in range(12)]
     node.add(pod)
     (node.directory / "wait").touch()
@@ -470,31 +476,31 @@ def test_waiting_for_an_address_blocks_no_other_call(node: Node, pod: Pod) -> No
 @pytest.mark.parametrize(
     ("version", "plugin"), [("0.3.2", "weave-net"), ("2.0.0", "weave-ipam"), ("1", "weave-net")]
 )
-def test_unsupported_version(node: Node, pod: Pod, version: str, plugin: str) -> None:
+def test_unsupported_version(node: RealCniService, pod: Pod, version: str, plugin: str) -> None:
     assert node.call("ADD", node.config(cniVersion=version), pod, plugin=plugin).code == 1
 
 
 @pytest.mark.parametrize("stdin", [b"", b"{", b"[]", b"null", b"\xff", b"[" * 100_000])
-def test_configuration_that_is_not_json(node: Node, pod: Pod, stdin: bytes) -> None:
+def test_configuration_that_is_not_json(node: RealCniService, pod: Pod, stdin: bytes) -> None:
     # nothing of it can say where the service listens; CHECK does not wait for one
     result = node.call("CHECK", stdin, pod)
     assert result.code in (6, 11)
 
 
 @pytest.mark.parametrize("stdin", [b'"name":"x"', b'"name": {}', b'"mtu": "x", "name": "a"', b'"x'])
-def test_invalid_configuration(node: Node, pod: Pod, stdin: bytes) -> None:
+def test_invalid_configuration(node: RealCniService, pod: Pod, stdin: bytes) -> None:
     sock = json.dumps(str(node.directory / "cni.sock")).encode()
     given = b'{"cniVersion":"1.0.0","routerSocket":' + sock + b"," + stdin + b',"bridge": 5}'
     assert node.call("ADD", given, pod).code in (6, 7)
 
 
 @pytest.mark.parametrize("name", [None, "", "-x", "a/b", "a b", "ä"])
-def test_network_name(node: Node, pod: Pod, name: str | None) -> None:
+def test_network_name(node: RealCniService, pod: Pod, name: str | None) -> None:
     assert node.call("ADD", node.config(name=name), pod).code == 7
 
 
 @pytest.mark.parametrize("missing", ["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME", "CNI_COMMAND"])
-def test_missing_environment(node: Node, pod: Pod, missing: str) -> None:
+def test_missing_environment(node: RealCniService, pod: Pod, missing: str) -> None:
     without: dict[str, Any] = {missing: None}
     error = node.call("ADD", None, pod, **without).error
     assert error["code"] == 4
@@ -502,21 +508,21 @@ def test_missing_environment(node: Node, pod: Pod, missing: str) -> None:
 
 
 @pytest.mark.parametrize("ifname", [".", "..", "a/b", "a b", "a:b", "sixteen-letters!"])
-def test_interface_name(node: Node, pod: Pod, ifname: str) -> None:
+def test_interface_name(node: RealCniService, pod: Pod, ifname: str) -> None:
     assert node.call("ADD", None, pod, ifname=ifname).code == 4
 
 
 @pytest.mark.parametrize("container", ["-a", "a/b", "a b", "ü", "x" * 201])
-def test_container_id(node: Node, pod: Pod, container: str) -> None:
+def test_container_id(node: RealCniService, pod: Pod, container: str) -> None:
     assert node.call("ADD", None, pod, CNI_CONTAINERID=container).code == 4
 
 
-def test_errors_have_the_version_of_the_configuration(node: Node, pod: Pod) -> None:
+def test_errors_have_the_version_of_the_configuration(node: RealCniService, pod: Pod) -> None:
     error = node.call("ADD", node.config(cniVersion="0.4.0", mtu=67), pod).error
     assert error["cniVersion"] == "0.4.0"
 
 
-def test_a_killed_add_leaves_nothing_behind_del(node: Node, pod: Pod) -> None:
+def test_del_cleans_up_after_a_killed_add(node: RealCniService, pod: Pod) -> None:
     environment = {**os.environ, "CNI_COMMAND": "ADD", "CNI_IFNAME": "eth0", "CNI_PATH": "/"}
     environment |= {"CNI_CONTAINERID": pod.container, "CNI_NETNS": pod.netns}
     for delay_ms in range(0, 14, 2):
@@ -533,7 +539,7 @@ def test_a_killed_add_leaves_nothing_behind_del(node: Node, pod: Pod) -> None:
 
 
 @pytest.mark.slow
-def test_no_descriptor_stays_open(node: Node, pod: Pod) -> None:
+def test_no_descriptor_stays_open(node: RealCniService, pod: Pod) -> None:
     assert node.process is not None
     directory = Path(f"/proc/{node.process.pid}/fd")
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cni.calls.runtime import Node, Pod, running
+from tests.cni.calls.runtime import Pod, RealCniService, running
 from tests.waiting import until_sync
 from weftnet.cni.pending_releases import file_name
 from weftnet.cni.request import Request
@@ -17,49 +17,49 @@ pytestmark = pytest.mark.netns
 
 
 @pytest.mark.slow
-def test_del_removes_interface_address_and_record(node: Node, pod: Pod) -> None:
+def test_del_removes_interface_address_and_record(node: RealCniService, pod: Pod) -> None:
     node.add(pod)
     node.delete(pod)
     assert pod.links() == {"lo"}
     node.audit()
 
 
-def test_repeated_del(node: Node, pod: Pod) -> None:
+def test_repeated_del(node: RealCniService, pod: Pod) -> None:
     node.add(pod)
     node.delete(pod)
     node.delete(pod)
 
 
-def test_unknown_container(node: Node, pod: Pod) -> None:
+def test_unknown_container(node: RealCniService, pod: Pod) -> None:
     node.delete(pod)
 
 
 @pytest.mark.parametrize("netns", [None, "", "/var/run/netns/gone"])
-def test_without_netns(node: Node, pod: Pod, netns: str | None) -> None:
+def test_without_netns(node: RealCniService, pod: Pod, netns: str | None) -> None:
     node.add(pod)
     node.delete(pod, CNI_NETNS=netns)
     assert pod.links() == {"lo"}
 
 
-def test_netns_is_destroyed_before(node: Node, pod: Pod) -> None:
+def test_netns_is_destroyed_before(node: RealCniService, pod: Pod) -> None:
     node.add(pod)
     pod.close()
     node.delete(pod, CNI_NETNS="")
 
 
 @pytest.mark.parametrize("stdin", ["no name", "no version"])
-def test_unreadable_configuration_is_success(node: Node, pod: Pod, stdin: str) -> None:
+def test_unreadable_configuration_is_success(node: RealCniService, pod: Pod, stdin: str) -> None:
     config = node.config(name=None) if stdin == "no name" else node.config(cniVersion="9.9.9")
     node.delete(pod, config)
 
 
-def test_configuration_of_another_ipam(node: Node, pod: Pod) -> None:
+def test_configuration_of_another_ipam(node: RealCniService, pod: Pod) -> None:
     node.add(pod)
     config = node.config(ipam={"type": "host-local", "dataDir": str(node.directory / "none")})
     node.delete(pod, config)
 
 
-def test_del_of_one_network_leaves_the_others_interface(node: Node, pod: Pod) -> None:
+def test_del_of_one_network_leaves_the_others_interface(node: RealCniService, pod: Pod) -> None:
     node.add(pod)
     outcome = node.call("DEL", node.config(name="other"), pod)
     outcome.assert_empty()
@@ -68,13 +68,13 @@ def test_del_of_one_network_leaves_the_others_interface(node: Node, pod: Pod) ->
     node.delete(pod)
 
 
-def test_without_previous_result_or_ipam(node: Node, pod: Pod) -> None:
+def test_without_previous_result_or_ipam(node: RealCniService, pod: Pod) -> None:
     node.add(pod)
     node.delete(pod, {**node.config(), "ipam": None})
 
 
 @pytest.mark.slow
-def test_records_of_a_lost_disk(node: Node, pod: Pod) -> None:
+def test_records_of_a_lost_disk(node: RealCniService, pod: Pod) -> None:
     node.add(pod)
     node.stop()
     for path in node.directory.glob("weft-*"):
@@ -84,7 +84,7 @@ def test_records_of_a_lost_disk(node: Node, pod: Pod) -> None:
 
 
 @pytest.mark.slow
-def test_a_failed_release_is_retried(node: Node, pod: Pod) -> None:
+def test_a_failed_release_is_retried(node: RealCniService, pod: Pod) -> None:
     node.add(pod)
     (node.directory / "refuse").touch()
     try:
@@ -107,7 +107,7 @@ def test_a_failed_release_is_retried(node: Node, pod: Pod) -> None:
 
 
 @pytest.mark.slow
-def test_service_is_down(node: Node, pod: Pod) -> None:
+def test_service_is_down(node: RealCniService, pod: Pod) -> None:
     first = node.add(pod)["ips"][0]["address"]
     node.stop()
     outcome = node.call("DEL", None, pod)
@@ -122,7 +122,7 @@ def test_service_is_down(node: Node, pod: Pod) -> None:
 
 
 @pytest.mark.slow
-def test_stub_and_service_name_the_file_alike(node: Node, pod: Pod) -> None:
+def test_stub_and_service_name_the_file_alike(node: RealCniService, pod: Pod) -> None:
     node.stop()
     for plugin in ("weave-net", "weave-ipam"):
         config = node.config(name="a.b-c")
@@ -134,7 +134,7 @@ def test_stub_and_service_name_the_file_alike(node: Node, pod: Pod) -> None:
     node.start()
 
 
-def test_file_that_appears_while_the_service_runs(node: Node, pod: Pod) -> None:
+def test_file_that_appears_while_the_service_runs(node: RealCniService, pod: Pod) -> None:
     node.add(pod)
     config = node.config(routerSocket=str(node.directory / "nobody.sock"))
     node.delete(pod, config)
@@ -143,7 +143,7 @@ def test_file_that_appears_while_the_service_runs(node: Node, pod: Pod) -> None:
 
 
 @pytest.mark.slow
-def test_add_runs_the_pending_release_first(node: Node, pod: Pod) -> None:
+def test_add_runs_the_pending_release_first(node: RealCniService, pod: Pod) -> None:
     node.add(pod)
     node.stop()
     node.delete(pod)
@@ -158,7 +158,9 @@ def test_add_runs_the_pending_release_first(node: Node, pod: Pod) -> None:
     node.delete(pod)
 
 
-def test_del_fails_if_the_node_is_down_and_the_disk_unwritable(node: Node, pod: Pod) -> None:
+def test_del_fails_if_the_node_is_down_and_the_disk_unwritable(
+    node: RealCniService, pod: Pod
+) -> None:
     config = node.config(
         routerSocket=str(node.directory / "nobody.sock"), pendingDir="/proc/nowhere/pending"
     )
@@ -168,7 +170,7 @@ def test_del_fails_if_the_node_is_down_and_the_disk_unwritable(node: Node, pod: 
 
 
 @pytest.mark.slow
-def test_unrelated_files_in_the_pending_directory_stay(node: Node, pod: Pod) -> None:
+def test_unrelated_files_in_the_pending_directory_stay(node: RealCniService, pod: Pod) -> None:
     node.stop()
     node.pending.mkdir(parents=True, exist_ok=True)
     (node.pending / "readme").write_text("hello")
@@ -180,7 +182,7 @@ def test_unrelated_files_in_the_pending_directory_stay(node: Node, pod: Pod) -> 
 
 
 @pytest.mark.slow
-def test_an_add_waits_for_a_pending_del_that_would_undo_it(node: Node, pod: Pod) -> None:
+def test_an_add_waits_for_a_pending_del_that_would_undo_it(node: RealCniService, pod: Pod) -> None:
     node.add(pod)
     (node.directory / "refuse").touch()
     try:

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.cni.calls.runtime import REFERENCE, Node, Pod
+from tests.cni.calls.runtime import REFERENCE, Pod, RealCniService
 from tests.cni.calls.shapes import check_result
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
@@ -29,7 +29,7 @@ exit "$(cat "$dir/status.$CNI_COMMAND" 2>/dev/null || echo 0)"
 ADDRESS = {"cniVersion": "1.0.0", "ips": [{"address": "10.50.0.5/24", "gateway": "10.50.0.1"}]}
 
 
-class Recorder:
+class RecordingIpamPlugin:
     """An IPAM plugin called ``recorder`` whose responses the test chooses."""
 
     def __init__(self, directory: Path) -> None:
@@ -48,20 +48,22 @@ class Recorder:
 
 
 @pytest.fixture
-def recorder(tmp_path: Path) -> Recorder:
-    made = Recorder(tmp_path)
+def recorder(tmp_path: Path) -> RecordingIpamPlugin:
+    made = RecordingIpamPlugin(tmp_path)
     made.answer("ADD", ADDRESS)
     return made
 
 
 @pytest.fixture
-def config(node: Node) -> Iterator[dict[str, Any]]:
+def config(node: RealCniService) -> Iterator[dict[str, Any]]:
     yield node.config(ipam={"type": "recorder", "routes": [], "own": [1]})
     for path in (node.directory / "state" / "cni").glob("weave-expose*"):
         path.unlink()
 
 
-def test_add_and_del(node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]) -> None:
+def test_add_and_del(
+    node: RealCniService, pod: Pod, recorder: RecordingIpamPlugin, config: dict[str, Any]
+) -> None:
     path = f"/nowhere:{recorder.directory}:{REFERENCE}"
     outcome = node.call("ADD", config, pod, path=path, CNI_ARGS="A=b", SECRET="no")
     assert outcome.result["ips"][0]["address"] == "10.50.0.5/24"
@@ -81,7 +83,11 @@ def test_add_and_del(node: Node, pod: Pod, recorder: Recorder, config: dict[str,
     "answer", ["", {"cniVersion": "1.0.0"}, {"cniVersion": "1.0.0", "ips": []}]
 )
 def test_no_address(
-    node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any], answer: Any
+    node: RealCniService,
+    pod: Pod,
+    recorder: RecordingIpamPlugin,
+    config: dict[str, Any],
+    answer: Any,
 ) -> None:
     recorder.answer("ADD", answer)
     error = node.call("ADD", config, pod, path=str(recorder.directory)).error
@@ -90,7 +96,7 @@ def test_no_address(
 
 
 def test_its_error_is_passed_up(
-    node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]
+    node: RealCniService, pod: Pod, recorder: RecordingIpamPlugin, config: dict[str, Any]
 ) -> None:
     recorder.answer("ADD", {"cniVersion": "1.0.0", "code": 123, "msg": "no", "details": "why"}, 1)
     error = node.call("ADD", config, pod, path=str(recorder.directory)).error
@@ -100,7 +106,7 @@ def test_its_error_is_passed_up(
 
 
 def test_a_plugin_fails_without_output(
-    node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]
+    node: RealCniService, pod: Pod, recorder: RecordingIpamPlugin, config: dict[str, Any]
 ) -> None:
     recorder.answer("ADD", "", 3)
     error = node.call("ADD", config, pod, path=str(recorder.directory)).error
@@ -109,7 +115,7 @@ def test_a_plugin_fails_without_output(
 
 
 def test_its_errors_of_del_are_passed_up(
-    node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]
+    node: RealCniService, pod: Pod, recorder: RecordingIpamPlugin, config: dict[str, Any]
 ) -> None:
     path = str(recorder.directory)
     node.add(pod, config, path=path)
@@ -120,7 +126,7 @@ def test_its_errors_of_del_are_passed_up(
 
 
 def test_failing_attachment_calls_its_del(
-    node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]
+    node: RealCniService, pod: Pod, recorder: RecordingIpamPlugin, config: dict[str, Any]
 ) -> None:
     error = node.call("ADD", {**config, "mtu": 67}, pod, path=str(recorder.directory)).error
     assert error["code"] == 7
@@ -128,23 +134,23 @@ def test_failing_attachment_calls_its_del(
 
 
 @pytest.mark.parametrize("kind", ["unknown-plugin", "a/b", ".."])
-def test_plugin_that_is_not_there(node: Node, pod: Pod, kind: str) -> None:
+def test_plugin_that_is_not_there(node: RealCniService, pod: Pod, kind: str) -> None:
     assert node.call("ADD", node.config(ipam={"type": kind}), pod).code in (7, 100)
 
 
-def test_no_path(node: Node, pod: Pod, config: dict[str, Any]) -> None:
+def test_no_path(node: RealCniService, pod: Pod, config: dict[str, Any]) -> None:
     assert node.call("ADD", config, pod, CNI_PATH=None).code == 4
 
 
 def test_an_ipam_result_with_interfaces_is_refused(
-    node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]
+    node: RealCniService, pod: Pod, recorder: RecordingIpamPlugin, config: dict[str, Any]
 ) -> None:
     recorder.answer("ADD", {**ADDRESS, "interfaces": [{"name": "eth0"}]})
     assert node.call("ADD", config, pod, path=str(recorder.directory)).code == 100
 
 
 def test_result_of_an_old_plugin(
-    node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]
+    node: RealCniService, pod: Pod, recorder: RecordingIpamPlugin, config: dict[str, Any]
 ) -> None:
     old = {**config, "cniVersion": "0.2.0"}
     recorder.answer("ADD", {"ip4": {"ip": "10.50.0.9/24", "routes": [{"dst": "10.60.0.0/16"}]}})
@@ -155,7 +161,9 @@ def test_result_of_an_old_plugin(
     node.delete(pod, old, path=str(recorder.directory))
 
 
-def test_gateway_of_the_bridge_is_asked_for_once(node: Node, pod: Pod, recorder: Recorder) -> None:
+def test_gateway_of_the_bridge_is_asked_for_once(
+    node: RealCniService, pod: Pod, recorder: RecordingIpamPlugin
+) -> None:
     node.bridge("fresh")
     config = node.config(name="fresh", bridge="fresh", ipam={"type": "recorder"})
     path = str(recorder.directory)
@@ -179,7 +187,9 @@ def test_gateway_of_the_bridge_is_asked_for_once(node: Node, pod: Pod, recorder:
             entry.unlink()
 
 
-def test_status_is_delegated(node: Node, recorder: Recorder, config: dict[str, Any]) -> None:
+def test_status_is_delegated(
+    node: RealCniService, recorder: RecordingIpamPlugin, config: dict[str, Any]
+) -> None:
     newest = {**config, "cniVersion": "1.1.0"}
     node.call("STATUS", newest, path=str(recorder.directory)).assert_empty()
     recorder.answer("STATUS", {"cniVersion": "1.1.0", "code": 50, "msg": "full"}, 1)
@@ -190,7 +200,7 @@ def test_status_is_delegated(node: Node, recorder: Recorder, config: dict[str, A
 
 
 @pytest.mark.parametrize("version", ["0.3.0", "1.0.0"])
-def test_weave_ipam_behind_bridge(node: Node, pod: Pod, version: str) -> None:
+def test_weave_ipam_behind_bridge(node: RealCniService, pod: Pod, version: str) -> None:
     config = node.config(
         cniVersion=version, type="bridge", bridge="theirs", ipam={"type": "weave-ipam"}
     )
@@ -207,7 +217,7 @@ def test_weave_ipam_behind_bridge(node: Node, pod: Pod, version: str) -> None:
 
 
 @pytest.mark.parametrize("bridge_first", [True, False])
-def test_one_container_of_both_plugins(node: Node, pod: Pod, bridge_first: bool) -> None:
+def test_one_container_of_both_plugins(node: RealCniService, pod: Pod, bridge_first: bool) -> None:
     theirs = node.config(name="other", type="bridge", bridge="theirs", ipam={"type": "weave-ipam"})
     ours = node.config(ipam={"routes": []})
     calls = [(theirs, "net1"), (ours, "eth0")]
@@ -224,7 +234,7 @@ def test_one_container_of_both_plugins(node: Node, pod: Pod, bridge_first: bool)
         node.host.run("ip", "link", "del", "theirs", check=False)
 
 
-def pod_addresses(node: Node, pod: Pod) -> list[str]:
+def pod_addresses(node: RealCniService, pod: Pod) -> list[str]:
     """All addresses that are held for a container."""
     return [
         address
@@ -234,7 +244,7 @@ def pod_addresses(node: Node, pod: Pod) -> list[str]:
     ]
 
 
-def test_weave_ipam_alone(node: Node, pod: Pod) -> None:
+def test_weave_ipam_alone(node: RealCniService, pod: Pod) -> None:
     ipam = {"type": "weave-ipam", "gateway": "10.32.0.77", "routes": [{"dst": "0.0.0.0/0"}]}
     config = node.config(type="weave-net", ipam=ipam)
     result = node.add(pod, config, plugin="weave-ipam")
@@ -251,7 +261,7 @@ def test_weave_ipam_alone(node: Node, pod: Pod) -> None:
 @pytest.mark.parametrize("chained", ["portmap", "bandwidth", "tuning", "firewall"])
 @pytest.mark.parametrize("version", ["0.4.0", "1.0.0"])
 def test_reference_plugins_take_our_result(
-    node: Node, pod: Pod, chained: str, version: str
+    node: RealCniService, pod: Pod, chained: str, version: str
 ) -> None:
     network = {"name": "weave", "plugins": [{"type": "weave-net"}, {"type": chained}]}
     (node.directory / "net.d").mkdir(exist_ok=True)

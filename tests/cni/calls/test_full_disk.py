@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cni.calls.runtime import Node, running
+from tests.cni.calls.runtime import RealCniService, running
 
 pytestmark = pytest.mark.netns
 
@@ -44,7 +44,7 @@ def test_full_disk(small: Path) -> None:
         _add_and_remove(node, small)
 
 
-def _add_and_remove(node: Node, disk: Path) -> None:
+def _add_and_remove(node: RealCniService, disk: Path) -> None:
     first, second = node.pod("first"), node.pod("second")
     node.add(first)
     filler = fill(disk)

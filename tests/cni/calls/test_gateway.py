@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.cni.calls.runtime import Node, Pod, running
+from tests.cni.calls.runtime import Pod, RealCniService, running
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
@@ -22,13 +22,13 @@ NETWORKS: dict[str, dict[str, Any]] = {
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Node]:
+def node(tmp_path: Path) -> Iterator[RealCniService]:
     """Start a node whose bridge has no address; half of the range is the default subnet."""
     with running(tmp_path, "10.32.0.0/16", "10.32.0.0/17") as made:
         yield made
 
 
-def addresses(node: Node, bridge: str = "weave") -> dict[str, str]:
+def addresses(node: RealCniService, bridge: str = "weave") -> dict[str, str]:
     """Address → label on a bridge."""
     shown = json.loads(node.host.run("ip", "-j", "-4", "addr", "show", "dev", bridge))
     return {
@@ -38,14 +38,14 @@ def addresses(node: Node, bridge: str = "weave") -> dict[str, str]:
     }
 
 
-def reaches(node: Node, pod: Pod, gateway: str) -> None:
+def reaches(node: RealCniService, pod: Pod, gateway: str) -> None:
     """Check that the container reaches its gateway, and the host the container."""
     pod.run("ping", "-n", "-c1", "-W5", gateway)
     node.host.run("ping", "-n", "-c1", "-W5", pod.addresses()[0].partition("/")[0])
 
 
 @pytest.mark.parametrize("first", range(3))
-def test_whichever_network_is_first_all_are_served_alike(node: Node, first: int) -> None:
+def test_whichever_network_is_first_all_are_served_alike(node: RealCniService, first: int) -> None:
     names = list(NETWORKS)
     for name in names[first:] + names[:first]:
         pod = node.pod(name)
@@ -55,7 +55,7 @@ def test_whichever_network_is_first_all_are_served_alike(node: Node, first: int)
     assert list(node.allocations()["weave:expose"]) == list(addresses(node))
 
 
-def test_a_network_of_host_local_has_a_gateway_of_its_own(node: Node) -> None:
+def test_a_network_of_host_local_has_a_gateway_of_its_own(node: RealCniService) -> None:
     ipam = {
         "type": "host-local",
         "subnet": "10.99.5.0/24",
@@ -69,7 +69,7 @@ def test_a_network_of_host_local_has_a_gateway_of_its_own(node: Node) -> None:
 
 
 @pytest.mark.parametrize("chosen", [False, True])
-def test_the_gateway_that_host_local_names(node: Node, chosen: bool) -> None:
+def test_the_gateway_that_host_local_names(node: RealCniService, chosen: bool) -> None:
     """On a bridge of the user's it is there, unless the configuration means somebody else."""
     node.bridge("storage")
     ipam: dict[str, Any] = {"subnet": "10.99.5.0/24", "routes": [{"dst": "0.0.0.0/0"}]}
@@ -85,7 +85,7 @@ def test_the_gateway_that_host_local_names(node: Node, chosen: bool) -> None:
     assert addresses(node, "storage") == ({} if chosen else {"10.99.5.1/24": "storage:weft"})
 
 
-def test_containers_that_start_together_share_one_gateway(node: Node) -> None:
+def test_containers_that_start_together_share_one_gateway(node: RealCniService) -> None:
     """Ask host-local, too, which would give each caller another gateway."""
     node.bridge("storage")
     ipam = {
@@ -114,7 +114,7 @@ def test_containers_that_start_together_share_one_gateway(node: Node) -> None:
     assert {pod.routes()["default"] for pod in pods} == {gateway.partition("/")[0]}
 
 
-def test_bridges_of_the_user_have_marked_gateways(node: Node) -> None:
+def test_bridges_of_the_user_have_marked_gateways(node: RealCniService) -> None:
     for number, bridge in enumerate(("storage", "blue", "green")):
         node.bridge(bridge)
         ipam = {"subnet": f"10.32.{200 + number}.0/24"}
@@ -128,7 +128,9 @@ def test_bridges_of_the_user_have_marked_gateways(node: Node) -> None:
 
 
 @pytest.mark.parametrize("routes", [None, [{"dst": "0.0.0.0/0"}]])
-def test_no_default_route_where_no_gateway_can_be(node: Node, routes: list[Any] | None) -> None:
+def test_no_default_route_where_no_gateway_can_be(
+    node: RealCniService, routes: list[Any] | None
+) -> None:
     """The host looks for addresses of the default subnet behind its own bridge."""
     node.bridge("storage")
     pod, other = node.pod("c1"), node.pod("c2")
@@ -141,7 +143,7 @@ def test_no_default_route_where_no_gateway_can_be(node: Node, routes: list[Any] 
     reaches(node, other, other.routes()["default"])
 
 
-def test_an_address_asked_for_by_hand(node: Node) -> None:
+def test_an_address_asked_for_by_hand(node: RealCniService) -> None:
     """There is a default route only if the bridge can serve the subnet."""
     for number, (address, gateway) in enumerate(
         (("10.32.7.7/24", True), ("192.168.7.7/24", False), ("10.32.200.9/32", False))
@@ -153,7 +155,7 @@ def test_an_address_asked_for_by_hand(node: Node) -> None:
         assert ("default" in pod.routes()) == gateway
 
 
-def test_a_default_route_without_gateway_has_the_bridges(node: Node) -> None:
+def test_a_default_route_without_gateway_has_the_bridges(node: RealCniService) -> None:
     pod = node.pod("c1")
     config = node.config(ipam={"routes": [{"dst": "0.0.0.0/0"}, {"dst": "224.0.0.0/4"}]})
     node.add(pod, config)

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.cni.calls.runtime import Node, Pod
+from tests.cni.calls.runtime import Pod, RealCniService
 from tests.cni.calls.shapes import check_result
 from weftnet.cni.result import SUPPORTED
 
@@ -32,7 +32,7 @@ def directory(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def config(node: Node, directory: Path) -> Config:
+def config(node: RealCniService, directory: Path) -> Config:
     """Return a function that makes a configuration of host-local from its ``ipam`` keys."""
 
     def make(top: dict[str, Any] | None = None, **ipam: Any) -> dict[str, Any]:
@@ -52,14 +52,16 @@ def ips(shape: dict[str, Any]) -> list[str]:
 
 
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
-def test_one_subnet(node: Node, pod: Pod, config: Config, plugin: str) -> None:
+def test_one_subnet(node: RealCniService, pod: Pod, config: Config, plugin: str) -> None:
     result = node.add(pod, config(), plugin=plugin)
     assert result["ips"] == [{"address": "10.60.0.2/24", "gateway": "10.60.0.1"}]
     node.delete(pod, config(), plugin=plugin)
 
 
 @pytest.mark.parametrize("version", SUPPORTED)
-def test_shape_of_every_version(node: Node, pod: Pod, config: Config, version: str) -> None:
+def test_shape_of_every_version(
+    node: RealCniService, pod: Pod, config: Config, version: str
+) -> None:
     routes = [{"dst": "0.0.0.0/0"}]
     given = config({"cniVersion": version}, subnet=SUBNET, routes=routes)
     check_result(node.add(pod, given, plugin=OURS), version)
@@ -67,7 +69,9 @@ def test_shape_of_every_version(node: Node, pod: Pod, config: Config, version: s
 
 
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
-def test_range_gateway_and_routes(node: Node, pod: Pod, config: Config, plugin: str) -> None:
+def test_range_gateway_and_routes(
+    node: RealCniService, pod: Pod, config: Config, plugin: str
+) -> None:
     given = config(
         subnet=SUBNET,
         rangeStart="10.60.0.100",
@@ -83,7 +87,7 @@ def test_range_gateway_and_routes(node: Node, pod: Pod, config: Config, plugin: 
 
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
 def test_sets_give_one_address_each_the_short_form_first(
-    node: Node, pod: Pod, config: Config, plugin: str
+    node: RealCniService, pod: Pod, config: Config, plugin: str
 ) -> None:
     given = config(
         subnet=SUBNET,
@@ -99,7 +103,7 @@ def test_sets_give_one_address_each_the_short_form_first(
 
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
 def test_ranges_of_the_runtime_come_first(
-    node: Node, pod: Pod, config: Config, plugin: str
+    node: RealCniService, pod: Pod, config: Config, plugin: str
 ) -> None:
     top = {"runtimeConfig": {"ipRanges": [[{"subnet": "10.70.0.0/24"}]]}}
     given = config(top, subnet=SUBNET)
@@ -111,7 +115,9 @@ def test_ranges_of_the_runtime_come_first(
 
 
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
-def test_resolver(node: Node, pod: Pod, config: Config, plugin: str, tmp_path: Path) -> None:
+def test_resolver(
+    node: RealCniService, pod: Pod, config: Config, plugin: str, tmp_path: Path
+) -> None:
     file = tmp_path / "resolv.conf"
     file.write_text(
         "# a comment\nnameserver 192.0.2.1\nnameserver 192.0.2.2\n"
@@ -129,7 +135,9 @@ def test_resolver(node: Node, pod: Pod, config: Config, plugin: str, tmp_path: P
 
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
 @pytest.mark.parametrize("ask", ["runtime", "args", "variable"])
-def test_requested_address(node: Node, pod: Pod, config: Config, plugin: str, ask: str) -> None:
+def test_requested_address(
+    node: RealCniService, pod: Pod, config: Config, plugin: str, ask: str
+) -> None:
     variables = {"CNI_ARGS": "IgnoreUnknown=1;IP=10.60.0.50"} if ask == "variable" else {}
     top: dict[str, Any] = {}
     if ask == "runtime":
@@ -144,7 +152,7 @@ def test_requested_address(node: Node, pod: Pod, config: Config, plugin: str, as
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
 @pytest.mark.parametrize("address", ["10.60.0.1", "10.99.0.1", "10.60.0.2"])
 def test_invalid_requested_address(
-    node: Node, pod: Pod, config: Config, plugin: str, address: str, directory: Path
+    node: RealCniService, pod: Pod, config: Config, plugin: str, address: str, directory: Path
 ) -> None:
     other = node.pod("holder")
     node.add(other, config(), plugin=plugin)
@@ -175,14 +183,16 @@ def test_invalid_requested_address(
         {"routes": []},
     ],
 )
-def test_invalid_ranges(node: Node, pod: Pod, config: Config, ipam: dict[str, Any]) -> None:
+def test_invalid_ranges(
+    node: RealCniService, pod: Pod, config: Config, ipam: dict[str, Any]
+) -> None:
     assert node.call("ADD", config(**ipam), pod, plugin=OURS).code == 7
     node.call("ADD", config(**ipam), pod, plugin=THEIRS).assert_failed()
 
 
 @pytest.mark.parametrize(("version", "fine"), [("0.2.0", False), ("0.3.0", True)])
 def test_two_of_a_family_need_a_version(
-    node: Node, pod: Pod, config: Config, version: str, fine: bool
+    node: RealCniService, pod: Pod, config: Config, version: str, fine: bool
 ) -> None:
     ranges = [[{"subnet": SUBNET}], [{"subnet": "10.61.0.0/24"}]]
     given = config({"cniVersion": version}, ranges=ranges)
@@ -194,7 +204,9 @@ def test_two_of_a_family_need_a_version(
 
 
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
-def test_files(node: Node, pod: Pod, config: Config, plugin: str, directory: Path) -> None:
+def test_files(
+    node: RealCniService, pod: Pod, config: Config, plugin: str, directory: Path
+) -> None:
     node.add(pod, config(), plugin=plugin)
     network = directory / "weave"
     assert network.stat().st_mode & 0o777 == 0o755
@@ -211,7 +223,7 @@ def test_files(node: Node, pod: Pod, config: Config, plugin: str, directory: Pat
 
 @pytest.mark.parametrize(("first", "second"), [(OURS, THEIRS), (THEIRS, OURS)])
 def test_files_are_compatible_with_the_reference_plugin(
-    node: Node, config: Config, directory: Path, first: str, second: str
+    node: RealCniService, config: Config, directory: Path, first: str, second: str
 ) -> None:
     given = config(
         subnet="10.60.0.0/29", ranges=[[{"subnet": "10.61.0.0/29"}], [{"subnet": "fd00:60::/64"}]]
@@ -241,7 +253,7 @@ def test_files_are_compatible_with_the_reference_plugin(
 
 
 def test_allocation_order_matches_the_reference_plugin(
-    node: Node, config: Config, tmp_path: Path
+    node: RealCniService, config: Config, tmp_path: Path
 ) -> None:
     ranges = [
         [
@@ -265,7 +277,7 @@ def test_allocation_order_matches_the_reference_plugin(
     assert seen[OURS] == seen[THEIRS]
 
 
-def test_records_for_the_next_boot(node: Node, config: Config) -> None:
+def test_records_for_the_next_boot(node: RealCniService, config: Config) -> None:
     """By them addresses are given back after a reboot; DEL and GC end them."""
     pods = [node.pod(f"boot{number}") for number in range(3)]
     files = [f"{pod.container}@eth0.lent" for pod in pods]
@@ -281,7 +293,9 @@ def test_records_for_the_next_boot(node: Node, config: Config) -> None:
 
 
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
-def test_twice_is_refused(node: Node, pod: Pod, config: Config, plugin: str) -> None:
+def test_a_repeated_add_is_refused(
+    node: RealCniService, pod: Pod, config: Config, plugin: str
+) -> None:
     node.add(pod, config(), plugin=plugin)
     error = node.call("ADD", config(), pod, plugin=plugin).error
     assert "duplicate allocation is not allowed" in error["msg"]
@@ -292,7 +306,7 @@ def test_twice_is_refused(node: Node, pod: Pod, config: Config, plugin: str) -> 
 
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
 def test_old_files_with_the_id_alone(
-    node: Node, pod: Pod, config: Config, plugin: str, directory: Path
+    node: RealCniService, pod: Pod, config: Config, plugin: str, directory: Path
 ) -> None:
     (directory / "weave").mkdir(parents=True)
     (directory / "weave" / "10.60.0.9").write_text(pod.container)
@@ -303,12 +317,12 @@ def test_old_files_with_the_id_alone(
 
 
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
-def test_del_of_nothing(node: Node, pod: Pod, config: Config, plugin: str) -> None:
+def test_del_of_nothing(node: RealCniService, pod: Pod, config: Config, plugin: str) -> None:
     node.delete(pod, config(), plugin=plugin)
 
 
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
-def test_check(node: Node, pod: Pod, config: Config, plugin: str) -> None:
+def test_check(node: RealCniService, pod: Pod, config: Config, plugin: str) -> None:
     previous = {"cniVersion": "1.0.0", "ips": []}
     given = {**config(), "prevResult": previous}
     node.call("CHECK", given, pod, plugin=plugin).assert_failed()
@@ -317,7 +331,7 @@ def test_check(node: Node, pod: Pod, config: Config, plugin: str) -> None:
 
 
 def test_concurrent_calls_while_the_lock_is_held(
-    node: Node, config: Config, directory: Path
+    node: RealCniService, config: Config, directory: Path
 ) -> None:
     first = node.pod("lock-first")
     node.add(first, config(), plugin=OURS)
@@ -335,7 +349,7 @@ def test_concurrent_calls_while_the_lock_is_held(
 
 
 def test_a_failing_set_releases_the_addresses_of_the_others(
-    node: Node, pod: Pod, config: Config, directory: Path
+    node: RealCniService, pod: Pod, config: Config, directory: Path
 ) -> None:
     small = {"subnet": "10.61.0.0/30", "rangeEnd": "10.61.0.1"}
     given = config(ranges=[[{"subnet": SUBNET}], [small]])
@@ -343,7 +357,7 @@ def test_a_failing_set_releases_the_addresses_of_the_others(
     assert not (directory / "weave" / "10.60.0.2").exists()
 
 
-def test_empty_file_of_a_crash(node: Node, config: Config, directory: Path) -> None:
+def test_empty_file_of_a_crash(node: RealCniService, config: Config, directory: Path) -> None:
     network = directory / "weave"
     network.mkdir(parents=True)
     for name, age_s in (("10.60.0.2", 120), ("10.60.0.3", 5)):
@@ -355,7 +369,7 @@ def test_empty_file_of_a_crash(node: Node, config: Config, directory: Path) -> N
     assert ips(node.add(second, config(), plugin=OURS)) == ["10.60.0.4/24"]
 
 
-def test_gc_drops_what_is_not_valid(node: Node, config: Config, directory: Path) -> None:
+def test_gc_drops_what_is_not_valid(node: RealCniService, config: Config, directory: Path) -> None:
     pods = [node.pod(f"gc{number}") for number in range(3)]
     for one in pods:
         node.add(one, config(), plugin=OURS)
@@ -366,14 +380,14 @@ def test_gc_drops_what_is_not_valid(node: Node, config: Config, directory: Path)
     assert node.call("GC", config({"cniVersion": "1.1.0"}), plugin=OURS).code == 7
 
 
-def test_status_of_a_full_range(node: Node, pod: Pod, config: Config) -> None:
+def test_status_of_a_full_range(node: RealCniService, pod: Pod, config: Config) -> None:
     given = config({"cniVersion": "1.1.0"}, subnet="10.60.0.0/30")
     node.call("STATUS", given, plugin=OURS).assert_empty()
     node.add(pod, given, plugin=OURS)
     assert node.call("STATUS", given, plugin=OURS).code == 50
 
 
-def test_unusable_directory(node: Node, pod: Pod, config: Config, tmp_path: Path) -> None:
+def test_unusable_directory(node: RealCniService, pod: Pod, config: Config, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     given = config(subnet=SUBNET, dataDir=str(tmp_path / "file"))
     assert node.call("ADD", given, pod, plugin=OURS).code == 5
@@ -382,7 +396,7 @@ def test_unusable_directory(node: Node, pod: Pod, config: Config, tmp_path: Path
 # --- inside weave-net -----------------------------------------------------------------------------
 
 
-def test_inside_weave_net(node: Node, pod: Pod, config: Config, directory: Path) -> None:
+def test_inside_weave_net(node: RealCniService, pod: Pod, config: Config, directory: Path) -> None:
     other = node.pod("first-of-bridge")
     node.add(other)  # so that the bridge has an address
     given = config(subnet="10.32.240.0/24", routes=[{"dst": "0.0.0.0/0"}])
@@ -399,7 +413,7 @@ def test_inside_weave_net(node: Node, pod: Pod, config: Config, directory: Path)
 
 
 def test_first_container_gives_the_bridge_its_gateway(
-    node: Node, pod: Pod, config: Config, directory: Path
+    node: RealCniService, pod: Pod, config: Config, directory: Path
 ) -> None:
     node.bridge("local")
     given = config({"name": "local", "bridge": "local"}, subnet="10.80.0.0/24")
@@ -422,7 +436,7 @@ def test_first_container_gives_the_bridge_its_gateway(
 
 
 def test_an_address_in_the_nodes_range_is_claimed(
-    node: Node, pod: Pod, config: Config, directory: Path
+    node: RealCniService, pod: Pod, config: Config, directory: Path
 ) -> None:
     given = config(subnet="10.32.250.0/24", routes=[])
     assert ips(node.add(pod, given)) == ["10.32.250.2/24"]
@@ -444,13 +458,17 @@ def test_an_address_in_the_nodes_range_is_claimed(
     node.delete(other, ours)
 
 
-def test_a_failed_attachment_leaves_no_claim(node: Node, pod: Pod, config: Config) -> None:
+def test_a_failed_attachment_leaves_no_claim(
+    node: RealCniService, pod: Pod, config: Config
+) -> None:
     given = config({"mtu": 67}, subnet="10.32.250.0/24", routes=[])
     assert node.call("ADD", given, pod).code == 7
     assert pod.container not in node.allocations()
 
 
-def test_behind_another_plugin_it_is_claimed_too(node: Node, pod: Pod, config: Config) -> None:
+def test_behind_another_plugin_it_is_claimed_too(
+    node: RealCniService, pod: Pod, config: Config
+) -> None:
     given = config({"type": "bridge", "bridge": "theirs"}, subnet="10.32.250.0/24")
     given["ipam"]["type"] = OURS
     try:

@@ -9,7 +9,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.cni.calls.runtime import Node, Pod
+from tests.cni.calls.runtime import Pod, RealCniService
 from tests.cni.calls.watched import Watched
 from weftnet.cni.pending_releases import PendingReleases
 from weftnet.cni.request import Request
@@ -108,7 +108,7 @@ def test_an_add_in_an_invisible_netns_ends_the_earlier_watch(tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.netns
-def test_a_netns_is_watched_from_add_to_del(node: Node, pod: Pod) -> None:
+def test_a_netns_is_watched_from_add_to_del(node: RealCniService, pod: Pod) -> None:
     directory = node.directory / "state" / "cni-calls"
     config = node.config(type="weave-net", ipam={"type": "weave-ipam"})
     assert node.call("ADD", config, pod, plugin="weave-ipam").status == 0

@@ -8,7 +8,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.cni.calls.runtime import Node, Pod
+from tests.cni.calls.runtime import Pod, RealCniService
 from tests.cni.calls.watched import POD, Watched, call
 from tests.containers.runtimes.cri.served import FakeRuntime, hosted
 from tests.waiting import until_sync
@@ -109,7 +109,7 @@ def test_runtimes_are_queried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.netns
 @pytest.mark.parametrize(("namespace", "count"), [("shop", 1), ("web", 0)])
 def test_without_a_uid_cri_dockerd_is_watched_and_podman_3_is_not(
-    node: Node, pod: Pod, namespace: str, count: int
+    node: RealCniService, pod: Pod, namespace: str, count: int
 ) -> None:
     args = f"K8S_POD_NAMESPACE={namespace};K8S_POD_NAME=web;K8S_POD_INFRA_CONTAINER_ID=1"
     assert node.call("ADD", None, pod, CNI_ARGS=args).status == 0
@@ -119,7 +119,7 @@ def test_without_a_uid_cri_dockerd_is_watched_and_podman_3_is_not(
 
 @pytest.mark.slow
 @pytest.mark.netns
-def test_a_pod_is_watched_from_add_to_del(node: Node, pod: Pod) -> None:
+def test_a_pod_is_watched_from_add_to_del(node: RealCniService, pod: Pod) -> None:
     directory = node.directory / "state" / "cni-pods"
     assert node.call("ADD", None, pod, CNI_ARGS=POD).status == 0
     (file,) = directory.iterdir()

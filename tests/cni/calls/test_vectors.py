@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests.cni.calls.runtime import Node, Outcome, Pod
+from tests.cni.calls.runtime import Outcome, Pod, RealCniService
 
 pytestmark = pytest.mark.netns
 
@@ -63,7 +63,7 @@ def same_result(theirs: dict[str, Any], outcome: Outcome, version: str) -> None:
 
 
 @pytest.mark.slow
-def test_calls_in_order(node: Node) -> None:
+def test_calls_in_order(node: RealCniService) -> None:
     node.host.run("ip", "link", "set", "weave", "mtu", "65535")
     pod = node.pod("pod1")
     for sample in SAMPLES:
@@ -94,7 +94,7 @@ def test_calls_in_order(node: Node) -> None:
 
 
 @pytest.mark.slow
-def test_version_has_all_of_theirs(node: Node) -> None:
+def test_version_lists_all_versions_of_weave_net(node: RealCniService) -> None:
     (sample,) = (one for one in SAMPLES if one["command"] == "VERSION")
     theirs = json.loads(sample["stdout"])
     ours = node.call("VERSION", json.dumps(sample["stdin"]).encode()).result

@@ -18,7 +18,7 @@ RULES = {
 ADDRESSES = {1, 2, 3}
 
 
-class Host:
+class SimulatedContainers:
     """Containers, and a node whose subscriber releases on each verdict without further checks."""
 
     def __init__(self, rule: Rule, seed: int) -> None:
@@ -113,7 +113,7 @@ class Host:
 def test_no_address_is_used_twice_or_leaked(rule: str) -> None:
     releases = 0
     for seed in range(150):
-        host = Host(RULES[rule], seed)
+        host = SimulatedContainers(RULES[rule], seed)
         work = [host.tick, host.observe, host.respond, host.unlock]
         steps = [*work, host.attach, host.end, host.detach, host.crash]
         try:

@@ -33,7 +33,7 @@ def _shown(number: int) -> str:
     return f"ce:{number:02}:00:00:00:{number:02}(host{number})"
 
 
-class Member(Running):
+class MeshControlProcess(Running):
     """``weft control`` as peer ``ce:0N:00:00:00:0N``, called hostN."""
 
     def __init__(self, directory: Path, number: int, port: int, *more: str, **environ: str) -> None:
@@ -88,14 +88,14 @@ class Member(Running):
 
 
 @contextmanager
-def members(directory: Path, count: int, *more: str) -> Iterator[list[Member]]:
+def members(directory: Path, count: int, *more: str) -> Iterator[list[MeshControlProcess]]:
     """So many members, each connected to the first."""
     port = free_port()
     with ExitStack() as stack:
         found = []
         for number in range(1, count + 1):
             peers = ["--", host(1)] if number > 1 else []
-            member = stack.enter_context(Member(directory, number, port, *more, *peers))
+            member = stack.enter_context(MeshControlProcess(directory, number, port, *more, *peers))
             member.until_ready()
             found.append(member)
         for member in found:

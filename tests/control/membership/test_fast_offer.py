@@ -22,7 +22,7 @@ pytestmark = pytest.mark.anyio
 CIPHERS = "aes-256-gcm secretbox"
 
 
-class Node:
+class OfferOnFakeKernel:
     """A node on a kernel that ``lacks`` parts, next to one that offers the fast datapath."""
 
     def __init__(
@@ -74,7 +74,7 @@ class Node:
 async def test_a_part_that_the_kernel_gains_is_used_without_a_restart(
     monkeypatch: pytest.MonkeyPatch, lacks: str, password: bytes | None, reason: str
 ) -> None:
-    node = Node(monkeypatch, lacks, password)
+    node = OfferOnFakeKernel(monkeypatch, lacks, password)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(node.offer.run)
         first = node.connection()
@@ -93,7 +93,7 @@ async def test_a_part_that_the_kernel_gains_is_used_without_a_restart(
 async def test_a_handshake_from_before_the_check_is_made_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    node = Node(monkeypatch, "VXLAN", None)
+    node = OfferOnFakeKernel(monkeypatch, "VXLAN", None)
     node.net.run(1)
     (added,) = node.host.seen(events.ConnectionAdded)
     node.links.offer_fast("", "")
@@ -104,7 +104,7 @@ async def test_a_handshake_from_before_the_check_is_made_again(
 async def test_ipsec_is_not_polled_for_a_neighbour_that_needs_none(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    node = Node(monkeypatch, "IPsec", b"secret", CIPHERS)
+    node = OfferOnFakeKernel(monkeypatch, "IPsec", b"secret", CIPHERS)
     first = node.connection()
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(node.offer.run)

@@ -1,7 +1,7 @@
-"""Members of a mesh on loopback: what their routers receive, and what is stored.
+"""Tests of real mesh services on loopback: what their routers receive, and what they store.
 
-Routers are stood in for by :class:`Router`, which says what a router's forwarders would: the real
-ones run in tests/netns.
+:class:`FakeRouterLink` replaces the router, and sends the events that a router's forwarders would.
+The tests in tests/netns use real routers.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ HOST = "127.0.8.{}"
 OFFER = "aes-256-gcm secretbox"
 
 
-class Router(LinkServer):
+class FakeRouterLink(LinkServer):
     """A link with a router that is not there: it keeps what a router would have received."""
 
     def __init__(self, service: MeshService) -> None:
@@ -117,7 +117,7 @@ class Router(LinkServer):
                 self.sent.append(message)
 
 
-class Member:
+class MeshServiceWithFakeRouter:
     """A service with its state file and its router."""
 
     def __init__(
@@ -143,7 +143,7 @@ class Member:
         )
         #: The number of targets at each change of the topology.
         self.targets: list[int] = []
-        self.router = Router(self.service)
+        self.router = FakeRouterLink(self.service)
         self.service.data_plane.snapshot_changed.connect(self.router.publish)
         self.service.data_plane.overlay_message.connect(self.router.send_overlay)
         self.service.signals.topology_changed.connect(self.topology_changed)
@@ -151,11 +151,11 @@ class Member:
     def topology_changed(self, gone: tuple[PeerName, ...]) -> None:
         self.targets.append(self.service.node.count_other_configured_peers())
 
-    def to(self, other: Member) -> Connection | None:
+    def to(self, other: MeshServiceWithFakeRouter) -> Connection | None:
         return self.router.connections.get(other.name.octets)
 
 
-class Mesh:
+class MeshServices:
     """Members by number, of one deployment."""
 
     def __init__(self, directory: Path, password: bytes | None) -> None:
@@ -171,9 +171,9 @@ class Mesh:
         names: tuple[str, ...] = (),
         ciphers: str = OFFER,
         **more: object,
-    ) -> Member:
+    ) -> MeshServiceWithFakeRouter:
         texts = (*(HOST.format(peer) for peer in peers), *names)
-        member = Member(
+        member = MeshServiceWithFakeRouter(
             number, self.port, self._directory, self._password, ciphers, peers=texts, **more
         )
         tasks = await self._stack.enter_async_context(anyio.create_task_group())
@@ -187,8 +187,8 @@ class Mesh:
 
 
 @asynccontextmanager
-async def _mesh(directory: Path, password: bytes | None = None) -> AsyncIterator[Mesh]:
-    mesh = Mesh(directory, password)
+async def _mesh(directory: Path, password: bytes | None = None) -> AsyncIterator[MeshServices]:
+    mesh = MeshServices(directory, password)
     try:
         yield mesh
     finally:
@@ -328,7 +328,9 @@ async def test_a_name_that_is_taken_ends_the_start(tmp_path: Path) -> None:
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1)
         directory = tmp_path / "clone"
-        clone = Member(1, mesh.port, directory, None, OFFER, peers=(HOST.format(1),))
+        clone = MeshServiceWithFakeRouter(
+            1, mesh.port, directory, None, OFFER, peers=(HOST.format(1),)
+        )
         clone.service.node._host = HOST.format(2)  # the same name on another host
         with pytest.raises(ExceptionGroup) as caught:
             await clone.service.run()
@@ -423,7 +425,9 @@ async def test_a_peer_that_does_not_resolve_ends_a_first_start_only(tmp_path: Pa
         await anyio.getaddrinfo("no.such.host.invalid", None)
     if failure.value.errno == socket.EAI_AGAIN:
         pytest.skip("needs a DNS resolver that responds")
-    member = Member(1, free_port(HOST), tmp_path, None, "", peers=("no.such.host.invalid",))
+    member = MeshServiceWithFakeRouter(
+        1, free_port(HOST), tmp_path, None, "", peers=("no.such.host.invalid",)
+    )
     with pytest.raises(ConfigError, match=r'peer "no.such.host.invalid"'):
         await member.service.run()
     member.store.set_peers(["no.such.host.invalid", HOST.format(2)])
@@ -480,7 +484,7 @@ async def test_a_resolver_outage_does_not_fail_the_start(
         await until(lambda: one.to(two))
 
 
-class Names(Surrogate):
+class FakeNameChannel(Surrogate):
     """The DNS of a member that has it."""
 
     def __init__(self, *payloads: bytes) -> None:
@@ -500,12 +504,12 @@ async def test_a_new_neighbour_receives_relayed_dns_records(tmp_path: Path) -> N
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1, no_discovery=True)
         entry = dns_wire.Name("web.weave.local.", int(one.name), "c1", 1), dns_wire.State(0, 0)
-        names = Names(dns_wire.encode(int(time.time()), [entry]))
+        names = FakeNameChannel(dns_wire.encode(int(time.time()), [entry]))
         one.service.node.channel(dns_wire.CHANNEL, names)
         two = await mesh.start(2, 1, no_discovery=True)
         await until(lambda: one.to(two) and two.to(one))
         three = await mesh.start(3, no_discovery=True)
-        received = Names()
+        received = FakeNameChannel()
         three.service.node.channel(dns_wire.CHANNEL, received)
         await three.service.connect([HOST.format(2)], replace=False)
         await until(lambda: received.received)  # periodic gossip would take longer
@@ -541,7 +545,9 @@ async def test_versions_of_the_protocol_in_status(
     versions: tuple[int, int],
     warned: bool,
 ) -> None:
-    member = Member(1, 0, tmp_path, password, OFFER, min_protocol_version=version_min)
+    member = MeshServiceWithFakeRouter(
+        1, 0, tmp_path, password, OFFER, min_protocol_version=version_min
+    )
     view = member.service.membership()
     assert view.protocol == versions
     assert any("--min-protocol-version" in each.text for each in view.warnings) == warned

@@ -30,7 +30,7 @@ CHANGES = {
 }
 
 
-class Pair(Net):
+class SimulatedPair(Net):
     """Host 2 has dialled host 1. The routes of ``mover`` are :attr:`paths`."""
 
     def __init__(self, mover: int, seed: int = 1, **other: object) -> None:
@@ -66,7 +66,7 @@ class Pair(Net):
 def test_a_connection_is_replaced_once_if_its_source_is_outdated(
     mover: int, change: str, with_outage: bool
 ) -> None:
-    net = Pair(mover)
+    net = SimulatedPair(mover)
     if with_outage:  # as when DHCP removes one address before it adds the next
         net.change("no route")
     net.change(change)
@@ -79,7 +79,7 @@ def test_a_connection_is_replaced_once_if_its_source_is_outdated(
 
 @pytest.mark.parametrize("order", ["silence first", "change first", "no change"])
 def test_an_acceptor_leaves_an_address_with_its_own_route_when_the_link_is_silent(order) -> None:
-    net = Pair(1)
+    net = SimulatedPair(1)
     (conn,) = net.host.added
     if order == "change first":
         net.change("rule by source")
@@ -91,7 +91,7 @@ def test_an_acceptor_leaves_an_address_with_its_own_route_when_the_link_is_silen
 
 
 def test_the_connection_stays_if_the_dialer_is_behind_nat() -> None:
-    net = Pair(1)
+    net = SimulatedPair(1)
     net.undialable = {2}
     net.change("second uplink")
     net.run(30)
@@ -99,7 +99,7 @@ def test_the_connection_stays_if_the_dialer_is_behind_nat() -> None:
 
 
 def test_an_acceptor_without_its_address_dials_again_from_each_new_one() -> None:
-    net = Pair(1)
+    net = SimulatedPair(1)
     net.undialable = {2}
     net.change("address gone")
     net.undialable = set()
@@ -110,14 +110,14 @@ def test_an_acceptor_without_its_address_dials_again_from_each_new_one() -> None
 
 
 def test_weave_net_is_not_dialled_a_second_time() -> None:
-    net = Pair(2, families=())
+    net = SimulatedPair(2, families=())
     net.change("second uplink")
     assert net.host.dials == 1
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_both_ends_may_move_at_once(seed: int) -> None:
-    net = Pair(1, seed)
+    net = SimulatedPair(1, seed)
     for host in net.alive():
         host.mesh.move(*host.added)
     net.run(0.1)
@@ -127,7 +127,7 @@ def test_both_ends_may_move_at_once(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(8))
 def test_a_dialer_that_has_lost_its_connection_need_not_wait_for_a_probe(seed: int) -> None:
-    net = Pair(2, seed)
+    net = SimulatedPair(2, seed)
     net.reset(net.host, 1)
     net.run_until(lambda: bool(net.host.added), 10)
     net.run(0.1)
@@ -136,7 +136,7 @@ def test_a_dialer_that_has_lost_its_connection_need_not_wait_for_a_probe(seed: i
 
 
 def test_a_target_without_a_route_is_dialled_when_it_gets_one() -> None:
-    net = Pair(2)
+    net = SimulatedPair(2)
     net.undialable = {net.add(3, password=b"secret").number}
     net.host.connect(3)
     net.run(0.1)

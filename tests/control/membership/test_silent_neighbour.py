@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.sim.mesh.net import Host, Net, name_of
+from tests.sim.mesh.net import Net, SimulatedMeshHost, name_of
 from weftnet.contract.ipc import OverlayMessage
 from weftnet.contract.overlays import ECHO, LinkState
 from weftnet.control.membership.mesh_links import MeshLinks
@@ -10,7 +10,7 @@ from weftnet.control.mesh_control import cni_problem
 from weftnet.mesh import events
 
 
-def with_silent_neighbour() -> tuple[Host, MeshLinks]:
+def with_silent_neighbour() -> tuple[SimulatedMeshHost, MeshLinks]:
     net = Net()
     net.add(2)
     host = net.add(1)

@@ -49,7 +49,7 @@ async def test_a_busy_router_stays_connected(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("is_completed", "listed"), [(True, 30_000), (False, 10_000)])
-async def test_a_large_fdb_does_not_cost_the_report(tmp_path: Path, is_completed, listed) -> None:
+async def test_the_report_arrives_despite_a_large_fdb(tmp_path: Path, is_completed, listed) -> None:
     path, joined, total = tmp_path / "router.sock", anyio.Event(), 30_000
     mac = MacReport(b"macmac", b"twoof6", "other", 0)
 

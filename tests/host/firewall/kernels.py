@@ -26,7 +26,7 @@ printf %s "$input" | {nft} "$@"
 """
 
 
-class Kernel:
+class FakeNftDirectory:
     """The directory with that ``nft``."""
 
     def __init__(self, directory: Path) -> None:
@@ -43,10 +43,10 @@ class Kernel:
 
 
 @contextmanager
-def lacking(*parts: str) -> Iterator[Kernel]:
+def lacking(*parts: str) -> Iterator[FakeNftDirectory]:
     """Give this process and its children a kernel without some families and expressions."""
     with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
-        kernel = Kernel(Path(directory))
+        kernel = FakeNftDirectory(Path(directory))
         kernel.lack(*parts)
         patch.setenv("PATH", directory, prepend=os.pathsep)
         yield kernel

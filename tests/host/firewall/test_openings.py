@@ -55,7 +55,7 @@ def table(rules: str, policy: str = "DROP") -> Table:
         ("F -p udp -j a; F -j a; a -p tcp -j REJECT; a -j DROP", "FORWARD 2 accept"),
     ],
 )
-def test_places(rules: str, places: str) -> None:
+def test_where_the_openings_are_inserted(rules: str, places: str) -> None:
     found = plan(FORWARD, table(rules), OVERLAY).openings
     assert ", ".join(f"{one.chain} {one.at} {one.new[0].verdict}" for one in found) == places
 
@@ -144,7 +144,7 @@ async def test_verdict_maps() -> None:
 
 
 @in_netns
-async def test_two_bridges_do_not_compete_for_the_last_place() -> None:
+async def test_two_bridges_do_not_compete_for_the_end_of_the_chain() -> None:
     sh("iptables-nft -A FORWARD -j LOG; iptables-nft -P FORWARD DROP")
     firewalls = [Firewall(HostRules(name)) for name in ("weave", "storage")]
     listings = []

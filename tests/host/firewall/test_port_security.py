@@ -7,7 +7,7 @@ from ipaddress import IPv4Interface
 from tests.host.firewall.tables import filled_table
 from tests.native.namespace import in_new_netns
 from tests.policy.kernel import transact
-from tests.policy.wire import Probe, Station, Wire, packet
+from tests.policy.wire import Probe, RealPodBridge, Station, packet
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
 
@@ -18,7 +18,7 @@ PORTS = {
 }
 
 
-def passes(wire: Wire, port: str, source: str, target: str = ALL, tags: str = "") -> bool:
+def passes(wire: RealPodBridge, port: str, source: str, target: str = ALL, tags: str = "") -> bool:
     """Return whether a broadcast frame with a datagram to port 67 reaches another port."""
     datagram = packet(Probe(Station(source, port), Station(target, ""), "UDP", 67), 1)
     head = bytes.fromhex(f"ffffffffffff {PORTS[port].mac.replace(':', '')} {tags} 0800")
@@ -27,8 +27,8 @@ def passes(wire: Wire, port: str, source: str, target: str = ALL, tags: str = ""
 
 
 @in_new_netns
-def test_only_a_port_without_an_address_sends_dhcp_requests_from_none() -> None:
-    with Wire([*PORTS, "server"]) as wire:
+def test_only_a_port_without_an_address_may_send_dhcp_from_the_zero_address() -> None:
+    with RealPodBridge([*PORTS, "server"]) as wire:
         assert passes(wire, "pod", NONE)
         transact(filled_table(HostRules(port_security=True, ports=PORTS)))
         assert passes(wire, "pod", OWN)
@@ -40,7 +40,7 @@ def test_only_a_port_without_an_address_sends_dhcp_requests_from_none() -> None:
 @in_new_netns
 def test_vlan_tags_hide_no_source_address() -> None:
     stacks = ["81000000", "81000000 81000000", "88a80000 81000000", "81000000 88a80000"]
-    with Wire([*PORTS, "server"]) as wire:
+    with RealPodBridge([*PORTS, "server"]) as wire:
         assert all(passes(wire, "pod", OTHER, tags=each) for each in stacks)
         transact(filled_table(HostRules(port_security=True, ports=PORTS)))
         assert passes(wire, "pod", OWN, tags=stacks[0])

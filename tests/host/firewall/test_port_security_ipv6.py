@@ -11,7 +11,7 @@ import anyio
 from tests.host.firewall.tables import filled_table
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
-from tests.policy.wire import Wire
+from tests.policy.wire import RealPodBridge
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
@@ -120,7 +120,7 @@ REFUSED = {
 CASES = ALLOWED | REFUSED
 
 
-def passing(wire: Wire, tags: str = "") -> set[str]:
+def passing(wire: RealPodBridge, tags: str = "") -> set[str]:
     """Return the names of the cases whose frames reach another port."""
     frames = {name: frame(*case, tags) for name, case in CASES.items()}
     assert len(set(frames.values())) == len(frames)
@@ -139,7 +139,7 @@ def apply(rules: HostRules) -> None:
 
 @in_new_netns
 def test_a_container_sends_and_advertises_only_its_own_addresses() -> None:
-    with Wire(PORTS) as wire:
+    with RealPodBridge(PORTS) as wire:
         sh(NO_SNOOPING)
         apply(HostRules(ports=PORTS, has_prefix=True))
         assert passing(wire) == passing(wire, "81000000") == set(CASES)
@@ -152,7 +152,7 @@ def test_a_container_sends_and_advertises_only_its_own_addresses() -> None:
 @in_new_netns
 def test_ipv6_is_free_only_where_no_container_is_given_any() -> None:
     rules = HostRules(ports={"pod": Port(MAC.hex(":"))}, port_security=True)
-    with Wire(PORTS) as wire:
+    with RealPodBridge(PORTS) as wire:
         sh(NO_SNOOPING)
         apply(replace(rules, ports={}, has_prefix=True))
         apply(rules)

@@ -13,7 +13,7 @@ import pytest
 
 from tests.host.netns_host import in_netns, sh
 from tests.policy.chance import Chance, both
-from tests.policy.kernel import CLUSTERS, PODS, STEPS, Control
+from tests.policy.kernel import CLUSTERS, PODS, STEPS, PolicyRounds
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.ip import Family
 from weftnet.contract.networks import NamedNetwork
@@ -129,7 +129,7 @@ async def test_chains_with_the_priorities_of_earlier_releases_are_replaced() -> 
     await Firewall(EVERYTHING).reconcile()
     chance = Chance(random.Random(1))
     chance.start(PODS, tuple(Family))
-    Control(Modes()).apply(chance)
+    PolicyRounds(Modes()).apply(chance)
     check_ruleset(sh("nft list ruleset"))
 
 
@@ -138,7 +138,7 @@ async def test_network_policy() -> None:
     chance = Chance(random.Random(1))
     for number, families in enumerate(CLUSTERS):
         chance.start(PODS, *families)
-        control = Control(Modes(audit=number == 2, own_node=number % 2 == 0))
+        control = PolicyRounds(Modes(audit=number == 2, own_node=number % 2 == 0))
         for _ in range(STEPS // 2):
             chance.step()
             control.apply(chance)

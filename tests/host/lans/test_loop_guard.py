@@ -31,7 +31,7 @@ class Port:
 
 
 @dataclass
-class World:
+class SimulatedLans:
     """Hosts of one network; those in ``silent`` run a router that knows nothing of all this."""
 
     guards: dict[str, LoopGuard] = field(default_factory=dict)
@@ -128,7 +128,7 @@ def test_a_probe_is_read_as_it_was_written() -> None:
 
 def test_a_lan_of_its_own_is_joined_after_the_test() -> None:
     """So is a second one, by the same host and by others."""
-    world = World()
+    world = SimulatedLans()
     for host, lan in (("a", "one"), ("a", "two"), ("b", "three")):
         world.join(host, lan)
     world.run(TEST_S - 2 * STEP_S)
@@ -140,7 +140,7 @@ def test_a_lan_of_its_own_is_joined_after_the_test() -> None:
 
 
 def test_the_second_host_never_forwards_until_the_first_has_gone() -> None:
-    world = World()
+    world = SimulatedLans()
     first = world.join("a", "lan")
     world.run(5)
     second = world.join("b", "lan")
@@ -158,7 +158,7 @@ def test_the_second_host_never_forwards_until_the_first_has_gone() -> None:
 
 @pytest.mark.parametrize("count", [2, 3, 10])
 def test_joined_at_the_same_instant(count: int) -> None:
-    world = World()
+    world = SimulatedLans()
     hosts = [f"h{number}" for number in range(count)]
     for host in reversed(hosts):
         world.join(host, "lan")
@@ -168,7 +168,7 @@ def test_joined_at_the_same_instant(count: int) -> None:
 
 
 def test_two_connections_of_one_host() -> None:
-    world = World()
+    world = SimulatedLans()
     world.join("a", "lan")
     world.join("a", "lan")
     world.run(20)
@@ -177,7 +177,7 @@ def test_two_connections_of_one_host() -> None:
 
 def test_beside_a_router_that_sends_no_probes() -> None:
     """Such as Weave Net's: only the returning probe shows the loop."""
-    world = World(silent={"weave"})
+    world = SimulatedLans(silent={"weave"})
     theirs = world.join("weave", "lan")
     world.join("a", "lan")
     world.run(60)
@@ -191,8 +191,8 @@ def test_beside_a_router_that_sends_no_probes() -> None:
     assert world.joined("lan") == ["weave"]
 
 
-def test_a_cable_between_two_lans() -> None:
-    world = World()
+def test_two_joined_lans_are_connected_to_each_other() -> None:
+    world = SimulatedLans()
     world.join("a", "one")
     world.run(5)
     world.join("b", "two")
@@ -210,7 +210,7 @@ def test_a_cable_between_two_lans() -> None:
 
 def test_networks_that_have_nothing_to_do_with_each_other() -> None:
     """On one LAN: no loop, whatever they receive from each other."""
-    world = World(islands=[{"a"}, {"b"}])
+    world = SimulatedLans(islands=[{"a"}, {"b"}])
     world.join("a", "lan")
     world.run(5)
     world.join("b", "lan")
@@ -226,7 +226,7 @@ def test_networks_that_have_nothing_to_do_with_each_other() -> None:
 
 def test_a_restarted_node_finds_its_connection_forwarding() -> None:
     """Another has taken over in the meantime."""
-    world = World()
+    world = SimulatedLans()
     world.join("b", "lan")
     world.run(5)
     world.join("a", "lan", forwards=True)
@@ -236,7 +236,7 @@ def test_a_restarted_node_finds_its_connection_forwarding() -> None:
 
 def test_connections_of_the_user_are_never_stopped() -> None:
     """Ours give way to them, whichever was first."""
-    world = World()
+    world = SimulatedLans()
     world.join("a", "lan")
     world.run(5)
     world.join("b", "lan", stoppable=False)
@@ -254,7 +254,7 @@ def test_connections_of_the_user_are_never_stopped() -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_whatever_happens_one_connection_stays(seed: int) -> None:
     """Joins, leaves and cables at random times, on a LAN that loses a tenth of all frames."""
-    world = World(rng=random.Random(seed), loss=0.1)
+    world = SimulatedLans(rng=random.Random(seed), loss=0.1)
     rng = random.Random(seed)
     for number in itertools.count():
         lans = defaultdict(list)
@@ -274,7 +274,7 @@ def test_whatever_happens_one_connection_stays(seed: int) -> None:
 
 def test_forged_probes_cannot_keep_a_lan_from_being_joined() -> None:
     """Whoever claims to be first is believed for a while only; old frames prove nothing."""
-    world = World()
+    world = SimulatedLans()
     port = world.join("a", "lan")
     guard = world.guards["a"]
     recorded = guard.probes(world.now_s)[0][1].frame(MAC)

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.golden import load
-from tests.ipam.cluster import Cluster, alone, gossip, name_of, text_of
+from tests.ipam.cluster import InMemoryCluster, alone, gossip, name_of, text_of
 from tests.ipam.shapes import owned_ranges
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.names import PeerName
@@ -25,7 +25,7 @@ from weftnet.ipam.wire import GossipState, RingState
 
 
 def test_donor_gives_half_of_an_unused_range() -> None:
-    cluster = Cluster(2, "10.32.0.0/12", expected=1)
+    cluster = InMemoryCluster(2, "10.32.0.0/12", expected=1)
     one, two = cluster.hosts
     one.core.set_targets(0, 0)
     cluster.lose(2)
@@ -44,14 +44,14 @@ def test_donor_gives_half_of_an_unused_range() -> None:
 
 def test_few_pieces_for_first_allocations() -> None:
     for _ in range(20):
-        cluster = Cluster(3)
+        cluster = InMemoryCluster(3)
         cluster.hosts[0].allocate("a")
         cluster.hosts[1].allocate("b")
         assert len(cluster.hosts[2].core.status().entries) < 6
 
 
 def test_one_request_in_flight_for_a_subnet() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     one.allocate("a")
     two.allocate("b")
@@ -115,7 +115,7 @@ def test_requests_are_rate_limited() -> None:
 
 
 def test_unreachable_peers_share_one_rate_limit() -> None:
-    cluster = Cluster(2, "10.32.0.0/12")
+    cluster = InMemoryCluster(2, "10.32.0.0/12")
     one, two = cluster.hosts
     one.allocate("a")
     whole = wire.encode_space_request(cluster.universe.range)
@@ -150,7 +150,7 @@ def test_hostile_versions_are_refused(version: int) -> None:
 @pytest.mark.parametrize("version", [(1 << 20) + 500, (1 << 31) - 1])
 def test_a_version_may_rise_by_any_step(version: int) -> None:
     """A host that was down for long has missed many versions, also of its own pieces."""
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     one.allocate("a")
     gossip(one, [each._replace(version=version) for each in one.core.durable_ring])
@@ -163,7 +163,7 @@ def test_a_version_may_rise_by_any_step(version: int) -> None:
 
 def test_donation_at_the_highest_version_keeps_our_ring_valid() -> None:
     """Our next update of that entry would have a version that every peer refuses."""
-    cluster = Cluster(3)
+    cluster = InMemoryCluster(3)
     one, two, three = cluster.hosts
     three.allocate("a")
     piece = three.core._context.state.ring.entries[-1]
@@ -201,7 +201,7 @@ def test_merge_hazards_h1_and_h2() -> None:
 
 
 def test_seeds_without_entries_are_ignored() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     host = cluster.hosts[0]
     gossip(host, [], (5, 6))
     host.allocate("a")
@@ -298,7 +298,7 @@ def test_any_bytes(seed: int) -> None:
 
 def test_a_change_of_free_counts_is_not_broadcast() -> None:
     """#2009: each message holds the whole ring, so it waits for the periodic gossip."""
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one = cluster.hosts[0]
     one.allocate("a")
     for host in cluster.hosts:

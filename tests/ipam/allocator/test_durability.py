@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.ipam.cluster import Cluster, Host, alone, name_of, text_of
+from tests.ipam.cluster import InMemoryCluster, InMemoryIpamHost, alone, name_of, text_of
 from tests.ipam.shapes import free_boundaries
 from weftnet.base.errors import LocalProtocolError, NotStoredError
 from weftnet.ipam import wire
@@ -64,7 +64,7 @@ def test_full_disk_rolls_back_and_the_allocator_continues() -> None:
 
 
 def test_a_ring_that_cannot_be_stored_is_tried_again() -> None:
-    cluster = Cluster(1)
+    cluster = InMemoryCluster(1)
     (host,) = cluster.hosts
     host.core.allocate(1000, "a", None, cluster.now)
     assert host.core.take_change() is not None
@@ -105,7 +105,7 @@ def test_another_range_or_name_starts_afresh() -> None:
 
 
 def test_address_in_use_by_another_ident_is_logged() -> None:
-    host = Cluster(1).hosts[0]
+    host = InMemoryCluster(1).hosts[0]
     host.allocate("a")
     (held,) = host.store.load().allocations
     host.restart(Allocation(held.addr, held.prefix_len, "b", True))
@@ -113,7 +113,7 @@ def test_address_in_use_by_another_ident_is_logged() -> None:
 
 
 def test_addresses_in_use_survive_a_lost_database() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     one.allocate("a")
     two.allocate("b")
@@ -129,14 +129,14 @@ def test_addresses_in_use_survive_a_lost_database() -> None:
     assert dict(two.core.owned())["b"] == (Cidr.parse("10.32.0.32/26"),)
 
 
-def step_on_a_full_disk(host: Host) -> list[Event]:
+def step_on_a_full_disk(host: InMemoryIpamHost) -> list[Event]:
     if host.core.take_change() is not None:
         host.core.rollback("disk full")
     return host.core.take_events()
 
 
 def test_a_full_disk_does_not_keep_a_node_from_relaying_the_pieces_of_others() -> None:
-    cluster = Cluster(3)
+    cluster = InMemoryCluster(3)
     full, donor, other = cluster.hosts
     full.allocate("a")
     stored = full.store.load().entries
@@ -154,7 +154,7 @@ def test_a_full_disk_does_not_keep_a_node_from_relaying_the_pieces_of_others() -
 
 def test_a_donation_that_was_not_stored_is_not_shown() -> None:
     """The node owns the same before and after, since it passes on a piece that it has just got."""
-    cluster = Cluster(3)
+    cluster = InMemoryCluster(3)
     full, donor, other = cluster.hosts
     full.allocate("a")
     before = full.core.durable_ring
@@ -170,7 +170,7 @@ def test_a_donation_that_was_not_stored_is_not_shown() -> None:
 
 
 def test_after_a_start_on_a_full_disk_only_changes_fail() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     host, peer = cluster.hosts
     host.allocate("stored")
     core = host.core = Allocator(host.core.options, cluster.now, host.core._context.rng)
@@ -186,7 +186,7 @@ def test_after_a_start_on_a_full_disk_only_changes_fail() -> None:
     assert found in host.store.load().allocations
 
 
-def test_the_address_of_a_dead_container_is_freed_once_the_disk_has_room() -> None:
+def test_the_address_of_a_dead_container_is_freed_once_the_disk_has_space() -> None:
     host = alone()
     cluster, retention_s = host.cluster, host.core.options.dead_retention_s
     for ident in ("dead", "returning"):

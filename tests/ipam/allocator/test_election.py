@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.ipam.cluster import Cluster, name_of, text_of
+from tests.ipam.cluster import InMemoryCluster, name_of, text_of
 from weftnet.ipam import wire
 from weftnet.ipam.events import Broadcast
 from weftnet.ipam.options import KnownPeer, Mode
@@ -14,7 +14,7 @@ from weftnet.ipam.wire import GossipState
 
 
 def test_two_peers_agree_by_five_messages() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     cluster.messages.clear()
     assert cluster.hosts[0].allocate("a") == "10.32.0.1/26"
     assert cluster.messages == [
@@ -32,7 +32,7 @@ def test_two_peers_agree_by_five_messages() -> None:
     [(1, 0, 1), (2, 1, 2), (3, 2, 2), (4, 3, 3), (5, 4, 3), (0, 0, 1), (0, 1, 2), (0, 2, 2)],
 )
 def test_quorum(expected: int, targets: int, quorum: int) -> None:
-    cluster = Cluster(max(2, targets + 1), expected=expected)
+    cluster = InMemoryCluster(max(2, targets + 1), expected=expected)
     cluster.lose(*range(2, 7))
     host = cluster.hosts[0]
     host.core.set_targets(targets, cluster.now)
@@ -48,7 +48,7 @@ def test_quorum(expected: int, targets: int, quorum: int) -> None:
 
 def test_the_second_node_of_kubernetes_does_not_elect_alone() -> None:
     """#3908: it is started with consensus=1 because the script does not count it."""
-    cluster = Cluster(2, expected=1)
+    cluster = InMemoryCluster(2, expected=1)
     cluster.hosts[0].core.set_targets(0, cluster.now)
     cluster.lose(2)
     second = cluster.hosts[1]
@@ -62,7 +62,7 @@ def test_the_second_node_of_kubernetes_does_not_elect_alone() -> None:
 
 def test_the_first_node_does_not_decide_alone_beside_others() -> None:
     """It has no targets, and guesses; the others are reachable."""
-    cluster = Cluster(3, expected=0)
+    cluster = InMemoryCluster(3, expected=0)
     first, *others = cluster.hosts
     first.core.set_targets(0, cluster.now)
     for host in others:
@@ -83,7 +83,7 @@ def test_the_first_node_does_not_decide_alone_beside_others() -> None:
 
 
 def test_guessed_quorum_is_recomputed_among_observers() -> None:
-    cluster = Cluster(3, expected=0)
+    cluster = InMemoryCluster(3, expected=0)
     for host in cluster.hosts[1:]:
         host.restart(mode=Mode.OBSERVER)
     cluster.topology()
@@ -95,7 +95,7 @@ def test_guessed_quorum_is_recomputed_among_observers() -> None:
 
 
 def test_node_seeds_alone_after_the_grace_time() -> None:
-    cluster = Cluster(2, expected=1)
+    cluster = InMemoryCluster(2, expected=1)
     cluster.lose(2)
     host = cluster.hosts[0]
     assert host.allocate("a") == ""
@@ -106,7 +106,7 @@ def test_node_seeds_alone_after_the_grace_time() -> None:
 
 
 def test_quorum_of_one_does_not_wait_for_an_observer() -> None:
-    cluster = Cluster(2, expected=1)
+    cluster = InMemoryCluster(2, expected=1)
     elector, observer = cluster.hosts
     observer.restart(mode=Mode.OBSERVER)
     cluster.topology()
@@ -118,7 +118,7 @@ def test_quorum_of_one_does_not_wait_for_an_observer() -> None:
 
 
 def test_quorum_of_one_waits_for_the_vote_of_a_new_peer() -> None:
-    cluster = Cluster(2, expected=1)
+    cluster = InMemoryCluster(2, expected=1)
     cluster.lose(2)
     one, two = cluster.hosts
     assert one.allocate("a") == ""
@@ -134,7 +134,7 @@ def test_quorum_of_one_waits_for_the_vote_of_a_new_peer() -> None:
 
 
 def test_new_peer_is_asked_for_its_vote_at_once() -> None:
-    cluster = Cluster(2, expected=1)
+    cluster = InMemoryCluster(2, expected=1)
     cluster.lose(2)
     one = cluster.hosts[0]
     assert one.allocate("a") == ""
@@ -146,7 +146,7 @@ def test_new_peer_is_asked_for_its_vote_at_once() -> None:
 
 def test_early_claims_count_once_their_node_is_in_the_topology() -> None:
     """A new neighbour's state and its place in the topology arrive in any order."""
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     cluster.lose(2)
     first, second = cluster.hosts
     assert first.allocate("a") == ""
@@ -160,7 +160,7 @@ def test_early_claims_count_once_their_node_is_in_the_topology() -> None:
 
 def test_reachable_minority_does_not_decide_for_all_targets() -> None:
     """With consensus=1 beside five targets, of which one has voted, and one observes."""
-    cluster = Cluster(6, expected=1)
+    cluster = InMemoryCluster(6, expected=1)
     cluster.hosts[2].restart(mode=Mode.OBSERVER)
     cluster.lose(4, 5, 6)
     one = cluster.hosts[0]
@@ -176,7 +176,7 @@ def test_reachable_minority_does_not_decide_for_all_targets() -> None:
 
 def test_a_target_that_is_forgotten_is_not_counted() -> None:
     """#1593: stuck for ever with one target too many."""
-    cluster = Cluster(3, expected=0)
+    cluster = InMemoryCluster(3, expected=0)
     cluster.lose(2, 3)
     one = cluster.hosts[0]
     assert one.allocate("a") == ""
@@ -187,7 +187,7 @@ def test_a_target_that_is_forgotten_is_not_counted() -> None:
 
 
 def test_retry_without_updates_is_silent() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     cluster.hosts[0].allocate("a")
     cluster.messages.clear()
     cluster.pass_time(60)
@@ -195,7 +195,7 @@ def test_retry_without_updates_is_silent() -> None:
 
 
 def test_seeds_need_no_messages() -> None:
-    cluster = Cluster(3, mode=Mode.SEED, seeds=tuple(map(name_of, (3, 1, 2))))
+    cluster = InMemoryCluster(3, mode=Mode.SEED, seeds=tuple(map(name_of, (3, 1, 2))))
     cluster.lose(1, 2, 3)
     assert [host.allocate("a") for host in cluster.hosts] == [
         "10.32.0.1/26",
@@ -205,7 +205,7 @@ def test_seeds_need_no_messages() -> None:
 
 
 def test_an_observer_makes_electors_start() -> None:
-    cluster = Cluster(3, expected=2)
+    cluster = InMemoryCluster(3, expected=2)
     observer = cluster.hosts[2]
     observer.restart(mode=Mode.OBSERVER)
     cluster.topology()
@@ -220,7 +220,7 @@ def test_an_observer_makes_electors_start() -> None:
 
 def test_votes_of_others_are_relayed_after_ours_is_cast() -> None:
     """Also as the broadcast of whoever cast them: behind us there may be peers that count them."""
-    cluster = Cluster(3, expected=4)
+    cluster = InMemoryCluster(3, expected=4)
     one, two, three = cluster.hosts
     proposal = ProposalId(1, NodeId(int(two.name), two.uid))
     for voter in (two, three):
@@ -233,13 +233,13 @@ def test_votes_of_others_are_relayed_after_ours_is_cast() -> None:
 
 
 def test_an_empty_map_of_claims_is_gossip() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     assert wire.decode_state(cluster.hosts[0].core.encode_state()).paxos == {}
 
 
 def test_status_shows_who_has_voted_and_who_is_missing() -> None:
     """#2767: "awaiting consensus" for ever, and no hint."""
-    cluster = Cluster(4, expected=7)
+    cluster = InMemoryCluster(4, expected=7)
     host = cluster.hosts[0]
     cluster.hosts[3].restart(mode=Mode.OBSERVER)
     others = tuple(map(name_of, (2, 3, 4)))
@@ -258,7 +258,7 @@ def test_status_shows_who_has_voted_and_who_is_missing() -> None:
 @pytest.mark.parametrize("known", [False, True])
 def test_invented_voters_do_not_count(known: bool) -> None:
     """Count only the process that the topology has for a peer."""
-    cluster = Cluster(9, expected=3)
+    cluster = InMemoryCluster(9, expected=3)
     cluster.lose(*range(2, 10))
     host = cluster.hosts[0]
     host.allocate("a")

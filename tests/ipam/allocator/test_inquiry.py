@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tests.ipam.cluster import Cluster, name_of, text_of
-from tests.sim.ipam.net import Net
-from tests.sim.ipam.node import Faults, Node
+from tests.ipam.cluster import InMemoryCluster, name_of, text_of
+from tests.sim.ipam.net import SimulatedIpamNet
+from tests.sim.ipam.node import Faults, SimulatedIpamNode
 from tests.sim.ipam.node import name_of as node_name
 from weftnet.base.errors import RequestCancelledError, TakeOverRefusedError
 from weftnet.ipam import wire
@@ -13,8 +13,8 @@ from weftnet.ipam.events import SendUnicast
 from weftnet.ipam.options import Mode
 
 
-def _net(count: int) -> tuple[Net, list[Node]]:
-    net = Net(1)
+def _net(count: int) -> tuple[SimulatedIpamNet, list[SimulatedIpamNode]]:
+    net = SimulatedIpamNet(1)
     numbers = range(1, count + 1)
     seeds = tuple(map(node_name, numbers))
     nodes = net.add(*numbers, mode=Mode.SEED, seeds=seeds)
@@ -25,7 +25,7 @@ def _net(count: int) -> tuple[Net, list[Node]]:
     return net, nodes
 
 
-def _third_dead() -> tuple[Net, list[Node]]:
+def _third_dead() -> tuple[SimulatedIpamNet, list[SimulatedIpamNode]]:
     """Return three nodes, the last of which crashed a second ago."""
     net, nodes = _net(3)
     nodes[2].crash()
@@ -33,7 +33,7 @@ def _third_dead() -> tuple[Net, list[Node]]:
     return net, nodes
 
 
-def _secretly(net: Net, *groups: set[int]) -> None:
+def _secretly(net: SimulatedIpamNet, *groups: set[int]) -> None:
     """Reconnect nodes without exchanging their states."""
     net.part(*groups)
 
@@ -134,7 +134,7 @@ def test_shutdown_cancels_a_take_over() -> None:
 def test_inquiry_is_limited_and_starts_no_election() -> None:
     count = INQUIRY_PEERS + 10
     seeds = tuple(map(name_of, range(1, count + 1)))
-    cluster = Cluster(count, "10.32.0.0/20", mode=Mode.SEED, seeds=seeds)
+    cluster = InMemoryCluster(count, "10.32.0.0/20", mode=Mode.SEED, seeds=seeds)
     one, last = cluster.hosts[0], cluster.hosts[-1]
     one.allocate("a")
     cluster.gossip()

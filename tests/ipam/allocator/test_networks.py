@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.ipam.cluster import Cluster, Host, alone, text_of
+from tests.ipam.cluster import InMemoryCluster, InMemoryIpamHost, alone, text_of
 from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam.address import Cidr, parse_address
 from weftnet.ipam.allocator.donations import SILENT_S
@@ -24,13 +24,13 @@ from weftnet.state.store import StateStore
 RANGE, SHOP = "10.32.0.0/12", "10.33.1.0/24"
 
 
-def primed(count: int, universe: str = RANGE) -> Cluster:
-    cluster = Cluster(count, universe)
+def primed(count: int, universe: str = RANGE) -> InMemoryCluster:
+    cluster = InMemoryCluster(count, universe)
     cluster.hosts[0].ask("prime")
     return cluster
 
 
-def create(hosts: list[Host], subnet: str = SHOP, gateway: str = "") -> None:
+def create(hosts: list[InMemoryIpamHost], subnet: str = SHOP, gateway: str = "") -> None:
     """Have the hosts create a network one by one; it replaces all others."""
     cluster = hosts[0].cluster
     for count, host in enumerate(hosts, 1):
@@ -43,7 +43,7 @@ def create(hosts: list[Host], subnet: str = SHOP, gateway: str = "") -> None:
         cluster.settle()
 
 
-def exhaust(host: Host, subnet: str | None) -> list[int]:
+def exhaust(host: InMemoryIpamHost, subnet: str | None) -> list[int]:
     """Allocate until a request waits for good; return the last octets."""
     found = []
     while True:
@@ -55,11 +55,11 @@ def exhaust(host: Host, subnet: str | None) -> list[int]:
         found.append(IPv4Interface(text).packed[3])
 
 
-def share(host: Host, subnet: str = SHOP) -> int:
+def share(host: InMemoryIpamHost, subnet: str = SHOP) -> int:
     return sum(map(host.core.owns, range(*Cidr.parse(subnet).range)))
 
 
-def stop_fixed(host: Host, address: str) -> None:
+def stop_fixed(host: InMemoryIpamHost, address: str) -> None:
     assert host.claim("fixed", address) == "ok"
     host.ask("delete", "fixed")
 
@@ -126,7 +126,7 @@ def test_a_share_arrives_when_its_owner_is_back() -> None:
     assert not two.core.shares.wanted
 
 
-def set_hosts(cluster: Cluster, *hosts: Host, **more) -> None:
+def set_hosts(cluster: InMemoryCluster, *hosts: InMemoryIpamHost, **more) -> None:
     """Say which hosts have the network; none ends it."""
     network = NamedNetwork(
         "shop", IPv4Network(SHOP), hosts=frozenset(h.name for h in hosts), **more
@@ -205,9 +205,9 @@ def test_a_networks_life_with_lost_hosts_uses_no_address_twice_and_leaves_no_sha
     cluster, rng = primed(3), random.Random(seed)
     cluster.announces_outside = True
     before = [share(each, "10.33.0.0/22") for each in cluster.hosts]
-    held: dict[Host, dict[str, str]] = {}
+    held: dict[InMemoryIpamHost, dict[str, str]] = {}
 
-    def leave(host: Host) -> None:
+    def leave(host: InMemoryIpamHost) -> None:
         for ident in held.pop(host, ()):
             host.ask("delete", ident)
         set_hosts(cluster, *held)
@@ -280,7 +280,7 @@ def test_the_share_that_an_earlier_release_keeps_is_requested() -> None:
 
 @pytest.mark.parametrize(("mode", "expected"), [(Mode.CONSENSUS, True), (Mode.OBSERVER, False)])
 def test_a_late_host_takes_a_part_of_the_default_subnet_once(mode: Mode, expected: bool) -> None:
-    cluster = Cluster(2, RANGE)
+    cluster = InMemoryCluster(2, RANGE)
     one, late = cluster.hosts
     late.restart(mode=mode)
     cluster.lose(2)
@@ -336,7 +336,7 @@ def test_a_missing_share_is_taken_again(loss: str) -> None:
 
 
 def test_hosts_that_began_alone_have_shares_and_name_their_duplicates() -> None:
-    cluster = Cluster(2, RANGE, expected=1)
+    cluster = InMemoryCluster(2, RANGE, expected=1)
     cluster.lose(2)
     create(cluster.hosts)
     cluster.pass_time(60)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.ipam.cluster import Cluster, Host, name_of
+from tests.ipam.cluster import InMemoryCluster, InMemoryIpamHost, name_of
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.ipam.address import parse_address
 from weftnet.ipam.allocator.outside import (
@@ -27,12 +27,12 @@ X = parse_address("10.9.0.1")
 X6 = IPv6Address("fd00:99::1")
 
 
-def announced(host: Host, since: int = 0) -> int:
+def announced(host: InMemoryIpamHost, since: int = 0) -> int:
     """Return how often the host announced its list."""
     return sum(isinstance(event, AnnounceOutside) for event in host.sent[since:])
 
 
-def announce(cluster: Cluster, host: Host) -> None:
+def announce(cluster: InMemoryCluster, host: InMemoryIpamHost) -> None:
     """Deliver the host's list to all hosts that it reaches."""
     for other in cluster.up():
         if other is not host and host in cluster.up():
@@ -91,7 +91,7 @@ def test_any_bytes(data: bytes) -> None:
 
 
 def test_empty_list_is_not_announced() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     for host in cluster.hosts:
         host.allocate("a")
     cluster.pass_time(10 * ANNOUNCE_S)
@@ -99,7 +99,7 @@ def test_empty_list_is_not_announced() -> None:
 
 
 def test_list_is_announced_on_change_and_periodically() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one = cluster.hosts[0]
     assert one.claim("a", "10.9.0.1/24") == "ok"
     assert announced(one) == 1
@@ -115,7 +115,7 @@ def test_list_is_announced_on_change_and_periodically() -> None:
 
 @pytest.mark.parametrize("alone_s", [0, SPACING_S])
 def test_new_peer_receives_the_list_soon(alone_s: float) -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     cluster.lose(2)
     one = cluster.hosts[0]
     one.claim("a", "10.9.0.1/24")
@@ -134,7 +134,7 @@ def test_new_peer_receives_the_list_soon(alone_s: float) -> None:
 
 
 def test_rolled_back_address_is_not_announced() -> None:
-    host = Cluster(1).hosts[0]
+    host = InMemoryCluster(1).hosts[0]
     host.allocate("z")
     host.core.claim(500, "a", host.cluster.universe._replace(addr=X), 1.0)
     assert host.core.take_change() is not None
@@ -146,7 +146,7 @@ def test_rolled_back_address_is_not_announced() -> None:
 
 
 def test_list_survives_a_restart() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one = cluster.hosts[0]
     one.claim("a", "10.9.0.1/24")
     one.sent.clear()
@@ -158,7 +158,7 @@ def test_list_survives_a_restart() -> None:
 
 
 def test_both_are_warned_and_neither_is_refused() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     assert one.claim("a", "10.9.0.1/24") == "ok"
     announce(cluster, one)
@@ -178,8 +178,8 @@ def test_both_are_warned_and_neither_is_refused() -> None:
     assert [host.core.status().conflicts for host in cluster.hosts] == [(), ()]
 
 
-def test_doubles_of_both_families_are_reported_side_by_side() -> None:
-    cluster = Cluster(2)
+def test_duplicates_of_both_families_are_reported_side_by_side() -> None:
+    cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     for host in cluster.hosts:
         host.core.outside.set_ipv6({X6: "six"})
@@ -196,7 +196,7 @@ def test_doubles_of_both_families_are_reported_side_by_side() -> None:
 
 
 def test_list_of_an_unreachable_host_is_ignored() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     one.claim("a", "10.9.0.1/24")
     announce(cluster, one)
@@ -209,7 +209,7 @@ def test_list_of_an_unreachable_host_is_ignored() -> None:
 
 
 def test_lists_expire() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     one.claim("a", "10.9.0.1/24")
     announce(cluster, one)
@@ -221,7 +221,7 @@ def test_lists_expire() -> None:
 
 
 def test_older_list_is_ignored() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     two.claim("b", "10.9.0.1/24")
     received = two.core.outside
@@ -237,7 +237,7 @@ def test_older_list_is_ignored() -> None:
 
 
 def test_malformed_lists_are_counted_and_our_own_ignored() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one = cluster.hosts[0]
     one.claim("a", "10.9.0.1/24")
     one.core.outside.on_broadcast(name_of(2), b"\1\2\3", 1.0)
@@ -250,7 +250,7 @@ def test_malformed_lists_are_counted_and_our_own_ignored() -> None:
 @pytest.mark.parametrize("limit", ["PEERS_MAX", "ADDRS_TOTAL_MAX"])
 def test_stored_lists_are_limited(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
     monkeypatch.setattr(f"weftnet.ipam.allocator.outside.{limit}", 3)
-    host = Cluster(1).hosts[0]
+    host = InMemoryCluster(1).hosts[0]
     for number in range(10, 20):
         data = encode(Listed(1, 1, frozenset({X})))
         host.core.outside.on_broadcast(name_of(number), data, 1.0)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tests.ipam.memory_store import MemoryStore
-from tests.sim.ipam.net import Net
-from tests.sim.ipam.node import Faults, Node, name_of
+from tests.sim.ipam.net import SimulatedIpamNet
+from tests.sim.ipam.node import Faults, SimulatedIpamNode, name_of
 from weftnet.base.errors import ClaimConflictError
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, Range
@@ -19,9 +19,11 @@ US, HEIR, THIRD = (int(name_of(number)) for number in (1, 2, 3))
 WHOLE = Range(0x0A000000, 0x0A000100)
 
 
-def _net(count: int = 2, universe: str = "10.32.0.0/26") -> tuple[Net, list[Node]]:
+def _net(
+    count: int = 2, universe: str = "10.32.0.0/26"
+) -> tuple[SimulatedIpamNet, list[SimulatedIpamNode]]:
     """Return nodes that share a ring and know each other."""
-    net = Net(1, universe)
+    net = SimulatedIpamNet(1, universe)
     numbers = range(1, count + 1)
     nodes = net.add(*numbers, mode=Mode.SEED, seeds=tuple(map(name_of, numbers)))
     net.start()
@@ -32,7 +34,7 @@ def _net(count: int = 2, universe: str = "10.32.0.0/26") -> tuple[Net, list[Node
     return net, nodes
 
 
-def _allocate(net: Net, node: Node, ident: str) -> int:
+def _allocate(net: SimulatedIpamNet, node: SimulatedIpamNode, ident: str) -> int:
     node.allocate(ident)
     net.run(1.0)
     return node.promised[ident]
@@ -86,7 +88,7 @@ def test_no_error_on_unknown_times_out_on_a_silent_owner() -> None:
 
 
 def test_no_error_on_unknown_needs_no_ring() -> None:
-    net = Net(1)
+    net = SimulatedIpamNet(1)
     (one,) = net.add(1, expected=3)
     net.start()
     request = one.ask("claim", "k", Cidr.parse("10.32.0.7/26"), no_error_on_unknown=True)
@@ -96,7 +98,7 @@ def test_no_error_on_unknown_needs_no_ring() -> None:
 
 
 def test_claim_before_the_ring_gets_the_address() -> None:
-    net = Net(1, "10.32.0.0/26")
+    net = SimulatedIpamNet(1, "10.32.0.0/26")
     one, two = net.add(1, 2, expected=2)
     net.start()
     two.ask("prime")
@@ -220,7 +222,7 @@ def test_dead_owner_keeps_its_nickname_from_the_topology() -> None:
 # --- what the operator sees ----------------------------------------------------------------------
 
 
-def _two_clusters(net: Net) -> list[Node]:
+def _two_clusters(net: SimulatedIpamNet) -> list[SimulatedIpamNode]:
     """Two hosts and two, each with a container on every host; then they are connected."""
     for pair in ((1, 2), (3, 4)):
         net.add(*pair, mode=Mode.SEED, seeds=tuple(map(name_of, pair)), stale_s=0.0)
@@ -233,7 +235,7 @@ def _two_clusters(net: Net) -> list[Node]:
 
 
 def test_refused_ring_is_logged_once_and_shown_until_fixed() -> None:
-    net = Net(1)
+    net = SimulatedIpamNet(1)
     one, two, three, four = _two_clusters(net)
     announced: list[str] = []
     act = one._act
@@ -263,7 +265,7 @@ def test_refused_ring_is_logged_once_and_shown_until_fixed() -> None:
 
 def test_hosts_that_seeded_alone_become_one_cluster() -> None:
     """Their containers keep their addresses; both name the one that both use."""
-    net = Net(1)
+    net = SimulatedIpamNet(1)
     for number in (1, 2, 3):
         net.add(number, mode=Mode.SEED, seeds=(name_of(number),))
     net.part({1}, {2}, {3})

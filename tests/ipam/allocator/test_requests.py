@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.ipam.cluster import CANCELLED, Cluster, alone, gossip, name_of, text_of
+from tests.ipam.cluster import CANCELLED, InMemoryCluster, alone, gossip, name_of, text_of
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, Range, parse_address
 from weftnet.ipam.events import SendUnicast
@@ -85,7 +85,7 @@ def test_texts_of_errors() -> None:
 
 
 def test_freed_address_is_quarantined() -> None:
-    cluster = Cluster(1, "10.32.0.0/29", reuse_delay_s=60.0)
+    cluster = InMemoryCluster(1, "10.32.0.0/29", reuse_delay_s=60.0)
     (host,) = cluster.hosts
     assert host.allocate("a") == "10.32.0.1/29"
     host.ask("delete", "a")
@@ -95,7 +95,7 @@ def test_freed_address_is_quarantined() -> None:
 
 
 def test_a_deadline() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     cluster.lose(2)
     host = cluster.hosts[0]
     assert host.allocate("a", deadline=cluster.now + 3) == ""
@@ -138,7 +138,7 @@ def test_claims_outside_the_range() -> None:
 
 
 def test_a_claim_before_there_is_a_ring() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     cluster.lose(2)
     host = cluster.hosts[0]
     assert host.claim("a", "10.32.0.5/26") == ""
@@ -155,7 +155,7 @@ def test_a_claim_before_there_is_a_ring() -> None:
 
 def test_an_address_claimed_on_two_hosts_before_they_met() -> None:
     """The owner keeps the address; the other host is warned, and both refuse other idents."""
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     cluster.announces_outside = True
     one, two = cluster.hosts
     cluster.lose(2)
@@ -187,7 +187,7 @@ def test_owner_without_a_nickname_is_shown_by_name() -> None:
 
 
 def test_claims_of_other_peers_addresses() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     one.allocate("a")
     assert two.allocate("b") == "10.32.0.32/26"
@@ -203,7 +203,7 @@ def test_claims_of_other_peers_addresses() -> None:
 
 
 def test_local_events_do_not_use_up_a_claims_attempts() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one = cluster.hosts[0]
     one.allocate("a")
     cluster.lose(2)
@@ -218,7 +218,7 @@ def test_local_events_do_not_use_up_a_claims_attempts() -> None:
 
 
 def test_denial_for_a_subnet_fails_no_claim() -> None:
-    cluster = Cluster(3)
+    cluster = InMemoryCluster(3)
     one, two, _ = cluster.hosts
     one.allocate("a")
     cluster.lose(2, 3)
@@ -233,7 +233,7 @@ def test_denial_for_a_subnet_fails_no_claim() -> None:
 
 
 def test_container_death_and_restart() -> None:
-    cluster = Cluster(1)
+    cluster = InMemoryCluster(1)
     (host,) = cluster.hosts
     assert host.allocate("a", is_container=True) == "10.32.0.1/26"
     host.core.container_died("a", cluster.now)
@@ -262,7 +262,7 @@ def test_the_last_of_several_deaths_counts() -> None:
 
 
 def test_container_death_cancels_its_requests() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     cluster.lose(2)
     host = cluster.hosts[0]
     host.allocate("a", "10.32.0.0/28")
@@ -285,7 +285,7 @@ def test_a_cancelled_request_leaves_no_record() -> None:
 
 
 def test_cancelling_while_the_donor_is_silent() -> None:
-    cluster = Cluster(2, "10.32.0.0/28")
+    cluster = InMemoryCluster(2, "10.32.0.0/28")
     one, two = cluster.hosts
     for number in range(7):
         one.allocate(f"c{number}")
@@ -304,7 +304,7 @@ def test_cancelling_while_the_donor_is_silent() -> None:
 
 
 def test_a_deadline_says_what_was_waited_for() -> None:
-    cluster = Cluster(2, "10.32.0.0/29")
+    cluster = InMemoryCluster(2, "10.32.0.0/29")
     one = cluster.hosts[0]
     for number in range(6):
         one.allocate(f"c{number}")
@@ -345,7 +345,7 @@ def test_prune() -> None:
 
 
 def test_status_if_every_owner_is_unreachable() -> None:
-    cluster = Cluster(3, mode=Mode.SEED, seeds=(name_of(1), name_of(2)))
+    cluster = InMemoryCluster(3, mode=Mode.SEED, seeds=(name_of(1), name_of(2)))
     third = cluster.hosts[2]
     cluster.hosts[0].allocate("a")
     third.ask("prime")
@@ -358,7 +358,7 @@ def test_status_if_every_owner_is_unreachable() -> None:
 
 
 def test_status_records() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one = cluster.hosts[1]
     one.allocate("a")
     status = one.core.status()
@@ -372,7 +372,7 @@ def test_status_records() -> None:
 
 def test_random_requests_never_allocate_an_address_twice() -> None:
     rng = random.Random(5)
-    cluster = Cluster(5, "10.32.0.0/22")
+    cluster = InMemoryCluster(5, "10.32.0.0/22")
     held: dict[str, str] = {}
     for step in range(400):
         host = rng.choice(cluster.hosts)

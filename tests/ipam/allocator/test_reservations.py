@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.ipam.cluster import Cluster, alone
+from tests.ipam.cluster import InMemoryCluster, alone
 from weftnet.ipam.address import Cidr, parse_address
 
 
@@ -23,7 +23,7 @@ def test_a_reserved_range_serves_only_claims_and_requests_inside_it() -> None:
 
 
 def test_a_node_with_only_reserved_space_requests_other_space() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     for host in cluster.hosts:
         host.ask("prime")
     cluster.pass_time(10)
@@ -37,7 +37,7 @@ def test_a_node_with_only_reserved_space_requests_other_space() -> None:
 
 
 def test_the_state_of_an_address_names_who_may_use_it() -> None:
-    cluster = Cluster(3)
+    cluster = InMemoryCluster(3)
     cluster.announces_outside = True
     first, second, third = cluster.hosts
     for host in cluster.hosts:
@@ -54,7 +54,7 @@ def test_the_state_of_an_address_names_who_may_use_it() -> None:
 
 
 def test_leased_addresses_stay_out_of_the_ring_until_old_peers_need_them() -> None:
-    cluster = Cluster(2, in_cluster=True)
+    cluster = InMemoryCluster(2, in_cluster=True)
     first, second = cluster.hosts
     first.ask("prime")
     cluster.pass_time(10)
@@ -73,7 +73,7 @@ def test_leased_addresses_stay_out_of_the_ring_until_old_peers_need_them() -> No
 
 
 def test_a_wait_in_a_cluster_counts_no_reserved_addresses() -> None:
-    cluster = Cluster(2, in_cluster=True)
+    cluster = InMemoryCluster(2, in_cluster=True)
     first = cluster.hosts[0]
     first.ask("prime")
     cluster.pass_time(10)

@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from tests.ipam.cluster import Cluster, Host, alone
+from tests.ipam.cluster import InMemoryCluster, InMemoryIpamHost, alone
 from weftnet.ipam.allocator.resting import REST_S
 
 
-def seeded(count: int) -> list[Host]:
-    cluster = Cluster(count, in_cluster=True)
+def seeded(count: int) -> list[InMemoryIpamHost]:
+    cluster = InMemoryCluster(count, in_cluster=True)
     for host in cluster.hosts:
         host.ask("prime")
     cluster.pass_time(10)
     return cluster.hosts
 
 
-def fill(host: Host, count: int, prefix: str = "old") -> list[str]:
+def fill(host: InMemoryIpamHost, count: int, prefix: str = "old") -> list[str]:
     found = [host.allocate(f"{prefix}{number}") for number in range(count)]
     assert all(each.startswith("10.") for each in found)
     return found
 
 
-def test_an_address_rests_through_a_restart() -> None:
+def test_an_address_stays_quarantined_through_a_restart() -> None:
     host = alone(in_cluster=True)
     freed = host.allocate("a")
     host.ask("delete", "a")
@@ -37,7 +37,7 @@ def test_a_node_requests_space_before_it_reuses_an_address() -> None:
     assert fill(first, 32, "new")[-1] == freed
 
 
-def test_resting_addresses_are_donated_last() -> None:
+def test_quarantined_addresses_are_donated_last() -> None:
     first, second = seeded(2)
     freed = fill(first, 27)[7:23]
     for number in range(7, 23):
@@ -46,7 +46,7 @@ def test_resting_addresses_are_donated_last() -> None:
     assert second.allocate("last") in freed
 
 
-def test_the_ranges_of_a_dead_peer_rest() -> None:
+def test_the_ranges_of_a_dead_peer_are_quarantined() -> None:
     first, second = seeded(2)
     lost = first.allocate("a")
     first.cluster.lose(1)

@@ -6,9 +6,9 @@ import random
 
 import pytest
 
-from tests.ipam.cluster import Cluster, text_of
+from tests.ipam.cluster import InMemoryCluster, text_of
 from tests.ipam.memory_store import MemoryStore
-from tests.sim.ipam.net import Net
+from tests.sim.ipam.net import SimulatedIpamNet
 from tests.sim.ipam.node import name_of
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr
@@ -72,7 +72,7 @@ def test_node_with_addresses_in_use_waits_for_peers() -> None:
 
 
 def test_node_with_addresses_in_use_seeds_with_a_new_peer() -> None:
-    net = Net(1)
+    net = SimulatedIpamNet(1)
     one, two = net.add(1, 2)
     one.promised["c"] = 0x0A200005
     one.start()
@@ -105,7 +105,7 @@ def test_addresses_of_the_bridge_yield_to_the_store() -> None:
 
 def test_clone_allocates_nothing_while_it_is_refused() -> None:
     """A clone has another host's name, and so believes that it owns the same space."""
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     assert one.allocate("a") == "10.32.0.1/26"
     one.core.set_duplicate_name(cluster.now, exists=True)

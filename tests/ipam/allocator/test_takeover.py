@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.ipam.cluster import CANCELLED, Cluster, alone, name_of, text_of
+from tests.ipam.cluster import CANCELLED, InMemoryCluster, alone, name_of, text_of
 from tests.ipam.memory_store import MemoryStore
 from tests.ipam.shapes import owned_ranges
-from tests.sim.ipam.net import Net
+from tests.sim.ipam.net import SimulatedIpamNet
 from tests.sim.ipam.node import Faults
 from tests.sim.ipam.node import name_of as node_name
 from weftnet.base.names import PeerName
@@ -25,7 +25,7 @@ from weftnet.ipam.wire import GossipState
 
 
 def test_takeover_frees_space_everywhere() -> None:
-    cluster = Cluster(3, "10.32.0.0/22")
+    cluster = InMemoryCluster(3, "10.32.0.0/22")
     one = cluster.hosts[0]
     for host in cluster.hosts:
         host.allocate("a")
@@ -46,7 +46,7 @@ def test_takeover_frees_space_everywhere() -> None:
 
 def test_take_over_waits_for_a_dead_peer_to_leave_the_topology() -> None:
     """Operators remove a dead host at once, and it leaves the topology a second later."""
-    cluster = Cluster(3)
+    cluster = InMemoryCluster(3)
     one = cluster.hosts[0]
     for host in cluster.hosts:
         host.allocate("a")
@@ -59,7 +59,7 @@ def test_take_over_waits_for_a_dead_peer_to_leave_the_topology() -> None:
 
 def test_claims_are_served_while_a_later_hold_down_lasts() -> None:
     """Host 2 has a container of host 3, as after a change of name, and its list is lost."""
-    cluster = Cluster(4)
+    cluster = InMemoryCluster(4)
     one, two, three, four = cluster.hosts
     used = three.allocate("a")
     four.allocate("a")  # gives host 4 space to hold down
@@ -75,7 +75,7 @@ def test_claims_are_served_while_a_later_hold_down_lasts() -> None:
 
 
 def test_an_ambiguous_nickname_is_refused() -> None:
-    cluster = Cluster(2, mode=Mode.SEED, seeds=tuple(map(name_of, (1, 8, 9))))
+    cluster = InMemoryCluster(2, mode=Mode.SEED, seeds=tuple(map(name_of, (1, 8, 9))))
     one = cluster.hosts[0]
     one.allocate("a")
     nicks = {int(name_of(8)): "host9", int(name_of(9)): "host9"}
@@ -84,7 +84,7 @@ def test_an_ambiguous_nickname_is_refused() -> None:
 
 
 def test_gossip_cannot_rename_a_dead_peer() -> None:
-    cluster = Cluster(3, mode=Mode.SEED, seeds=tuple(map(name_of, (1, 2, 3))))
+    cluster = InMemoryCluster(3, mode=Mode.SEED, seeds=tuple(map(name_of, (1, 2, 3))))
     one = cluster.hosts[0]
     one.allocate("a")
     cluster.lose(2, 3)
@@ -100,7 +100,7 @@ def test_gossip_cannot_rename_a_dead_peer() -> None:
 @pytest.mark.parametrize("order", ["gone empty", "empty gone", "empty gone empty"])
 def test_a_dead_owner_is_removed_by_its_nickname(order: str) -> None:
     """This works even if a peer that knows only its name gossips an empty nickname meanwhile."""
-    cluster = Cluster(2, mode=Mode.SEED, seeds=(name_of(1), name_of(2)))
+    cluster = InMemoryCluster(2, mode=Mode.SEED, seeds=(name_of(1), name_of(2)))
     one = cluster.hosts[0]
     for step in order.split():
         if step == "gone":
@@ -112,7 +112,7 @@ def test_a_dead_owner_is_removed_by_its_nickname(order: str) -> None:
 
 
 def test_nicknames_of_the_topology_win() -> None:
-    cluster = Cluster(3)
+    cluster = InMemoryCluster(3)
     one = cluster.hosts[0]
     one.allocate("a")
     nicks = {int(name_of(2)): "host3", int(name_of(1)): "host3"}
@@ -142,7 +142,7 @@ def test_choice_of_the_heir() -> None:
 
 
 def test_shutdown_leaves_everything_to_an_heir() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     one.allocate("a")
     assert one.leave() == "ok"
@@ -153,7 +153,7 @@ def test_shutdown_leaves_everything_to_an_heir() -> None:
 
 
 def test_drained_node_stays_drained_until_resumed() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     one.allocate("a")
     one.ask("shutdown", persistent=True)
@@ -172,7 +172,7 @@ def test_drained_node_stays_drained_until_resumed() -> None:
 
 
 def test_live_peer_that_was_taken_over_may_inherit() -> None:
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     one.allocate("a")
     assert text_of(one.ask("take_over", "host2", force=True)) == "32"
@@ -182,7 +182,7 @@ def test_live_peer_that_was_taken_over_may_inherit() -> None:
 
 def test_request_to_a_departed_node_reveals_its_heir() -> None:
     """The peer may not know yet: the broadcast was lost, or crossed its request."""
-    cluster = Cluster(3)
+    cluster = InMemoryCluster(3)
     one, two, three = cluster.hosts
     one.allocate("a")
     one.leave()
@@ -200,7 +200,7 @@ def test_request_to_a_departed_node_reveals_its_heir() -> None:
 
 
 def test_space_received_after_leaving_is_handed_on() -> None:
-    cluster = Cluster(3)
+    cluster = InMemoryCluster(3)
     one, two, three = cluster.hosts
     one.allocate("a")
     one.leave()
@@ -215,7 +215,7 @@ def test_space_received_after_leaving_is_handed_on() -> None:
 
 
 def test_a_reset_of_all_in_turn_loses_no_space() -> None:
-    cluster = Cluster(3)
+    cluster = InMemoryCluster(3)
     for host in cluster.hosts:
         host.allocate("a")
     for host in cluster.hosts:
@@ -231,7 +231,7 @@ def test_a_reset_of_all_in_turn_loses_no_space() -> None:
 
 
 def test_nodes_that_leave_together_do_not_inherit_from_each_other() -> None:
-    net = Net(1)
+    net = SimulatedIpamNet(1)
     numbers = range(1, 6)
     nodes = net.add(*numbers, mode=Mode.SEED, seeds=tuple(map(node_name, numbers)))
     net.faults = Faults(delay_s=0.2)
@@ -244,7 +244,7 @@ def test_nodes_that_leave_together_do_not_inherit_from_each_other() -> None:
 
 
 def test_space_is_handed_on_if_a_leave_announcement_is_lost() -> None:
-    cluster = Cluster(3)
+    cluster = InMemoryCluster(3)
     one, two, three = cluster.hosts
     one.allocate("a")
     for host in (one, two):
@@ -269,7 +269,7 @@ def test_shutdown_without_an_heir_is_silent() -> None:
 
 def test_live_peer_that_was_taken_over_yields_and_claims_back() -> None:
     """#1962, #3310: in Weave it refuses every connection until its store is deleted."""
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     one.allocate("a")
     assert two.allocate("b") == "10.32.0.32/26"
@@ -290,7 +290,7 @@ def test_live_peer_that_was_taken_over_yields_and_claims_back() -> None:
 
 def test_an_unused_range_is_given_up_without_a_crash() -> None:
     """H6: Weave's process ends here."""
-    cluster = Cluster(2)
+    cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     one.allocate("a")
     cluster.lose(2)
@@ -302,8 +302,8 @@ def test_an_unused_range_is_given_up_without_a_crash() -> None:
     assert two.allocate("b") != ""
 
 
-def test_no_nickname_takes_the_place_of_a_peer_name() -> None:
-    cluster = Cluster(2, mode=Mode.SEED, seeds=tuple(map(name_of, (1, 8, 9))))
+def test_no_nickname_shadows_a_peer_name() -> None:
+    cluster = InMemoryCluster(2, mode=Mode.SEED, seeds=tuple(map(name_of, (1, 8, 9))))
     one = cluster.hosts[0]
     one.allocate("a")
     nicks = {int(name_of(9)): str(name_of(8))}

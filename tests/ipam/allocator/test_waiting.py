@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import pytest
 
-from tests.ipam.cluster import Cluster, name_of
+from tests.ipam.cluster import InMemoryCluster, name_of
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import translate
 from weftnet.ipam.options import Mode
 
 
-def causes(cluster: Cluster) -> list[str]:
+def causes(cluster: InMemoryCluster) -> list[str]:
     return [one.cause for one in cluster.hosts[0].core.waiting()]
 
 
-def full(count: int, *dead: int) -> Cluster:
+def full(count: int, *dead: int) -> InMemoryCluster:
     """Return a cluster whose live hosts have allocated all of their space."""
     names = tuple(name_of(number) for number in range(1, count + 1))
-    cluster = Cluster(count, "10.32.0.0/28", mode=Mode.SEED, seeds=names)
+    cluster = InMemoryCluster(count, "10.32.0.0/28", mode=Mode.SEED, seeds=names)
     one = cluster.hosts[0]
     one.allocate("c")
     cluster.lose(*dead)
@@ -51,7 +51,7 @@ def test_exhausted_subnet() -> None:
 
 
 def test_the_owner_of_a_claimed_address() -> None:
-    cluster = Cluster(2, "10.32.0.0/28", mode=Mode.SEED, seeds=(name_of(1), name_of(2)))
+    cluster = InMemoryCluster(2, "10.32.0.0/28", mode=Mode.SEED, seeds=(name_of(1), name_of(2)))
     one = cluster.hosts[0]
     one.allocate("c")
     cluster.lose(2)
@@ -62,7 +62,7 @@ def test_the_owner_of_a_claimed_address() -> None:
 
 
 def test_missing_votes() -> None:
-    cluster = Cluster(3)
+    cluster = InMemoryCluster(3)
     cluster.lose(2, 3)
     one = cluster.hosts[0]
     one.ask("prime")
@@ -79,7 +79,7 @@ def test_missing_votes() -> None:
 
 
 def test_observer_says_where_to_start_the_election() -> None:
-    cluster = Cluster(1, mode=Mode.OBSERVER)
+    cluster = InMemoryCluster(1, mode=Mode.OBSERVER)
     cluster.hosts[0].allocate("c")
     assert "run 'weft prime' there" in causes(cluster)[0]
 

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.ipam.cluster import Cluster, Host
+from tests.ipam.cluster import InMemoryCluster, InMemoryIpamHost
 from weftnet.ipam import wire
 from weftnet.ipam.address import Range
 from weftnet.ipam.events import Broadcast
@@ -15,19 +15,19 @@ from weftnet.ipam.ring.delta import Delta
 from weftnet.ipam.ring.ring import Ring
 
 
-def ring_of(host: Host) -> Ring:
+def ring_of(host: InMemoryIpamHost) -> Ring:
     return host.core._context.state.ring
 
 
-def seeded(count: int) -> Cluster:
-    cluster = Cluster(count, "10.32.0.0/24")
+def seeded(count: int) -> InMemoryCluster:
+    cluster = InMemoryCluster(count, "10.32.0.0/24")
     for host in cluster.hosts:
         host.ask("prime")
     cluster.pass_time(10)
     return cluster
 
 
-def donate(donor: Host, to: Host, where: Range) -> list[bytes]:
+def donate(donor: InMemoryIpamHost, to: InMemoryIpamHost, where: Range) -> list[bytes]:
     donor.core.on_unicast(to.name, wire.encode_space_request(where), donor.cluster.now)
     return [each.delta for each in donor.step() if isinstance(each, Broadcast)]
 

@@ -12,7 +12,7 @@ import anyio
 import httpx
 import pytest
 
-from tests.containers.attached_node import Node, hosted, on_a_host, running
+from tests.containers.attached_node import RealAttachments, hosted, on_a_host, running
 from tests.containers.wires import new_netns
 from tests.host.netns_host import sh
 from tests.http_clients import async_unix_transport
@@ -35,7 +35,7 @@ def by_hand(netns: Netns) -> None:
     netns.run(lambda: subprocess.run(command, check=True))
 
 
-async def attach_by_runtime(node: Node, container: str, netns: Netns) -> None:
+async def attach_by_runtime(node: RealAttachments, container: str, netns: Netns) -> None:
     route = Route(IPv4Network("0.0.0.0/0"), GATEWAY.ip)
     request = AttachRequest(container, netns, addresses=(FromSubnet(None),), routes=(route,))
     await node.attachments.attach(request)

@@ -33,7 +33,7 @@ async def unused(_: object) -> Use:
 
 
 @asynccontextmanager
-async def node(directory: str, init: str = f"seed={NAME}") -> AsyncIterator[Node]:
+async def node(directory: str, init: str = f"seed={NAME}") -> AsyncIterator[HostWithRealIpam]:
     settings = parse_ipam("10.32.0.0/16", "", init)
     assert settings is not None
     with StateStore.open(f"{directory}/weft-") as state:
@@ -45,11 +45,11 @@ async def node(directory: str, init: str = f"seed={NAME}") -> AsyncIterator[Node
         async with anyio.create_task_group() as tasks:
             await tasks.start(ipam.run)
             await tasks.start(host.run)
-            yield Node(host, ipam)
+            yield HostWithRealIpam(host, ipam)
             tasks.cancel_scope.cancel()
 
 
-class Node:
+class HostWithRealIpam:
     def __init__(self, host: HostService, addresses: IpamService) -> None:
         self.host = host
         self.addresses = addresses

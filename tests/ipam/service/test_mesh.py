@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.control.membership.meshed import Member, free_port, host, members
+from tests.control.membership.meshed import MeshControlProcess, free_port, host, members
 from tests.control.processes import weft
 from tests.waiting import until_sync
 from weftnet.control.run_lock import LOCK_NAME
@@ -23,7 +23,7 @@ _RANGE = ("--ipalloc-range", "10.32.0.0/16")
 _SEEDS = ("--ipalloc-init", "seed=ce:01:00:00:00:01,ce:02:00:00:00:02")
 
 
-def _share(member: Member, name: str) -> int:
+def _share(member: MeshControlProcess, name: str) -> int:
     """How many addresses ``member`` thinks that ``name`` owns."""
     page = member.ask("GET", "/status/ipam", headers={"Accept": "application/json"}).json()
     return sum(int(each["NumIPs"]) for each in page["Peers"] if each["NickName"] == name)
@@ -80,7 +80,7 @@ def test_an_address_outside_the_range_is_in_use_twice(tmp_path: Path) -> None:
         until_sync(lambda: not _says(one, "192.168.7.7"), "its end")
 
 
-def _says(member: Member, line: str) -> bool:
+def _says(member: MeshControlProcess, line: str) -> bool:
     return line in member.text_of("/status")
 
 
@@ -158,7 +158,10 @@ def test_nothing_is_left_on_a_node_of_kubernetes(tmp_path: Path) -> None:
 def test_nodes_that_seeded_their_rings_alone_become_one_cluster(tmp_path: Path) -> None:
     port = free_port()
     alone = (*_RANGE, "--ipalloc-init", "consensus=1")
-    with Member(tmp_path, 1, port, *alone) as one, Member(tmp_path, 2, port, *alone) as two:
+    with (
+        MeshControlProcess(tmp_path, 1, port, *alone) as one,
+        MeshControlProcess(tmp_path, 2, port, *alone) as two,
+    ):
         for member in (one, two):
             member.until_ready()
             assert member.text("POST", "/ip/c") == "10.32.0.1/16"
@@ -179,7 +182,7 @@ def test_two_clusters_refuse_each_other_and_say_how_to_join_them(tmp_path: Path)
             seeds = ",".join(f"ce:{n:02}:00:00:00:{n:02}" for n in numbers)
             init = (*_RANGE, "--ipalloc-init", f"seed={seeds}", "--", host(numbers[0]))
             clusters.append(
-                [stack.enter_context(Member(tmp_path, n, port, *init)) for n in numbers]
+                [stack.enter_context(MeshControlProcess(tmp_path, n, port, *init)) for n in numbers]
             )
         for member in (*clusters[0], *clusters[1]):
             member.until_ready()
@@ -196,8 +199,10 @@ def test_two_clusters_refuse_each_other_and_say_how_to_join_them(tmp_path: Path)
 def test_ranges_that_differ_do_not_mix(tmp_path: Path) -> None:
     port = free_port()
     with (
-        Member(tmp_path, 1, port, *_RANGE, *_SEEDS) as one,
-        Member(tmp_path, 2, port, "--ipalloc-range", "10.40.0.0/16", *_SEEDS, "--", host(1)) as two,
+        MeshControlProcess(tmp_path, 1, port, *_RANGE, *_SEEDS) as one,
+        MeshControlProcess(
+            tmp_path, 2, port, "--ipalloc-range", "10.40.0.0/16", *_SEEDS, "--", host(1)
+        ) as two,
     ):
         for member in (one, two):
             member.until_ready()
@@ -213,7 +218,7 @@ def test_ranges_that_differ_do_not_mix(tmp_path: Path) -> None:
 
 
 def test_commands_without_allocation(tmp_path: Path) -> None:
-    with Member(tmp_path, 1, free_port(), "--ipalloc-range", "") as member:
+    with MeshControlProcess(tmp_path, 1, free_port(), "--ipalloc-range", "") as member:
         member.until_ready()
         for command in (["prime"], ["drain"]):
             done = weft(*command, "--http-addr", str(member.api))

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.control.membership.meshed import Member, free_port
+from tests.control.membership.meshed import MeshControlProcess, free_port
 from tests.control.processes import ROOT
 from tests.waiting import until_sync
 
@@ -26,25 +26,25 @@ pytestmark = [pytest.mark.timeout(240), pytest.mark.slow]
 _ALONE = ("--ipalloc-init", "consensus=1", "--ipalloc-range", "10.32.0.0/16")
 
 
-def _with_a_ring(directory: Path) -> Iterator[Member]:
-    with Member(directory, 1, free_port(), *_ALONE) as member:
+def _with_a_ring(directory: Path) -> Iterator[MeshControlProcess]:
+    with MeshControlProcess(directory, 1, free_port(), *_ALONE) as member:
         member.until_ready()
         member.text("GET", "/ring")
         yield member
 
 
 @pytest.fixture
-def alone(tmp_path: Path) -> Iterator[Member]:
+def alone(tmp_path: Path) -> Iterator[MeshControlProcess]:
     yield from _with_a_ring(tmp_path)
 
 
 @pytest.fixture(scope="module")
-def unchanged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
+def unchanged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshControlProcess]:
     """One node for all tests whose requests must change nothing."""
     yield from _with_a_ring(tmp_path_factory.mktemp("unchanged"))
 
 
-async def _crowd(member: Member, count: int, kill_after: int | None) -> dict[str, str]:
+async def _crowd(member: MeshControlProcess, count: int, kill_after: int | None) -> dict[str, str]:
     """Return the addresses that ``count`` clients got; kill the process after so many responses.
 
     So many at once that they share commits, and so few that not all are answered before the kill.
@@ -80,13 +80,13 @@ async def _crowd(member: Member, count: int, kill_after: int | None) -> dict[str
 
 def test_killed_among_a_thousand_requests(tmp_path: Path) -> None:
     port = free_port()
-    with Member(tmp_path, 1, port, *_ALONE) as member:
+    with MeshControlProcess(tmp_path, 1, port, *_ALONE) as member:
         member.until_ready()
         member.text("GET", "/ring")
         promised = anyio.run(_crowd, member, 1000, 300)
         member.wait()
     assert 300 <= len(promised) < 1000
-    with Member(tmp_path, 1, port, *_ALONE) as member:
+    with MeshControlProcess(tmp_path, 1, port, *_ALONE) as member:
         member.until_ready()
         everybody = anyio.run(_crowd, member, 1000, None)
         owned = member.ask("GET", "/ip").json()["owned"]
@@ -98,7 +98,7 @@ def test_killed_among_a_thousand_requests(tmp_path: Path) -> None:
 
 
 def test_a_disconnect_cancels_the_request(tmp_path: Path) -> None:
-    with Member(tmp_path, 1, free_port(), "--ipalloc-init", "observer") as member:
+    with MeshControlProcess(tmp_path, 1, free_port(), "--ipalloc-init", "observer") as member:
         member.until_ready()
         for method, path in (("POST", "/ip/c1"), ("POST", "/ip/c2?check-alive=true")):
             with socket.socket(socket.AF_UNIX) as client:
@@ -116,7 +116,7 @@ def test_a_disconnect_cancels_the_request(tmp_path: Path) -> None:
 
 
 def test_cancelled_by_a_shutdown(tmp_path: Path) -> None:
-    with Member(tmp_path, 1, free_port(), "--ipalloc-init", "observer") as member:
+    with MeshControlProcess(tmp_path, 1, free_port(), "--ipalloc-init", "observer") as member:
         member.until_ready()
         with socket.socket(socket.AF_UNIX) as client:
             client.settimeout(20)
@@ -132,7 +132,7 @@ def test_cancelled_by_a_shutdown(tmp_path: Path) -> None:
 
 
 def test_waiting_requests_fail_at_a_stop(tmp_path: Path) -> None:
-    with Member(tmp_path, 1, free_port(), "--ipalloc-init", "observer") as member:
+    with MeshControlProcess(tmp_path, 1, free_port(), "--ipalloc-init", "observer") as member:
         member.until_ready()
         with ExitStack() as held:
             clients = {
@@ -159,7 +159,7 @@ def test_waiting_requests_fail_at_a_stop(tmp_path: Path) -> None:
 
 
 def test_prime_ends_with_a_shutdown(tmp_path: Path) -> None:
-    with Member(tmp_path, 1, free_port(), "--ipalloc-init", "observer") as member:
+    with MeshControlProcess(tmp_path, 1, free_port(), "--ipalloc-init", "observer") as member:
         member.until_ready()
         with socket.socket(socket.AF_UNIX) as client:
             client.settimeout(20)
@@ -182,7 +182,9 @@ def test_prime_ends_with_a_shutdown(tmp_path: Path) -> None:
         ("/nothing/../x/./status?a=b", "/x/status?a=b"),
     ],
 )
-def test_doubled_slashes_are_redirected(unchanged: Member, path: str, where: str) -> None:
+def test_doubled_slashes_are_redirected(
+    unchanged: MeshControlProcess, path: str, where: str
+) -> None:
     with socket.socket(socket.AF_UNIX) as client:  # httpx would tidy up
         client.settimeout(20)
         client.connect(str(unchanged.api))
@@ -194,12 +196,12 @@ def test_doubled_slashes_are_redirected(unchanged: Member, path: str, where: str
     assert f"location: {where}\r\n".encode() in answer
 
 
-def test_invalid_addresses(unchanged: Member) -> None:
+def test_invalid_addresses(unchanged: MeshControlProcess) -> None:
     answer = unchanged.ask("DELETE", "/ip/c1/junk")
     assert (answer.status_code, answer.text) == (400, "invalid IP Address: junk\n")
 
 
-def test_parameters_in_a_form(alone: Member) -> None:
+def test_parameters_in_a_form(alone: MeshControlProcess) -> None:
     body = "check-alive=true&timeout=5"
     headers = {"Content-Type": "application/x-www-form-urlencoded"}
     assert alone.ask("POST", "/ip/c1", content=body, headers=headers).text == "10.32.0.1/16"
@@ -226,7 +228,9 @@ def test_parameters_in_a_form(alone: Member) -> None:
         ("POST", "/ip/c1/10.32.0.0/33", 400),
     ],
 )
-def test_unknown_requests(unchanged: Member, method: str, path: str, status: int) -> None:
+def test_unknown_requests(
+    unchanged: MeshControlProcess, method: str, path: str, status: int
+) -> None:
     answer = unchanged.ask(method, path)
     assert answer.status_code == status
     assert unchanged.ask("GET", "/ip").text == '{"owned":null}\n'
@@ -237,7 +241,7 @@ _segment = st.sampled_from(
 ) | st.text(st.characters(codec="utf-8"), max_size=8)
 
 
-def test_any_request(alone: Member) -> None:
+def test_any_request(alone: MeshControlProcess) -> None:
     """No request causes an internal error or stops the process."""
 
     @settings(max_examples=300, deadline=None)
@@ -272,7 +276,7 @@ def test_any_request(alone: Member) -> None:
 
 
 def test_a_web_page_can_wait_for_the_ring_but_not_initialise_it(tmp_path):
-    with Member(tmp_path, 1, free_port(), *_ALONE) as member:
+    with MeshControlProcess(tmp_path, 1, free_port(), *_ALONE) as member:
         member.until_ready()
         for header in ("Origin", "Sec-Fetch-Site"):
             waited = member.ask("GET", "/ring?timeout=0.3", headers={header: "cross-site"})
@@ -283,7 +287,7 @@ def test_a_web_page_can_wait_for_the_ring_but_not_initialise_it(tmp_path):
 
 
 def test_no_range_no_allocation(tmp_path: Path) -> None:
-    with Member(tmp_path, 1, free_port(), "--ipalloc-range", "") as member:
+    with MeshControlProcess(tmp_path, 1, free_port(), "--ipalloc-range", "") as member:
         member.until_ready()
         for method, path in (
             *(("POST", "/ip/c1"), ("GET", "/ip"), ("GET", "/ring"), ("GET", "/status/ipam")),
@@ -301,7 +305,7 @@ def test_no_range_no_allocation(tmp_path: Path) -> None:
 def test_other_endpoints_change_nothing(tmp_path: Path) -> None:
     status, metrics = tmp_path / "status.sock", tmp_path / "metrics.sock"
     more = ("--status-addr", str(status), "--metrics-addr", str(metrics), *_ALONE)
-    with Member(tmp_path, 1, free_port(), *more) as member:
+    with MeshControlProcess(tmp_path, 1, free_port(), *more) as member:
         member.until_ready()
         for path, served in ((status, 200), (metrics, 404)):
             member.api = path
@@ -328,20 +332,20 @@ def _foreign(path: Path) -> None:
 @pytest.mark.parametrize("spoil", [_damaged, _foreign])
 def test_a_damaged_state_file_is_refused(tmp_path: Path, spoil: object) -> None:
     assert callable(spoil)
-    with Member(tmp_path, 1, free_port(), *_ALONE) as member:
+    with MeshControlProcess(tmp_path, 1, free_port(), *_ALONE) as member:
         member.until_ready()
         member.text("POST", "/ip/c1")
     path = tmp_path / "1-data.db"
     spoil(path)
     before = path.read_bytes()
-    with Member(tmp_path, 1, free_port(), *_ALONE) as member:
+    with MeshControlProcess(tmp_path, 1, free_port(), *_ALONE) as member:
         assert member.wait() == 1
         assert "weft: --db-prefix: " in member.stderr
         assert member.stderr.splitlines()[-1].startswith("weft: --db-prefix: ")
     assert path.read_bytes() == before
 
 
-class _Confined(Member):
+class _Confined(MeshControlProcess):
     """A member whose state is on a small file system of its own mount namespace."""
 
     def __init__(self, directory: Path, mount_options: str, *more: str) -> None:

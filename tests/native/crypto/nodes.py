@@ -17,7 +17,7 @@ NOW_S = 1000
 FORWARDER = 7
 
 
-class Node:
+class KeyedDatapath:
     """The data path of peer ``ourself``; its neighbour, the other node, has forwarder 7."""
 
     def __init__(self, ourself: int, mtu: int = 1414) -> None:

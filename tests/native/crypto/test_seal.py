@@ -26,7 +26,7 @@ from tests.native.crypto.nodes import (
     MACS,
     NAMES,
     NOW_S,
-    Node,
+    KeyedDatapath,
     as_gso_batches,
     some_frames,
 )
@@ -43,10 +43,12 @@ VECTORS: dict[str, Any] = json.loads(
 PEER = 1
 
 
-def pair(cipher: int, key: bytes | None = None, mtu: int = 1414) -> tuple[Node, Node]:
+def pair(
+    cipher: int, key: bytes | None = None, mtu: int = 1414
+) -> tuple[KeyedDatapath, KeyedDatapath]:
     """Make a node that dialled and one that accepted, which share a new key."""
     key = key or os.urandom(32)
-    dialler, acceptor = Node(0, mtu), Node(1, mtu)
+    dialler, acceptor = KeyedDatapath(0, mtu), KeyedDatapath(1, mtu)
     assert dialler.set_key(key, cipher, outbound=True) == lib.WN_OK
     assert acceptor.set_key(key, cipher, outbound=False) == lib.WN_OK
     return dialler, acceptor
@@ -99,7 +101,7 @@ def test_the_oracle_reads_what_we_send() -> None:
 
 def test_recorded_packets_step_by_step() -> None:
     case = VECTORS["packets"]
-    node = Node(1)
+    node = KeyedDatapath(1)
     outbound = case["receiver_is_tcp_outbound"]
     node.set_key(bytes.fromhex(case["session_key"]), lib.WN_CIPHER_SECRETBOX, outbound=outbound)
     counted = {
@@ -175,7 +177,7 @@ def test_late_and_reordered_datagrams_are_accepted_once(cipher: int) -> None:
     assert acceptor.session().window_df == 3
 
 
-def set_sequence(node: Node, df: int, sequence: int) -> int:
+def set_sequence(node: KeyedDatapath, df: int, sequence: int) -> int:
     return int(lib.wn_forwarder_set_sequence(node.datapath.c, FORWARDER, df, sequence))
 
 
@@ -197,7 +199,7 @@ def test_another_process_goes_on_with_a_key(cipher: int) -> None:
     old = as_gso_batches(dialler.egress([*some_frames(5, 100), arp]))
     assert len(before.ingress(old)) == 6
     sent = as_gso_batches(before.egress(some_frames(3, 100, src=1)))
-    after = Node(1)
+    after = KeyedDatapath(1)
     assert lib.wn_forwarder_resume(after.datapath.c, FORWARDER, before.session()) < 0  # no key
     assert after.set_key(key, cipher, outbound=False) == lib.WN_OK
     assert lib.wn_forwarder_resume(after.datapath.c, FORWARDER, before.session()) == lib.WN_OK
@@ -230,8 +232,8 @@ def test_exhaustion_is_final(cipher: int) -> None:
 
 @pytest.mark.parametrize("cipher", CIPHERS)
 def test_plain_datagrams_of_an_encrypted_neighbour(cipher: int) -> None:
-    plain = Node(0)
-    acceptor = Node(1)
+    plain = KeyedDatapath(0)
+    acceptor = KeyedDatapath(1)
     gso_batches = as_gso_batches(plain.egress(some_frames(4, 1428)))
     assert len(acceptor.ingress(gso_batches)) == 4
     acceptor.set_key(os.urandom(32), cipher, outbound=False)
@@ -243,7 +245,7 @@ def test_plain_datagrams_of_an_encrypted_neighbour(cipher: int) -> None:
 
 def test_encrypted_datagrams_of_a_plain_neighbour_are_not_frames() -> None:
     dialler, _ = pair(lib.WN_CIPHER_SECRETBOX)
-    acceptor = Node(1)
+    acceptor = KeyedDatapath(1)
     assert acceptor.ingress(as_gso_batches(dialler.egress(some_frames(4, 1428)))) == []
 
 
@@ -252,10 +254,10 @@ def test_wrong_key_and_wrong_cipher(cipher: int) -> None:
     key = os.urandom(32)
     dialler, acceptor = pair(cipher, key)
     gso_batches = as_gso_batches(dialler.egress(some_frames(2, 1428)))
-    stranger, other = Node(1), Node(1)
+    stranger, other = KeyedDatapath(1), KeyedDatapath(1)
     stranger.set_key(os.urandom(32), cipher, outbound=False)
     other.set_key(key, 3 - cipher, outbound=False)
-    same_role = Node(1)
+    same_role = KeyedDatapath(1)
     same_role.set_key(key, cipher, outbound=True)
     for node in (stranger, other, same_role):
         assert node.ingress(gso_batches) == []
@@ -265,7 +267,7 @@ def test_wrong_key_and_wrong_cipher(cipher: int) -> None:
 
 @pytest.mark.parametrize("cipher", CIPHERS)
 def test_a_key_is_never_taken_twice(cipher: int) -> None:
-    node = Node(0)
+    node = KeyedDatapath(0)
     first, second = os.urandom(32), os.urandom(32)
     assert node.set_key(first, cipher, outbound=True) == lib.WN_OK
     node.egress(some_frames(3, 1428))
@@ -285,7 +287,7 @@ def test_a_key_is_never_taken_twice(cipher: int) -> None:
 
 
 def test_arguments_are_checked() -> None:
-    node = Node(0)
+    node = KeyedDatapath(0)
     assert node.set_key(None, lib.WN_CIPHER_SECRETBOX, outbound=True) == lib.WN_ERR_RANGE
     assert node.set_key(bytes(32), 3, outbound=True) == lib.WN_ERR_RANGE
     assert node.set_key(bytes(32), -1, outbound=True) == lib.WN_ERR_RANGE
@@ -307,7 +309,7 @@ def test_arguments_are_checked() -> None:
 @pytest.mark.parametrize("cipher", CIPHERS)
 def test_no_message_survives_a_change_of_keys(cipher: int) -> None:
     """A message is dropped if its neighbour's key was set, replaced or removed after packing."""
-    node = Node(0)
+    node = KeyedDatapath(0)
     batch, handle = node.batch, node.datapath.c
 
     def packed() -> None:
@@ -333,7 +335,7 @@ def test_no_message_survives_a_change_of_keys(cipher: int) -> None:
 
 def test_what_was_not_sealed_is_not_sent() -> None:
     """Messages for a neighbour with a key are dropped if the sealing stage did not run."""
-    node = Node(0)
+    node = KeyedDatapath(0)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as end:
         end.bind(("127.0.0.1", 0))
         end.settimeout(5)
@@ -388,7 +390,7 @@ def test_special_frames_of_our_own(cipher: int) -> None:
 
 @pytest.mark.parametrize("cipher", CIPHERS)
 def test_two_threads_never_share_a_number(cipher: int) -> None:
-    node = Node(0)
+    node = KeyedDatapath(0)
     node.set_key(os.urandom(32), cipher, outbound=True)
     assert set_sequence(node, 1, (1 << 20) - 500) == lib.WN_OK  # and over a window's edge
     frames = some_frames(40, 1428)
@@ -419,7 +421,7 @@ def test_two_threads_never_share_a_number(cipher: int) -> None:
 
 
 def test_a_batch_larger_than_its_sealing_memory_goes_in_parts() -> None:
-    node = Node(0)
+    node = KeyedDatapath(0)
     neighbours = 20
     for index in range(neighbours):
         forwarder = 20 + index

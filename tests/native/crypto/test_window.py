@@ -34,7 +34,7 @@ def test_recorded_sequences(case: dict[str, Any]) -> None:
         assert lib.wn_window_current(window) == int(step["current_window"])
 
 
-class Model:
+class WindowModel:
     """A replay window made of sets, which follows docs/protocol/sleeve.md#replay-window."""
 
     def __init__(self) -> None:
@@ -63,7 +63,7 @@ far = st.integers(0, 2**63 - 1)
 @pytest.mark.slow
 @given(st.lists(st.one_of(near, edges, far), max_size=60))
 def test_same_as_the_model(sequences: list[int]) -> None:
-    window, model = new_window(), Model()
+    window, model = new_window(), WindowModel()
     for sequence in sequences:
         assert bool(lib.wn_window_accept(window, sequence)) == model.accept(sequence)
         assert lib.wn_window_current(window) == model.current

@@ -16,8 +16,8 @@ from tests.native.world import (
     BROADCAST,
     PORT,
     STP,
-    Outcome,
-    Sent,
+    BatchOutcome,
+    SentRecord,
     World,
     address_of,
     datagram,
@@ -171,7 +171,7 @@ def test_too_short_for_a_name(length: int) -> None:
 )
 def test_only_neighbours_may_speak(sender: bytes) -> None:
     world = triangle()
-    assert world.receive(datagram(sender, record(1, 0, frame_of(THEIRS, OURS)))) == Outcome(
+    assert world.receive(datagram(sender, record(1, 0, frame_of(THEIRS, OURS)))) == BatchOutcome(
         rounds=1, _sender=name_of(0)
     )
     assert world.drops() == {"drop_unknown_sender": 1}
@@ -238,7 +238,7 @@ def test_row_3_for_another_peer_is_relayed_as_it_is() -> None:
     frame = frame_of(THEIRS, 33)
     before = world.fdb()
     outcome = world.receive(datagram(1, record(1, 3, frame)))
-    assert outcome.sent == [Sent(2, False, name_of(1), name_of(3), frame)]
+    assert outcome.sent == [SentRecord(2, False, name_of(1), name_of(3), frame)]
     assert outcome.injects == []
     assert world.fdb() == before
     assert world.counted()["relayed_frames"] == 1
@@ -248,7 +248,7 @@ def test_row_3_a_relayed_broadcast_address_is_no_broadcast() -> None:
     world = triangle()
     frame = frame_of(THEIRS, BROADCAST)
     outcome = world.receive(datagram(1, record(1, 3, frame)))
-    assert outcome.sent == [Sent(2, False, name_of(1), name_of(3), frame)]
+    assert outcome.sent == [SentRecord(2, False, name_of(1), name_of(3), frame)]
 
 
 def test_row_3_without_a_route() -> None:
@@ -294,7 +294,7 @@ def test_row_4b_any_other_mac_is_delivered_and_follows_the_sources_tree(
     frame = frame_of(THEIRS, dst)
     outcome = world.receive(datagram(sender, record(src, 0, frame)))
     assert outcome.frames == [frame]
-    assert outcome.sent == [Sent(onward, False, name_of(src), name_of(onward), frame)]
+    assert outcome.sent == [SentRecord(onward, False, name_of(src), name_of(onward), frame)]
     assert world.counted()["flooded_frames"] == 1
 
 

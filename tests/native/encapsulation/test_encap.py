@@ -19,8 +19,8 @@ from tests.native.fragments import rebuilt
 from tests.native.world import (
     BROADCAST,
     MTU,
-    Outcome,
-    Sent,
+    BatchOutcome,
+    SentRecord,
     World,
     captured_batch,
     datagram,
@@ -53,7 +53,7 @@ def tagged(frame: bytes) -> bytes:
     return frame[:12] + b"\x81\0\0\x05" + frame[12:]
 
 
-def whole(outcome: Outcome, frame: bytes) -> tuple[bool, int]:
+def whole(outcome: BatchOutcome, frame: bytes) -> tuple[bool, int]:
     """Return the channel and the next hop of the only record, which has the frame in one piece."""
     (sent,) = outcome.sent
     assert sent.frame == frame
@@ -238,7 +238,9 @@ def test_fragmentation_vectors_through_both_nodes(case: dict[str, Any]) -> None:
     here, there = World(2, mtu=case["mtu"]), World(2, us=1)
     here.datapath.fill_fdb([(frame[:6], 1)], here.now_s)
     outcome = here.capture(frame)
-    assert outcome.sent == [Sent(1, True, name_of(0), name_of(1), piece) for piece in expected]
+    assert outcome.sent == [
+        SentRecord(1, True, name_of(0), name_of(1), piece) for piece in expected
+    ]
     assert there.receive(*outcome.datagrams).frames == expected
 
 
@@ -540,7 +542,7 @@ def test_broadcast_names_each_neighbour_and_follows_our_own_tree() -> None:
     world = World(4, broadcast={0: [1, 3], 1: [2]})
     frame = frame_of(OURS, BROADCAST)
     assert world.capture(frame).sent == [
-        Sent(peer, False, name_of(0), name_of(peer), frame) for peer in (1, 3)
+        SentRecord(peer, False, name_of(0), name_of(peer), frame) for peer in (1, 3)
     ]
 
 
@@ -550,7 +552,7 @@ def test_flooding_to_very_many_neighbours(count: int) -> None:
     small, big = frame_of(OURS, BROADCAST, b"1"), ip4_frame(4000, df=False, dst=BROADCAST)
     last = frame_of(OURS, BROADCAST, b"2")
     outcome = world.capture(small, big, last)
-    got: dict[int, list[Sent]] = {peer: [] for peer in range(1, count + 1)}
+    got: dict[int, list[SentRecord]] = {peer: [] for peer in range(1, count + 1)}
     for sent in outcome.sent:
         got[sent.to].append(sent)
     original = wire.Ip4.of(big).payload

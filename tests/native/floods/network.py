@@ -11,7 +11,7 @@ from scapy.layers.inet import IP, UDP
 from scapy.layers.inet6 import ICMPv6ND_NA, ICMPv6ND_NS, IPv6, IPv6ExtHdrHopByHop
 from scapy.layers.l2 import ARP, Ether
 
-from tests.native.world import BROADCAST, Outcome, World, datagram, mac_of, name_of, record
+from tests.native.world import BROADCAST, BatchOutcome, World, datagram, mac_of, name_of, record
 from weftnet.contract.floods import DIRECTED_MAC, Receives
 from weftnet.native.floods import FloodTable
 
@@ -33,7 +33,7 @@ def entry(kind: Receives, peer: int, address: str = "0.0.0.0") -> bytes:
     return kind.entry(name_of(peer), key & 0xFFFFFFFF if kind is Receives.GROUP else key)
 
 
-class Limited(World):
+class LimitedFloodHarness(World):
     """A world whose peers all take directed frames."""
 
     def __init__(self, peers: int = PEERS, **world: Any) -> None:
@@ -67,7 +67,7 @@ class Limited(World):
         assert all(each.frame == directed(frame) for each in sent)
         return sorted(int.from_bytes(each.dst[1:3]) for each in sent)
 
-    def arrive(self, peer: int, *frames: bytes) -> Outcome:
+    def arrive(self, peer: int, *frames: bytes) -> BatchOutcome:
         """Receive frames of a neighbour."""
         return self.receive(datagram(peer, *(record(peer, self.us, each) for each in frames)))
 

@@ -10,7 +10,7 @@ import pytest
 from tests.native.floods.network import (
     FLOODED,
     OUR_MAC,
-    Limited,
+    LimitedFloodHarness,
     data,
     directed,
     entry,
@@ -33,19 +33,19 @@ def key(group: str) -> int:
     return int(ip_address(group)) & 0xFFFFFFFF
 
 
-def groups(world: Limited) -> set[int]:
+def groups(world: LimitedFloodHarness) -> set[int]:
     snooped = world.table.snooped(world.now_s)
     return {each.group for each in (*snooped.joined, *snooped.left)}
 
 
-def unanswered_round(world: Limited) -> None:
+def unanswered_round(world: LimitedFloodHarness) -> None:
     world.now_s += 4
     world.table.sweep(world.now_s - 3, world.now_s)
 
 
 @both_families
 def test_a_group_goes_to_its_listeners_and_to_those_of_all(group: str) -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     assert world.receivers(data(group)) == []
     world.add(*(entry(Receives.GROUP, peer, group) for peer in (2, 4, 77)))
     assert world.receivers(data(group)) == [2, 4]
@@ -58,7 +58,7 @@ def test_a_group_goes_to_its_listeners_and_to_those_of_all(group: str) -> None:
 
 
 def test_what_is_in_doubt_is_flooded() -> None:
-    world, usual = Limited(), data("239.1.2.3")
+    world, usual = LimitedFloodHarness(), data("239.1.2.3")
     of_link = ("224.0.0.1", "224.0.0.18", "224.0.0.251", "ff02::1", "ff02::fb", "ff12::8")
     tagged = usual[:12] + b"\x81\0\0\5" + usual[12:]
     for frame in (*map(data, of_link), tagged, b"\xff" * 6 + usual[6:]):
@@ -75,7 +75,7 @@ def test_what_is_in_doubt_is_flooded() -> None:
 
 
 def test_a_group_with_many_listeners_is_flooded() -> None:
-    world, most = Limited(40), list(range(1, 33))
+    world, most = LimitedFloodHarness(40), list(range(1, 33))
     world.add(*(entry(Receives.GROUP, peer, "239.1.2.3") for peer in most))
     assert world.receivers(data("239.1.2.3")) == most
     sent = world.capture(*[data("239.1.2.3")] * 300).sent  # more than one round of records
@@ -86,13 +86,13 @@ def test_a_group_with_many_listeners_is_flooded() -> None:
 
 @both_families
 def test_a_long_packet_is_fragmented_by_sender_and_relay(group: str) -> None:
-    world = Limited(mtu=1300)
+    world = LimitedFloodHarness(mtu=1300)
     world.add(entry(Receives.GROUP, 2, group))
     frame = data(group, 1350) if ":" in group else data(group, 1350, flags="DF")
     relayed = world.receive(datagram(1, record(1, 2, directed(frame))))
     for outcome in (world.capture(frame), relayed):
         assert [each.to for each in outcome.sent] == [2, 2]
-        pieces = Limited().arrive(1, *(each.frame for each in outcome.sent)).frames
+        pieces = LimitedFloodHarness().arrive(1, *(each.frame for each in outcome.sent)).frames
         assert [each[:6] for each in pieces] == [frame[:6]] * 2
 
 
@@ -100,7 +100,7 @@ def test_a_long_packet_is_fragmented_by_sender_and_relay(group: str) -> None:
 def test_reports_of_all_versions_are_read(group: str) -> None:
     of_link = "ff02::1:ff00:1" if ":" in group else "224.0.0.251"
     records = [(ALLOW, group + "1", 2), (TO_INCLUDE, group + "2", 0), (IS_EXCLUDE, of_link, 0)]
-    world = Limited()
+    world = LimitedFloodHarness()
     world.configure(enabled=False)
     world.capture(report([*records, (TO_EXCLUDE, group, 0)]), old_report(group + "3"))
     assert groups(world) == {key(group + end) for end in ("", "1", "3")}
@@ -108,7 +108,7 @@ def test_reports_of_all_versions_are_read(group: str) -> None:
 
 @both_families
 def test_a_membership_ends_by_a_leave_and_unanswered_queries(group: str) -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     leaves = (report([(TO_INCLUDE, group, 0)]), report([(BLOCK, group, 1)]))
     for leave in (*leaves, old_report(group, leaves=True)):
         world.capture(old_report(group))
@@ -121,7 +121,7 @@ def test_a_membership_ends_by_a_leave_and_unanswered_queries(group: str) -> None
 
 
 def test_a_membership_ends_with_its_mac_and_not_by_a_strangers_leave() -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     world.capture(old_report("239.1.2.3"), old_report("239.1.2.3", leaves=True, mac=mac_of(9)))
     unanswered_round(world)
     assert groups(world) == {key("239.1.2.3")}
@@ -131,7 +131,7 @@ def test_a_membership_ends_with_its_mac_and_not_by_a_strangers_leave() -> None:
 
 
 def test_a_full_table_is_reported_until_a_round_fits() -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     many = [f"239.9.{n >> 8}.{n & 255}" for n in range(lib.WN_MEMBERSHIPS_MAX + 1)]
     world.capture(
         old_report("239.1.2.3", mac=mac_of(9)), report((TO_EXCLUDE, each, 0) for each in many)
@@ -145,7 +145,7 @@ def test_a_full_table_is_reported_until_a_round_fits() -> None:
 
 
 def test_python_is_woken_once_and_only_by_changes() -> None:
-    world, wake = Limited(), os.eventfd(0, os.EFD_NONBLOCK)
+    world, wake = LimitedFloodHarness(), os.eventfd(0, os.EFD_NONBLOCK)
     try:
         world.table.watch(wake)
         world.capture(old_report("239.1.2.3"), old_report("239.1.2.4"))
@@ -164,7 +164,7 @@ def test_python_is_woken_once_and_only_by_changes() -> None:
     ids=["igmp", "mld", "pim"],
 )
 def test_a_multicast_router_is_noticed_and_received_by_all(frame: bytes) -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     assert world.receivers(frame[:6] + OUR_MAC + frame[12:]) == FLOODED
     assert [world.table.snooped(world.now_s + after).router for after in (299, 300)] == [
         True,
@@ -174,7 +174,7 @@ def test_a_multicast_router_is_noticed_and_received_by_all(frame: bytes) -> None
 
 @both_families
 def test_reports_go_where_a_querier_may_be(group: str) -> None:
-    world, frame = Limited(), report([(TO_EXCLUDE, group, 0)])
+    world, frame = LimitedFloodHarness(), report([(TO_EXCLUDE, group, 0)])
     assert world.receivers(frame) == []
     assert world.receivers(old_report(group, mac=b"\x0a" * 6)) == []
     world.add(entry(Receives.ALL, 3))
@@ -191,7 +191,7 @@ def test_reports_go_where_a_querier_may_be(group: str) -> None:
 
 @both_families
 def test_reports_of_other_hosts_do_not_silence_our_listeners(group: str) -> None:
-    world, frame = Limited(broadcast={1: [2]}), old_report(group, mac=mac_of(1))
+    world, frame = LimitedFloodHarness(broadcast={1: [2]}), old_report(group, mac=mac_of(1))
     outcome = world.arrive(1, frame)
     assert (outcome.frames, [each.to for each in outcome.sent]) == ([], [2])
     world.capture(igmp_query())

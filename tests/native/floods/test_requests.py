@@ -13,7 +13,7 @@ from tests.native.floods.network import (
     OUR_MAC,
     OURS,
     PEERS,
-    Limited,
+    LimitedFloodHarness,
     advertisement,
     arp,
     directed,
@@ -41,7 +41,7 @@ def test_python_has_the_kinds_of_c() -> None:
 
 @both_families
 def test_a_request_goes_to_the_owner(form: Form) -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     owners = {"10.32.2.0": [2], "10.32.2.255": [2], "10.32.3.0": [3], "10.47.255.255": [5]}
     owners |= {"10.31.0.9": [5], "10.32.0.7": []}
     assert {each: world.receivers(request(form(each))) for each in owners} == owners
@@ -52,14 +52,14 @@ def test_a_request_goes_to_the_owner(form: Form) -> None:
 
 def test_requests_of_one_batch_go_each_to_its_owner() -> None:
     targets = ("10.32.0.9", "10.32.1.1", "10.32.2.1")
-    sent = Limited().capture(*map(arp, targets), arp(OURS), arp("10.32.3.1")).sent
+    sent = LimitedFloodHarness().capture(*map(arp, targets), arp(OURS), arp("10.32.3.1")).sent
     assert [each.to for each in sent if each.frame[:6] == DIRECTED_MAC] == [1, 2, 3]
     assert len(sent) == 3 + PEERS - 1
 
 
 @both_families
 def test_a_repeated_request_is_flooded(form: Form) -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     for target, first in (("10.32.2.1", [2]), ("10.32.0.7", [])):
         found = []
         for pause_s in (0, 1, 1, 10):
@@ -70,7 +70,7 @@ def test_a_repeated_request_is_flooded(form: Form) -> None:
 
 
 def test_a_listed_address_goes_to_the_peers_that_list_it() -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     listed = {"10.9.0.1": [1, 4], "10.32.2.7": [3], "fd99::1": [2], "10.9.0.2": [0]}
     world.add(*(entry(Receives.ADDRESS, peer, each) for each in listed for peer in listed[each]))
     listed |= {mapped("10.32.2.7"): [3], "10.9.0.2": []}
@@ -78,13 +78,13 @@ def test_a_listed_address_goes_to_the_peers_that_list_it() -> None:
 
 
 def test_a_joined_lan_gets_every_request() -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     world.add(entry(Receives.LAN, 4))
     assert [world.receivers(arp(f"10.32.{n}.9")) for n in (0, 2, 4)] == [[4], [2, 4], [4]]
 
 
 def test_what_is_in_doubt_is_flooded() -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     world.remove(entry(Receives.PEER, 3))
     world.add(entry(Receives.TOKEN, 77, "10.40.0.0"))
     usual = arp("10.32.2.1")
@@ -113,12 +113,12 @@ def test_what_is_in_doubt_is_flooded() -> None:
 
 
 def test_the_first_frame_of_a_mac_that_may_have_moved_is_flooded() -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     assert [world.receivers(arp(f"10.32.2.{n}", mac=STRANGER)) for n in (1, 2)] == [FLOODED, [2]]
 
 
 def test_the_request_that_moves_a_mac_here_is_flooded() -> None:
-    world, batch, wake = Limited(), Batch(), os.eventfd(0)
+    world, batch, wake = LimitedFloodHarness(), Batch(), os.eventfd(0)
     world.datapath.fill_fdb([(STRANGER, 3)], world.now_s)
     lib.wn_moves_watch(world.datapath.c, wake)
     assert world.capture(arp("10.32.2.1", mac=STRANGER)).sent == []
@@ -130,7 +130,7 @@ def test_the_request_that_moves_a_mac_here_is_flooded() -> None:
 
 
 def test_only_a_derived_mac_keeps_its_link_local_probes_here() -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     world.datapath.fill_fdb([(STRANGER, 0)], world.now_s)
     ours, theirs = "fe80::42:ff:fe20:1", "fe80::800:ff:fe00:7"
     assert world.receivers(solicitation(ours, "::")) == []
@@ -140,7 +140,7 @@ def test_only_a_derived_mac_keeps_its_link_local_probes_here() -> None:
 
 
 def test_a_link_local_address_that_another_host_probes_is_defended_and_probed() -> None:
-    world, ours = Limited(), "fe80::42:ff:fe20:1"
+    world, ours = LimitedFloodHarness(), "fe80::42:ff:fe20:1"
     world.arrive(2, solicitation(ours, "fe80::7", STRANGER))
     world.arrive(2, solicitation("fe80::42:ff:fe20:2", "::", STRANGER))
     assert world.receivers(advertisement(ours)) == []
@@ -150,7 +150,7 @@ def test_a_link_local_address_that_another_host_probes_is_defended_and_probed() 
 
 
 def test_floods_are_limited_and_one_sender_gets_half() -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     world.configure(floods_per_s=2)
 
     def floods(mac: bytes) -> int:
@@ -170,7 +170,7 @@ def test_floods_are_limited_and_one_sender_gets_half() -> None:
 
 @pytest.mark.parametrize("family", [4, 6])
 def test_an_address_is_also_sought_where_it_was_announced(family: int) -> None:
-    world, address = Limited(), "10.32.2.9" if family == 4 else mapped("10.32.2.9")
+    world, address = LimitedFloodHarness(), "10.32.2.9" if family == 4 else mapped("10.32.2.9")
     found = []
     for peer in (4, 1, 2):
         mac = mac_of(peer)
@@ -183,7 +183,7 @@ def test_an_address_is_also_sought_where_it_was_announced(family: int) -> None:
 
 
 def test_our_addresses_at_other_macs_are_claimed_once() -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     world.capture(arp(OURS), arp("10.32.2.9", "10.32.2.9", STRANGER))
     assert world.table.take_claims() == ()
     for _ in range(2):
@@ -199,7 +199,7 @@ def test_our_addresses_at_other_macs_are_claimed_once() -> None:
 
 @both_families
 def test_a_directed_frame_is_restored_and_not_flooded_on(form: Form) -> None:
-    world, frame = Limited(broadcast={1: [2]}), request(form("10.32.0.9"), mac_of(1))
+    world, frame = LimitedFloodHarness(broadcast={1: [2]}), request(form("10.32.0.9"), mac_of(1))
     world.configure(enabled=False)
     outcome = world.arrive(1, directed(frame), frame, directed(frame), frame)
     assert outcome.frames == [frame] * 4
@@ -207,7 +207,7 @@ def test_a_directed_frame_is_restored_and_not_flooded_on(form: Form) -> None:
 
 
 def test_a_directed_frame_takes_the_relay_and_is_relayed_as_it_is() -> None:
-    world = Limited(neighbours=[1, 2], unicast={1: 1, 2: 2, 3: 2})
+    world = LimitedFloodHarness(neighbours=[1, 2], unicast={1: 1, 2: 2, 3: 2})
     frame = arp("10.32.3.1")
     (sent,) = world.capture(frame).sent
     assert (sent.to, sent.dst, sent.frame) == (2, name_of(3), directed(frame))
@@ -216,7 +216,7 @@ def test_a_directed_frame_takes_the_relay_and_is_relayed_as_it_is() -> None:
 
 
 def test_the_reserved_destination_is_for_routers_only() -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     assert world.capture(directed(arp("10.32.2.1"))).sent == []
     assert world.fdb() == {OUR_MAC: 0}
     assert world.arrive(1, frame_of(1, DIRECTED_MAC)).frames == []
@@ -224,7 +224,7 @@ def test_the_reserved_destination_is_for_routers_only() -> None:
 
 
 def test_a_full_ring_changes_piece_by_piece() -> None:
-    world, start = Limited(), int(IPv4Address("10.33.0.0"))
+    world, start = LimitedFloodHarness(), int(IPv4Address("10.33.0.0"))
     world.add(*(Receives.TOKEN.entry(name_of(1 + n % 5), start + 8 * n) for n in range(65_536)))
     address = IPv4Address(start + 8 * 40_001)
     assert [world.receivers(arp(str(address + n))) for n in (-1, 0, 7, 8)] == [[1], [2], [2], [3]]
@@ -237,7 +237,7 @@ def test_a_full_ring_changes_piece_by_piece() -> None:
 
 
 def test_a_sender_learns_where_its_destination_is_once_a_minute_and_connection() -> None:
-    world = Limited()
+    world = LimitedFloodHarness()
     world.remove(entry(Receives.PEER, 2))
     world.learn(0, 7)
 
@@ -254,6 +254,6 @@ def test_a_sender_learns_where_its_destination_is_once_a_minute_and_connection()
     world.configure(enabled=False)
     assert answers(3) == []
 
-    sender = Limited(broadcast={1: [2]})
+    sender = LimitedFloodHarness(broadcast={1: [2]})
     outcome = sender.arrive(1, answer)
     assert (outcome.frames, outcome.sent, sender.fdb()) == ([], [], {mac_of(7): 1})

@@ -30,7 +30,7 @@ BUFFER = 4 << 20
 
 
 @dataclass(slots=True)
-class Pair:
+class SleeveSocketPair:
     """The two descriptors of one sleeve port."""
 
     df: int
@@ -58,7 +58,7 @@ def prepared(world: World, *frames: bytes) -> Batch:
     return batch
 
 
-def towards(pair: Pair, host: str = LOOPBACK, mtu: int = 1438) -> World:
+def towards(pair: SleeveSocketPair, host: str = LOOPBACK, mtu: int = 1438) -> World:
     """Make a world with peer 1 at the other port; the MAC address THEIRS is there."""
     world = World(2, mtu=mtu)
     world.datapath.set_forwarder(forwarder_of(1), 1, name_of(1), host, pair.port)

@@ -187,7 +187,7 @@ def test_a_port_without_a_bridge_is_down(ends: Ends) -> None:
 # ---- super-frames that the port refuses ----
 
 
-class Reader(threading.Thread):
+class PortReaderThread(threading.Thread):
     """A thread that reads the bridge's end until the port's end is closed."""
 
     def __init__(self, bridge: socket.socket) -> None:
@@ -201,11 +201,11 @@ class Reader(threading.Thread):
 
 
 @pytest.fixture
-def narrow() -> Iterator[tuple[socket.socket, Reader]]:
+def narrow() -> Iterator[tuple[socket.socket, PortReaderThread]]:
     """Make a port that refuses writes longer than a few frames."""
     port, bridge = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     port.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
-    reader = Reader(bridge)
+    reader = PortReaderThread(bridge)
     reader.start()
     with bridge:
         with port:
@@ -218,7 +218,7 @@ def narrow() -> Iterator[tuple[socket.socket, Reader]]:
     ("tcp", "vlans"), [(True, ()), (True, (7,)), (False, ())], ids=["tcp", "tcp-vlan", "udp"]
 )
 def test_frames_of_a_refused_super_frame_are_written_one_by_one(
-    narrow: tuple[socket.socket, Reader], tcp: bool, vlans: tuple[int, ...], version: int
+    narrow: tuple[socket.socket, PortReaderThread], tcp: bool, vlans: tuple[int, ...], version: int
 ) -> None:
     port, reader = narrow
     segment = Segment(tcp=tcp, version=version, payload=bytes(range(250)) * 30, dst=mac_of(OURS))
@@ -239,7 +239,7 @@ def test_frames_of_a_refused_super_frame_are_written_one_by_one(
     assert len(injects_of(delivering(world, *[piece.frame() for piece in others]))) == 1
 
 
-def test_coalescing_is_tried_again(narrow: tuple[socket.socket, Reader]) -> None:
+def test_coalescing_is_tried_again(narrow: tuple[socket.socket, PortReaderThread]) -> None:
     port, _ = narrow
     world = World(2)
     segments = Segment(payload=bytes(9000), dst=mac_of(OURS)).cut(900)
@@ -255,7 +255,7 @@ def test_coalescing_is_tried_again(narrow: tuple[socket.socket, Reader]) -> None
 
 
 def test_a_frame_that_is_refused_by_itself_is_lost_and_counted(
-    narrow: tuple[socket.socket, Reader],
+    narrow: tuple[socket.socket, PortReaderThread],
 ) -> None:
     port, _ = narrow
     world = World(2)

@@ -16,7 +16,7 @@ import pytest
 from tests.native.batch_content import messages_of
 from tests.native.io.streams import framed, read_datagram, tcp_pair
 from tests.native.world import (
-    Outcome,
+    BatchOutcome,
     World,
     captured_batch,
     datagram,
@@ -34,7 +34,7 @@ from weftnet.native.streams import StreamTable
 pytestmark = pytest.mark.native
 
 
-class Node(World):
+class DatapathWithRealStreams(World):
     """A node with streams to the peers 1 and 2, whose ends are ``far``; it has no UDP socket."""
 
     def __init__(self, held: ExitStack) -> None:
@@ -60,7 +60,7 @@ class Node(World):
     def send(self, batch: Batch) -> None:
         assert lib.wn_udp_send(self.datapath.c, batch.c, sockets_to_c({})) == lib.WN_OK
 
-    def poll(self) -> Outcome:
+    def poll(self) -> BatchOutcome:
         assert select.select([self.streams], [], [], 10)[0]
         batch = Batch()
         self.streams.receive(self.datapath, batch)
@@ -68,16 +68,16 @@ class Node(World):
 
 
 @pytest.fixture
-def node() -> Iterator[Node]:
+def node() -> Iterator[DatapathWithRealStreams]:
     with ExitStack() as held:
-        yield Node(held)
+        yield DatapathWithRealStreams(held)
 
 
 def from_peer(peer: int, frame: bytes) -> bytes:
     return framed(datagram(peer, record(peer, 0, frame)))
 
 
-def test_each_datagram_of_a_message_gets_its_length(node: Node) -> None:
+def test_each_datagram_of_a_message_gets_its_length(node: DatapathWithRealStreams) -> None:
     batch = node.pack(
         *(frame_of(9, 1, bytes([n]) * size) for n, size in enumerate((5000, 5000, 4000, 70)))
     )
@@ -87,7 +87,9 @@ def test_each_datagram_of_a_message_gets_its_length(node: Node) -> None:
     assert node.counted()["sent_frames"] == 4
 
 
-def test_datagrams_arrive_whole_and_in_order_however_many_one_read_has(node: Node) -> None:
+def test_datagrams_arrive_whole_and_in_order_however_many_one_read_has(
+    node: DatapathWithRealStreams,
+) -> None:
     frames = [frame_of(1, 9, n.to_bytes(2) * (n if n != 70 else 32_000)) for n in range(150)]
     data, found = b"".join(from_peer(1, frame) for frame in frames), []
     for piece in (data[:1], data[1:30_000], data[30_000:]):
@@ -102,7 +104,7 @@ def test_datagrams_arrive_whole_and_in_order_however_many_one_read_has(node: Nod
     "data", [from_peer(2, frame_of(2, 9)), framed(b"")], ids=["other", "empty"]
 )
 def test_a_datagram_without_the_neighbours_name_ends_only_that_stream(
-    node: Node, data: bytes
+    node: DatapathWithRealStreams, data: bytes
 ) -> None:
     node.far[1].sendall(data)
     assert node.poll().frames == []
@@ -110,7 +112,9 @@ def test_a_datagram_without_the_neighbours_name_ends_only_that_stream(
     assert not select.select([node.streams], [], [], 0)[0]
 
 
-def test_a_stalled_stream_keeps_a_burst_and_probes_and_delays_no_other_peer(node: Node) -> None:
+def test_a_stalled_stream_keeps_a_burst_and_probes_and_delays_no_other_peer(
+    node: DatapathWithRealStreams,
+) -> None:
     bulk, small = frame_of(9, 1, bytes(5000)), frame_of(9, 2)
     for _ in range(200):
         node.send(node.pack(*[bulk] * 10, small))
@@ -130,7 +134,7 @@ def test_a_stalled_stream_keeps_a_burst_and_probes_and_delays_no_other_peer(node
     assert found == expected
 
 
-def test_nothing_passes_while_the_key_changes(node: Node) -> None:
+def test_nothing_passes_while_the_key_changes(node: DatapathWithRealStreams) -> None:
     node.datapath.set_forwarder(forwarder_of(1), 1, name_of(1), "", 0)
     node.far[1].sendall(from_peer(1, frame_of(1, 9)))
     assert (node.poll().frames, messages_of(node.pack(frame_of(9, 1)))) == ([], [])
@@ -139,14 +143,14 @@ def test_nothing_passes_while_the_key_changes(node: Node) -> None:
     assert read_datagram(node.far[1]), "a stream needs no UDP address"
 
 
-def test_a_waiting_message_does_not_take_a_later_stream(node: Node) -> None:
+def test_a_waiting_message_does_not_take_a_later_stream(node: DatapathWithRealStreams) -> None:
     batch = node.pack(frame_of(9, 1))
     node.open(1)
     node.send(batch)
     assert node.drops() == {"drop_send_error": 1}
 
 
-def test_either_end_closes_a_stream(node: Node) -> None:
+def test_either_end_closes_a_stream(node: DatapathWithRealStreams) -> None:
     node.datapath.clear_forwarder(forwarder_of(1))
     assert node.far[1].recv(1) == b""
     node.far[2].close()

@@ -18,7 +18,15 @@ from pyroute2 import IPRoute
 
 from tests.native.batch_content import messages_of
 from tests.native.encapsulation.frames import ip4_frame
-from tests.native.io.batches import BUFFER, LOOPBACK, THEIRS, Pair, free_port, prepared, towards
+from tests.native.io.batches import (
+    BUFFER,
+    LOOPBACK,
+    THEIRS,
+    SleeveSocketPair,
+    free_port,
+    prepared,
+    towards,
+)
 from tests.native.namespace import in_new_netns, set_mtu
 from tests.native.world import (
     World,
@@ -38,12 +46,16 @@ from weftnet.native.sockets import FAMILIES
 pytestmark = pytest.mark.native
 
 
-def udp_open(host: str, port: int, buffer_bytes: int = BUFFER) -> tuple[int, Pair, int]:
+def udp_open(host: str, port: int, buffer_bytes: int = BUFFER) -> tuple[int, SleeveSocketPair, int]:
     """Open a sleeve port; return the result code, the descriptors and errno."""
     opened, err, family = ffi.new("wn_sockets *"), ffi.new("int *"), Family.of(host)
     number = FAMILIES[family]
     code = lib.wn_udp_open(opened, number, addr_to_c(host), port, buffer_bytes, err)
-    return int(code), Pair(opened.df[number], opened.frag[number], port, family), int(err[0])
+    return (
+        int(code),
+        SleeveSocketPair(opened.df[number], opened.frag[number], port, family),
+        int(err[0]),
+    )
 
 
 def open_descriptors() -> set[str]:
@@ -52,7 +64,7 @@ def open_descriptors() -> set[str]:
 
 
 @contextmanager
-def sleeve(host: str = LOOPBACK, buffer_bytes: int = BUFFER) -> Iterator[Pair]:
+def sleeve(host: str = LOOPBACK, buffer_bytes: int = BUFFER) -> Iterator[SleeveSocketPair]:
     """Open a sleeve port."""
     code, pair, err = udp_open(host, free_port(), buffer_bytes)
     assert code == lib.WN_OK, os.strerror(err)
@@ -63,13 +75,13 @@ def sleeve(host: str = LOOPBACK, buffer_bytes: int = BUFFER) -> Iterator[Pair]:
         os.close(pair.frag)
 
 
-def receive(pair: Pair, world: World, batch: Batch) -> int:
+def receive(pair: SleeveSocketPair, world: World, batch: Batch) -> int:
     """Wait for datagrams, then receive all that are there."""
     assert select.select([pair.frag], [], [], 2)[0], "nothing arrived"
     return int(lib.wn_udp_recv(world.datapath.c, batch.c, pair.frag, 64))
 
 
-def receive_all(pair: Pair, world: World) -> list[bytes]:
+def receive_all(pair: SleeveSocketPair, world: World) -> list[bytes]:
     """Return the frames of all datagrams that are waiting."""
     batch, frames = Batch(), []
     while select.select([pair.frag], [], [], 0.05)[0]:
@@ -78,7 +90,7 @@ def receive_all(pair: Pair, world: World) -> list[bytes]:
     return frames
 
 
-def send(world: World, batch: Batch, pair: Pair) -> int:
+def send(world: World, batch: Batch, pair: SleeveSocketPair) -> int:
     return int(lib.wn_udp_send(world.datapath.c, batch.c, pair.c))
 
 
@@ -227,7 +239,7 @@ def test_the_source_port_is_ours_on_both_channels() -> None:
     with sleeve() as here, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as peer:
         peer.bind((LOOPBACK, 0))
         peer.settimeout(2)
-        world = towards(Pair(-1, -1, peer.getsockname()[1]))
+        world = towards(SleeveSocketPair(-1, -1, peer.getsockname()[1]))
         send(world, prepared(world, ip4_frame(100, df=True), frame_of(1, THEIRS)), here)
         assert [peer.recvfrom(2000)[1] for _ in range(2)] == [(LOOPBACK, here.port)] * 2
 
@@ -241,7 +253,7 @@ def test_datagrams_leave_from_the_address_that_the_neighbour_dialled(
     with sleeve("") as here, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as peer:
         peer.bind((LOOPBACK, 0))
         peer.settimeout(2)
-        world = towards(Pair(-1, -1, peer.getsockname()[1]))
+        world = towards(SleeveSocketPair(-1, -1, peer.getsockname()[1]))
         world.datapath.set_source(forwarder_of(1), source)
         gso_batch = [ip4_frame(1400, df=True, tos=n) for n in range(40)]
         for frames in (gso_batch, [frame_of(1, THEIRS, b"alone")], gso_batch):
@@ -317,7 +329,7 @@ def test_a_refused_destination_does_not_stop_the_others() -> None:
 SO_NO_CHECK = 11
 
 
-def refuse_gso(pair: Pair) -> None:
+def refuse_gso(pair: SleeveSocketPair) -> None:
     """Make the kernel refuse GSO batches, but no single datagram.
 
     It refuses UDP_SEGMENT on sockets without checksums.
@@ -327,7 +339,7 @@ def refuse_gso(pair: Pair) -> None:
             sock.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 1)
 
 
-def accept_gso(pair: Pair) -> None:
+def accept_gso(pair: SleeveSocketPair) -> None:
     for fd in (pair.df, pair.frag):
         with socket.socket(fileno=os.dup(fd)) as sock:
             sock.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 0)
@@ -417,7 +429,7 @@ def test_a_gso_refusal_affects_only_one_neighbour() -> None:
 
 
 @contextmanager
-def slow_neighbour() -> Iterator[tuple[World, Pair, Pair]]:
+def slow_neighbour() -> Iterator[tuple[World, SleeveSocketPair, SleeveSocketPair]]:
     """Make datagrams for peer 1 wait for a MAC address that nobody has; peer 2 is reachable."""
     with IPRoute() as ip, sleeve("0.0.0.0") as here, sleeve() as there:
         for fd in (here.df, here.frag):
@@ -473,7 +485,7 @@ def test_sockets_of_slow_hosts_receive_nothing_and_are_closed() -> None:
 # ---- errors on the socket ----
 
 
-def abort(pair: Pair) -> None:
+def abort(pair: SleeveSocketPair) -> None:
     """Put an error on the port's sockets, so that the kernel removes them from the port's group."""
     subprocess.run(["ss", "-K", "-u", "-a", f"sport = :{pair.port}"], check=True, stdout=-3)
 

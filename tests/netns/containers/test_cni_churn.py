@@ -30,7 +30,7 @@ THREADS = 6
 
 
 @dataclass
-class Container:
+class ChurningPod:
     """A pod, and its state for the runtime: "absent", "present" or "unknown"."""
 
     plugin: Path
@@ -106,7 +106,7 @@ async def test_a_thousand_calls(tmp_path: Path) -> None:
             await host.start_weft(peers=others, attach=False)
         await lab.hosts[0].wait_established(2)
         containers = [
-            Container(plugin, host, Pod(f"{host.name}-pod{number}"))
+            ChurningPod(plugin, host, Pod(f"{host.name}-pod{number}"))
             for host in lab.hosts
             for number in range(PODS)
         ]
@@ -126,7 +126,7 @@ async def test_a_thousand_calls(tmp_path: Path) -> None:
 
 
 async def _batch(
-    containers: list[Container],
+    containers: list[ChurningPod],
     threads: ThreadPoolExecutor,
     dice: random.Random,
     dying: Host | None,
@@ -148,18 +148,18 @@ async def _batch(
         await anyio.to_thread.run_sync(one.result)
 
 
-def _present(containers: list[Container]) -> Iterator[Container]:
+def _present(containers: list[ChurningPod]) -> Iterator[ChurningPod]:
     return (one for one in containers if one.state == "present")
 
 
-def _distinct(containers: list[Container]) -> None:
+def _distinct(containers: list[ChurningPod]) -> None:
     addresses = [
         (one.result or {})["ips"][0]["address"].partition("/")[0] for one in _present(containers)
     ]
     assert len(addresses) == len(set(addresses))
 
 
-def _collect(containers: list[Container], host: Host) -> None:
+def _collect(containers: list[ChurningPod], host: Host) -> None:
     """Call GC, which releases the addresses of pods in an unknown state.
 
     As in a runtime, no other call runs at the same time.

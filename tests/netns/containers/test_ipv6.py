@@ -42,7 +42,7 @@ async def lab(anyio_backend: object) -> AsyncIterator[Lab]:
         yield made
 
 
-class Runtime:
+class OnePodRuntime:
     """A runtime with one pod on a host."""
 
     def __init__(self, directory: Path, host: Host, plugin: str = "weave-net") -> None:
@@ -55,7 +55,7 @@ class Runtime:
     def __call__(self, command: str, **keys: Any) -> Outcome:
         return call(self._plugin, self._host, command, self.pod, **keys)
 
-    def __enter__(self) -> Runtime:
+    def __enter__(self) -> OnePodRuntime:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -63,7 +63,7 @@ class Runtime:
         self.pod.close()
 
 
-async def test_a_reused_address_answers_within_a_second(lab: Lab) -> None:
+async def test_a_reused_address_is_reachable_within_a_second(lab: Lab) -> None:
     first, second = lab.hosts
     client, old = lab.new_guest(first, "client"), lab.new_guest(first, "old")
     new = lab.new_guest(second, "new")
@@ -80,7 +80,7 @@ async def test_a_reused_address_answers_within_a_second(lab: Lab) -> None:
     assert (await owned(second))["new"] == [f"{number}/12"]
 
 
-async def test_a_double_outside_the_range_is_reported(lab: Lab) -> None:
+async def test_a_duplicate_address_outside_the_range_is_reported(lab: Lab) -> None:
     guests = [lab.new_guest(host, f"double{host.index}") for host in lab.hosts]
     for guest in guests:
         assert await guest.attach("fd00:99::5/64") == ["fd00:99::5"]
@@ -103,7 +103,7 @@ async def test_a_double_outside_the_range_is_reported(lab: Lab) -> None:
 @pytest.mark.parametrize(("index", "everywhere"), [(0, ["0.0.0.0/0", "::/0"]), (1, ["::/0"])])
 async def test_cni(lab: Lab, tmp_path: Path, index: int, everywhere: list[str]) -> None:
     host = lab.hosts[index]
-    with Runtime(tmp_path, host) as cni:
+    with OnePodRuntime(tmp_path, host) as cni:
         small = cni("ADD", mtu=1279).error
         assert (small["code"], "1280" in small["msg"]) == (7, True)
         result = cni("ADD").result
@@ -128,7 +128,7 @@ async def test_cni(lab: Lab, tmp_path: Path, index: int, everywhere: list[str]) 
 @pytest.mark.parametrize("plugin", ["weave-net", "weave-ipam"])
 async def test_cni_takes_addresses_of_either_family(lab: Lab, tmp_path: Path, plugin: str) -> None:
     ipam = {"subnet": "fd00:32::a21:0/112", "gateway": "10.33.0.254"}
-    with Runtime(tmp_path, lab.hosts[0], plugin) as cni:
+    with OnePodRuntime(tmp_path, lab.hosts[0], plugin) as cni:
         for asked in (["fd00:32::a21:7"], ["10.33.0.7"], ["fd00:32::a21:7/112", "10.33.0.7"]):
             result = cni("ADD", ipam=ipam, runtimeConfig={"ips": asked}).result
             assert [(ip["address"], ip["gateway"]) for ip in result["ips"]] == [
@@ -166,7 +166,7 @@ async def test_the_last_release_reads_the_state_file(tmp_path: Path) -> None:
         await guest.attach("net:default", "fd00:99::5/64")
         # the gateways of a second bridge are stored, too, and restored in both families
         host.ip("link add blue type bridge", "link set blue up")
-        with Runtime(tmp_path, host) as cni:
+        with OnePodRuntime(tmp_path, host) as cni:
             result = cni("ADD", bridge="blue", ipam={"subnet": "10.33.0.0/24"}).result
             gateway = result["ips"][1]["gateway"]
             cni.pod.run("ping", "-c", "1", "-W", "5", gateway)

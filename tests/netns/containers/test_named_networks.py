@@ -96,7 +96,7 @@ async def test_cni_with_a_gateway(lab: Lab, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("ifname", "prefix"), [("ethwe", "10.33.9"), ("eth1", "10.33.10")])
-async def test_a_container_on_two_networks_reaches_outsiders(
+async def test_a_container_on_two_networks_reaches_foreign_addresses(
     lab: Lab, ifname: str, prefix: str
 ) -> None:
     outsider, proxy = (lab.new_guest(lab.hosts[0], f"{one}-{ifname}") for one in ("out", "proxy"))

@@ -39,7 +39,7 @@ FASTDP, SLEEVE = 0, 1
 PATIENCE_S: Final = 20.0
 
 
-class Router:
+class ConnectionToRealNode:
     """The connection to the node, and what arrived over it."""
 
     def __init__(self, node_ip: str) -> None:
@@ -201,7 +201,7 @@ def _checksum(data: bytes) -> bytes:
     return (~(total + (total >> 16)) & 0xFFFF).to_bytes(2, "big")
 
 
-def find_mac(router: Router, target: str) -> bytes:
+def find_mac(router: ConnectionToRealNode, target: str) -> bytes:
     """Ask for a MAC address until there is a response; return zeros if there is none."""
     limit = time.monotonic() + PATIENCE_S
     while time.monotonic() < limit:
@@ -220,7 +220,7 @@ def find_mac(router: Router, target: str) -> bytes:
 
 def main(node_ip: str, near: str, far: str) -> None:
     """Join the mesh, exchange frames, and print what arrived."""
-    router = Router(node_ip)
+    router = ConnectionToRealNode(node_ip)
     limit = time.monotonic() + PATIENCE_S
     while len(router.received["acks"]) < 2 and time.monotonic() < limit:
         router.turn()

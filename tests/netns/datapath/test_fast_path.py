@@ -350,7 +350,7 @@ async def test_icmp_that_the_kernel_ignores_leads_to_a_test(lab: Lab, *, narrow:
     await follows_before_a_heartbeat(host, 1338 if narrow else 1438)
 
 
-async def test_a_stop_takes_devices_and_hooks_away(lab: Lab) -> None:
+async def test_a_stop_removes_devices_and_hooks(lab: Lab) -> None:
     host = lab.hosts[0]
     assert all(has_interface(host, name) for name in DEVICES)
     await host.stop_weft()

@@ -45,7 +45,7 @@ QUERIER = igmp_query()[6:12]
 _numbers = itertools.count(1)
 
 
-class Network:
+class FloodLab:
     """The lab, with a container on each of the first three hosts."""
 
     def __init__(self, lab: Lab) -> None:
@@ -96,11 +96,11 @@ class Network:
 
 
 @pytest.fixture(scope="module")
-async def network(anyio_backend: object) -> AsyncIterator[Network]:
+async def network(anyio_backend: object) -> AsyncIterator[FloodLab]:
     async with Lab(6, containers=0) as lab:
         await lab.start_weft(*OPTIONS, mesh=True)
         await lab.converged()
-        found = Network(lab)
+        found = FloodLab(lab)
         found.pods = [await found.start_pod(host) for host in lab.hosts[:3]]
         await found.wait_for_listeners(found.pods[0])
         yield found
@@ -180,7 +180,7 @@ async def settled(guest: Guest) -> None:
 
 
 @pytest.mark.parametrize("index", [3, 4], ids=["seeded space", "donated space"])
-async def test_a_pod_starts_and_is_found_without_a_flood(network: Network, index: int) -> None:
+async def test_a_pod_starts_and_is_found_without_a_flood(network: FloodLab, index: int) -> None:
     client = network.pods[0]
     async with network.watching(client) as seen:
         pod = await network.start_pod(network.hosts[index])
@@ -190,7 +190,7 @@ async def test_a_pod_starts_and_is_found_without_a_flood(network: Network, index
     assert mac_of(pod).octets[3:] == ip_address(pod.ipv4).packed[1:]
 
 
-async def test_a_fixed_address_is_found_by_its_list(network: Network) -> None:
+async def test_a_fixed_address_is_found_by_its_list(network: FloodLab) -> None:
     one = await network.start_pod(network.hosts[0], "10.9.0.1/24", "fd99::1/64")
     await network.start_pod(network.hosts[1], "10.9.0.2/24", "fd99::2/64")
     before = await count(one.host, "flooded_requests")
@@ -200,7 +200,7 @@ async def test_a_fixed_address_is_found_by_its_list(network: Network) -> None:
 
 @pytest.mark.parametrize("address", ["10.47.0.9/12", "fd00:32::a2f:a/108"])
 async def test_a_moved_address_is_found_by_the_second_request(
-    network: Network, address: str
+    network: FloodLab, address: str
 ) -> None:
     client, first, second = network.pods
     ip = address.partition("/")[0]
@@ -226,7 +226,7 @@ async def test_a_moved_address_is_found_by_the_second_request(
     client.ip(f"neigh del {ip} dev ethwe")
 
 
-async def test_a_mac_that_moves_is_followed(network: Network) -> None:
+async def test_a_mac_that_moves_is_followed(network: FloodLab) -> None:
     client, mac, address = network.pods[0], "0a:00:00:00:00:09", "10.47.0.11"
     client.ip(f"neigh replace {address} lladdr {mac} dev ethwe nud permanent")
     for host in network.hosts[3:5]:
@@ -238,7 +238,7 @@ async def test_a_mac_that_moves_is_followed(network: Network) -> None:
         await pod.detach()
 
 
-async def test_a_reused_address_is_announced_only_after_another_mac(network: Network) -> None:
+async def test_a_reused_address_is_announced_only_after_another_mac(network: FloodLab) -> None:
     client, host = await network.start_pod(network.hosts[0]), network.hosts[3]
     await client.run(*STOP_PROBING)
     await settled(client)
@@ -264,7 +264,7 @@ async def test_a_reused_address_is_announced_only_after_another_mac(network: Net
 
 
 async def test_a_mac_is_not_shared_with_a_container_that_gave_up_its_address(
-    network: Network,
+    network: FloodLab,
 ) -> None:
     host = network.hosts[3]
     first = await network.start_pod(host)
@@ -278,7 +278,7 @@ async def test_a_mac_is_not_shared_with_a_container_that_gave_up_its_address(
 
 
 @pytest.mark.parametrize("group", ["239.1.2.3", "ff05::1:3"])
-async def test_a_group_reaches_only_its_listeners(network: Network, group: str) -> None:
+async def test_a_group_reaches_only_its_listeners(network: FloodLab, group: str) -> None:
     sender, *listeners = network.pods
     async with network.watching(sender) as seen:
         with ExitStack() as held:
@@ -288,7 +288,7 @@ async def test_a_group_reaches_only_its_listeners(network: Network, group: str) 
     assert seen == []
 
 
-async def test_a_join_floods_nothing_and_one_flood_finds_a_listener(network: Network) -> None:
+async def test_a_join_floods_nothing_and_one_flood_finds_a_listener(network: FloodLab) -> None:
     sender, listener = network.pods[1], network.pods[2]
     await settled(await network.start_pod(sender.host, "10.9.0.4/24"))  # a second subnet
     sender.ip(f"neigh replace {listener.ipv4} lladdr {mac_of(listener)} dev ethwe nud permanent")
@@ -325,7 +325,7 @@ async def test_a_join_floods_nothing_and_one_flood_finds_a_listener(network: Net
 
 
 async def test_a_listener_that_drops_queries_keeps_its_groups_through_a_crash(
-    network: Network,
+    network: FloodLab,
 ) -> None:
     sender, host = network.pods[0], network.hosts[3]
     pod = await network.start_pod(host)
@@ -362,7 +362,7 @@ async def test_a_listener_that_drops_queries_keeps_its_groups_through_a_crash(
     host.ip("link del guest")
 
 
-async def test_a_joined_lan_gets_every_group_and_no_query(network: Network) -> None:
+async def test_a_joined_lan_gets_every_group_and_no_query(network: FloodLab) -> None:
     sender, host = network.pods[0], network.hosts[4]
     host.ip(
         "link add lan type veth peer name far", "link set far up", "link set lan master weave up"
@@ -392,7 +392,7 @@ async def test_three_hosts_limit_their_floods() -> None:
         seeds = "--ipalloc-init=seed=" + ",".join(host.peer_name for host in lab.hosts)
         await lab.start_weft(*RANGE, seeds, "--flood-limit=2", mesh=True)
         await lab.converged()
-        network = Network(lab)
+        network = FloodLab(lab)
         client, server = [await network.start_pod(host) for host in lab.hosts[:2]]
         await network.wait_for_listeners(client)
         async with network.watching(client) as seen:
@@ -402,7 +402,7 @@ async def test_three_hosts_limit_their_floods() -> None:
         assert [each for each in seen if f"tell {client.ipv4}" in each or "239.1.2.3" in each] == []
 
 
-async def test_an_old_router_relays_requests_and_gets_every_group() -> None:
+async def test_an_earlier_release_relays_requests_and_gets_every_group() -> None:
     async with Lab(3, "line", containers=0) as lab:
         lab.hosts[1].code = await built(OLD_ROUTER)
         seeds = "--ipalloc-init=seed=" + ",".join(host.peer_name for host in lab.hosts)
@@ -410,7 +410,7 @@ async def test_an_old_router_relays_requests_and_gets_every_group() -> None:
             limit = () if host.code else ("--flood-limit=2",)
             await host.start_weft(*RANGE, seeds, "--no-discovery", *limit, peers=lab.targets(host))
         await lab.hosts[1].wait_established(2)
-        one, old, other = [await Network(lab).start_pod(host) for host in lab.hosts]
+        one, old, other = [await FloodLab(lab).start_pod(host) for host in lab.hosts]
 
         async def is_directed() -> bool:
             one.ip("neigh flush dev ethwe")

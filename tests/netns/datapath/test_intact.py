@@ -33,7 +33,7 @@ Family = Literal["ipv4", "ipv6", "vlan ipv4", "vlan ipv6"]
 
 
 @dataclass(slots=True, frozen=True)
-class Case:
+class OffloadCase:
     """One row of the table of cases: which ends have offloads, and what is sent."""
 
     family: Family
@@ -42,36 +42,36 @@ class Case:
 
 
 #: MTU of the bridge → rows. Each MTU meets each family, each family each state of the offloads.
-MATRIX: dict[int, tuple[Case, ...]] = {
+MATRIX: dict[int, tuple[OffloadCase, ...]] = {
     1280: (
-        Case("ipv4", True, True),
-        Case("ipv6", True, False),
-        Case("vlan ipv4", False, True),
-        Case("vlan ipv6", False, False),
+        OffloadCase("ipv4", True, True),
+        OffloadCase("ipv6", True, False),
+        OffloadCase("vlan ipv4", False, True),
+        OffloadCase("vlan ipv6", False, False),
     ),
     1376: (
-        Case("ipv4", True, False),
-        Case("ipv6", False, True),
-        Case("vlan ipv4", False, False),
-        Case("vlan ipv6", True, True),
+        OffloadCase("ipv4", True, False),
+        OffloadCase("ipv6", False, True),
+        OffloadCase("vlan ipv4", False, False),
+        OffloadCase("vlan ipv6", True, True),
     ),
     1500: (
-        Case("ipv4", False, True),
-        Case("ipv6", False, False),
-        Case("vlan ipv4", True, True),
-        Case("vlan ipv6", True, False),
+        OffloadCase("ipv4", False, True),
+        OffloadCase("ipv6", False, False),
+        OffloadCase("vlan ipv4", True, True),
+        OffloadCase("vlan ipv6", True, False),
     ),
     9000: (
-        Case("ipv4", False, False),
-        Case("ipv6", True, True),
-        Case("vlan ipv4", True, False),
-        Case("vlan ipv6", False, True),
+        OffloadCase("ipv4", False, False),
+        OffloadCase("ipv6", True, True),
+        OffloadCase("vlan ipv4", True, False),
+        OffloadCase("vlan ipv6", False, True),
     ),
     65535: (
-        Case("ipv4", True, True),
-        Case("ipv6", False, True),
-        Case("vlan ipv4", False, False),
-        Case("vlan ipv6", True, True),
+        OffloadCase("ipv4", True, True),
+        OffloadCase("ipv6", False, True),
+        OffloadCase("vlan ipv4", False, False),
+        OffloadCase("vlan ipv6", True, True),
     ),
 }
 
@@ -95,7 +95,7 @@ def _add_vlans(*containers: Container) -> None:
         container.ip(f"link set {name} mtu {mtu}")
 
 
-async def _offloads(case: Case, sender: Container, receiver: Container) -> None:
+async def _offloads(case: OffloadCase, sender: Container, receiver: Container) -> None:
     await sender.offloads(on=case.sender_offloads)
     await receiver.offloads(on=case.receiver_offloads)
 
@@ -122,7 +122,7 @@ async def test_tcp_and_udp(stream_tool: Path, mtu: int) -> None:
         assert found["drop_bad_offload"] == found["drop_truncated_record"] == 0
 
 
-def mtu_payload(mtu: int, case: Case) -> int:
+def mtu_payload(mtu: int, case: OffloadCase) -> int:
     """Return the UDP payload that fills one IP packet of the container's MTU."""
     headers = 48 if case.family.endswith("ipv6") else 28
     return min(mtu, 9000) - headers

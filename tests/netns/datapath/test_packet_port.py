@@ -117,7 +117,7 @@ async def test_a_damaged_port_is_repaired(shared_lab: Lab, damage: str) -> None:
 
 @pytest.mark.daily
 @pytest.mark.alone
-async def test_an_interface_that_blinks(shared_lab: Lab) -> None:
+async def test_an_interface_that_flaps(shared_lab: Lab) -> None:
     """The packet socket reports an error even if the interface is down only for a moment."""
     one, other = shared_lab.containers
     async with Pinging(one, other) as ping:

@@ -30,7 +30,7 @@ FRAME = (1200, 4000, 1200, 90)
 BATCH = (200,) * 200
 
 
-class Flow:
+class NumberedFlow:
     """Numbered datagrams from one host's container to the other's."""
 
     def __init__(self, lab: Lab, sender: socket.socket, receiver: socket.socket) -> None:
@@ -68,7 +68,7 @@ class Flow:
 
 
 @pytest.fixture
-async def flow() -> AsyncIterator[Flow]:
+async def flow() -> AsyncIterator[NumberedFlow]:
     async with Lab(2) as lab:
         await lab.start_weft(mesh=True)
         await lab.converged(overlay="fastdp")
@@ -82,10 +82,10 @@ async def flow() -> AsyncIterator[Flow]:
             receiver.bind((other.ipv4, _PORT))
             receiver.setblocking(False)
             sender.connect((other.ipv4, _PORT))
-            yield Flow(lab, sender, receiver)
+            yield NumberedFlow(lab, sender, receiver)
 
 
-def _play_around_a_flood(flow: Flow) -> None:
+def _play_around_a_flood(flow: NumberedFlow) -> None:
     for lengths in (KEY_FRAME, FRAME, FRAME) * 3:
         assert flow.takes_vxlan(lengths)
         time.sleep(_FRAME_S)
@@ -102,13 +102,13 @@ def _play_around_a_flood(flow: Flow) -> None:
     assert flow.takes_vxlan(KEY_FRAME)
 
 
-async def test_video_keeps_its_order_before_and_after_a_flood(flow: Flow) -> None:
+async def test_video_keeps_its_order_before_and_after_a_flood(flow: NumberedFlow) -> None:
     with on_a_whole_cpu():
         _play_around_a_flood(flow)
     await flow.check_arrivals()
 
 
-async def test_a_cached_flow_stays_in_the_kernel(flow: Flow) -> None:
+async def test_a_cached_flow_stays_in_the_kernel(flow: NumberedFlow) -> None:
     host = flow.hosts[0]
 
     def exchange(lengths: Iterable[int]) -> None:

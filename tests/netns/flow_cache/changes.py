@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tests.netns.flow_cache.flows import VXLAN_PORT, Plan
-from tests.netns.flow_cache.network import HOSTS, PLANS, Network, flush_conntrack
+from tests.netns.flow_cache.network import HOSTS, PLANS, FlowLab, flush_conntrack
 from tests.netns.stopping import killed, stopped
 from weftnet.base.ip import Family
 from weftnet.lab.vlan import load_program
@@ -31,15 +31,15 @@ class Change:
     #: The flows that have to be replaced when the change is undone.
     spoils: tuple[Plan, ...] = ()
 
-    def apply(self, network: Network) -> None:
+    def apply(self, network: FlowLab) -> None:
         """Make the change."""
         raise NotImplementedError
 
-    def is_applied(self, network: Network) -> bool:
+    def is_applied(self, network: FlowLab) -> bool:
         """Return whether the change has reached the kernel."""
         return True
 
-    def undo(self, network: Network) -> None:
+    def undo(self, network: FlowLab) -> None:
         """Undo the change."""
 
 
@@ -51,10 +51,10 @@ class Command(Change):
     command: str
     inverse: str = ""
 
-    def apply(self, network: Network) -> None:
+    def apply(self, network: FlowLab) -> None:
         network.run(self.node, self.command)
 
-    def undo(self, network: Network) -> None:
+    def undo(self, network: FlowLab) -> None:
         if self.inverse:
             network.run(self.node, self.inverse)
 
@@ -95,7 +95,7 @@ class Flush(Change):
     #: Their next entry may be one from server to client, or one for another endpoint.
     spoils = PLANS
 
-    def apply(self, network: Network) -> None:
+    def apply(self, network: FlowLab) -> None:
         flush_conntrack(network.nodes[self.host])
 
 
@@ -108,7 +108,7 @@ class SocketOption(Change):
     option: int
     value: int | bytes
 
-    def apply(self, network: Network) -> None:
+    def apply(self, network: FlowLab) -> None:
         end = network.flows[self.plan].ends[self.end]
         level = socket.IPPROTO_IP if self.plan.family is Family.IPV4 else socket.IPPROTO_IPV6
         end.setsockopt(level, self.option, self.value)
@@ -134,12 +134,12 @@ class Sysctl(Change):
     values: dict[str, int]
     _before: dict[str, str] = field(default_factory=dict)
 
-    def apply(self, network: Network) -> None:
+    def apply(self, network: FlowLab) -> None:
         node = network.nodes[self.node]
         self._before.update({name: node.read(f"/proc/sys/{name}") for name in self.values})
         node.sysctl(self.values)
 
-    def undo(self, network: Network) -> None:
+    def undo(self, network: FlowLab) -> None:
         network.nodes[self.node].sysctl(self._before)
 
 
@@ -151,13 +151,13 @@ class Move(Change):
     host: str
     spoils = PLANS
 
-    def apply(self, network: Network) -> None:
+    def apply(self, network: FlowLab) -> None:
         self._move(network, HOSTS[self.pod], self.host)
 
-    def undo(self, network: Network) -> None:
+    def undo(self, network: FlowLab) -> None:
         self._move(network, self.host, HOSTS[self.pod])
 
-    def _move(self, network: Network, source: str, target: str) -> None:
+    def _move(self, network: FlowLab, source: str, target: str) -> None:
         port, host = network.pods[self.pod].port, network.hosts[target]
         network.hosts[source].ip(f"link set {port} netns {host.namespace.net_path}")
         host.ip(f"link set {port} master weave up")
@@ -168,14 +168,14 @@ class PauseRouter(Change):
     """SIGSTOP for a host's router, so that its programs go on whatever else changes."""
 
     host: str
-    _faults: dict[Network, ExitStack] = field(default_factory=dict)
+    _faults: dict[FlowLab, ExitStack] = field(default_factory=dict)
     _fault = staticmethod(stopped)
 
-    def apply(self, network: Network) -> None:
+    def apply(self, network: FlowLab) -> None:
         stack = self._faults[network] = ExitStack()
         stack.enter_context(self._fault(network.hosts[self.host], "router"))
 
-    def undo(self, network: Network) -> None:
+    def undo(self, network: FlowLab) -> None:
         self._faults.pop(network).close()
 
 
@@ -195,7 +195,7 @@ class DropByXdp(Change):
     pod: str
     spoils = PLANS
 
-    def apply(self, network: Network) -> None:
+    def apply(self, network: FlowLab) -> None:
         instructions = (
             (0x61, 0x12, 0, 0),  # r2 = data
             (0x61, 0x13, 4, 0),  # r3 = data_end
@@ -220,7 +220,7 @@ class DropByXdp(Change):
         network.pods[self.pod].call(attach)
         os.close(program)
 
-    def undo(self, network: Network) -> None:
+    def undo(self, network: FlowLab) -> None:
         network.run(self.pod, "ip link set eth0 xdp off")
 
 
@@ -236,7 +236,7 @@ class Policy(Change):
     def _pod(self) -> str:
         return self.plan.client if self.is_egress else self.plan.server
 
-    def apply(self, network: Network) -> None:
+    def apply(self, network: FlowLab) -> None:
         assert network.api is not None
         allowed = [plan for plan in PLANS if plan not in (self.plan, self.also)]
         ports = [{"protocol": plan.protocol.upper(), "port": plan.port} for plan in allowed]
@@ -249,9 +249,9 @@ class Policy(Change):
         meta = {"name": "change", "namespace": "default"}
         network.api.collections[_POLICIES].put({"metadata": meta, "spec": spec})
 
-    def is_applied(self, network: Network) -> bool:
+    def is_applied(self, network: FlowLab) -> bool:
         return f" mark={MARK} " in network.find_conntrack(HOSTS[self._pod], self.plan)
 
-    def undo(self, network: Network) -> None:
+    def undo(self, network: FlowLab) -> None:
         assert network.api is not None
         network.api.collections[_POLICIES].remove("default/change")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.cluster.server import NAMESPACES, PODS
-from tests.netns.flow_cache.network import HOSTS, PLANS, Network
+from tests.netns.flow_cache.network import HOSTS, PLANS, FlowLab
 from tests.netns.kube import Cluster
 from weftnet.lab.container import Container
 from weftnet.lab.host import Host
@@ -23,7 +23,7 @@ class _Sandbox:
 
 
 @asynccontextmanager
-async def clustered(directory: Path, *options: str) -> AsyncIterator[Network]:
+async def clustered(directory: Path, *options: str) -> AsyncIterator[FlowLab]:
     """Run a network by ``weft kube-node``; its API server keeps its files in ``directory``."""
     async with Lab(2, containers=0) as lab:
         with Cluster(lab, directory) as cluster:
@@ -41,7 +41,7 @@ async def clustered(directory: Path, *options: str) -> AsyncIterator[Network]:
                 if host in hosts
             }
             plans = [plan for plan in PLANS if {plan.client, plan.server} <= pods.keys()]
-            with closing(Network(lab, pods, plans, cluster.api)) as network:
+            with closing(FlowLab(lab, pods, plans, cluster.api)) as network:
                 yield network
 
 

@@ -16,7 +16,7 @@ from contextlib import ExitStack, closing, suppress
 from typing import Final
 
 from tests.netns.flow_cache.flows import Flow, Plan, abort
-from tests.netns.flow_cache.network import HOSTS, Network
+from tests.netns.flow_cache.network import HOSTS, FlowLab
 from tests.waiting import until_sync
 from weftnet.base.ip import pack
 
@@ -98,7 +98,7 @@ _ENDINGS: Final[dict[str, tuple[Callable[[Flow], object], str]]] = {
 }
 
 
-def _read_table(network: Network, host: str) -> dict[int, str]:
+def _read_table(network: FlowLab, host: str) -> dict[int, str]:
     """Return state and timeout of each entry, by the client's port, but those about to go."""
     found = _ENTRY.findall(network.nodes[host].read("/proc/net/nf_conntrack"))
     table = {
@@ -108,7 +108,7 @@ def _read_table(network: Network, host: str) -> dict[int, str]:
     return {port: entry for port, entry in table.items() if entry != "CLOSE 10"}
 
 
-def _exchange(network: Network, flow: Flow, ticks: int) -> None:
+def _exchange(network: FlowLab, flow: Flow, ticks: int) -> None:
     for tick in range(ticks):
         flow.exchange(0, tick)
     network.wait_for_backlog()
@@ -116,16 +116,16 @@ def _exchange(network: Network, flow: Flow, ticks: int) -> None:
         flow.count_received(0, direction)
 
 
-def _is_cached(network: Network, flow: Flow) -> bool:
+def _is_cached(network: FlowLab, flow: Flow) -> bool:
     network.count_uncached()
     _exchange(network, flow, _TICKS)
     counts = network.count_uncached()
     return all(counts[host, flow.plan.number] < _TICKS for host in network.hosts)
 
 
-def check_endings(networks: Sequence[Network], plans: Sequence[Plan], patience_s: float) -> None:
+def check_endings(networks: Sequence[FlowLab], plans: Sequence[Plan], patience_s: float) -> None:
     """Check conntrack on each host after each ending. The first network has the cache."""
-    ended: list[tuple[Network, Flow, str, bool]] = []
+    ended: list[tuple[FlowLab, Flow, str, bool]] = []
 
     def find_wrong(expected: dict[str, str]) -> list[str]:
         tables = {(each, host): _read_table(each, host) for each in networks for host in each.hosts}

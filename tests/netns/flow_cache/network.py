@@ -81,7 +81,7 @@ class Arrivals:
 Outcome = dict[tuple[Plan, int], Arrivals]
 
 
-class Network:
+class FlowLab:
     """The flows of ``plans`` on a lab whose nodes run. ``api`` is set in a Kubernetes cluster."""
 
     def __init__(
@@ -231,7 +231,7 @@ def _counters(plans: Iterable[Plan]) -> str:
 
 
 @asynccontextmanager
-async def launched(*options: str, plans: Sequence[Plan] = PLANS) -> AsyncIterator[Network]:
+async def launched(*options: str, plans: Sequence[Plan] = PLANS) -> AsyncIterator[FlowLab]:
     """Run a network by ``weft launch``, which needs no more of nftables than its bridge family."""
     count = len({HOSTS[pod] for plan in plans for pod in (plan.client, plan.server)})
     async with Lab(count, containers=2, underlay=UNDERLAY[:count]) as lab:
@@ -253,5 +253,5 @@ async def launched(*options: str, plans: Sequence[Plan] = PLANS) -> AsyncIterato
             for pod in host.containers:
                 pod.ip(f"route add default via {gateway}", f"route add default via {gateway6}")
         pods = dict(zip(HOSTS, lab.containers, strict=False))
-        with closing(Network(lab, pods, plans)) as network:
+        with closing(FlowLab(lab, pods, plans)) as network:
             yield network

@@ -14,7 +14,7 @@ from typing import Final
 
 from tests.netns.flow_cache.changes import Change
 from tests.netns.flow_cache.flows import Plan
-from tests.netns.flow_cache.network import HOSTS, PATIENCE_S, PLANS, Network, Outcome
+from tests.netns.flow_cache.network import HOSTS, PATIENCE_S, PLANS, FlowLab, Outcome
 
 #: How long the cache may take to follow a change.
 FOLLOWS_S: Final = 1.0
@@ -23,14 +23,14 @@ MESSAGES: Final = 12
 _TICK_S: Final = 0.01
 
 
-class Traffic:
+class ComparedTraffic:
     """The flows of some networks, which get the same messages. The first has the cache.
 
     On a kernel that ``is_slow``, a period of the cache may have only a few messages. It is enough
     then if each flow is seen cached in some window.
     """
 
-    def __init__(self, *networks: Network, is_slow: bool = False) -> None:
+    def __init__(self, *networks: FlowLab, is_slow: bool = False) -> None:
         self._is_slow = is_slow
         self._timeout_s = PATIENCE_S if is_slow else 30.0
         #: Of the messages of a window in both directions, fewer pass a bridge if a flow is cached.
@@ -158,7 +158,7 @@ class Traffic:
             self.reopen(plan for plan in change.spoils if plan in self.cached.flows)
 
 
-class NetworkPair(Traffic):
+class NetworkPair(ComparedTraffic):
     """A network with the cache, and one without."""
 
     def compare(self, plans: Container[Plan] = PLANS, flushed: Container[str] = ()) -> Outcome:
@@ -225,7 +225,7 @@ def _find_sleeved(outcome: Outcome) -> set[Plan]:
 
 @asynccontextmanager
 async def open_pair(
-    start: Callable[..., AbstractAsyncContextManager[Network]], *, is_slow: bool = False
+    start: Callable[..., AbstractAsyncContextManager[FlowLab]], *, is_slow: bool = False
 ) -> AsyncIterator[NetworkPair]:
     """Start both networks by a function that takes the nodes' options."""
     async with start("--no-flow-cache") as plain, start() as cached:

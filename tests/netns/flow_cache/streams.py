@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from tests.netns.flow_cache.flows import Plan, abort
-from tests.netns.flow_cache.network import HOSTS, Network
+from tests.netns.flow_cache.network import HOSTS, FlowLab
 from weftnet.lab.node import Node
 
 _BLOCK_LEN: Final = 1_000_003
@@ -60,7 +60,7 @@ def transfer_for(ends: Sequence[socket.socket], seconds: float) -> None:
         transfer(ends, 10_000_000)
 
 
-def transfer_cached(network: Network, plan: Plan, length: int, direction: int = 0) -> None:
+def transfer_cached(network: FlowLab, plan: Plan, length: int, direction: int = 0) -> None:
     """Transfer bytes over a running flow, and check that most packets have passed no bridge."""
     ends = network.flows[plan].ends
     drain(ends)
@@ -73,7 +73,7 @@ def transfer_cached(network: Network, plan: Plan, length: int, direction: int = 
         assert 2 * uncached[host, plan.number] < count_packets(network, pod) - packets, (plan, host)
 
 
-def count_packets(network: Network, pod: str) -> int:
+def count_packets(network: FlowLab, pod: str) -> int:
     """Return how many packets have passed the interface of a pod."""
     statistics = "/sys/class/net/eth0/statistics"
     return sum(

@@ -20,7 +20,7 @@ from tests.netns.flow_cache.network import (
     PLANS,
     SERVICE_TCP,
     TCP6_OVER_6,
-    Network,
+    FlowLab,
 )
 from tests.netns.flow_cache.pair import NetworkPair, find_broken
 from tests.netns.flow_cache.streams import drain, receive, transfer_cached
@@ -37,17 +37,17 @@ _TIMEOUTS = ("tcp_timeout_established", "tcp_timeout_unacknowledged", "udp_timeo
 _UNACKNOWLEDGED_S = 300
 
 
-def _count_invalid(network: Network) -> list[str]:
+def _count_invalid(network: FlowLab) -> list[str]:
     commands = [f"{family.nft}tables-legacy-save -c -t filter" for family in Family]
     listed = (network.run(host, command) for host in network.hosts for command in commands)
     return [line for text in listed for line in text.splitlines() if "INVALID" in line]
 
 
-def _find_entries(network: Network, plan: Plan) -> list[str]:
+def _find_entries(network: FlowLab, plan: Plan) -> list[str]:
     return [network.find_conntrack(HOSTS[pod], plan) for pod in (plan.client, plan.server)]
 
 
-def _read_timeouts(network: Network, plan: Plan) -> list[int]:
+def _read_timeouts(network: FlowLab, plan: Plan) -> list[int]:
     return [int(entry.split()[4]) for entry in _find_entries(network, plan)]
 
 

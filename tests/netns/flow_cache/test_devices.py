@@ -28,7 +28,7 @@ from tests.netns.flow_cache.network import (
     TCP6_OVER_4,
     TCP6_OVER_6,
     UDP4_OVER_6,
-    Network,
+    FlowLab,
 )
 from tests.netns.flow_cache.pair import FOLLOWS_S, MESSAGES, NetworkPair, find_broken
 from tests.netns.flow_cache.streams import connected, drain, transfer, transfer_cached, transfer_for
@@ -65,7 +65,7 @@ def _count_checksum_errors(node: Node) -> int:
     return sum(int(table.get("InCsumErrors", 0)) for table in tables) + sum(map(int, of_ipv6))
 
 
-def _assert_outer_checksums(network: Network) -> None:
+def _assert_outer_checksums(network: FlowLab) -> None:
     """Check the datagrams over IPv6 at the switch; a cache would accept its own mistakes."""
     found = map(Headers, network.taps["switch"].read())
     datagrams = [each for each in found if each.family is Family.IPV6 and each.inner]

@@ -29,7 +29,7 @@ def _key(end: socket.socket) -> bytes:
     return (bytes(10) + b"\xff\xff" + pack("127.0.0.1")) * 2 + rest
 
 
-async def test_dormant_connections_make_room(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dormant_connections_are_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flows, "FLOWS_MAX", 2)
     monkeypatch.setattr(flows, "IDLE_S", 0)
     async with Lab(1, containers=0) as lab:

@@ -27,7 +27,7 @@ from tests.netns.flow_cache.network import (
     UDP6_OVER_4,
     UDP6_OVER_6,
 )
-from tests.netns.flow_cache.pair import MESSAGES, NetworkPair, Traffic, find_broken
+from tests.netns.flow_cache.pair import MESSAGES, ComparedTraffic, NetworkPair, find_broken
 from tests.netns.flow_cache.streams import drain
 from tests.netns.support import netns
 from weftnet.base.ip import Family
@@ -42,7 +42,7 @@ _PERIOD_S = 0.6
 _BURST = 5
 
 
-def _copy_datagram(traffic: Traffic) -> bytes:
+def _copy_datagram(traffic: ComparedTraffic) -> bytes:
     """Return a VXLAN datagram from pod a to pod c, with the tag of forged ones."""
     flow = traffic.cached.flows[REMOTE_UDP]
     datagram = next(each for each in traffic.record(0.1) if flow.tag(0, 0) in each)
@@ -59,7 +59,7 @@ def _replace(frame: bytes, at: int, part: bytes) -> bytes:
 
 
 def _count_arrivals(
-    traffic: Traffic, send: Callable[[bytes], object], frame: bytes, plan: Plan = REMOTE_UDP
+    traffic: ComparedTraffic, send: Callable[[bytes], object], frame: bytes, plan: Plan = REMOTE_UDP
 ) -> int:
     """Send copies of a frame between the messages of cached flows; return how many are read."""
     traffic.warm_up()

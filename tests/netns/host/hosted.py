@@ -40,7 +40,7 @@ HOST: Final = "192.0.2.1"
 OUTSIDE: Final = "192.0.2.2"
 
 
-class World:
+class HostWithoutRouter:
     """The host, its containers and the outside network, as a context manager."""
 
     def __init__(self) -> None:
@@ -104,9 +104,9 @@ class World:
 
     def serve(
         self, addresses: IpamService | None = None, settings: HostSettings | None = None
-    ) -> Served:
+    ) -> HostServiceThread:
         """Start the host service, which ends with this object."""
-        served = Served(HostService(settings or HostSettings(), addresses), self.host)
+        served = HostServiceThread(HostService(settings or HostSettings(), addresses), self.host)
         self._held.callback(served.stop)
         return served
 
@@ -170,7 +170,7 @@ class World:
         return made
 
 
-class Served:
+class HostServiceThread:
     """A host service with its own event loop, in a thread in the host's namespace."""
 
     def __init__(self, service: HostService, where: Namespace) -> None:
@@ -214,13 +214,15 @@ class Served:
         self._pool.shutdown()
 
 
-def serve(world: World, prefix: str = "fd00:32::/56", **settings: Any) -> Served:
+def serve(
+    world: HostWithoutRouter, prefix: str = "fd00:32::/56", **settings: Any
+) -> HostServiceThread:
     addresses = FakeAddresses()
     addresses.plan = parse_plan(prefix)
     return world.serve(addresses, HostSettings(plan=addresses.plan, **settings))
 
 
-def expose(served: Served, *specs: str, masquerade: bool = True) -> list[str]:
+def expose(served: HostServiceThread, *specs: str, masquerade: bool = True) -> list[str]:
     async def run() -> list[Interface]:
         return await served.service.addresses.expose(
             parse_specs(list(specs)), masquerade=masquerade
@@ -229,7 +231,7 @@ def expose(served: Served, *specs: str, masquerade: bool = True) -> list[str]:
     return [str(each) for each in served.call(run)]
 
 
-def hide(served: Served, *specs: str) -> list[str]:
+def hide(served: HostServiceThread, *specs: str) -> list[str]:
     async def run() -> list[Interface]:
         return await served.service.addresses.hide(parse_specs(list(specs)))
 

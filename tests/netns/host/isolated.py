@@ -17,7 +17,7 @@ from ipaddress import (
 from itertools import count
 
 from tests.containers.fake_addresses import FakeAddresses
-from tests.netns.host.hosted import World
+from tests.netns.host.hosted import HostWithoutRouter
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.custom_subnets import Slot
 from weftnet.contract.networks import NamedNetwork
@@ -86,12 +86,12 @@ def mac(name: str) -> bytes:
     return bytes([2, 0, 0, 0, 0, [*CONTAINERS, "host0", "host1"].index(name) + 1])
 
 
-class Hosts:
+class ExposedHosts:
     """The hosts, which are exposed on the whole range. The second lacks ``vault`` and ``lone``."""
 
     def __init__(self, held: ExitStack) -> None:
         self._held, self._marks = held, count()
-        self.worlds = [held.enter_context(World()) for _ in range(2)]
+        self.worlds = [held.enter_context(HostWithoutRouter()) for _ in range(2)]
         first, second = self.worlds
         first.sh(f"ip link add {PORT} type veth peer name {PORT} netns {second.host.net_path}")
         self.spaces = {"outside": first.outside}

@@ -15,7 +15,7 @@ from contextlib import suppress
 import pytest
 
 from tests.advertisement import advertise
-from tests.netns.host.hosted import World
+from tests.netns.host.hosted import HostWithoutRouter
 from tests.waiting import until_sync
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.service import HostSettings
@@ -34,8 +34,8 @@ ip link add mv0 link weave type macvlan; ip link set mv0 up
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
-    with World() as made:
+def world() -> Iterator[HostWithoutRouter]:
+    with HostWithoutRouter() as made:
         for where in (made.host, made.outside):
             # whoever has an address of its own needs no second to think it over
             made.spaces.sysctl(where, {"net/ipv6/conf/default/accept_dad": 0})
@@ -45,25 +45,25 @@ def world() -> Iterator[World]:
         yield made
 
 
-def gateways(world: World, where: Namespace | None = None) -> list[str]:
+def gateways(world: HostWithoutRouter, where: Namespace | None = None) -> list[str]:
     """Return the interfaces that have a default route from an advertisement."""
     lines = world.sh("ip -6 route show default", where).splitlines()
     return sorted({line.partition(" dev ")[2].split()[0] for line in lines})
 
 
-def speak(world: World, speaker: Namespace) -> None:
+def speak(world: HostWithoutRouter, speaker: Namespace) -> None:
     """Send an advertisement; do nothing while the container's IPv6 address is not usable yet."""
     with suppress(OSError):
         world.spaces.call(speaker, lambda: advertise("eth0"))
 
 
-def accept_all(world: World) -> None:
+def accept_all(world: HostWithoutRouter) -> None:
     """Undo every setting that protects the host from advertisements."""
     for interface in ("weave", "mv0", "veth8", "lan"):
         world.spaces.sysctl(world.host, {f"net/ipv6/conf/{interface}/accept_ra": 2})
 
 
-def test_containers_advertise_to_each_other_and_to_no_host(world: World) -> None:
+def test_containers_advertise_to_each_other_and_to_no_host(world: HostWithoutRouter) -> None:
     speaker, listener = world.container(1), world.container(2)
     guest = world.spaces.create("guest")
     world.sh(f"ip link add veth5 type veth peer name eth0 netns {guest.net_path}")
@@ -91,7 +91,7 @@ def test_containers_advertise_to_each_other_and_to_no_host(world: World) -> None
     until_sync(lambda: gateways(world) == ["lan"], "the host hears its own router")
 
 
-def test_links_on_the_bridge_refuse_them_without_a_packet_filter(world: World) -> None:
+def test_links_on_the_bridge_refuse_them_without_a_packet_filter(world: HostWithoutRouter) -> None:
     """This covers links that were there before the node, and those that come later."""
     speaker = world.container(1)
     world.sh("echo 0 > /proc/sys/net/ipv6/conf/weave/accept_ra")
@@ -104,6 +104,6 @@ def test_links_on_the_bridge_refuse_them_without_a_packet_filter(world: World) -
     assert _received_by(world, speaker) == []
 
 
-def _received_by(world: World, speaker: Namespace) -> list[str]:
+def _received_by(world: HostWithoutRouter, speaker: Namespace) -> list[str]:
     speak(world, speaker)
     return gateways(world)

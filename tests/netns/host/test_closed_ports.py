@@ -17,7 +17,7 @@ import pytest
 from tests.netns import firewalld, ufw
 from tests.netns.encryption.test_host_keys import weft
 from tests.netns.host.firewalld_checks import check_closed_ports, closed_ports, commands
-from tests.netns.host.hosted import HOST, OUTSIDE, World
+from tests.netns.host.hosted import HOST, OUTSIDE, HostWithoutRouter
 from tests.test_advice import is_harmful
 from tests.tree import ROOT
 from tests.waiting import until, until_sync
@@ -45,10 +45,10 @@ def chain(hook: str, rules: str, policy: str = "accept", before: str = "", table
     return f"nft 'table {table} {{ {before}\n chain c {{ {head}; {rules}; }}; }}'"
 
 
-class Site:
+class FirewalledHost:
     """A host with a firewall, and a peer outside."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: HostWithoutRouter) -> None:
         self.world, self.sh, self.version = world, world.sh, 4
         for where, number in ((world.host, 1), (world.outside, 2)):
             world.sh(f"ip addr add 2001:db8::{number}/64 dev eth0 nodad", where)
@@ -114,9 +114,9 @@ class Site:
 
 
 @pytest.fixture
-def site() -> Iterator[Site]:
-    with World() as world:
-        yield Site(world)
+def site() -> Iterator[FirewalledHost]:
+    with HostWithoutRouter() as world:
+        yield FirewalledHost(world)
 
 
 BANNED = f"set s {{ type ipv4_addr; flags interval; elements = {{ {OUTSIDE}/31 }}; }};"
@@ -188,14 +188,14 @@ OPEN = {
 
 
 @pytest.mark.parametrize("name", CLOSED)
-def test_closed_ports_are_named_and_the_remedy_opens_them(site: Site, name: str) -> None:
+def test_closed_ports_are_named_and_the_remedy_opens_them(site: FirewalledHost, name: str) -> None:
     rules, closed = CLOSED[name]
     site.sh(rules)
     site.check(closed)
 
 
 @pytest.mark.parametrize("name", OPEN)
-def test_no_false_alarm(site: Site, name: str) -> None:
+def test_no_false_alarm(site: FirewalledHost, name: str) -> None:
     site.sh(OPEN[name])
     site.check(set())
 
@@ -209,14 +209,14 @@ def test_no_false_alarm(site: Site, name: str) -> None:
     ],
     ids=["ip6tables", "only IPv4 is allowed", "ban"],
 )
-def test_an_ipv6_underlay(site: Site, rules: str) -> None:
+def test_an_ipv6_underlay(site: FirewalledHost, rules: str) -> None:
     site.sh(rules)
     site.check(set())
     site.version = 6
     site.check(INBOUND)
 
 
-def test_it_fails_only_where_the_network_is_broken(site: Site) -> None:
+def test_it_fails_only_where_the_network_is_broken(site: FirewalledHost) -> None:
     def states(*peers: Peer, has_mesh: bool = True) -> list[str]:
         return [each.state for each in site.examine(NodePorts(PORT, peers, has_mesh=has_mesh))]
 
@@ -231,7 +231,7 @@ def test_it_fails_only_where_the_network_is_broken(site: Site) -> None:
     assert (states(lost), states(peer, has_mesh=False)) == ([WARN], [FAIL])
 
 
-def test_vxlan_is_tracked_if_the_node_installs_no_rules(site: Site) -> None:
+def test_vxlan_is_tracked_if_the_node_installs_no_rules(site: FirewalledHost) -> None:
     site.sh("nft delete table inet weave;" + CLOSED["VXLAN is never new"][0])
     with site.world.spaces.call(
         site.world.host, lambda: socket.socket(type=socket.SOCK_DGRAM)
@@ -241,7 +241,7 @@ def test_vxlan_is_tracked_if_the_node_installs_no_rules(site: Site) -> None:
     assert site.passes("inbound UDP 6784")
 
 
-def test_without_peers_any_source_counts(site: Site) -> None:
+def test_without_peers_any_source_counts(site: FirewalledHost) -> None:
     site.sh(chain("input", f"{STATEFUL}; ip saddr 127.0.0.0/8 accept", "drop"))
     ports = NodePorts.of(None, 7000, ["0.0.0.0:6782", "127.0.0.1:6781"])
     own, metrics = site.examine(ports)
@@ -273,7 +273,7 @@ BANS = {
 
 
 @pytest.mark.parametrize("name", BANS)
-def test_a_ban_names_the_peer(site: Site, name: str) -> None:
+def test_a_ban_names_the_peer(site: FirewalledHost, name: str) -> None:
     rules, unban = BANS[name]
     site.sh(rules)
     assert site.examine(NodePorts(PORT, (Peer("h3", ("192.0.2.3",)),))) == []
@@ -288,7 +288,7 @@ FAIL2BAN = ROOT / "build/packages/fail2ban"
 
 @pytest.mark.skipif(not FAIL2BAN.exists(), reason="fail2ban is not unpacked")
 @pytest.mark.parametrize("action", ["iptables-allports", "nftables-allports"])
-def test_fail2ban(site: Site, tmp_path: Path, action: str) -> None:
+def test_fail2ban(site: FirewalledHost, tmp_path: Path, action: str) -> None:
     settings = tmp_path / "etc"
     shutil.copytree(FAIL2BAN / "etc/fail2ban", settings, ignore=shutil.ignore_patterns("jail.d"))
     (settings / "jail.conf").write_text(f"[j]\nenabled = true\nfilter =\naction = {action}\n")
@@ -311,7 +311,7 @@ def test_fail2ban(site: Site, tmp_path: Path, action: str) -> None:
         site.sh(f"{client} stop")
 
 
-def test_many_peers_and_long_ban_lists(site: Site, tmp_path: Path) -> None:
+def test_many_peers_and_long_ban_lists(site: FirewalledHost, tmp_path: Path) -> None:
     peers = tuple(Peer(f"h{n}", (str(IPv4Address("198.18.0.0") + n),)) for n in range(1000))
     banned = [str(IPv4Address("100.64.0.0") + 2 * n) for n in range(50_000)]
     (tmp_path / "set").write_text(f"add element inet t s {{ {','.join(banned)}, 198.18.0.7 }}")
@@ -345,7 +345,9 @@ def test_many_peers_and_long_ban_lists(site: Site, tmp_path: Path) -> None:
     ],
     ids=["default", "denied ports", "denied host", "outbound", "IPv6"],
 )
-def test_ufw(site: Site, tmp_path: Path, version: int, settings: list[str], closed) -> None:
+def test_ufw(
+    site: FirewalledHost, tmp_path: Path, version: int, settings: list[str], closed
+) -> None:
     prelude = f'ufw() {{ {ufw.install(tmp_path / "ufw")} "$@"; }};'
     site.version = version
     site.sh(prelude + ";".join(f"ufw {each}" for each in (*settings, "--force enable")))

@@ -12,7 +12,7 @@ import pytest
 
 from tests.netns import firewalld, ufw
 from tests.netns.host.firewalld_checks import check_denies_hold
-from tests.netns.host.hosted import SILENCE_S, Served, World, expose, serve
+from tests.netns.host.hosted import SILENCE_S, HostServiceThread, HostWithoutRouter, expose, serve
 from tests.waiting import until_sync
 from weftnet.contract.warnings import WarningCode
 
@@ -24,10 +24,10 @@ ALL = (*TARGETS[4], *TARGETS[6])
 OPEN, DENIED, DENIED_LATER = 80, 81, 82
 
 
-class Site:
+class HostWithServers:
     """A dual-stack host whose container connects to servers at the targets."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: HostWithoutRouter) -> None:
         self.world, self.sh = world, world.sh
         world.spaces.sysctl(world.host, {"net/ipv6/conf/all/forwarding": 1})
         world.sh("ip addr add fe80::7/64 dev weave nodad")
@@ -43,7 +43,7 @@ class Site:
         for where, address in zip((self.server, world.outside) * 2, ALL, strict=True):
             for port in (OPEN, DENIED, DENIED_LATER):
                 world.listen(where, address, port)
-        self.served: Served
+        self.served: HostServiceThread
 
     def start(self) -> None:
         self.served = serve(self.world)
@@ -64,13 +64,13 @@ class Site:
 
 
 @pytest.fixture
-def site() -> Iterator[Site]:
-    with World() as world:
-        yield Site(world)
+def site() -> Iterator[HostWithServers]:
+    with HostWithoutRouter() as world:
+        yield HostWithServers(world)
 
 
 @pytest.mark.parametrize("kind", ["nft", "legacy"])
-def test_iptables_after_an_upgrade(site: Site, kind: str) -> None:
+def test_iptables_after_an_upgrade(site: HostWithServers, kind: str) -> None:
     def both(*commands: str) -> None:
         site.sh(";".join(f"ip{v}tables-{kind} {each}" for v in ("", 6) for each in commands))
 
@@ -109,7 +109,7 @@ def test_iptables_after_an_upgrade(site: Site, kind: str) -> None:
 
 
 @pytest.mark.parametrize("family", ["inet", "bridge"])
-def test_nftables_with_a_default_in_a_called_chain(site: Site, family: str) -> None:
+def test_nftables_with_a_default_in_a_called_chain(site: HostWithServers, family: str) -> None:
     site.sh(
         f"nft 'table {family} t {{ chain zone {{ tcp dport {DENIED} drop; counter drop; }};"
         " chain f { type filter hook forward priority -9; policy drop; jump zone; }; }'"
@@ -122,7 +122,7 @@ def test_nftables_with_a_default_in_a_called_chain(site: Site, family: str) -> N
     site.check(targets, DENIED_LATER)
 
 
-def test_ebtables(site: Site) -> None:
+def test_ebtables(site: HostWithServers) -> None:
     site.sh("ebtables-nft -P FORWARD DROP")
     site.start()
     site.sh(f"ebtables-nft -A FORWARD -p IPv4 --ip-proto tcp --ip-dport {DENIED} -j DROP")
@@ -130,7 +130,7 @@ def test_ebtables(site: Site) -> None:
     site.check(ALL[:1], DENIED)
 
 
-def test_a_chain_that_also_guards_the_host(site: Site) -> None:
+def test_a_chain_that_also_guards_the_host(site: HostWithServers) -> None:
     site.sh(
         f"iptables -N all; iptables -A all -p tcp --dport {DENIED} -j REJECT;"
         "iptables -A all -j REJECT; iptables -A FORWARD -j all"
@@ -145,7 +145,7 @@ def test_a_chain_that_also_guards_the_host(site: Site) -> None:
 
 
 @pytest.mark.skipif(not ufw.IS_THERE, reason="ufw is not unpacked")
-def test_ufw(site: Site, tmp_path: Path) -> None:
+def test_ufw(site: HostWithServers, tmp_path: Path) -> None:
     command = ufw.install(tmp_path / "ufw")
     site.sh(f"{command} --force enable")
     site.start()

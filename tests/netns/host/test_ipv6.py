@@ -11,7 +11,7 @@ import pytest
 
 from tests.advertisement import advertise
 from tests.host.exposing import filter_problems
-from tests.netns.host.hosted import SILENCE_S, World, expose, hide, serve
+from tests.netns.host.hosted import SILENCE_S, HostWithoutRouter, expose, hide, serve
 from tests.waiting import until_sync
 from weftnet.base.ip import Family
 from weftnet.host.firewall.ports import Port, Published
@@ -31,8 +31,8 @@ FORWARDING = "net/ipv6/conf/all/forwarding"
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
-    with World() as made:
+def world() -> Iterator[HostWithoutRouter]:
+    with HostWithoutRouter() as made:
         made.spaces.sysctl(made.host, {FORWARDING: 1, "net/bridge/bridge-nf-call-ip6tables": 0})
         # the kernel's own link-local addresses are tentative for a second
         for where, address in ((made.host, HOST), (made.outside, OUTSIDE)):
@@ -43,14 +43,16 @@ def world() -> Iterator[World]:
         yield made
 
 
-def container(world: World, number: int, address: str, gateway: str = GATEWAY) -> Namespace:
+def container(
+    world: HostWithoutRouter, number: int, address: str, gateway: str = GATEWAY
+) -> Namespace:
     made = world.container(number, f"{address}/108 nodad", f"fe80::c{number}/64 nodad")
     world.sh(f"ip route add default via {gateway} dev eth0", made)
     return made
 
 
 @pytest.mark.parametrize("tool", ["", "ip6tables-nft", "ip6tables-legacy"])
-def test_masquerade_in_both_directions(world: World, tool: str) -> None:
+def test_masquerade_in_both_directions(world: HostWithoutRouter, tool: str) -> None:
     pod, other = container(world, 1, POD), container(world, 2, FAR)
     inner, outer = world.listen(pod, POD, 80), world.listen(world.outside, OUTSIDE, 80)
     if tool:  # as Docker and ufw do
@@ -69,7 +71,7 @@ def test_masquerade_in_both_directions(world: World, tool: str) -> None:
     assert world.source_seen(inner, other, POD, 80) == FAR
 
 
-def test_owned_ranges_keep_the_clients_address(world: World) -> None:
+def test_owned_ranges_keep_the_clients_address(world: HostWithoutRouter) -> None:
     pods = {each: container(world, number, each) for number, each in enumerate((POD, FAR))}
     servers = {each: world.listen(pod, each, 80) for each, pod in pods.items()}
     served = serve(world, no_masq_local=True)
@@ -84,7 +86,7 @@ def test_owned_ranges_keep_the_clients_address(world: World) -> None:
     until_sync(lambda: seen() == [OUTSIDE, GATEWAY], "our own only")
 
 
-def test_published_ports(world: World) -> None:
+def test_published_ports(world: HostWithoutRouter) -> None:
     pod, other = container(world, 1, POD), container(world, 2, FAR)
     server = world.listen(pod, POD, 80)
     served = serve(world)
@@ -112,7 +114,9 @@ def test_published_ports(world: World) -> None:
 
 
 @pytest.mark.parametrize("prefix", ["", "fd00:32::/56"])
-def test_a_container_reaches_an_exposed_host_but_no_router(world: World, prefix: str) -> None:
+def test_a_container_reaches_an_exposed_host_but_no_router(
+    world: HostWithoutRouter, prefix: str
+) -> None:
     pod = container(world, 1, POD, "fe80::7")
     link_local = "fe80::7%eth0"
     for where in (world.host, world.outside):
@@ -138,7 +142,7 @@ def test_a_container_reaches_an_exposed_host_but_no_router(world: World, prefix:
     assert world.connect(world.outside, HOST, 6783)
 
 
-def test_datagrams_do_not_get_to_the_router_in_disguise(world: World) -> None:
+def test_datagrams_do_not_get_to_the_router_in_disguise(world: HostWithoutRouter) -> None:
     """Each kind of datagram is followed by one to another port, which arrives."""
     pod = container(world, 1, POD)
     expose(serve(world))
@@ -163,7 +167,7 @@ def test_datagrams_do_not_get_to_the_router_in_disguise(world: World) -> None:
                 router.recv(5000)
 
 
-def test_containers_work_under_port_security(world: World) -> None:
+def test_containers_work_under_port_security(world: HostWithoutRouter) -> None:
     """The kernel's own neighbour discovery passes, and an address that is added does not."""
     pods = {
         POD: world.container(1, f"{POD}/108 nodad"),
@@ -185,7 +189,7 @@ def test_containers_work_under_port_security(world: World) -> None:
     assert not world.connect(pods[POD], "fd00:32::a20:99", 80, SILENCE_S)
 
 
-def test_who_receives_a_group(world: World) -> None:
+def test_who_receives_a_group(world: HostWithoutRouter) -> None:
     """Its subnet does, or with link scope everybody; hairpin mode does not return it."""
     addresses = ["fd00:32::a20:101/120", "fd00:32::a20:102/120", "fd00:32::a20:201/120"]
     sender, near, far = (world.container(n, f"{each} nodad") for n, each in enumerate(addresses))
@@ -230,7 +234,9 @@ def test_who_receives_a_group(world: World) -> None:
     assert served.service.view().counters["restored"] == 0
 
 
-def test_a_reverse_path_filter_is_reported_until_the_host_is_exposed(world: World) -> None:
+def test_a_reverse_path_filter_is_reported_until_the_host_is_exposed(
+    world: HostWithoutRouter,
+) -> None:
     pod, other = container(world, 1, POD), container(world, 2, FAR)
     world.listen(pod, POD, 80)
     served = serve(world)
@@ -249,7 +255,9 @@ def test_a_reverse_path_filter_is_reported_until_the_host_is_exposed(world: Worl
 
 
 @pytest.mark.parametrize("by", ["kube-init", "the remedy", "sysctl alone"])
-def test_a_host_that_starts_to_forward_keeps_its_advertised_route(world: World, by: str) -> None:
+def test_a_host_that_starts_to_forward_keeps_its_advertised_route(
+    world: HostWithoutRouter, by: str
+) -> None:
     world.spaces.sysctl(world.host, {FORWARDING: 0, "net/ipv6/conf/weave/accept_ra": 1})
     world.sh("ip link add docker0 type bridge; ip link set docker0 up")
 

@@ -18,7 +18,7 @@ from tests.netns.host.isolated import (
     FIXED6,
     PLAN,
     UNKNOWN,
-    Hosts,
+    ExposedHosts,
     address,
     arp,
     icmpv6,
@@ -43,7 +43,7 @@ both_families = pytest.mark.parametrize("form", [str, mapped], ids=["ipv4", "ipv
 @pytest.fixture(scope="module")
 def hosts():
     with ExitStack() as held:
-        yield Hosts(held)
+        yield ExposedHosts(held)
 
 
 @pytest.fixture(params=[1, 0], ids=["br_netfilter", "plain"])

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.netns.host.hosted import OUTSIDE, SILENCE_S, Served, World
+from tests.netns.host.hosted import OUTSIDE, SILENCE_S, HostServiceThread, HostWithoutRouter
 from tests.waiting import until, until_sync
 from weftnet.base.errors import NftError
 from weftnet.contract.warnings import NodeWarning
@@ -27,22 +27,22 @@ BRIDGES = {"storage": "10.41.0.1/16", "blue": "10.42.0.1/16"}
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
-    with World() as made:
+def world() -> Iterator[HostWithoutRouter]:
+    with HostWithoutRouter() as made:
         yield made
 
 
-def expose(served: Served) -> None:
+def expose(served: HostServiceThread) -> None:
     """Give each bridge the gateway address of its containers."""
     for bridge, address in BRIDGES.items():
         served.call(served.service.addresses.add, bridge, IPv4Interface(address))
 
 
-def filter_warnings(served: Served) -> list[NodeWarning]:
+def filter_warnings(served: HostServiceThread) -> list[NodeWarning]:
     return [each for each in served.service.view().warnings if each.subject in BRIDGES]
 
 
-def containers(world: World) -> dict[str, Namespace]:
+def containers(world: HostWithoutRouter) -> dict[str, Namespace]:
     found = {}
     for number, (bridge, address) in enumerate(BRIDGES.items()):
         world.sh(f"ip link add {bridge} type bridge && ip link set {bridge} up")
@@ -54,7 +54,7 @@ def containers(world: World) -> dict[str, Namespace]:
     return found
 
 
-def test_the_default_route_leads_out(world: World) -> None:
+def test_the_default_route_leads_out(world: HostWithoutRouter) -> None:
     pods = containers(world)
     server = world.listen(world.outside, OUTSIDE, 80)
     # as on a host with Docker: what nobody accepts is not forwarded
@@ -79,7 +79,7 @@ def test_the_default_route_leads_out(world: World) -> None:
     assert not world.connect(pods["blue"], OUTSIDE, 80, SILENCE_S)
 
 
-def test_rules_that_are_refused(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rules_that_are_refused(world: HostWithoutRouter, monkeypatch: pytest.MonkeyPatch) -> None:
     """The runtime gets the error, and operators see a warning until the rules are applied."""
     containers(world)
     served = world.serve()
@@ -95,14 +95,14 @@ def test_rules_that_are_refused(world: World, monkeypatch: pytest.MonkeyPatch) -
     assert "masquerade" in world.sh("nft list table ip weave-storage")
 
 
-def test_third_party_packet_filters(world: World) -> None:
+def test_third_party_packet_filters(world: HostWithoutRouter) -> None:
     containers(world)
     expose(world.serve(settings=HostSettings(packet_filter=False)))
     assert "10.41.0.1/16" in world.sh("ip -4 addr show dev storage")
     assert world.sh("nft list ruleset") == ""
 
 
-def test_an_address_of_the_nodes_own_bridge_that_nobody_exposed(world: World) -> None:
+def test_an_address_of_the_nodes_own_bridge_that_nobody_exposed(world: HostWithoutRouter) -> None:
     """An address that somebody adds by hand gets rules only as a container's gateway."""
     pod = world.container(1, "10.32.0.2/12", gateway="10.32.0.1")
     server = world.listen(world.outside, OUTSIDE, 80)

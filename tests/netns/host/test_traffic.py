@@ -19,7 +19,7 @@ from tests.netns.host.hosted import (
     OUTSIDE,
     PATIENCE_S,
     SILENCE_S,
-    World,
+    HostWithoutRouter,
     expose,
     hide,
 )
@@ -40,8 +40,8 @@ POD = "10.32.0.10"
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
-    with World() as made:
+def world() -> Iterator[HostWithoutRouter]:
+    with HostWithoutRouter() as made:
         yield made
 
 
@@ -50,7 +50,7 @@ def timeout_for(is_open: bool) -> float:
     return PATIENCE_S if is_open else SILENCE_S
 
 
-def publish(world: World, port: int, target: str) -> None:
+def publish(world: HostWithoutRouter, port: int, target: str) -> None:
     """Forward a port of the host to a container, as a runtime publishes ports."""
     world.sh(
         "nft add table ip publish; nft add chain ip publish p"
@@ -60,7 +60,7 @@ def publish(world: World, port: int, target: str) -> None:
 
 
 @pytest.mark.weave_smoke(130)
-def test_no_reachability_before_expose(world: World) -> None:
+def test_no_reachability_before_expose(world: HostWithoutRouter) -> None:
     pod = world.container(1, f"{POD}/12", gateway=GATEWAY)
     other = world.container(2, "10.32.0.11/12")
     world.listen(pod, POD, 80)
@@ -78,7 +78,7 @@ def test_no_reachability_before_expose(world: World) -> None:
 
 
 @pytest.mark.weave_smoke(130)
-def test_subnets_are_exposed_one_by_one(world: World) -> None:
+def test_subnets_are_exposed_one_by_one(world: HostWithoutRouter) -> None:
     first = world.container(1, "10.2.1.10/24", gateway="10.2.1.1")
     second = world.container(2, "10.2.2.10/24", gateway="10.2.2.1")
     world.listen(first, "10.2.1.10", 80)
@@ -98,7 +98,7 @@ def test_subnets_are_exposed_one_by_one(world: World) -> None:
 
 
 @pytest.mark.weave_smoke(130)
-def test_translation_from_outside_reaches_an_exposed_subnet(world: World) -> None:
+def test_translation_from_outside_reaches_an_exposed_subnet(world: HostWithoutRouter) -> None:
     pod = world.container(1, f"{POD}/12", gateway=GATEWAY)
     server = world.listen(pod, POD, 80)
     publish(world, 8080, f"{POD}:80")
@@ -111,7 +111,7 @@ def test_translation_from_outside_reaches_an_exposed_subnet(world: World) -> Non
 
 
 @pytest.mark.smoke
-def test_masquerade_as_seen_from_outside(world: World) -> None:
+def test_masquerade_as_seen_from_outside(world: HostWithoutRouter) -> None:
     pod = world.container(1, f"{POD}/12", gateway=GATEWAY)
     server = world.listen(world.outside, OUTSIDE, 80)
     world.sh(f"ip route add 10.32.0.0/12 via {HOST}", world.outside)
@@ -124,7 +124,7 @@ def test_masquerade_as_seen_from_outside(world: World) -> None:
     assert world.source_seen(server, pod, OUTSIDE, 80) == HOST
 
 
-def test_what_is_only_bridged_keeps_its_source(world: World) -> None:
+def test_what_is_only_bridged_keeps_its_source(world: HostWithoutRouter) -> None:
     """Traffic that passes only the bridge keeps its source; routed traffic is masqueraded."""
     inside = world.container(1, "10.32.1.2/12", gateway=GATEWAY)
     other = world.container(2, "10.32.0.3/12", gateway=GATEWAY)
@@ -137,7 +137,7 @@ def test_what_is_only_bridged_keeps_its_source(world: World) -> None:
     assert world.source_seen(servers[0], routed, "10.32.1.2", 80) == "10.32.1.1"
 
 
-def test_the_hosts_own_packets_are_not_taken_for_bridged_ones(world: World) -> None:
+def test_the_hosts_own_packets_are_not_taken_for_bridged_ones(world: HostWithoutRouter) -> None:
     """The container has no route to the host's other address, so it needs the masquerade."""
     server = world.listen(world.container(1, f"{POD}/12"), POD, 80)
     expose(world.serve(FakeAddresses()))
@@ -149,7 +149,7 @@ def test_the_hosts_own_packets_are_not_taken_for_bridged_ones(world: World) -> N
     assert source == GATEWAY
 
 
-def test_owned_ranges_keep_the_clients_address(world: World) -> None:
+def test_owned_ranges_keep_the_clients_address(world: HostWithoutRouter) -> None:
     near = world.container(1, f"{POD}/12", gateway=GATEWAY)
     far = world.container(2, "10.40.0.10/12", gateway=GATEWAY)
     servers = world.listen(near, POD, 80), world.listen(far, "10.40.0.10", 80)
@@ -195,7 +195,9 @@ COMMIT
 """
 
 
-def datagram_from(world: World, source: Namespace, target: Namespace, address: str) -> str | None:
+def datagram_from(
+    world: HostWithoutRouter, source: Namespace, target: Namespace, address: str
+) -> str | None:
     """Return the source address that the receiver of an IPv6 datagram sees, or None."""
 
     def bound() -> socket.socket:
@@ -216,7 +218,7 @@ def datagram_from(world: World, source: Namespace, target: Namespace, address: s
             return None
 
 
-def test_ipv6_next_to_docker(world: World) -> None:
+def test_ipv6_next_to_docker(world: HostWithoutRouter) -> None:
     """Containers reach each other and what the host reaches; others do not begin with them."""
     pod, other = (world.container(n, f"fd32::{n}/64 nodad") for n in (1, 2))
     guest = world.spaces.create("guest")
@@ -260,7 +262,7 @@ def test_ipv6_next_to_docker(world: World) -> None:
 
 
 @pytest.mark.parametrize("tool", ["iptables-nft", "iptables-legacy"])
-def test_a_joined_bridge_is_not_masqueraded(world: World, tool: str) -> None:
+def test_a_joined_bridge_is_not_masqueraded(world: HostWithoutRouter, tool: str) -> None:
     guest = world.spaces.create("guest")
     world.spaces.ip(
         world.host,
@@ -297,14 +299,14 @@ def test_a_joined_bridge_is_not_masqueraded(world: World, tool: str) -> None:
     until_sync(lambda: "joined bridges" not in world.sh("nft list table ip weave"), "cable gone")
 
 
-def rules_of(world: World) -> str:
+def rules_of(world: HostWithoutRouter) -> str:
     return sort_listing(world.sh("nft list ruleset"))
 
 
 @pytest.mark.parametrize("exposed", [True, False])
 @pytest.mark.smoke
 @pytest.mark.weave_smoke(135)
-def test_deleted_rules_are_restored(world: World, exposed: bool) -> None:
+def test_deleted_rules_are_restored(world: HostWithoutRouter, exposed: bool) -> None:
     pod = world.container(1, f"{POD}/12", gateway=GATEWAY)
     server = world.listen(world.outside, OUTSIDE, 80)
     served = world.serve(FakeAddresses())
@@ -324,7 +326,7 @@ def test_deleted_rules_are_restored(world: World, exposed: bool) -> None:
 
 
 @pytest.mark.weave_smoke(191)
-def test_killed_with_the_bridge_down_and_without_rules(world: World) -> None:
+def test_killed_with_the_bridge_down_and_without_rules(world: HostWithoutRouter) -> None:
     pod = world.container(1, f"{POD}/12", gateway=GATEWAY)
     server = world.listen(world.outside, OUTSIDE, 80)
     addresses = FakeAddresses()
@@ -339,7 +341,7 @@ def test_killed_with_the_bridge_down_and_without_rules(world: World) -> None:
 
 
 @pytest.mark.weave_smoke(191)
-def test_a_bridge_made_anew_gets_its_addresses(world: World) -> None:
+def test_a_bridge_made_anew_gets_its_addresses(world: HostWithoutRouter) -> None:
     addresses = FakeAddresses()
     served = world.serve(addresses)
     expose(served)
@@ -353,7 +355,7 @@ def test_a_bridge_made_anew_gets_its_addresses(world: World) -> None:
 
 
 @pytest.mark.weave_smoke(370)
-def test_the_exposed_address_is_kept(world: World) -> None:
+def test_the_exposed_address_is_kept(world: HostWithoutRouter) -> None:
     addresses = FakeAddresses()
     served = world.serve(addresses)
     assert expose(served, "net:10.33.0.0/16") == ["10.33.0.1/16"]
@@ -366,7 +368,7 @@ def test_the_exposed_address_is_kept(world: World) -> None:
 
 
 @pytest.mark.weave_smoke(510)
-def test_hide_never_waits(world: World) -> None:
+def test_hide_never_waits(world: HostWithoutRouter) -> None:
     """Without consensus nothing can be allocated, but addresses can still be released."""
     addresses = NoConsensus()
     addresses.held[EXPOSE_IDENT] = [IPv4Interface("10.32.0.1/12")]
@@ -385,7 +387,9 @@ class NoConsensus(FakeAddresses):
 
 
 @pytest.mark.weave_smoke(705)
-def test_hairpin_on_the_port_is_logged(world: World, caplog: pytest.LogCaptureFixture) -> None:
+def test_hairpin_on_the_port_is_logged(
+    world: HostWithoutRouter, caplog: pytest.LogCaptureFixture
+) -> None:
     world.sh("ip tuntap add vethwe-bridge mode tap; ip link set vethwe-bridge master weave up")
     world.sh("bridge link set dev vethwe-bridge hairpin on")
     line = 'Hairpin mode enabled on "vethwe-bridge"'
@@ -399,7 +403,7 @@ def test_hairpin_on_the_port_is_logged(world: World, caplog: pytest.LogCaptureFi
 
 
 @pytest.mark.parametrize("tool", ["iptables-nft", "iptables-legacy"])
-def test_a_host_that_drops_what_it_forwards(world: World, tool: str) -> None:
+def test_a_host_that_drops_what_it_forwards(world: HostWithoutRouter, tool: str) -> None:
     """Docker leaves the host with such a policy."""
     pod = world.container(1, f"{POD}/12", gateway=GATEWAY)
     other = world.container(2, "10.32.0.11/12")
@@ -418,7 +422,7 @@ def test_a_host_that_drops_what_it_forwards(world: World, tool: str) -> None:
     assert not world.connect(world.outside, "10.99.0.10", 80, SILENCE_S)
 
 
-def test_pods_do_not_reach_the_router(world: World) -> None:
+def test_pods_do_not_reach_the_router(world: HostWithoutRouter) -> None:
     pod = world.container(1, f"{POD}/12", gateway=GATEWAY)
     for port in (6783, 6784, 7000):
         world.listen(world.host, "0.0.0.0", port)
@@ -437,7 +441,7 @@ def test_pods_do_not_reach_the_router(world: World) -> None:
     check(True, True, True)
 
 
-def test_loopback_port_is_not_for_neighbours(world: World) -> None:
+def test_loopback_port_is_not_for_neighbours(world: HostWithoutRouter) -> None:
     """Neighbours must not reach ports of the loopback interface (CVE-2020-8558)."""
     for port in (6784, 7000):
         world.listen(world.host, "127.0.0.1", port)
@@ -455,7 +459,7 @@ def test_loopback_port_is_not_for_neighbours(world: World) -> None:
 
 
 @pytest.mark.smoke
-def test_a_container_sends_as_itself_only(world: World) -> None:
+def test_a_container_sends_as_itself_only(world: HostWithoutRouter) -> None:
     pods = {number: world.container(number, f"10.32.0.{number}/12") for number in (1, 2, 3)}
     world.listen(pods[2], "10.32.0.2", 80)
     macs = {n: world.sh("ip -br link show eth0", pod).split()[2] for n, pod in pods.items()}
@@ -499,7 +503,7 @@ def test_a_container_sends_as_itself_only(world: World) -> None:
     assert reached("10.32.0.1")
 
 
-def send_raw(world: World, where: Namespace, text: str) -> None:
+def send_raw(world: HostWithoutRouter, where: Namespace, text: str) -> None:
     """Send one frame, written in hexadecimal."""
 
     def send() -> None:
@@ -511,7 +515,7 @@ def send_raw(world: World, where: Namespace, text: str) -> None:
 
 
 @pytest.mark.smoke
-def test_multicast_keeps_to_its_subnet(world: World) -> None:
+def test_multicast_keeps_to_its_subnet(world: HostWithoutRouter) -> None:
     addresses = {1: "10.1.0.10", 2: "10.1.0.11", 3: "10.2.0.10"}
     pods = {number: world.container(number, f"{each}/16") for number, each in addresses.items()}
     for pod in pods.values():
@@ -549,7 +553,7 @@ def test_multicast_keeps_to_its_subnet(world: World) -> None:
 
 
 def test_two_hosts_side_by_side() -> None:
-    with World() as one, World() as other:
+    with HostWithoutRouter() as one, HostWithoutRouter() as other:
         pods = [world.container(1, f"{POD}/12", gateway=GATEWAY) for world in (one, other)]
         servers = [world.listen(world.outside, OUTSIDE, 80) for world in (one, other)]
         for world in (one, other):
@@ -561,7 +565,7 @@ def test_two_hosts_side_by_side() -> None:
         assert other.sh("nft list ruleset") == before
 
 
-def test_services_of_one_bridge_need_bridge_netfilter(world: World) -> None:
+def test_services_of_one_bridge_need_bridge_netfilter(world: HostWithoutRouter) -> None:
     """A reply that only passes the bridge needs its address translation undone as well."""
     world.sh("echo 0 > /proc/sys/net/bridge/bridge-nf-call-iptables")
     server_pod = world.container(1, f"{POD}/12", gateway=GATEWAY)

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.netns.host.hosted import Served
+from tests.netns.host.hosted import HostServiceThread
 from tests.waiting import until_sync
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.service import HostService, HostSettings
@@ -52,7 +52,9 @@ def test_the_loop_is_found_as_soon_as_there_are_such_frames(spaces: Namespaces) 
         spaces.tool(host, ["/bin/sh", "-ec", HOST])
     spaces.ip(one, ["link add vethwepl1 type veth peer name c1", "link set c1 up"])
     spaces.ip(one, ["link set vethwepl1 master weave up"])
-    served = [Served(HostService(HostSettings(packet_filter=False)), host) for host in hosts]
+    served = [
+        HostServiceThread(HostService(HostSettings(packet_filter=False)), host) for host in hosts
+    ]
     try:
         for host in hosts:
             spaces.call(host, lambda: join_bridges("weave", "lan"))

@@ -85,7 +85,7 @@ async def test_both_families(topology, password):
         assert "IPFamilies: both" in await lab.hosts[0].weft_status()
 
 
-async def test_an_old_router_relays_both_families():
+async def test_an_earlier_release_relays_both_families():
     async with Lab(3, "line", containers=0, underlay="both") as lab:
         lab.hosts[1].code = await built(OLD_ROUTER)
         await check_traffic(lab, await start(lab, "both", None))

@@ -38,7 +38,7 @@ _READERS = {
 
 
 @dataclass(frozen=True)
-class Container:
+class Workload:
     """A pod, or without a ``key`` another container; without a ``sandbox`` too, the host itself.
 
     ``born`` is a version of the API.
@@ -58,9 +58,9 @@ class Container:
         return f"{self.key or 'no pod'}@{self.host.name}({self.address})"
 
 
-class Probe(NamedTuple):
-    source: Container
-    target: Container
+class ConnectionProbe(NamedTuple):
+    source: Workload
+    target: Workload
     port: int
 
 
@@ -72,13 +72,13 @@ class Changing:
         self._api = cluster.api.collections
         self._chance = Chance(rng)
         self._numbers = itertools.count()
-        self.running: list[Container] = []
+        self.running: list[Workload] = []
         #: The hosts, with the addresses of their bridges.
-        self._hosts: list[Container] = []
+        self._hosts: list[Workload] = []
         #: The pods whose start was refused.
-        self.waiting: list[Container] = []
+        self.waiting: list[Workload] = []
         #: The containers of a host that is down.
-        self._ended: list[Container] = []
+        self._ended: list[Workload] = []
         #: The content of the API after each change, by collection.
         self.versions: list[dict[str, dict[str, Any]]] = []
         self.log: list[str] = []
@@ -91,8 +91,8 @@ class Changing:
         """Start pods under some policies, and a container that is no pod on each host."""
         for host in self._cluster.lab.hosts:
             bridge = self._cluster.api.annotation(host.name, "weft/bridge-addresses")
-            self._hosts.append(Container("", host, address=bridge))
-            self._start(Container("", host))
+            self._hosts.append(Workload("", host, address=bridge))
+            self._start(Workload("", host))
             self.protected_pod(host)
             self._start(self._create(host))
         self._add_policy()
@@ -105,7 +105,7 @@ class Changing:
         else:
             self._rng.choice((self._new_sandbox, self._reuse_address))(pod)
 
-    def change_object(self, pod: Container) -> None:
+    def change_object(self, pod: Workload) -> None:
         """Change a policy, or the labels of a namespace or of this pod."""
         self._rng.choice(
             (
@@ -200,16 +200,16 @@ class Changing:
     def _labels(self) -> dict[str, str]:
         return {key: self._rng.choice("ab") for key in ("app", "tier")}
 
-    def _new_sandbox(self, pod: Container) -> None:
+    def _new_sandbox(self, pod: Workload) -> None:
         self._stop(pod)
         assert self._start(pod) or not pod.has_uid, f"the node knows {pod}, and has refused it"
 
-    def _reuse_address(self, pod: Container) -> None:
+    def _reuse_address(self, pod: Workload) -> None:
         """Give a pod's address to a new one, while the API goes on showing it for the old one."""
         self._stop(pod)
         self._start(replace(self._create(pod.host), former=pod.key), f";IP={pod.address}")
 
-    def _create(self, host: Host, space: str = "", policy: str = "") -> Container:
+    def _create(self, host: Host, space: str = "", policy: str = "") -> Workload:
         name, space = f"p{next(self._numbers)}", space or self._rng.choice(SPACES)
         labels = self._labels() | ({"policy": policy} if policy else {})
         ports = [
@@ -218,11 +218,11 @@ class Changing:
         meta = {"name": name, "namespace": space, "uid": f"uid-{name}", "labels": labels}
         spec = {"nodeName": host.name, "containers": [{"ports": ports}]}
         self._put(PODS, {"metadata": meta, "spec": spec})
-        return Container(
+        return Workload(
             f"{space}/{name}", host, len(self.versions) - 1, has_uid=self._rng.random() < 0.7
         )
 
-    def _start(self, each: Container, more: str = "") -> bool:
+    def _start(self, each: Workload, more: str = "") -> bool:
         sandbox = Sandbox(f"s{next(self._numbers)}")
         self._held.callback(sandbox.close)
         space, _, name = each.key.partition("/")
@@ -245,7 +245,7 @@ class Changing:
             self._edit(each.key, status={"podIP": address})
         return True
 
-    def _stop(self, each: Container) -> None:
+    def _stop(self, each: Workload) -> None:
         self.log.append(f"stopped {each}")
         self.running.remove(each)
         self._cluster.call(each.host, "DEL", each.sandbox).assert_empty()
@@ -274,16 +274,16 @@ class Changing:
 
     # --- verdicts --------------------------------------------------------------------------------
 
-    def probe(self, wait_s: float = 0.5) -> dict[Probe, bool]:
+    def probe(self, wait_s: float = 0.5) -> dict[ConnectionProbe, bool]:
         """Send a SYN from each container and host to the containers' ports; return which pass."""
-        pending: dict[socket.socket, Probe] = {}
+        pending: dict[socket.socket, ConnectionProbe] = {}
         with ExitStack() as held:
             up = [one for one in self._hosts if all(one.host is not at.host for at in self._ended)]
             for source in (*self.running, *up):
                 others = [each for each in self.running if each is not source]
                 if source.sandbox is None:
                     others = [each for each in others if each.host is not source.host]
-                probes = [Probe(source, each, port) for each in others for port in PORTS]
+                probes = [ConnectionProbe(source, each, port) for each in others for port in PORTS]
                 for each, probe in zip(_sockets(source, len(probes)), probes, strict=True):
                     held.enter_context(each).setblocking(False)
                     each.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -296,7 +296,7 @@ class Changing:
             done = {fd for fd, events in poll.poll(0) if events == select.POLLOUT}
             return {probe: each.fileno() in done for each, probe in pending.items()}
 
-    def may_pass(self, probe: Probe, since: int, *, as_former: bool = False) -> bool:
+    def may_pass(self, probe: ConnectionProbe, since: int, *, as_former: bool = False) -> bool:
         """Return whether both ends allow a probe, by what they may know.
 
         Each collection may be as old as the version ``since``. But the policies, and the labels of
@@ -309,7 +309,7 @@ class Changing:
         )
 
     def _allows(
-        self, probe: Probe, own: Container, other: Container, since: int, as_former: bool
+        self, probe: ConnectionProbe, own: Workload, other: Workload, since: int, as_former: bool
     ) -> bool:
         def states(path: str, first: int = max(since, own.born)) -> list[dict[str, Any]]:
             found = (each[path] for each in self.versions[first:])
@@ -340,7 +340,7 @@ class Changing:
         return False
 
 
-def _sockets(where: Container, count: int) -> list[socket.socket]:
+def _sockets(where: Workload, count: int) -> list[socket.socket]:
     path = where.host.namespace.net_path if where.sandbox is None else where.sandbox.netns
     with Netns.open(path) as netns:
         return netns.run(lambda: [socket.socket() for _ in range(count)])

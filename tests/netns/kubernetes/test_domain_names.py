@@ -118,7 +118,7 @@ def open_socket(pod: Pod, kind: int = socket.SOCK_DGRAM) -> socket.socket:
         return inside.run(lambda: socket.socket(type=kind))
 
 
-class Scene:
+class DnsLab:
     """One node with the cluster's DNS, other resolvers, and the pod "world"."""
 
     def __init__(self, cluster: Cluster, host: Host, stack: ExitStack) -> None:
@@ -199,7 +199,7 @@ class Scene:
 
 
 @asynccontextmanager
-async def _scene(tmp_path: Path, code: Path | None = None) -> AsyncIterator[Scene]:
+async def _scene(tmp_path: Path, code: Path | None = None) -> AsyncIterator[DnsLab]:
     async with Lab(1) as lab:
         (host,) = lab.hosts
         host.code = code
@@ -210,7 +210,7 @@ async def _scene(tmp_path: Path, code: Path | None = None) -> AsyncIterator[Scen
             cluster.join(host)
             cluster.start(host, POLICY_RESOLVERS=CONFIGURED)
             await cluster.serving(host)
-            scene = Scene(cluster, host, stack)
+            scene = DnsLab(cluster, host, stack)
             await scene.connect()
             yield scene
 
@@ -265,7 +265,7 @@ async def test_no_response_passes_unread_in_an_update_and_its_rollback(tmp_path:
             assert scene.reaches(web, next(names), SERVICE, tcp=True)
 
 
-async def _check_use(scene: Scene, job: Pod) -> None:
+async def _check_use(scene: DnsLab, job: Pod) -> None:
     pod, used, unused = scene.addresses["job"], address_of("40"), address_of("41")
     assert scene.reaches(job, "40.a.example", SERVICE)
     assert scene.resolves(job, "41.a.example", 5)
@@ -283,7 +283,7 @@ async def _check_use(scene: Scene, job: Pod) -> None:
         assert usage() == {used}
 
 
-async def _check_resolvers(scene: Scene, web: Pod, job: Pod) -> None:
+async def _check_resolvers(scene: DnsLab, web: Pod, job: Pod) -> None:
     assert scene.reaches(web, "1.a.example", SERVICE)
     assert not scene.reaches(job, "1.a.example")
     assert not scene.reaches(web, "2.b.example", SERVICE)
@@ -316,7 +316,7 @@ async def _check_resolvers(scene: Scene, web: Pod, job: Pod) -> None:
         assert "has not looked up" not in said
 
 
-async def _check_limits(scene: Scene, web: Pod, job: Pod) -> None:
+async def _check_limits(scene: DnsLab, web: Pod, job: Pod) -> None:
     def flood(name: str) -> None:
         made = answer(dns.message.make_query(name, "A").to_wire())
         server = scene.servers[NODE_LOCAL].socket
@@ -336,7 +336,7 @@ async def _check_limits(scene: Scene, web: Pod, job: Pod) -> None:
     await until(is_counted, "the node has read the counter", poll_s=0.5)
 
 
-async def _check_outages(scene: Scene, web: Pod) -> None:
+async def _check_outages(scene: DnsLab, web: Pod) -> None:
     host = scene.host
     await host.run("nft", "delete", "table", "inet", "weave_npc")
     await until(lambda: not scene.reaches(web, "6.a.example"), "the rules are restored")
@@ -368,7 +368,7 @@ def _ask(stream: socket.socket, name: str) -> bytes:
     return stream.recv(999)
 
 
-async def _check_ends(scene: Scene, web: Pod) -> None:
+async def _check_ends(scene: DnsLab, web: Pod) -> None:
     cluster, host = scene.cluster, scene.host
     cluster.call(host, "DEL", web)
     heir = scene.start("shop", "heir", scene.addresses["web"])

@@ -31,7 +31,7 @@ FAULTS = {
 }
 
 
-class Node:
+class LabNodeOnSmallDisk:
     """A node whose state and CNI plugins are on a small file system of their own."""
 
     def __init__(self, cluster: Cluster, host: Host, **environ: str) -> None:
@@ -71,7 +71,7 @@ async def test_running_pods_keep_traffic_and_policies(
     async with Lab(3, containers=0) as lab:
         first, second, spare = lab.hosts
         with Cluster(lab, tmp_path) as cluster, closing(Shop(cluster)) as shop:
-            node = Node(cluster, second, WEFT_HOST_KEYS=keys)
+            node = LabNodeOnSmallDisk(cluster, second, WEFT_HOST_KEYS=keys)
             await node.on_disk(MOUNT)
             await node.init()
             admit(shop, "web")
@@ -141,19 +141,19 @@ async def test_running_pods_keep_traffic_and_policies(
             assert not reaches(web, database)
 
 
-async def test_host_keys_are_turned_on_on_a_read_only_disk(tmp_path: Path) -> None:
+async def test_host_keys_are_enabled_on_a_read_only_disk(tmp_path: Path) -> None:
     stage, lift = FAULTS["read-only"]
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts
         with Cluster(lab, tmp_path) as cluster:
-            node = Node(cluster, host)
+            node = LabNodeOnSmallDisk(cluster, host)
             await node.on_disk(MOUNT)
             cluster.join(host)
             node.start()
             await cluster.serving(host)
             await host.stop_weft()
             await node.on_disk(stage)
-            node = Node(cluster, host, WEFT_HOST_KEYS="1")
+            node = LabNodeOnSmallDisk(cluster, host, WEFT_HOST_KEYS="1")
             node.start()
             await until(lambda: bool(cluster.api.annotation(host.name, HOST_KEY)), "a key")
             await node.on_disk(lift)

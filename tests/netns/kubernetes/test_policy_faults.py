@@ -15,7 +15,7 @@ import pytest
 
 from tests.cluster.server import CLUSTER_POLICIES, NAMESPACES, PODS, POLICIES
 from tests.netns.kube import Cluster
-from tests.netns.kubernetes.changing import Changing, Probe
+from tests.netns.kubernetes.changing import Changing, ConnectionProbe
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.lab.lab import Lab
@@ -153,7 +153,7 @@ async def _ghosts(cluster: Cluster, world: Changing, _rng: random.Random) -> Non
 
 
 async def _is_safe(world: Changing, since: int, *, has_gossip: bool) -> None:
-    def wrong(*, as_former: bool) -> list[Probe]:
+    def wrong(*, as_former: bool) -> list[ConnectionProbe]:
         passed = (probe for probe, has_passed in world.probe().items() if has_passed)
         return [each for each in passed if not world.may_pass(each, since, as_former=as_former)]
 
@@ -168,7 +168,7 @@ async def _agrees(world: Changing) -> None:
         wrong[:] = [each for each in probes if each[1] != world.may_pass(each[0], now)]
         return not wrong
 
-    wrong: list[tuple[Probe, bool]] = []
+    wrong: list[tuple[ConnectionProbe, bool]] = []
     try:
         world.log.append(f"agrees after {await until(agrees, 'all verdicts agree'):.1f} s")
     except AssertionError:

@@ -47,7 +47,7 @@ class MountedPod(Pod):
         self._link.symlink_to(self._mounted)
 
 
-async def test_connections_end_with_their_right(tmp_path: Path) -> None:
+async def test_connections_end_when_no_policy_allows_them_any_more(tmp_path: Path) -> None:
     async with open_shop(tmp_path, **_ENDING) as (cluster, shop, first, second):
         with ExitStack() as held:
 

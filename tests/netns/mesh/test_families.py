@@ -30,7 +30,7 @@ async def _warnings(host: Host, code: str) -> list[str]:
                 return found
 
 
-async def test_an_old_router_never_dials_what_an_ipv6_connection_shows() -> None:
+async def test_an_earlier_release_never_dials_what_an_ipv6_connection_shows() -> None:
     """The legacy peer's host has IPv6 too, so it would get as far as to dial."""
     code = await built(OLD_ROUTER)
     async with Lab(4, underlay=("both", "both", "ipv6", "ipv6")) as lab:

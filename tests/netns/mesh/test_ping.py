@@ -81,7 +81,7 @@ async def relayed() -> AsyncIterator[Lab]:
 
 
 @pytest.mark.smoke
-async def test_all_opens_no_direct_path_but_one_ping_does(relayed):
+async def test_ping_all_opens_no_direct_path_but_a_single_ping_does(relayed):
     _, h2, h3 = relayed.hosts
     table = await h2.ask_weft("ping", "--all")
     assert re.search(r"h1 +ok +connection \S+ +fastdp +unencrypted .* ms +0/1 +1438\n", table)

@@ -114,7 +114,7 @@ async def test_udp_is_lost_one_way_and_comes_back(stream_tool: Path) -> None:
 
 
 @pytest.mark.usefixtures("short_timers")
-async def test_the_pipeline_behind_nat_reaches_an_old_router_with_renewed_keys(
+async def test_the_pipeline_behind_nat_reaches_an_earlier_release_with_renewed_keys(
     stream_tool: Path,
 ) -> None:
     code = await built(WITHOUT_RENEWAL)

@@ -83,7 +83,7 @@ async def test_udp_of_one_host(tmp_path: Path, match: str) -> None:
         await raises(tmp_path, healthy, "PathDegraded h6")
 
 
-async def test_a_host_that_is_cut_off(tmp_path: Path) -> None:
+async def test_a_partitioned_host(tmp_path: Path) -> None:
     async with Lab(6) as lab:
         *healthy, faulty = lab.hosts
         await lab.start_weft(mesh=True)

@@ -172,7 +172,7 @@ async def _has_all(host: Host) -> bool:
 
 @pytest.mark.daily
 @pytest.mark.weave_smoke(390)
-async def test_the_peer_name_comes_from_the_bridge_then_the_state_then_chance() -> None:
+async def test_the_peer_name_comes_from_the_bridge_then_the_state_or_is_random() -> None:
     async with Lab(1, containers=0) as lab:
         host = lab.hosts[0]
         argv = host.launch_argv(peers=[])

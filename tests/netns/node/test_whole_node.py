@@ -16,7 +16,7 @@ from tests.native.namespace import in_new_netns
 from tests.waiting import until_sync
 
 
-class _Node(Running):
+class _LaunchedNode(Running):
     """A node without peers, started by ``weft launch`` with its state in ``directory``."""
 
     def __init__(self, directory: Path, *more: str) -> None:
@@ -56,7 +56,7 @@ def _tables() -> str:
 @pytest.mark.timeout(180)
 @pytest.mark.smoke
 def test_launch_expose_crash_reset(tmp_path: Path) -> None:
-    with _Node(tmp_path, "--no-masq-local") as node:
+    with _LaunchedNode(tmp_path, "--no-masq-local") as node:
         until_sync(node.ready, f"ready: {node.stderr}")
         assert node.does("prime") == ""
         assert node.does("expose") == "10.32.0.1\n"
@@ -86,7 +86,7 @@ def test_launch_expose_crash_reset(tmp_path: Path) -> None:
 @in_new_netns
 @pytest.mark.timeout(120)
 def test_a_host_whose_packet_filter_is_left_alone(tmp_path: Path) -> None:
-    with _Node(tmp_path, "--no-packet-filter") as node:
+    with _LaunchedNode(tmp_path, "--no-packet-filter") as node:
         until_sync(node.ready, f"ready: {node.stderr}")
         assert _tables() == ""
         assert node.does("expose") == "10.32.0.1\n"

@@ -42,7 +42,7 @@ MODES = {
 
 
 @dataclass
-class Network:
+class SecurityModeLab:
     mode: Mode
     lab: Lab
     stranger: Node
@@ -71,10 +71,10 @@ async def network(request, anyio_backend):
         assert (await container.ping(first.address, wait_s=10.0)).ok
         stranger = lab.new_node("stranger")
         stray_host(lab.switch, stranger, STRANGER)
-        yield Network(mode, lab, stranger, victim, container)
+        yield SecurityModeLab(mode, lab, stranger, victim, container)
 
 
-async def test_a_stranger_on_the_underlay(network: Network) -> None:
+async def test_a_stranger_on_the_underlay(network: SecurityModeLab) -> None:
     mode, (first, second, third) = network.mode, network.lab.hosts
     assert await network.injects(network.stranger) == {0}
     by_forgery = await network.injects(network.stranger, posing_as=second.address)
@@ -96,7 +96,7 @@ async def test_a_stranger_on_the_underlay(network: Network) -> None:
     await third.stop_weft()
 
 
-async def test_a_container(network: Network) -> None:
+async def test_a_container(network: SecurityModeLab) -> None:
     container, victim = network.container, network.victim
     assert await network.injects(container) == {0}
     for host in network.lab.hosts[:2]:
@@ -111,7 +111,7 @@ async def test_a_container(network: Network) -> None:
     container.ip("address del 10.47.0.9/12 dev ethwe")
 
 
-async def test_a_local_user(network: Network) -> None:
+async def test_a_local_user(network: SecurityModeLab) -> None:
     """Its UDP socket has the host's address, and needs no privilege."""
     first, second, _ = network.lab.hosts
     assert await network.injects(second) == {COUNT if network.mode.unencrypted else 0}

@@ -135,7 +135,7 @@ def test_only_new_addresses_wait_for_a_commit_that_fails(reader: ResponseReader)
     assert passing(reader) == [3]
 
 
-def test_busy_pods_leave_room_in_the_queue(reader: ResponseReader) -> None:
+def test_busy_pods_do_not_fill_the_queue(reader: ResponseReader) -> None:
     for pod in range(100, 120):
         reader.add([QueuedPacket(0, False, udp(WANTED, f"10.32.0.{pod}"))] * (QUEUED_MAX + 1), 0)
     assert 20 * (QUEUED_MAX + 1) - reader.over_limit == CROWDED + 4 * QUEUED_SHARE
@@ -144,7 +144,7 @@ def test_busy_pods_leave_room_in_the_queue(reader: ResponseReader) -> None:
 
 
 @pytest.mark.parametrize("busy_pods", [1, 3])
-def test_busy_pods_leave_room_in_a_local_resolvers_send_buffer(
+def test_busy_pods_do_not_fill_a_local_resolvers_send_buffer(
     reader: ResponseReader, busy_pods: int
 ) -> None:
     def admitted(pods: list[str], count: int, now: float, *, is_local: bool = True) -> int:

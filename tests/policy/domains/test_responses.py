@@ -47,7 +47,7 @@ def test_records_that_give_nothing(name: str, records: list[str]) -> None:
     assert decode_response(response(name, *records).to_wire()) is None
 
 
-def test_only_the_answer_of_a_successful_query_counts() -> None:
+def test_only_the_answer_section_of_a_successful_response_counts() -> None:
     query, refused, update, additional = (response("a.io", "a.io. 60 A 192.0.2.1") for _ in "1234")
     query.flags &= ~dns.flags.QR
     refused.set_rcode(dns.rcode.REFUSED)

@@ -16,8 +16,8 @@ import anyio
 from tests.api.views import node as node_view
 from tests.cluster.server import ApiServer as KubeApi
 from tests.cluster.server import listen
-from tests.mesh.loopback import HOST, Recorder, free_port
-from tests.policy.watch.samples import Shop
+from tests.mesh.loopback import HOST, RecordingMeshNode, free_port
+from tests.policy.watch.samples import SampleShop
 from tests.waiting import until
 from weftnet.api.app import Services, build_app, build_metrics_app, build_status_app
 from weftnet.api.http_addr import listen_all
@@ -48,7 +48,7 @@ class Nodes:
 
 
 def _in_a_row(number: int, port: int) -> MeshNode:
-    recorder = Recorder(number, port, None)
+    recorder = RecordingMeshNode(number, port, None)
     known = recorder.node.options
     options = MeshOptions(known.name, known.nick, known.uid, port=port, discovery=False)
     recorder.node = MeshNode(
@@ -77,7 +77,7 @@ async def three_nodes() -> AsyncIterator[Nodes]:
             kube.add_node(f"n{number}", HOST.format(number))
             if number != 2:
                 caches.append(cache := NodeCache(api, f"n{number}"))
-                own = Denials(Shop())
+                own = Denials(SampleShop())
                 accesses.append(DenialAccess(own, ClusterWatch(mesh, cache, own.recent)))
                 facts = partial(Facts, "", was_ready=True, denials_key=accesses[-1].cluster.key)
                 tasks.start_soon(OwnNode(api, cache, facts, random.Random()).run)

@@ -11,7 +11,7 @@ WEB, DB, SCANNER = "10.32.0.1", "10.32.0.2", "10.32.0.3"
 CLOSED = "NetworkPolicy shop/closed isolates it, and none of its rules matches"
 
 
-class Shop:
+class SampleShop:
     """Three pods, of which those in ``shop`` are isolated. ``ports`` has pods' addresses."""
 
     def __init__(self) -> None:

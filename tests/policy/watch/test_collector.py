@@ -14,7 +14,7 @@ from weftnet.policy.watch.fair_log import FairLog
 from weftnet.policy.watch.records import Absence, ClusterDenials
 
 
-class Cluster:
+class SimulatedCollectors:
     """Nodes n0, n1, …, of which n0 watches."""
 
     def __init__(self, count: int) -> None:
@@ -51,7 +51,7 @@ def respond(node: Collector, query: bytes) -> bytes:
 
 
 def test_each_denial_arrives_once_although_messages_are_lost_or_late() -> None:
-    cluster = Cluster(2)
+    cluster = SimulatedCollectors(2)
     watcher, other = cluster.nodes
     cluster.logs[0].add(denial(port=1))
     cluster.logs[1].add(denial(port=2))
@@ -69,7 +69,7 @@ def test_each_denial_arrives_once_although_messages_are_lost_or_late() -> None:
 
 
 def test_a_peer_that_is_no_node_gets_nothing() -> None:
-    cluster = Cluster(2)
+    cluster = SimulatedCollectors(2)
     cluster.logs[1].add(denial())
     outside = Collector("n0", cluster.watcher.contact.peer, FairLog(1))
     outside.update_nodes(cluster.keys | {"n0": str(outside.contact)})
@@ -81,7 +81,7 @@ def test_a_peer_that_is_no_node_gets_nothing() -> None:
 
 
 def test_a_relay_can_neither_read_nor_change_nor_repeat() -> None:
-    cluster = Cluster(2)
+    cluster = SimulatedCollectors(2)
     watcher, other = cluster.nodes
     cluster.logs[1].add(denial())
     ((_, query),) = watcher.poll(0)
@@ -101,7 +101,7 @@ def test_a_relay_can_neither_read_nor_change_nor_repeat() -> None:
 
 
 def test_a_deleted_node_gets_nothing_more() -> None:
-    cluster = Cluster(2)
+    cluster = SimulatedCollectors(2)
     cluster.run(1)
     cluster.nodes[1].update_nodes({"n0": None})
     with pytest.raises(RemoteProtocolError):
@@ -109,7 +109,7 @@ def test_a_deleted_node_gets_nothing_more() -> None:
 
 
 def test_a_restarted_node_is_read_from_its_beginning() -> None:
-    cluster = Cluster(2)
+    cluster = SimulatedCollectors(2)
     for port in (1, 2):
         cluster.logs[1].add(denial(port=port))
     cluster.run(1)
@@ -124,7 +124,7 @@ def test_a_restarted_node_is_read_from_its_beginning() -> None:
 
 
 def test_missing_nodes_are_named_with_the_reason() -> None:
-    cluster = Cluster(4)
+    cluster = SimulatedCollectors(4)
     weak = f"{cluster.nodes[1].contact.peer} {'00' * 32}"
     keys = cluster.keys | {"old": "", "edited": "x y", "weak": weak}
     cluster.watcher.update_nodes(keys)
@@ -147,7 +147,7 @@ def test_missing_nodes_are_named_with_the_reason() -> None:
 
 @pytest.mark.slow
 def test_a_flood_on_a_thousand_nodes_is_bounded_and_hides_nobody() -> None:
-    cluster = Cluster(1000)
+    cluster = SimulatedCollectors(1000)
     for at, own in enumerate(cluster.logs[1:], 1):
         if at % 10 == 0:
             own.add(denial())

@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from tests.api.served import Served
-from tests.policy.watch.samples import Shop
+from tests.policy.watch.samples import SampleShop
 from weftnet.api.app import Services
 from weftnet.api.views.metrics import policy_metrics
 from weftnet.cli.commands.policy_activity import commands
@@ -20,7 +20,9 @@ class Counted:
     """A service with one policy and its counters."""
 
     def __init__(self, audited: int) -> None:
-        self.found = PolicyView((PolicyCount(Shop().rules.policies[0], 12, 3, audited),), 1, 0, ())
+        self.found = PolicyView(
+            (PolicyCount(SampleShop().rules.policies[0], 12, 3, audited),), 1, 0, ()
+        )
 
     async def view(self) -> PolicyView:
         return self.found

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tests.cluster.server import PODS
 from tests.host.netns_host import in_netns, sh
 from tests.policy.served import serving
-from tests.policy.watch.samples import CLOSED, DB, SCANNER, WEB, Shop, denial, packet
+from tests.policy.watch.samples import CLOSED, DB, SCANNER, WEB, SampleShop, denial, packet
 from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.kube_api.api import Api, Server
 from weftnet.linux.packet_filter.packet_log import NflogSocket
@@ -31,7 +31,7 @@ def _lines(denials: Denials) -> list[str]:
 
 
 def test_a_connection_is_reported_once_with_pods_and_rule() -> None:
-    denials = Denials(Shop())
+    denials = Denials(SampleShop())
     denials.add([packet(), packet(), packet("192.0.2.1")])
     assert _lines(denials) == [
         f"TCP 80 shop/web ({WEB}) → shop/db ({DB}): ingress denied; {CLOSED}",
@@ -40,7 +40,7 @@ def test_a_connection_is_reported_once_with_pods_and_rule() -> None:
 
 
 def test_audit_mode_is_distinguished_from_a_denial(caplog: pytest.LogCaptureFixture) -> None:
-    denials = Denials(Shop())
+    denials = Denials(SampleShop())
     with caplog.at_level(logging.INFO):
         denials.add([packet(prefix="audit egress old rule"), packet(prefix="audit ingress x")])
         denials.add([packet()])
@@ -53,7 +53,7 @@ def test_audit_mode_is_distinguished_from_a_denial(caplog: pytest.LogCaptureFixt
 
 
 def test_the_text_of_a_huge_rule_is_truncated() -> None:
-    shop = Shop()
+    shop = SampleShop()
     rule = Rule(1, Action.DENY, (Block(((0, 2**32 - 1),), "0.0.0.0/0"),) * 1000)
     policy = replace(shop.rules.policies[0], tier=Tier.ADMIN, rules={Direction.INGRESS: (rule,)})
     shop.rules = replace(shop.rules, policies=(policy,))
@@ -65,7 +65,7 @@ def test_the_text_of_a_huge_rule_is_truncated() -> None:
 
 
 def test_a_flood_does_not_use_up_the_rate_of_its_target() -> None:
-    denials = Denials(Shop())
+    denials = Denials(SampleShop())
     denials.add([*(packet(SCANNER, port) for port in range(1, 5001)), packet()])
     kept = denials.recent.after(0, KEPT)
     assert len(kept) <= BURST + 1
@@ -94,7 +94,7 @@ async def test_denied_multicast_names_each_receiver_by_its_port() -> None:
     sh("nft add table bridge t")
     sh("nft 'add chain bridge t c { type filter hook forward priority 0; }'")
     sh("""nft 'add rule bridge t c udp dport 5000 log group 7 prefix "ingress x" drop'""")
-    shop = Shop()
+    shop = SampleShop()
     shop.ports = {"web": WEB, "db": DB}
     denials = Denials(shop)
     sh("for try in $(seq 50); do bridge link | grep -qv forwarding || break; sleep 0.1; done")
@@ -131,7 +131,9 @@ async def test_a_pod_that_is_not_watched_is_named_by_one_request() -> None:
             api.collections[PODS].put(
                 {"metadata": {"name": name, "namespace": "x"}, "status": status}
             )
-        denials = Denials(Shop(), PodLookup(Api(Server.of(api.environ)), "10.32.0.0/12", IPV4_ONLY))
+        denials = Denials(
+            SampleShop(), PodLookup(Api(Server.of(api.environ)), "10.32.0.0/12", IPV4_ONLY)
+        )
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(denials.run)
             denials.add([packet("10.40.0.9"), packet("192.0.2.1")])

@@ -79,7 +79,7 @@ def test_the_acceptor_sends_nothing_before_the_first_heartbeat() -> None:
     assert forwarder.take_actions() == []
 
 
-def test_the_first_heartbeat_shows_the_address_is_answered_and_acknowledged() -> None:
+def test_the_first_heartbeat_sets_the_address_and_gets_a_reply_and_an_ack() -> None:
     forwarder = _acceptor()
     assert forwarder.heartbeat(UID, *HOME, 1.0)
     assert forwarder.state is State.PENDING
@@ -101,7 +101,7 @@ def test_a_heartbeat_of_another_connection_is_ignored(make: object) -> None:
 # --- address known, not acknowledged ---
 
 
-def test_the_dialler_beats_quickly_then_twice_a_second_until_it_is_acknowledged() -> None:
+def test_the_dialler_sends_heartbeats_quickly_then_twice_a_second_until_the_ack() -> None:
     forwarder = _dialler()
     assert _passed(forwarder, 0.4) == [(at, HEARTBEAT) for at in (0, 1 / 16, 1 / 8, 1 / 4)]
     assert _passed(forwarder, 2.0) == [(at / 2, HEARTBEAT) for at in range(1, 5)]
@@ -257,7 +257,7 @@ def test_mtu_and_fragments_are_tested_only_after_long_frames() -> None:
     assert forwarder.take_actions() == []
 
 
-def test_tests_of_the_neighbour_are_answered() -> None:
+def test_probes_of_the_neighbour_are_acknowledged() -> None:
     forwarder = _established()
     forwarder.frag_test(True, 1.0)
     forwarder.frag_test(False, 1.0)  # not all of it zero: not answered
@@ -270,7 +270,7 @@ def test_tests_of_the_neighbour_are_answered() -> None:
     ]
 
 
-def test_a_flood_of_tests_is_not_answered_for_ever() -> None:
+def test_a_flood_of_probes_is_not_acknowledged_without_limit() -> None:
     forwarder = _established()
     for _ in range(500):
         forwarder.mtu_test(1452, 1.0)
@@ -310,7 +310,7 @@ def test_probes_measure_the_round_trip_unless_they_were_repeated() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\x05"])
-def test_short_answers_are_ignored(data: bytes) -> None:
+def test_short_acknowledgements_are_ignored(data: bytes) -> None:
     forwarder = _established()
     forwarder.control(MTU_ACK, data, 1.0)
     forwarder.control(99, data, 1.0)

@@ -13,7 +13,14 @@ import msgspec
 import pytest
 
 from tests.native.batch_content import messages_of, put_captured
-from tests.native.crypto.nodes import FORWARDER, NAMES, NOW_S, Node, as_gso_batches, some_frames
+from tests.native.crypto.nodes import (
+    FORWARDER,
+    NAMES,
+    NOW_S,
+    KeyedDatapath,
+    as_gso_batches,
+    some_frames,
+)
 from weftnet.contract.counters import Counter
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.renewal import GRACE_S, INTERVAL_S, Renewal
@@ -28,7 +35,7 @@ FRAMES = (some_frames(3, 1400), some_frames(3, 1400, src=1))
 STEPS = (1, 0, 1, 0)
 
 
-class End(Node):
+class KeyedEnd(KeyedDatapath):
     """A data path with the keys of its forwarder; end 0 has dialled."""
 
     def __init__(self, side: int, cipher: Cipher, key: bytes) -> None:
@@ -41,8 +48,8 @@ class End(Node):
     def sealed(self) -> list[tuple[bytes, int]]:
         return as_gso_batches(self.egress(FRAMES[self.side]))
 
-    def successor(self) -> End:
-        new = End(self.side, self.cipher, bytes(self.keys.renewal.current.secret))
+    def successor(self) -> KeyedEnd:
+        new = KeyedEnd(self.side, self.cipher, bytes(self.keys.renewal.current.secret))
         handed = msgspec.msgpack.encode(self.keys.hand_over())
         resume(new.datapath, FORWARDER, progress(self.datapath, FORWARDER))
         new.keys.take_over(msgspec.msgpack.decode(handed, type=HandedKeys))
@@ -50,12 +57,12 @@ class End(Node):
 
 
 @pytest.fixture(params=[Cipher.SECRETBOX, Cipher.GCM], ids=lambda cipher: cipher.label)
-def ends(request: pytest.FixtureRequest) -> list[End]:
+def ends(request: pytest.FixtureRequest) -> list[KeyedEnd]:
     key = os.urandom(32)
-    return [End(side, request.param, key) for side in (0, 1)]
+    return [KeyedEnd(side, request.param, key) for side in (0, 1)]
 
 
-def deliver(ends: list[End], to: int, frame: bytes, now: float = INTERVAL_S) -> bytes:
+def deliver(ends: list[KeyedEnd], to: int, frame: bytes, now: float = INTERVAL_S) -> bytes:
     sender, receiver, batch = ends[1 - to], ends[to], Batch()
     record = NAMES[1 - to] + NAMES[to] + len(frame).to_bytes(2, "big") + frame
     put_records(sender.datapath, batch, FORWARDER, record, df=True)
@@ -65,19 +72,19 @@ def deliver(ends: list[End], to: int, frame: bytes, now: float = INTERVAL_S) -> 
     return receiver.keys.receive(event, now)
 
 
-def renew(ends: list[End], now: float = INTERVAL_S) -> None:
+def renew(ends: list[KeyedEnd], now: float = INTERVAL_S) -> None:
     frame = ends[0].keys.timeout(now)
     for to in STEPS:
         frame = deliver(ends, to, frame, now)
 
 
-def retire(ends: list[End], now: float = INTERVAL_S) -> None:
+def retire(ends: list[KeyedEnd], now: float = INTERVAL_S) -> None:
     for end in ends:
         end.keys.timeout(now + GRACE_S)
 
 
 @pytest.mark.parametrize("hands_over", [False, True])
-def test_at_each_step_every_frame_arrives_once(ends: list[End], hands_over: bool) -> None:
+def test_at_each_step_every_frame_arrives_once(ends: list[KeyedEnd], hands_over: bool) -> None:
     recorded: tuple[list, list] = ([], [])
     frame = ends[0].keys.timeout(INTERVAL_S)
     for to in STEPS:
@@ -94,7 +101,7 @@ def test_at_each_step_every_frame_arrives_once(ends: list[End], hands_over: bool
     assert [end.keys.installed for end in ends] == [(1, 0)] * 2
 
 
-def test_the_old_key_opens_nothing_after_the_grace_period(ends: list[End]) -> None:
+def test_the_old_key_opens_nothing_after_the_grace_period(ends: list[KeyedEnd]) -> None:
     late = [end.sealed() for end in ends]
     renew(ends)
     retire(ends)
@@ -104,7 +111,7 @@ def test_the_old_key_opens_nothing_after_the_grace_period(ends: list[End]) -> No
         assert receiver.count(Counter.KEYS_RENEWED) == 1
 
 
-def test_a_batch_that_waits_in_the_pipeline_gets_the_new_key(ends: list[End]) -> None:
+def test_a_batch_that_waits_in_the_pipeline_gets_the_new_key(ends: list[KeyedEnd]) -> None:
     batch, datapath = Batch(), ends[0].datapath
     put_captured(batch, FRAMES[0][0])
     lib.wn_lookup(datapath.c, batch.c, NOW_S)
@@ -115,12 +122,12 @@ def test_a_batch_that_waits_in_the_pipeline_gets_the_new_key(ends: list[End]) ->
     assert ends[1].ingress([(messages_of(batch)[0].datagrams[0], 0)]) == FRAMES[0][:1]
 
 
-def test_a_message_of_another_connection_is_ignored(ends: list[End]) -> None:
+def test_a_message_of_another_connection_is_ignored(ends: list[KeyedEnd]) -> None:
     frame = ends[0].keys.timeout(INTERVAL_S)
     assert deliver(ends, 1, bytes(22) + frame[22:]) == b""
 
 
-def test_expired_keys_pass_no_frame_even_after_a_handover(ends: list[End]) -> None:
+def test_expired_keys_pass_no_frame_even_after_a_handover(ends: list[KeyedEnd]) -> None:
     renew(ends)
     ends[0].keys.expire()
     for end in (ends[0], ends[0].successor()):
@@ -148,7 +155,7 @@ def is_on_heap(secret_hex: str) -> bool:
 
 def check_memory() -> None:
     key = os.urandom(32)
-    ends = [End(side, Cipher.GCM, key) for side in (0, 1)]
+    ends = [KeyedEnd(side, Cipher.GCM, key) for side in (0, 1)]
     renew(ends)
     retire(ends)
     ((df, _),) = ends[0].egress(FRAMES[0])

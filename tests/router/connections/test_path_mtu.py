@@ -35,7 +35,7 @@ FULL = 1500 - PLAIN
 FOUND_S = 2.0
 
 
-class Path:
+class SimulatedPath:
     """A search on a simulated path with heartbeats, a neighbour that answers, and a clock.
 
     ``carries`` is the largest overlay packet that gets through, ``loss`` the part of the others
@@ -124,7 +124,7 @@ class Path:
 
 
 def test_a_correct_kernel_pmtu_is_confirmed() -> None:
-    path = Path(FULL)
+    path = SimulatedPath(FULL)
     assert path.search.mtu == FULL  # at once
     assert path.search.searching
     assert path.settle() == FULL
@@ -134,7 +134,7 @@ def test_a_correct_kernel_pmtu_is_confirmed() -> None:
 
 @pytest.mark.parametrize("carries", [200, 552, 553, 700, 1000, 1376, 1437])
 def test_too_high_a_kernel_pmtu_starts_a_search(carries: int) -> None:
-    path = Path(carries)
+    path = SimulatedPath(carries)
     assert path.settle() == carries
     assert path.search.below_kernel_mtu
     assert path.now < FOUND_S
@@ -144,7 +144,7 @@ def test_too_high_a_kernel_pmtu_starts_a_search(carries: int) -> None:
     ("trip_s", "most_s"), [(0.0003, 1.5), (0.03, 2.0), (0.2, 6.0), (1.0, 18.0)]
 )
 def test_the_search_takes_few_round_trips(trip_s: float, most_s: float) -> None:
-    path = Path(1000, trip_s=trip_s)
+    path = SimulatedPath(1000, trip_s=trip_s)
     assert path.settle() == 1000
     assert path.now < most_s
 
@@ -158,18 +158,18 @@ def test_the_search_takes_few_round_trips(trip_s: float, most_s: float) -> None:
 def test_it_ends_at_the_largest_size_that_gets_through(
     carries: int, kernel: int, trip_s: float
 ) -> None:
-    path = Path(carries, kernel=kernel, trip_s=trip_s)
+    path = SimulatedPath(carries, kernel=kernel, trip_s=trip_s)
     assert path.settle() == min(carries, kernel - PLAIN)
 
 
 def test_a_very_low_kernel_pmtu_is_used_without_probes() -> None:
-    path = Path(0, kernel=150)
+    path = SimulatedPath(0, kernel=150)
     assert path.settle() == 150 - PLAIN
     assert path.sent == []
 
 
 def test_a_path_that_narrows_silently_is_noticed() -> None:
-    path = Path(FULL)
+    path = SimulatedPath(FULL)
     path.settle()
     path.carries = 650
     path.run(SLOW_HEARTBEAT_S)
@@ -178,7 +178,7 @@ def test_a_path_that_narrows_silently_is_noticed() -> None:
 
 
 def test_a_path_that_is_down_keeps_its_mtu() -> None:
-    path = Path(FULL)
+    path = SimulatedPath(FULL)
     path.settle()
     path.carries = 0
     before = len(path.sent)
@@ -192,7 +192,7 @@ def test_a_path_that_is_down_keeps_its_mtu() -> None:
 
 
 def test_a_smaller_size_from_the_kernel_counts_at_once() -> None:
-    path = Path(FULL)
+    path = SimulatedPath(FULL)
     path.settle()
     assert path.search.handle_kernel_mtu(1400, path.now)
     assert path.search.mtu == 1338
@@ -200,7 +200,7 @@ def test_a_smaller_size_from_the_kernel_counts_at_once() -> None:
     assert path.search.mtu == 1338  # first there is a test
 
 
-def test_answers_to_other_sizes_are_ignored() -> None:
+def test_acknowledgements_of_other_sizes_are_ignored() -> None:
     search = PathMtu(PLAIN)
     search.handle_kernel_mtu(1500, 0.0)
     for _ in range(PROOFS + 1):
@@ -221,14 +221,14 @@ def test_no_search_starts_before_the_kernel_pmtu_is_known() -> None:
 
 @pytest.mark.parametrize("wider", [1001, 1300, FULL])
 def test_a_path_that_is_wider_again_is_noticed_soon_after_its_fall(wider: int) -> None:
-    path = Path(1000)
+    path = SimulatedPath(1000)
     path.settle()
     path.carries = wider
     assert path.until(wider, 60.0) < WIDER_FIRST_S + FOUND_S
 
 
 def test_a_narrow_path_is_tested_less_and_less_often() -> None:
-    path = Path(1000)
+    path = SimulatedPath(1000)
     path.settle()
     path.run(3600.0)
     times = [at for at, size in path.sent if size == 1001]
@@ -243,7 +243,7 @@ def test_a_narrow_path_is_tested_less_and_less_often() -> None:
 
 
 def test_a_higher_kernel_pmtu_is_probed_before_it_is_used() -> None:
-    path = Path(FULL)
+    path = SimulatedPath(FULL)
     path.settle()
     path.kernel = 9000
     path.run(120.0)
@@ -261,7 +261,7 @@ def test_loss_is_not_taken_for_a_narrow_path(loss: float) -> None:
     """Two hundred paths that lose much for a minute and a half, then nothing."""
     wrong_s = 0.0
     for seed in range(200):
-        path = Path(FULL, seed=seed)
+        path = SimulatedPath(FULL, seed=seed)
         path.loss = loss
         path.run(90.0)
         path.loss = 0.0
@@ -278,7 +278,7 @@ def test_loss_is_not_taken_for_a_narrow_path(loss: float) -> None:
 @pytest.mark.parametrize("tokens", [250, 342, 742, 1400, 1600])
 def test_a_policer_is_not_taken_for_a_narrow_path(tokens: int) -> None:
     for seed in range(20):
-        path = Path(FULL, seed=seed)
+        path = SimulatedPath(FULL, seed=seed)
         path.settle()
         path.tokens = tokens
         path.run(300.0)
@@ -288,7 +288,7 @@ def test_a_policer_is_not_taken_for_a_narrow_path(tokens: int) -> None:
 @pytest.mark.parametrize("loss", [0.02, 0.1, 0.3])
 def test_a_narrow_path_is_found_in_spite_of_loss(loss: float) -> None:
     for seed in range(50):
-        path = Path(1000, seed=seed)
+        path = SimulatedPath(1000, seed=seed)
         path.loss = loss
         assert path.until(1000, 60.0) < 15.0, seed
 
@@ -303,7 +303,7 @@ def test_a_narrow_path_is_found_in_spite_of_loss(loss: float) -> None:
 def test_whatever_was_lost_the_right_mtu_comes(
     carries: int, loss: float, lossy_s: float, seed: int
 ) -> None:
-    path = Path(carries, seed=seed)
+    path = SimulatedPath(carries, seed=seed)
     path.loss = loss
     path.run(lossy_s)
     path.loss = 0.0
@@ -388,5 +388,5 @@ def test_only_the_first_ack_is_waited_for_longer() -> None:
 
 @pytest.mark.parametrize("carries", [576, 1342, FULL - 1])
 def test_the_longer_first_wait_does_not_prolong_a_black_hole(carries: int) -> None:
-    patient = Path(carries, initial_wait_s=FIRST_MTU_ACK_S)
-    assert patient.until(carries, FOUND_S) <= Path(carries).until(carries, FOUND_S)
+    patient = SimulatedPath(carries, initial_wait_s=FIRST_MTU_ACK_S)
+    assert patient.until(carries, FOUND_S) <= SimulatedPath(carries).until(carries, FOUND_S)

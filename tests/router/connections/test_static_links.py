@@ -66,7 +66,7 @@ def test_a_path_is_narrowed_until_it_is_as_wide_as_it_was() -> None:
 @pytest.mark.parametrize(
     ("pmtu", "mtu"), [(1500, 1438), (9000, 8938), (1280, 1280), (68, 1280), (70_000, 65_535)]
 )
-def test_the_bridges_mtu_never_falls_below_ip6s_minimum(pmtu: int, mtu: int) -> None:
+def test_the_bridges_mtu_never_falls_below_the_ipv6_minimum(pmtu: int, mtu: int) -> None:
     assert overlay_mtu([UnderlayPath(Family.IPV4, pmtu)], Cipher.NONE) == mtu
 
 
@@ -90,7 +90,7 @@ def test_no_route_is_named() -> None:
 # ---- the shell ----
 
 
-class Kernel:
+class FakePathMtus:
     """Path MTUs by address, in place of the kernel's."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,11 +106,11 @@ class Kernel:
         return self.mtus[addr]
 
 
-class Rig:
+class LinksOnFakeKernel:
     """Static links to two neighbours, and what was reported."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.kernel = Kernel(monkeypatch)
+        self.kernel = FakePathMtus(monkeypatch)
         self.datapath = Datapath()
         self.reported: list[tuple[bytes, int, int]] = []
         self.paths = StaticLinks(
@@ -134,11 +134,11 @@ class Rig:
 
 
 @pytest.fixture
-def rig(monkeypatch: pytest.MonkeyPatch) -> Rig:
-    return Rig(monkeypatch)
+def rig(monkeypatch: pytest.MonkeyPatch) -> LinksOnFakeKernel:
+    return LinksOnFakeKernel(monkeypatch)
 
 
-def test_new_neighbours_are_measured(rig: Rig) -> None:
+def test_new_neighbours_are_measured(rig: LinksOnFakeKernel) -> None:
     assert rig.lowest_pmtu() == 0
     rig.update(P1, P2)
     assert rig.mtus() == [1438, 8938]
@@ -149,14 +149,14 @@ def test_new_neighbours_are_measured(rig: Rig) -> None:
     assert rig.lowest_pmtu() == 1500
 
 
-def test_neighbours_that_did_not_change_are_left_alone(rig: Rig) -> None:
+def test_neighbours_that_did_not_change_are_left_alone(rig: LinksOnFakeKernel) -> None:
     rig.update(P1, P2)
     rig.kernel.asked.clear()
     rig.update(P2)
     assert rig.kernel.asked == ["10.0.0.2"]
 
 
-def test_a_refused_datagram_makes_us_ask_again(rig: Rig) -> None:
+def test_a_refused_datagram_makes_us_ask_again(rig: LinksOnFakeKernel) -> None:
     rig.update(P1, P2)
     rig.reported.clear()
     rig.kernel.mtus["10.0.0.2"] = 1400
@@ -169,7 +169,9 @@ def test_a_refused_datagram_makes_us_ask_again(rig: Rig) -> None:
     assert rig.lowest_pmtu() == 1400
 
 
-def test_a_path_too_narrow_for_tcp_is_warned_of(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_path_too_narrow_for_tcp_is_warned_of(
+    rig: LinksOnFakeKernel, caplog: pytest.LogCaptureFixture
+) -> None:
     rig.kernel.mtus["10.0.0.2"] = 300
     rig.update(P1, P2)
     assert rig.mtus() == [1438, 238]
@@ -180,7 +182,7 @@ def test_a_path_too_narrow_for_tcp_is_warned_of(rig: Rig, caplog: pytest.LogCapt
     assert "path MTU 100 is too small for TCP" in str(warning.__dict__)
 
 
-def test_the_configured_mtu_is_an_upper_bound(rig: Rig) -> None:
+def test_the_configured_mtu_is_an_upper_bound(rig: LinksOnFakeKernel) -> None:
     rig.neighbours[P1] = Neighbour(1, Connection(P1, "10.0.0.1", 6783, mtu=1000))
     rig.update(P1)
     assert rig.mtus()[0] == 1000
@@ -189,7 +191,7 @@ def test_the_configured_mtu_is_an_upper_bound(rig: Rig) -> None:
     assert rig.mtus()[0] == 1438
 
 
-def test_a_neighbour_without_a_route_keeps_the_others(rig: Rig) -> None:
+def test_a_neighbour_without_a_route_keeps_the_others(rig: LinksOnFakeKernel) -> None:
     del rig.kernel.mtus["10.0.0.1"]
     rig.update(P1, P2)
     assert rig.mtus() == [lib.WN_MTU_INITIAL, 8938]
@@ -198,7 +200,7 @@ def test_a_neighbour_without_a_route_keeps_the_others(rig: Rig) -> None:
     assert rig.mtus() == [1438, 8938]
 
 
-def test_a_neighbour_that_left_is_not_asked_for(rig: Rig) -> None:
+def test_a_neighbour_that_left_is_not_asked_for(rig: LinksOnFakeKernel) -> None:
     rig.update(P1, P2)
     del rig.neighbours[P1]
     rig.update()
@@ -208,7 +210,7 @@ def test_a_neighbour_that_left_is_not_asked_for(rig: Rig) -> None:
     assert rig.lowest_pmtu() == 9000
 
 
-def test_a_neighbour_whose_address_is_not_known_has_no_path(rig: Rig) -> None:
+def test_a_neighbour_whose_address_is_not_known_has_no_path(rig: LinksOnFakeKernel) -> None:
     rig.neighbours[P1] = Neighbour(1, Connection(P1, "", 6783))
     rig.update(P1, P2)
     assert rig.kernel.asked == ["10.0.0.2"]
@@ -221,7 +223,7 @@ async def test_a_narrowed_path_is_asked_for_until_it_is_wide_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(static_links, "RECHECK_S", 0.01)
-    rig = Rig(monkeypatch)
+    rig = LinksOnFakeKernel(monkeypatch)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(rig.paths.run)
         rig.update(P1, P2)

@@ -28,7 +28,7 @@ OVERHEAD = 62
 TICK_S = 0.01
 
 
-class Wire:
+class SimulatedPathEnds:
     """An offerer (0) and an answerer (1), with a delay for each network that joins them."""
 
     def __init__(self, delays, *, mtu=1500, loss=0.0, seed=1):
@@ -88,14 +88,14 @@ class Wire:
 
 
 def test_the_private_address_wins_although_it_is_slower():
-    wire = Wire({PRIVATE: 0.08, PUBLIC: 0.01})
+    wire = SimulatedPathEnds({PRIVATE: 0.08, PUBLIC: 0.01})
     wire.run(1.5)
     assert wire.remotes == [PRIVATE[1], PRIVATE[0]]
     assert not any(each.is_translated for each in wire.ends)
 
 
 def test_the_public_address_serves_if_no_other_responds():
-    wire = Wire({PUBLIC: 0.05})
+    wire = SimulatedPathEnds({PUBLIC: 0.05})
     wire.run(1.0)
     assert wire.remotes == [PUBLIC[1], PUBLIC[0]]
     assert [each.status.mtu for each in wire.ends] == [1500 - OVERHEAD] * 2
@@ -103,7 +103,7 @@ def test_the_public_address_serves_if_no_other_responds():
 
 
 def test_no_datagram_reaches_a_nat_before_its_host_has_sent_one():
-    wire = Wire({})
+    wire = SimulatedPathEnds({})
     wire.run(2.0)
     for end, least_s in ((0, 0.05), (1, 1.0)):
         ttls = [(at, each.ttl) for at, sender, each in wire.sent if sender == end]
@@ -112,7 +112,7 @@ def test_no_datagram_reaches_a_nat_before_its_host_has_sent_one():
 
 
 def test_it_fails_without_a_response():
-    wire = Wire({})
+    wire = SimulatedPathEnds({})
     wire.run(5.1)
     assert [each.state for each in wire.ends] == [State.CLOSED] * 2
     assert "no address of the peer responds" in wire.ends[0].failure
@@ -120,13 +120,13 @@ def test_it_fails_without_a_response():
 
 @pytest.mark.parametrize("seed", range(10))
 def test_it_opens_despite_loss(seed):
-    wire = Wire({PUBLIC: 0.02}, loss=0.15, seed=seed)
+    wire = SimulatedPathEnds({PUBLIC: 0.02}, loss=0.15, seed=seed)
     wire.run(4.0)
     assert wire.remotes == [PUBLIC[1], PUBLIC[0]]
 
 
 def test_frames_wait_for_the_mtu_of_a_black_hole():
-    wire = Wire({PRIVATE: 0.0}, mtu=1300)
+    wire = SimulatedPathEnds({PRIVATE: 0.0}, mtu=1300)
     while None in wire.remotes:
         wire.run(TICK_S)
         assert wire.now < 15
@@ -136,7 +136,7 @@ def test_frames_wait_for_the_mtu_of_a_black_hole():
 @pytest.mark.parametrize("blocked", [{0}, {1}, {0, 1}])
 @pytest.mark.parametrize("after_s", [1.0, 1.3, 1.9])
 def test_silence_falls_back_within_3_s_and_recovers(blocked, after_s):
-    wire, one_way = Wire({PUBLIC: 0.02}), Use(sent=True, received=False)
+    wire, one_way = SimulatedPathEnds({PUBLIC: 0.02}), Use(sent=True, received=False)
     wire.run(after_s, one_way)
     wire.blocked = blocked
     wire.run(3.0, one_way)
@@ -147,7 +147,7 @@ def test_silence_falls_back_within_3_s_and_recovers(blocked, after_s):
 
 
 def test_a_lost_private_network_leaves_the_public_one():
-    wire = Wire({PRIVATE: 0.01, PUBLIC: 0.01})
+    wire = SimulatedPathEnds({PRIVATE: 0.01, PUBLIC: 0.01})
     wire.run(1.0)
     del wire.delays[PRIVATE]
     wire.run(4.0, Use(sent=True, received=False))
@@ -155,7 +155,7 @@ def test_a_lost_private_network_leaves_the_public_one():
 
 
 def test_a_busy_path_costs_few_messages_and_an_idle_one_closes():
-    wire = Wire({PUBLIC: 0.02})
+    wire = SimulatedPathEnds({PUBLIC: 0.02})
     wire.run(2.0)
     wire.run(60.0, Use(sent=True, received=True))
     assert wire.count(Kind.REQUEST, 2.0) <= 2 * 6
@@ -169,7 +169,7 @@ def test_a_busy_path_costs_few_messages_and_an_idle_one_closes():
 
 
 def test_any_messages_leave_it_bounded():
-    path, chance = Wire({}).ends[0], random.Random(1)
+    path, chance = SimulatedPathEnds({}).ends[0], random.Random(1)
     for number in range(5000):
         message = Message.of_body(chance.getrandbits(32) & 0x07FFFFFF, chance.choice((26, 1400)))
         if message.kind != Kind.CLOSE:
@@ -192,7 +192,7 @@ def test_attempts_become_rare_and_failures_are_forgotten():
 
 
 def test_the_only_route_outlasts_idleness_and_an_outage_but_not_its_peer():
-    wire = Wire({PUBLIC: 0.01})
+    wire = SimulatedPathEnds({PUBLIC: 0.01})
     wire.run(2.0)
     for each in wire.ends:
         each.is_only_route = True

@@ -175,7 +175,7 @@ def test_weave_net_may_miss_two_heartbeats_since_it_cannot_be_probed() -> None:
     assert state_of(link) is FastState.ON_HOLD
 
 
-def test_an_idle_link_has_no_heartbeats_and_its_time_out_stands_still() -> None:
+def test_an_idle_link_has_no_heartbeats_and_its_time_out_is_paused() -> None:
     link = up()
     passed(link, 5.0)
     link.set_idle(True, 5.0)

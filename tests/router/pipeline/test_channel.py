@@ -12,7 +12,7 @@ from weftnet.native.datapath import Batch
 from weftnet.router.pipeline.channel import Channel, Pool
 
 
-class Recorder:
+class RecordingStage:
     """A stage that notes what it was given and does what the test says."""
 
     def __init__(self, action: Callable[[Batch], bool] = lambda _: True) -> None:
@@ -40,7 +40,7 @@ def batches(count: int) -> list[Batch]:
 
 
 def test_an_idle_stage_gets_the_batch_at_once() -> None:
-    stage = Recorder()
+    stage = RecordingStage()
     channel = Channel(stage)
     one, other = batches(2)
     channel.send(one)
@@ -50,7 +50,7 @@ def test_an_idle_stage_gets_the_batch_at_once() -> None:
     assert channel.waiting == 0
 
 
-def test_a_stage_at_work_up_the_stack_gets_it_afterwards() -> None:
+def test_a_stage_that_is_already_running_gets_the_batch_afterwards() -> None:
     one, two, three = batches(3)
     depth: list[int] = []
     running = 0
@@ -67,7 +67,7 @@ def test_a_stage_at_work_up_the_stack_gets_it_afterwards() -> None:
         running -= 1
         return True
 
-    stage = Recorder(send_back)
+    stage = RecordingStage(send_back)
     channel = Channel(stage)
     channel.send(one)
     assert stage.seen == [one, two, three]
@@ -88,7 +88,7 @@ def test_two_channels_that_feed_each_other_do_not_recurse() -> None:
             first.send(batch)
         return True
 
-    first, second = Channel(Recorder(pass_to_second)), Channel(Recorder(pass_to_first))
+    first, second = Channel(RecordingStage(pass_to_second)), Channel(RecordingStage(pass_to_first))
     first.send(Batch())
     assert count == 5000
 
@@ -97,7 +97,7 @@ def test_a_stage_that_fails_lets_the_caller_know_and_works_again() -> None:
     def fail(batch: Batch) -> bool:
         raise ValueError("broken")
 
-    stage = Recorder(fail)
+    stage = RecordingStage(fail)
     channel = Channel(stage)
     with pytest.raises(ValueError, match="broken"):
         channel.send(Batch())
@@ -107,7 +107,7 @@ def test_a_stage_that_fails_lets_the_caller_know_and_works_again() -> None:
 
 
 def test_a_blocked_stage_is_left_alone_and_the_queue_keeps_its_order() -> None:
-    stage = Recorder(lambda _: False)
+    stage = RecordingStage(lambda _: False)
     channel = Channel(stage)
     some = batches(3)
     for batch in some:
@@ -128,7 +128,7 @@ async def test_a_blocked_stage_goes_on_where_it_was() -> None:
         return True
 
     some = batches(4)
-    stage = Recorder(refuse_twice)
+    stage = RecordingStage(refuse_twice)
     channel = Channel(stage)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(channel.serve)
@@ -154,7 +154,7 @@ async def test_a_blocked_stage_goes_on_where_it_was() -> None:
 
 @pytest.mark.anyio
 async def test_a_stage_that_blocks_again_and_again_loses_nothing() -> None:
-    stage = Recorder()
+    stage = RecordingStage()
     accepted: list[Batch] = []
     poll = 0
 
@@ -186,7 +186,7 @@ async def test_a_stage_that_blocks_again_and_again_loses_nothing() -> None:
 
 @pytest.mark.anyio
 async def test_a_stage_that_blocked_before_anybody_served_it() -> None:
-    stage = Recorder(lambda _: False)
+    stage = RecordingStage(lambda _: False)
     channel = Channel(stage)
     batch = Batch()
     channel.send(batch)
@@ -211,7 +211,7 @@ def test_the_pool_gives_what_it_has_and_then_nothing() -> None:
     assert pool.free == 0
 
 
-def test_the_warmest_batch_comes_first() -> None:
+def test_the_most_recently_used_batch_comes_first() -> None:
     pool = Pool(3)
     one, two = pool.take(), pool.take()
     assert one is not None

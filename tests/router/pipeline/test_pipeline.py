@@ -32,7 +32,7 @@ from weftnet.router.pipeline.stages import PortRef
 OURS, THEIRS = 1, 11
 
 
-class Rig:
+class PipelineWithFakeIo:
     """A world's data path between a fake port and a fake socket."""
 
     def __init__(self, world: World) -> None:
@@ -69,19 +69,19 @@ class Rig:
 
 
 @pytest.fixture
-def rig() -> Rig:
+def rig() -> PipelineWithFakeIo:
     """THEIRS is at peer 1; we have two neighbours."""
     world = World(3)
     world.now_s = int(time.monotonic())  # the stages ask the real clock
     world.learn(1, THEIRS)
-    return Rig(world)
+    return PipelineWithFakeIo(world)
 
 
 def at_rest(pool: Pool) -> bool:
     return pool.free == pool.size == POOL_SIZE
 
 
-def test_a_captured_frame_is_sent_before_the_turn_ends(rig: Rig) -> None:
+def test_a_captured_frame_is_sent_before_the_turn_ends(rig: PipelineWithFakeIo) -> None:
     rig.port.feed(frame_of(OURS, THEIRS))
     assert rig.capture.poll(burst=False) is Poll.LAST
     assert rig.frames_sent() == [frame_of(OURS, THEIRS)]
@@ -90,7 +90,7 @@ def test_a_captured_frame_is_sent_before_the_turn_ends(rig: Rig) -> None:
     assert at_rest(rig.egress.pool)
 
 
-def test_what_stays_here_frees_its_batch(rig: Rig) -> None:
+def test_what_stays_here_frees_its_batch(rig: PipelineWithFakeIo) -> None:
     rig.port.feed(frame_of(OURS, 2))
     rig.port.feed(frame_of(2, OURS))
     assert rig.capture.poll(burst=True) is Poll.LAST
@@ -98,7 +98,7 @@ def test_what_stays_here_frees_its_batch(rig: Rig) -> None:
     assert at_rest(rig.egress.pool)
 
 
-def test_a_received_frame_is_delivered_before_the_turn_ends(rig: Rig) -> None:
+def test_a_received_frame_is_delivered_before_the_turn_ends(rig: PipelineWithFakeIo) -> None:
     rig.socket.inbox.append(Arrival(datagram(1, record(1, 0, frame_of(THEIRS, OURS)))))
     assert rig.datagrams.poll(burst=True) is Poll.LAST
     assert rig.delivered() == [frame_of(THEIRS, OURS)]
@@ -106,20 +106,20 @@ def test_a_received_frame_is_delivered_before_the_turn_ends(rig: Rig) -> None:
     assert rig.datagrams.poll(burst=True) is Poll.EMPTY
 
 
-def test_many_datagrams_say_that_there_may_be_more(rig: Rig) -> None:
+def test_many_datagrams_say_that_there_may_be_more(rig: PipelineWithFakeIo) -> None:
     arrival = Arrival(datagram(1, record(1, 0, frame_of(THEIRS, OURS))))
     rig.socket.inbox.extend([arrival] * BULK_VLEN)
     assert rig.datagrams.poll(burst=True) is Poll.MORE
 
 
-def test_garbage_frees_its_batch(rig: Rig) -> None:
+def test_garbage_frees_its_batch(rig: PipelineWithFakeIo) -> None:
     rig.socket.inbox.append(Arrival(b"garbage!"))
     rig.datagrams.poll(burst=True)
     assert at_rest(rig.ingress.pool)
     assert rig.world.drops() == {"drop_unknown_sender": 1}
 
 
-def test_special_frames_become_events(rig: Rig) -> None:
+def test_special_frames_become_events(rig: PipelineWithFakeIo) -> None:
     heartbeat = bytes(14) + (77).to_bytes(8, "big")
     rig.socket.inbox.append(Arrival(datagram(1, record(1, 0, heartbeat)), addr="10.9.8.7"))
     rig.datagrams.poll(burst=True)
@@ -129,7 +129,7 @@ def test_special_frames_become_events(rig: Rig) -> None:
     assert at_rest(rig.ingress.pool)
 
 
-def test_an_event_does_not_hold_up_the_frames_beside_it(rig: Rig) -> None:
+def test_an_event_does_not_hold_up_the_frames_beside_it(rig: PipelineWithFakeIo) -> None:
     heartbeat = bytes(14) + (77).to_bytes(8, "big")
     frame = frame_of(THEIRS, OURS)
     rig.socket.inbox.append(Arrival(datagram(1, record(1, 0, heartbeat), record(1, 0, frame))))
@@ -138,7 +138,7 @@ def test_an_event_does_not_hold_up_the_frames_beside_it(rig: Rig) -> None:
     assert rig.delivered() == [frame]
 
 
-def test_a_too_big_answer_is_delivered_by_the_egress_pipeline(rig: Rig) -> None:
+def test_a_too_big_error_is_delivered_by_the_egress_pipeline(rig: PipelineWithFakeIo) -> None:
     rig.port.feed(ip4_frame(3000, df=True))
     rig.capture.poll(burst=True)
     assert rig.socket.sent == []
@@ -149,7 +149,7 @@ def test_a_too_big_answer_is_delivered_by_the_egress_pipeline(rig: Rig) -> None:
 
 def test_egress_finishes_what_one_call_could_not() -> None:
     world = World(201)
-    rig = Rig(world)
+    rig = PipelineWithFakeIo(world)
     frames = [frame_of(OURS, BROADCAST, bytes([n])) for n in range(3)]
     for frame in frames:
         rig.port.feed(frame)
@@ -168,7 +168,7 @@ def test_egress_finishes_what_one_call_could_not() -> None:
 def test_ingress_finishes_what_one_call_could_not() -> None:
     # more frames than the table holds, each delivered and passed on to 100 others
     world = World(102, broadcast={0: [], 1: list(range(2, 102))})
-    rig = Rig(world)
+    rig = PipelineWithFakeIo(world)
     frames = [frame_of(THEIRS, BROADCAST, n.to_bytes(2, "big")) for n in range(2500)]
     for at in range(0, len(frames), 500):
         records = (record(1, 0, frame) for frame in frames[at : at + 500])
@@ -185,7 +185,7 @@ def test_ingress_finishes_what_one_call_could_not() -> None:
     assert at_rest(rig.ingress.pool)
 
 
-def test_a_port_that_fails_is_reported_and_costs_no_batch(rig: Rig) -> None:
+def test_a_port_that_fails_is_reported_and_costs_no_batch(rig: PipelineWithFakeIo) -> None:
     class Broken(FakePort):
         def read(self, datapath: Datapath, batch: Batch, *, burst: bool = True) -> int:
             raise CaptureError("read from", "fake0", "gone", 19)
@@ -196,7 +196,7 @@ def test_a_port_that_fails_is_reported_and_costs_no_batch(rig: Rig) -> None:
     assert at_rest(rig.egress.pool)
 
 
-def test_a_replaced_port_is_used_at_once(rig: Rig) -> None:
+def test_a_replaced_port_is_used_at_once(rig: PipelineWithFakeIo) -> None:
     new = FakePort()
     rig.port_ref.port = new
     new.feed(frame_of(OURS, THEIRS))
@@ -207,7 +207,7 @@ def test_a_replaced_port_is_used_at_once(rig: Rig) -> None:
     assert rig.port.delivered == []
 
 
-def test_a_port_without_offloads_gets_single_frames(rig: Rig) -> None:
+def test_a_port_without_offloads_gets_single_frames(rig: PipelineWithFakeIo) -> None:
     port = FakePort(gso_types=0)
     rig.port_ref.port = port
     pieces = [piece.frame() for piece in Segment(payload=bytes(3000)).cut(1000)]
@@ -226,7 +226,7 @@ async def settle() -> None:
 
 
 @pytest.mark.anyio
-async def test_a_full_socket_stops_capture_when_the_pool_is_empty(rig: Rig) -> None:
+async def test_a_full_socket_stops_capture_when_the_pool_is_empty(rig: PipelineWithFakeIo) -> None:
     frames = [frame_of(OURS, THEIRS, bytes([n])) for n in range(10)]
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(rig.egress.serve)
@@ -259,7 +259,7 @@ async def test_a_full_socket_stops_capture_when_the_pool_is_empty(rig: Rig) -> N
 
 @pytest.mark.anyio
 async def test_a_socket_that_fills_in_the_middle_of_leftover_work() -> None:
-    rig = Rig(World(201))
+    rig = PipelineWithFakeIo(World(201))
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(rig.egress.serve)
         rig.socket.full = True

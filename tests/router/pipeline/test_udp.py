@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import anyio
 import pytest
 
-from tests.native.io.batches import Pair, free_port, prepared, towards
+from tests.native.io.batches import SleeveSocketPair, free_port, prepared, towards
 from tests.native.world import World, datagram, frame_of, record
 from weftnet.base.ip import Family
 from weftnet.native import lib
@@ -29,7 +29,7 @@ def sleeve() -> Iterator[SleeveSocket]:
 
 def test_there_and_back(sleeve: SleeveSocket) -> None:
     as_stage: DatagramSocket = sleeve
-    world, other = towards(Pair(-1, -1, sleeve.port)), World(2, us=1)
+    world, other = towards(SleeveSocketPair(-1, -1, sleeve.port)), World(2, us=1)
     assert as_stage.send(world.datapath, prepared(world, frame_of(1, THEIRS)))
     batch = Batch()
     assert sleeve.receivers[Family.IPV4].receive(other.datapath, batch) == 1
@@ -43,7 +43,7 @@ def test_the_descriptor_to_poll_is_the_one_that_receives(sleeve: SleeveSocket) -
 
 
 @pytest.mark.anyio
-async def test_room_is_announced(sleeve: SleeveSocket) -> None:
+async def test_an_idle_socket_is_writable(sleeve: SleeveSocket) -> None:
     with anyio.fail_after(2):
         await sleeve.writable()
 
@@ -60,7 +60,7 @@ def test_drops_of_the_kernel_are_counted() -> None:
 def test_a_closed_socket_receives_nothing_and_sends_nothing(sleeve: SleeveSocket) -> None:
     closed = SleeveSocket("127.0.0.1", free_port(), 65536)
     closed.close()
-    world = towards(Pair(-1, -1, sleeve.port))
+    world = towards(SleeveSocketPair(-1, -1, sleeve.port))
     batch = prepared(world, frame_of(1, THEIRS))
     received = Batch()
     assert closed.receivers[Family.IPV4].receive(world.datapath, received) < 0

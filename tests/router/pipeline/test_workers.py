@@ -69,7 +69,7 @@ class PairPort:
 
 
 @dataclass
-class Node:
+class RouterOnLoopback:
     """One router, and what its workers have reported."""
 
     index: int
@@ -88,7 +88,7 @@ class Node:
         return self.datapath.counters()[COUNTER_NAMES.index(name)]
 
 
-def make_node(index: int, ports: tuple[int, int], limit: int) -> Node:
+def make_node(index: int, ports: tuple[int, int], limit: int) -> RouterOnLoopback:
     datapath, other = Datapath(), 1 - index
     datapath.set_forwarder(0, other, NAMES[other], "127.0.0.1", ports[other])
     datapath.set_mtu(0, 60_000)
@@ -116,7 +116,7 @@ def make_node(index: int, ports: tuple[int, int], limit: int) -> Node:
         request_check=lambda: None,
     )
     workers.start()
-    return Node(index, sock, port_ref, datapath, workers, specials, errors)
+    return RouterOnLoopback(index, sock, port_ref, datapath, workers, specials, errors)
 
 
 def free_ports() -> tuple[int, int]:
@@ -135,7 +135,7 @@ def limit(request: pytest.FixtureRequest) -> int:
 
 
 @pytest.fixture
-async def nodes(limit: int) -> AsyncIterator[tuple[Node, Node]]:
+async def nodes(limit: int) -> AsyncIterator[tuple[RouterOnLoopback, RouterOnLoopback]]:
     ports = free_ports()
     pair = make_node(0, ports, limit), make_node(1, ports, limit)
     yield pair
@@ -154,13 +154,13 @@ def datagram(*frames: bytes) -> bytes:
     return NAMES[0] + b"".join(records)
 
 
-def send_to(node: Node, data: bytes, times: int = 1) -> None:
+def send_to(node: RouterOnLoopback, data: bytes, times: int = 1) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as outside:
         for _ in range(times):
             outside.sendto(data, ("127.0.0.1", node.sock.port))
 
 
-def passes_without_python(sender: Node, receiver: Node) -> bool:
+def passes_without_python(sender: RouterOnLoopback, receiver: RouterOnLoopback) -> bool:
     sent = frame(b"hello", sender.index)
     sender.port.bridge.send(VNET + sent)
     return receiver.port.next_frame() == sent
@@ -178,8 +178,8 @@ def bulk(flow: int) -> bytes:
     return MACS[1] + MACS[0][:5] + bytes([flow]) + b"\x88\xb5" + bytes(50_000)
 
 
-async def test_a_frame_and_its_answer_need_no_python_and_one_worker(
-    nodes: tuple[Node, Node],
+async def test_a_frame_and_its_reply_need_no_python_and_one_worker(
+    nodes: tuple[RouterOnLoopback, RouterOnLoopback],
 ) -> None:
     a, b = nodes
     for _ in range(50):
@@ -190,7 +190,7 @@ async def test_a_frame_and_its_answer_need_no_python_and_one_worker(
     assert [node.counted("direct_handoffs") for node in nodes] == [0, 0]
 
 
-async def test_frames_keep_their_order(nodes: tuple[Node, Node]) -> None:
+async def test_frames_keep_their_order(nodes: tuple[RouterOnLoopback, RouterOnLoopback]) -> None:
     a, b = nodes
     for first in range(0, 4000, 8):
         frames = [frame(b"%d" % number) for number in range(first, first + 8)]
@@ -200,7 +200,7 @@ async def test_frames_keep_their_order(nodes: tuple[Node, Node]) -> None:
 
 
 async def test_a_flood_waits_for_a_stalled_stream_and_not_for_other_neighbours(
-    nodes: tuple[Node, Node],
+    nodes: tuple[RouterOnLoopback, RouterOnLoopback],
 ) -> None:
     (a, b), third, (near, far) = nodes, bytes.fromhex("ce0300000003"), tcp_pair()
     a.datapath.set_forwarder(1, 2, third, "", 0)
@@ -229,7 +229,9 @@ async def test_a_flood_waits_for_a_stalled_stream_and_not_for_other_neighbours(
     assert [each[-len(frames[0]) :] for each in datagrams] == frames
 
 
-async def test_a_burst_after_lone_frames_is_read_in_batches(nodes: tuple[Node, Node]) -> None:
+async def test_a_burst_after_lone_frames_is_read_in_batches(
+    nodes: tuple[RouterOnLoopback, RouterOnLoopback],
+) -> None:
     a, b = nodes
     for _ in range(20):
         assert passes_without_python(a, b)
@@ -243,7 +245,7 @@ async def test_a_burst_after_lone_frames_is_read_in_batches(nodes: tuple[Node, N
 
 
 async def test_workers_start_for_a_backlog_up_to_the_limit_and_sleep_after_it(
-    nodes: tuple[Node, Node], limit: int
+    nodes: tuple[RouterOnLoopback, RouterOnLoopback], limit: int
 ) -> None:
     a, b = nodes
     b.workers.stop()
@@ -262,7 +264,9 @@ async def test_workers_start_for_a_backlog_up_to_the_limit_and_sleep_after_it(
 
 
 @pytest.mark.parametrize("limit", [1])
-async def test_a_sparse_frame_overtakes_bulk_that_came_before_it(nodes: tuple[Node, Node]) -> None:
+async def test_a_sparse_frame_overtakes_bulk_that_came_before_it(
+    nodes: tuple[RouterOnLoopback, RouterOnLoopback],
+) -> None:
     _, b = nodes
     b.workers.stop()
     frames = [bulk(1), bulk(2), bulk(1), frame(b"sparse")]
@@ -274,7 +278,7 @@ async def test_a_sparse_frame_overtakes_bulk_that_came_before_it(nodes: tuple[No
 
 @pytest.mark.parametrize("limit", [1])
 async def test_heartbeats_do_not_stop_frames_while_the_event_loop_is_busy(
-    nodes: tuple[Node, Node],
+    nodes: tuple[RouterOnLoopback, RouterOnLoopback],
 ) -> None:
     a, b = nodes
     for _ in range(200):
@@ -285,7 +289,7 @@ async def test_heartbeats_do_not_stop_frames_while_the_event_loop_is_busy(
 
 
 async def test_the_stop_forwards_what_was_read_and_hands_its_events_over(
-    nodes: tuple[Node, Node],
+    nodes: tuple[RouterOnLoopback, RouterOnLoopback],
 ) -> None:
     a, b = nodes
     with a.datapath.held():
@@ -302,7 +306,7 @@ async def test_the_stop_forwards_what_was_read_and_hands_its_events_over(
 
 
 async def test_a_special_frame_reaches_the_event_handler_and_the_others_the_bridge(
-    nodes: tuple[Node, Node],
+    nodes: tuple[RouterOnLoopback, RouterOnLoopback],
 ) -> None:
     a, b = nodes
     heartbeat, plain, later = bytes(14) + bytes(8), frame(b"next to it"), frame(b"later")
@@ -315,7 +319,9 @@ async def test_a_special_frame_reaches_the_event_handler_and_the_others_the_brid
     assert passes_without_python(a, b)
 
 
-async def test_more_records_than_a_batch_holds_all_arrive(nodes: tuple[Node, Node]) -> None:
+async def test_more_records_than_a_batch_holds_all_arrive(
+    nodes: tuple[RouterOnLoopback, RouterOnLoopback],
+) -> None:
     _, b = nodes
     frames = [frame(number.to_bytes(2, "big")) for number in range(2100)]
     send_to(b, datagram(*frames))
@@ -326,7 +332,9 @@ async def test_more_records_than_a_batch_holds_all_arrive(nodes: tuple[Node, Nod
     assert b.counted("received_frames") == len(frames)
 
 
-async def test_frames_wait_while_the_datapath_is_held(nodes: tuple[Node, Node]) -> None:
+async def test_frames_wait_while_the_datapath_is_held(
+    nodes: tuple[RouterOnLoopback, RouterOnLoopback],
+) -> None:
     a, b = nodes
     with a.datapath.held():
         a.datapath.set_forwarder(0, 1, NAMES[1], "", 0)
@@ -336,7 +344,9 @@ async def test_frames_wait_while_the_datapath_is_held(nodes: tuple[Node, Node]) 
     assert b.port.next_frame() == frame(b"patient")
 
 
-async def test_after_the_stop_frames_stay_in_the_port(nodes: tuple[Node, Node]) -> None:
+async def test_after_the_stop_frames_stay_in_the_port(
+    nodes: tuple[RouterOnLoopback, RouterOnLoopback],
+) -> None:
     a, b = nodes
     a.workers.stop()
     a.workers.restart()
@@ -347,7 +357,9 @@ async def test_after_the_stop_frames_stay_in_the_port(nodes: tuple[Node, Node]) 
     assert b.port.next_frame() == frame(b"late")
 
 
-async def test_a_gone_port_is_reported_once_and_a_new_one_is_read(nodes: tuple[Node, Node]) -> None:
+async def test_a_gone_port_is_reported_once_and_a_new_one_is_read(
+    nodes: tuple[RouterOnLoopback, RouterOnLoopback],
+) -> None:
     a, b = nodes
     a.port.close()
     a.workers.restart()
@@ -362,7 +374,7 @@ async def test_a_gone_port_is_reported_once_and_a_new_one_is_read(nodes: tuple[N
 @pytest.mark.root  # for the size of the socket's buffer
 @pytest.mark.parametrize("limit", [1])
 async def test_an_overloaded_socket_loses_long_datagrams_and_no_heartbeat(
-    nodes: tuple[Node, Node],
+    nodes: tuple[RouterOnLoopback, RouterOnLoopback],
 ) -> None:
     _, b = nodes
     sent = heartbeats = 0

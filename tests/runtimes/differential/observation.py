@@ -17,7 +17,7 @@ from pathlib import Path
 import anyio
 import dns.message
 
-from tests.runtimes.differential.projects import ALIASES, SERVICES, Service, networks_of
+from tests.runtimes.differential.projects import ALIASES, SERVICES, ComposeService, networks_of
 from weftnet.lab.host import Host
 from weftnet.linux.netns import Netns
 
@@ -31,10 +31,10 @@ def host_address(host, version):
 
 
 @dataclass
-class Running:
+class RunningContainer:
     """A container: the runtime's description, and its host, whose files are below ``root``."""
 
-    service: Service
+    service: ComposeService
     described: dict
     netns: str
     root: str

@@ -15,7 +15,7 @@ _CUSTOM = "172.16."
 
 
 @dataclass(frozen=True)
-class Network:
+class ComposeNetwork:
     """A network; ``prefix`` is the first three octets of its /24, if the user gives one."""
 
     name: str
@@ -40,10 +40,10 @@ class Network:
 
 
 @dataclass(frozen=True)
-class Link:
+class ServiceOnNetwork:
     """A service on a network."""
 
-    network: Network
+    network: ComposeNetwork
     aliases: tuple[str, ...]
     address: str
 
@@ -55,7 +55,7 @@ class Link:
 
 
 @dataclass(frozen=True)
-class Service:
+class ComposeService:
     """A service. ``host`` is 0 or 1; ``port`` leads to port 80, unless it is 0."""
 
     project: str
@@ -63,7 +63,7 @@ class Service:
     host: int
     scale: int
     port: int
-    links: tuple[Link, ...]
+    links: tuple[ServiceOnNetwork, ...]
 
     @property
     def containers(self):
@@ -92,17 +92,19 @@ def generate(seed):
 def _services(chance):
     ports, octets = itertools.count(8080), iter(chance.sample(range(32, 48), 6))
     for project in ("prod", "test"):
-        networks = [Network(SHARED)]
+        networks = [ComposeNetwork(SHARED)]
         for name in chance.sample(("front", "back", "jobs"), chance.choice((2, 2, 3))):
             octet = next(octets)
             given = (f"10.{octet}.{chance.randrange(1, 255)}", f"{_CUSTOM}{octet}")
             prefix = chance.choice(("", *given))
             gateway = prefix and chance.choice(("", f"{prefix}.1"))
-            networks.append(Network(f"{project}_{name}", chance.random() < 0.4, prefix, gateway))
+            networks.append(
+                ComposeNetwork(f"{project}_{name}", chance.random() < 0.4, prefix, gateway)
+            )
         for name, last in zip(SERVICES, chance.sample((10, 20, 100, 200, 254), 3), strict=True):
             scale = chance.choice((1, 1, 1, 2))
             links = tuple(
-                Link(
+                ServiceOnNetwork(
                     network,
                     tuple(chance.sample(ALIASES, chance.choice((0, 0, 1, 2)))),
                     chance.choice(("", f"{network.prefix}.{last}"))
@@ -113,7 +115,7 @@ def _services(chance):
             )
             is_open = not all(link.network.internal for link in links)
             port = next(ports) if is_open and scale == 1 and chance.random() < 0.5 else 0
-            yield Service(project, name, chance.randrange(2), scale, port, links)
+            yield ComposeService(project, name, chance.randrange(2), scale, port, links)
 
 
 def _has_all_features(services):

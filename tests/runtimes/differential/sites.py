@@ -8,12 +8,12 @@ from functools import partial
 import anyio
 
 from tests.runtimes import docker, netavark
-from tests.runtimes.differential.observation import Running
+from tests.runtimes.differential.observation import RunningContainer
 from tests.runtimes.differential.projects import SHARED, compose_file, networks_of
 from tests.waiting import until
 
 
-class Site:
+class RuntimeSite:
     """The services of one host. ``driver`` is "weave" or "bridge"."""
 
     def __init__(self, runtime, driver, ipv6):
@@ -39,7 +39,7 @@ class Site:
         services = {name: one for one in self.services.values() for name in one.containers}
         found = json.loads(await self._command("container", "inspect", *services))
         return [
-            Running(service, one, *self._paths(one), self.host)
+            RunningContainer(service, one, *self._paths(one), self.host)
             for service, one in zip(services.values(), found, strict=True)
             if one["State"]["Status"] == "running"
         ]
@@ -85,7 +85,7 @@ class Site:
         await until(is_replaced, f"{service.name} restarts")
 
 
-class Compose(Site):
+class Compose(RuntimeSite):
     """Docker with Compose."""
 
     async def restart(self, service):
@@ -152,7 +152,7 @@ class Compose(Site):
         return self.runtime.netns_path(described), f"/proc/{self.runtime.daemon.pid}/root"
 
 
-class Podman(Site):
+class PodmanSite(RuntimeSite):
     """podman, with the commands that Compose would give."""
 
     async def restart(self, service):

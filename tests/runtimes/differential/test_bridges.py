@@ -16,9 +16,9 @@ from tests.runtimes import docker, netavark
 from tests.runtimes.differential.comparison import Comparison, PodmanComparison, gather
 from tests.runtimes.differential.observation import connections, host_address
 from tests.runtimes.differential.projects import generate
-from tests.runtimes.differential.sites import Compose, Podman, Site
+from tests.runtimes.differential.sites import Compose, PodmanSite, RuntimeSite
 from tests.runtimes.docker_driver import until_network
-from tests.runtimes.host import Node, wait_for_cleanup
+from tests.runtimes.host import RuntimeLabHost, wait_for_cleanup
 from tests.waiting import until
 from weftnet.lab.lab import Lab
 
@@ -60,10 +60,14 @@ async def test_podman(seed, whole):
         async with Lab(4, containers=0) as lab:
             await _start_nodes(lab, ipv6)
             podmans = [
-                netavark.Podman5(Node(host, Path(directory, host.name)), with_driver=index < 2)
+                netavark.Podman5(
+                    RuntimeLabHost(host, Path(directory, host.name)), with_driver=index < 2
+                )
                 for index, host in enumerate(lab.hosts[:3])
             ]
-            *sites, reference = (Podman(*one, ipv6) for one in zip(podmans, _DRIVERS, strict=True))
+            *sites, reference = (
+                PodmanSite(*one, ipv6) for one in zip(podmans, _DRIVERS, strict=True)
+            )
             both = PodmanComparison(sites, reference, lab.hosts[3])
             try:
                 await _live(both, generate(seed), whole)
@@ -91,7 +95,7 @@ async def _start_nodes(lab, ipv6):
 
 
 async def _live(both, services, whole):
-    await both.apply(services, Site.up)
+    await both.apply(services, RuntimeSite.up)
     await both.check("the start", probe=True)
     if isinstance(both.reference, Compose):
         await _rules_of_the_operator(both)
@@ -105,11 +109,11 @@ async def _live(both, services, whole):
         await both.check(f"{step} of {service.containers[0]}", probe=whole)
     scaled = next(one for one in services if one.scale > 1)
     for scale in (3, 1):
-        await both.apply([replace(scaled, scale=scale)], Site.up)
+        await both.apply([replace(scaled, scale=scale)], RuntimeSite.up)
         await both.check(f"scale {scale}", probe=whole)
     await _boot(both, probe=whole)
     first = list(both.sites[0].services.values())
-    await both.apply([one for one in first if one.project == first[-1].project], Site.down)
+    await both.apply([one for one in first if one.project == first[-1].project], RuntimeSite.down)
     await both.check("down on one host", probe=True)
 
 

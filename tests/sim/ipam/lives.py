@@ -6,8 +6,8 @@ import random
 from dataclasses import dataclass, field
 
 from tests.ipam.memory_store import MemoryStore
-from tests.sim.ipam.net import Net
-from tests.sim.ipam.node import Faults, Node, name_of
+from tests.sim.ipam.net import SimulatedIpamNet
+from tests.sim.ipam.node import Faults, SimulatedIpamNode, name_of
 from tests.sim.ipam.weave_peer import WeaveNode
 from weftnet.base.names import PeerName
 from weftnet.ipam import wire
@@ -22,7 +22,7 @@ PHANTOM = PeerName.from_int(1)
 
 
 @dataclass
-class Plan:
+class EventPlan:
     """The kinds of events that a random run of a cluster may have.
 
     ``weave``: the number of nodes that are Weave Net's. ``lies``: rings that contradict what a node
@@ -47,10 +47,12 @@ class Plan:
     mode: Mode = Mode.CONSENSUS
 
 
-def live(plan: Plan) -> Net:
+def live(plan: EventPlan) -> SimulatedIpamNet:
     """Run a cluster by the plan, then repair all faults and wait until the nodes agree."""
     rng = random.Random(plan.seed)
-    net = Net(plan.seed, rng.choice(["10.32.0.0/26", "10.32.0.0/24", "10.32.0.0/20"]), plan.faults)
+    net = SimulatedIpamNet(
+        plan.seed, rng.choice(["10.32.0.0/26", "10.32.0.0/24", "10.32.0.0/20"]), plan.faults
+    )
     numbers = list(range(1, plan.nodes + 1))
     by_seed = plan.mode is Mode.SEED or plan.weave > 0
     seeds = tuple(map(name_of, numbers)) if by_seed else ()
@@ -58,7 +60,7 @@ def live(plan: Plan) -> Net:
     # whoever has the lowest name wins ties, so it is one of either kind
     weave = set(rng.sample(numbers, plan.weave))
     for number in numbers:
-        kind = WeaveNode if number in weave else Node
+        kind = WeaveNode if number in weave else SimulatedIpamNode
         net.add(number, kind=kind, mode=mode, seeds=seeds, expected=plan.nodes)
     for number in numbers:
         net.start(number)
@@ -77,11 +79,11 @@ def live(plan: Plan) -> Net:
 class _Life:
     """The events of one run."""
 
-    def __init__(self, net: Net, plan: Plan, rng: random.Random) -> None:
+    def __init__(self, net: SimulatedIpamNet, plan: EventPlan, rng: random.Random) -> None:
         self.net, self.plan, self.rng = net, plan, rng
         self._old_disks: dict[int, MemoryStore] = {}
 
-    def step(self, node: Node, number: int) -> None:
+    def step(self, node: SimulatedIpamNode, number: int) -> None:
         """Make one random event happen to a node."""
         chance = self.rng.random()
         if not node.is_up:
@@ -93,7 +95,7 @@ class _Life:
         elif chance < 0.98:
             self._rare(node, chance)
 
-    def _inject_fault(self, node: Node, chance: float) -> bool:
+    def _inject_fault(self, node: SimulatedIpamNode, chance: float) -> bool:
         """Give a node a wrong state, or a wrong ring; return False if the plan allows neither."""
         plan = self.plan
         if chance < 0.02 and plan.wipes and self._all_have_rings():
@@ -109,7 +111,7 @@ class _Life:
             return False
         return True
 
-    def _use(self, node: Node, chance: float, number: int) -> None:
+    def _use(self, node: SimulatedIpamNode, chance: float, number: int) -> None:
         """Allocate, claim or release an address, as users do."""
         rng = self.rng
         if chance < 0.55:
@@ -120,7 +122,7 @@ class _Life:
             addr = self.net.universe.addr + rng.randrange(self.net.universe.size)
             node.ask("claim", f"k{number}", Cidr(addr, 24), is_container=True)
 
-    def _rare(self, node: Node, chance: float) -> None:
+    def _rare(self, node: SimulatedIpamNode, chance: float) -> None:
         """Cause a rare event: a partition, a take-over, a clock that jumps, a restart."""
         plan, rng, net = self.plan, self.rng, self.net
         if chance < 0.89 and plan.partitions:
@@ -173,24 +175,24 @@ class _Life:
 
     # --- the dead, and those taken for dead ------------------------------------------------------
 
-    def _may_die(self, node: Node) -> bool:
+    def _may_die(self, node: SimulatedIpamNode) -> bool:
         return not any(one.gone for one in self.net.nodes.values()) and not self.net.parted
 
-    def _die(self, node: Node) -> None:
+    def _die(self, node: SimulatedIpamNode) -> None:
         """End a node for good, together with its containers."""
         node.gone = True
         node.promised.clear()
         node.crash()
         self.net.run(1.0)
 
-    def _replace(self, node: Node) -> None:
+    def _replace(self, node: SimulatedIpamNode) -> None:
         """End a node for good, and let another one take over its space."""
         up = [one for one in self.net.alive() if one is not node]
         if len(up) >= 2 and self._may_die(node):
             self._die(node)
             self.rng.choice(up).ask("take_over", str(node.name))
 
-    def _replace_twice(self, node: Node) -> None:
+    def _replace_twice(self, node: SimulatedIpamNode) -> None:
         """End a node for good, and let two nodes that do not see each other take over its space.
 
         At most one of the two is Weave Net's, since two of these would never agree (hazard H4).
@@ -208,7 +210,7 @@ class _Life:
         net.heal()
         net.run(60.0)
 
-    def _steal(self, node: Node) -> None:
+    def _steal(self, node: SimulatedIpamNode) -> None:
         """Take over the space of a node that is unreachable but still runs, then reconnect it."""
         net = self.net
         others = [one for one in net.alive() if one is not node]
@@ -222,7 +224,7 @@ class _Life:
         net.heal()
         net.run(60.0)
 
-    def _restore(self, node: Node) -> None:
+    def _restore(self, node: SimulatedIpamNode) -> None:
         """Start a node again with an older copy of its disk, while its containers run on."""
         old = self._old_disks.get(node.number)
         self._old_disks[node.number] = node.copy_disk()
@@ -237,7 +239,7 @@ class _Life:
 
     # --- lies ------------------------------------------------------------------------------------
 
-    def _lie(self, node: Node) -> None:
+    def _lie(self, node: SimulatedIpamNode) -> None:
         """Send a ring that gives a part of this node's space to another peer (hazards H1 to H4)."""
         rng, us = self.rng, int(node.name)
         entries = list(node.entries())

@@ -12,13 +12,13 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from tests.sim.ipam.node import Faults, Node
+from tests.sim.ipam.node import Faults, SimulatedIpamNode
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.options import KnownPeer
 
 
-class Net:
+class SimulatedIpamNet:
     """The nodes, the messages in flight, the time, and the rules that always hold."""
 
     def __init__(
@@ -28,8 +28,8 @@ class Net:
         self.universe = Cidr.parse(universe)
         self.faults = faults or Faults()
         self.now = 1000.0
-        self.nodes: dict[int, Node] = {}
-        self.by_name: dict[PeerName, Node] = {}
+        self.nodes: dict[int, SimulatedIpamNode] = {}
+        self.by_name: dict[PeerName, SimulatedIpamNode] = {}
         self.requests = itertools.count(1)
         self.messages = 0
         #: What was done to it, for a failure.
@@ -38,7 +38,12 @@ class Net:
         self._queue: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
         self._count = itertools.count()
 
-    def add(self, *numbers: int, kind: Callable[..., Node] = Node, **options: Any) -> list[Node]:
+    def add(
+        self,
+        *numbers: int,
+        kind: Callable[..., SimulatedIpamNode] = SimulatedIpamNode,
+        **options: Any,
+    ) -> list[SimulatedIpamNode]:
         """Add nodes without starting them."""
         for number in numbers:
             node = kind(self, number, **options)
@@ -52,7 +57,7 @@ class Net:
 
     # --- topology --------------------------------------------------------------------------------
 
-    def reachable(self, node: Node) -> list[Node]:
+    def reachable(self, node: SimulatedIpamNode) -> list[SimulatedIpamNode]:
         part = self._parts.get(node.number, 0)
         return [
             other
@@ -72,7 +77,7 @@ class Net:
                 node.allocator.set_topology(peers, node.now)
                 self.later(0.0, node.step)
 
-    def exchange(self, node: Node) -> None:
+    def exchange(self, node: SimulatedIpamNode) -> None:
         """Exchange the states of a node and of all that it can reach, as over new connections."""
         for other in self.reachable(node):
             self.send(node, other, "gossip", node.state())
@@ -101,7 +106,9 @@ class Net:
     def later(self, delay_s: float, action: Callable[..., object], *arguments: Any) -> None:
         heapq.heappush(self._queue, (self.now + delay_s, next(self._count), action, arguments))
 
-    def send(self, sender: Node, to: Node, kind: str, data: bytes) -> None:
+    def send(
+        self, sender: SimulatedIpamNode, to: SimulatedIpamNode, kind: str, data: bytes
+    ) -> None:
         """Send a message, which may be lost or arrive twice, after a random delay."""
         assert data
         copies = 1 + (self.rng.random() < self.faults.duplicate)
@@ -110,7 +117,9 @@ class Net:
                 delay = self.rng.uniform(0.001, self.faults.delay_s)
                 self.later(delay, self._deliver, sender, to, kind, data)
 
-    def _deliver(self, sender: Node, to: Node, kind: str, data: bytes) -> None:
+    def _deliver(
+        self, sender: SimulatedIpamNode, to: SimulatedIpamNode, kind: str, data: bytes
+    ) -> None:
         if self._parts.get(sender.number, 0) == self._parts.get(to.number, 0):
             self.messages += 1
             to.receive(sender.name, kind, data)
@@ -132,7 +141,7 @@ class Net:
 
     # --- what must hold --------------------------------------------------------------------------
 
-    def alive(self) -> list[Node]:
+    def alive(self) -> list[SimulatedIpamNode]:
         return [node for node in self.nodes.values() if node.allocator is not None]
 
     def check(self) -> None:

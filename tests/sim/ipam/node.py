@@ -26,7 +26,7 @@ from weftnet.ipam.ring.delta import FORM
 from weftnet.ipam.store import Allocation, Change, Entry, Stored
 
 if TYPE_CHECKING:
-    from tests.sim.ipam.net import Net
+    from tests.sim.ipam.net import SimulatedIpamNet
 
 GOSSIP_S = 30.0
 
@@ -48,13 +48,13 @@ class Faults:
     disk_full: float = 0.0  #: per commit
 
 
-class Node:
+class SimulatedIpamNode:
     """A host with its allocator; the module's docstring explains how it works."""
 
     #: Whether it can be asked for a certain address.
     claims = True
 
-    def __init__(self, net: Net, number: int, **options: Any) -> None:
+    def __init__(self, net: SimulatedIpamNet, number: int, **options: Any) -> None:
         self.net = net
         self.number = number
         self.name = name_of(number)
@@ -292,9 +292,9 @@ class Node:
             elif kind == "delete" and isinstance(event.error, NotStoredError):
                 self.net.later(1.0, self.delete, ident)
 
-    def _speaks_deltas(self, other: Node) -> bool:
+    def _speaks_deltas(self, other: SimulatedIpamNode) -> bool:
         """Return whether both nodes have deltas; every fourth is of a release without them."""
-        return all(type(one) is Node and one.number % 4 for one in (self, other))
+        return all(type(one) is SimulatedIpamNode and one.number % 4 for one in (self, other))
 
     def _arm(self) -> None:
         if self.allocator is None:

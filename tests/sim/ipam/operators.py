@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from tests.ipam.memory_store import MemoryStore
-from tests.sim.ipam.net import Net
-from tests.sim.ipam.node import Faults, Node, name_of
+from tests.sim.ipam.net import SimulatedIpamNet
+from tests.sim.ipam.node import Faults, SimulatedIpamNode, name_of
 from weftnet.ipam.options import Mode
 
 #: What operators do: methods of those who work on a cluster.
@@ -30,7 +30,7 @@ WAITING_MAX = 8
 WHOLE_S = 300.0
 
 
-class OperatedNet(Net):
+class OperatedNet(SimulatedIpamNet):
     """A cluster where addresses count only while their containers run."""
 
     def check(self) -> None:
@@ -43,12 +43,12 @@ class OperatedNet(Net):
                 assert other == ident, f"{addr:x} is that of {other} and of {ident}"
                 assert held is None or held.get(addr) == ident, f"{ident} has lost its address"
 
-    def isolate(self, node: Node) -> None:
+    def isolate(self, node: SimulatedIpamNode) -> None:
         """Disconnect a host from all others."""
         self._parts[node.number] = node.number
         self.topology_changed()
 
-    def admit(self, node: Node) -> None:
+    def admit(self, node: SimulatedIpamNode) -> None:
         """Connect a host with all others."""
         if self._parts.pop(node.number, None) is not None and node.is_up:
             self.topology_changed()
@@ -114,7 +114,7 @@ class _Operators:
             while node.promised and self.rng.random() < 0.4:
                 node.delete(self.rng.choice(sorted(node.promised)))
 
-    def _working(self) -> list[Node]:
+    def _working(self) -> list[SimulatedIpamNode]:
         return [node for node in self.net.alive() if not node.leaving]
 
     # --- machines --------------------------------------------------------------------------------
@@ -144,12 +144,12 @@ class _Operators:
             node.leaving = True
             self._soon(self._leave, node)
 
-    def _leave(self, node: Node) -> None:
+    def _leave(self, node: SimulatedIpamNode) -> None:
         if node.is_up:
             node.on_left = lambda: self.net.later(AFTER_LEAVING_S, self._end, node)
             node.ask("shutdown")
 
-    def _end(self, node: Node) -> None:
+    def _end(self, node: SimulatedIpamNode) -> None:
         self._lose(node)
         node.left = True
 
@@ -193,7 +193,7 @@ class _Operators:
 
     # --- how -------------------------------------------------------------------------------------
 
-    def _lose(self, node: Node) -> None:
+    def _lose(self, node: SimulatedIpamNode) -> None:
         node.promised.clear()
         node.gone = True
         if node.is_up:
@@ -203,7 +203,7 @@ class _Operators:
         node.forget()
         self._snapshots.pop(node.number, None)
 
-    def _boot(self, node: Node) -> None:
+    def _boot(self, node: SimulatedIpamNode) -> None:
         net = self.net
         node.gone = node.left = False
         if node.options.get("expected"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from tests.ipam.memory_store import MemoryStore
-from tests.sim.mesh.net import Host
+from tests.sim.mesh.net import SimulatedMeshHost
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.lookups import NO_LOOKUPS
@@ -19,7 +19,9 @@ UNIVERSE = Cidr.parse("10.32.0.0/24")
 class Shell:
     """One host: its allocator, the gossip channel, the store, and the mesh's node."""
 
-    def __init__(self, host: Host, store: MemoryStore | None = None, **options: object) -> None:
+    def __init__(
+        self, host: SimulatedMeshHost, store: MemoryStore | None = None, **options: object
+    ) -> None:
         self.host, self.core = host, host.core
         self.store = store or MemoryStore()
         made = AllocatorOptions(

@@ -10,7 +10,7 @@ import os
 
 import pytest
 
-from tests.sim.ipam.lives import KINDS, Plan, live
+from tests.sim.ipam.lives import KINDS, EventPlan, live
 
 pytestmark = [pytest.mark.sim, pytest.mark.timeout(0 if "WEFT_IPAM_LIVES" in os.environ else 120)]
 
@@ -22,7 +22,7 @@ LIVES = int(os.environ.get("WEFT_IPAM_LIVES", "12"))
 def test_lives(kind: str) -> None:
     for seed in range(LIVES):
         try:
-            live(Plan(seed, **KINDS[kind]))  # type: ignore[arg-type]
+            live(EventPlan(seed, **KINDS[kind]))  # type: ignore[arg-type]
         except BaseException:
             print(f"kind {kind}, seed {seed}")
             raise

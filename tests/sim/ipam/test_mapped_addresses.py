@@ -8,7 +8,7 @@ from ipaddress import IPv4Interface, IPv4Network
 
 import pytest
 
-from tests.sim.ipam.lives import Plan, live
+from tests.sim.ipam.lives import EventPlan, live
 from weftnet.base.address_plan import parse_plan
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.mapping import AddressMapping
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.sim
 @pytest.mark.parametrize("kind", ["takeover", "twice"])
 @pytest.mark.parametrize("seed", range(4))
 def test_no_address_of_either_family_twice_after_a_take_over(kind: str, seed: int) -> None:
-    net = live(Plan(seed, takeover=True, twice=kind == "twice"))
+    net = live(EventPlan(seed, takeover=True, twice=kind == "twice"))
     universe = IPv4Network(tuple(net.universe))
     mapping = AddressMapping(parse_plan("fd00:32::/56"), universe, universe)
     rng = random.Random(seed)

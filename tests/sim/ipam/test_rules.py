@@ -10,8 +10,8 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.sim.ipam.lives import KINDS, Plan, live
-from tests.sim.ipam.net import Net
+from tests.sim.ipam.lives import KINDS, EventPlan, live
+from tests.sim.ipam.net import SimulatedIpamNet
 from tests.sim.ipam.operators import History, operate
 from tests.sim.ipam.weave_peer import WeaveNode
 from weftnet.base.errors import WeftError
@@ -106,8 +106,8 @@ def _operate(kind: str) -> None:
         operate(History(seed, kind))
 
 
-def _lives(kind: str) -> list[Net]:
-    return [live(Plan(seed, **KINDS[kind])) for seed in range(LIVES)]  # type: ignore[arg-type]
+def _lives(kind: str) -> list[SimulatedIpamNet]:
+    return [live(EventPlan(seed, **KINDS[kind])) for seed in range(LIVES)]  # type: ignore[arg-type]
 
 
 def test_simulations_cover_the_planned_faults() -> None:

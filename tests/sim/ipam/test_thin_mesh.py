@@ -16,7 +16,7 @@ from weftnet.mesh import events
 pytestmark = pytest.mark.sim
 
 
-class _Network:
+class _SimulatedThinMesh:
     """Hosts that keep their stores across restarts, and never release an address."""
 
     def __init__(self, seed: int) -> None:
@@ -56,7 +56,7 @@ class _Network:
 
 @pytest.mark.slow
 def test_no_address_is_given_twice() -> None:
-    network = _Network(seed=1)
+    network = _SimulatedThinMesh(seed=1)
     net, asked = network.net, 0
     for number in range(1, 19):
         network.start(number)

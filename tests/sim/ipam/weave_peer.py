@@ -16,7 +16,7 @@ from typing import Any, cast
 
 from tests.ipam.memory_store import MemoryStore
 from tests.ipam.shapes import owned_ranges
-from tests.sim.ipam.node import Node
+from tests.sim.ipam.node import SimulatedIpamNode
 from tests.sim.ipam.weave_merge import weave_merge
 from weftnet.base.errors import RequestCancelledError
 from weftnet.base.names import PeerName
@@ -224,7 +224,7 @@ class WeavePeer:
         return taken
 
 
-class WeaveNode(Node):
+class WeaveNode(SimulatedIpamNode):
     """A host with Weave Net, whose process is started again soon after it has ended itself."""
 
     claims = False

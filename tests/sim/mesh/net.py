@@ -61,12 +61,12 @@ class Lan:
 
 
 @dataclass(eq=False)
-class Link:
+class SimulatedConnection:
     """One TCP connection: the two hosts, and the number that each core gave it."""
 
-    dialler: Host
+    dialler: SimulatedMeshHost
     dialler_conn: int
-    acceptor: Host
+    acceptor: SimulatedMeshHost
     acceptor_conn: int
     open: bool = True
     lan: Lan | None = None
@@ -75,7 +75,7 @@ class Link:
     def is_up(self) -> bool:
         return self.lan is None or self.lan.is_up
 
-    def other(self, host: Host, conn: int) -> tuple[Host, int]:
+    def other(self, host: SimulatedMeshHost, conn: int) -> tuple[SimulatedMeshHost, int]:
         if host is self.dialler and conn == self.dialler_conn:
             return self.acceptor, self.acceptor_conn
         return self.dialler, self.dialler_conn
@@ -121,7 +121,7 @@ class SetChannel:
         return Items(self.values) if self.values else None
 
 
-class Host:
+class SimulatedMeshHost:
     """One router: a mesh core, and the work that its shell would do."""
 
     def __init__(self, net: Net, number: int, core: MeshCore) -> None:
@@ -131,7 +131,7 @@ class Host:
         self.ips = {Family.IPV4: self.ip}
         self.core = core
         self.mesh = Mesh(core, lambda: net.now, self.sync)
-        self.links: dict[int, Link] = {}
+        self.links: dict[int, SimulatedConnection] = {}
         self.added: dict[int, events.ConnectionAdded] = {}
         self.log: list[events.Event] = []
         #: Called with each event, after the host has acted on it.
@@ -264,8 +264,8 @@ class Net:
 
     def __init__(self, seed: int = 1) -> None:
         self.now = 1000.0
-        self.hosts: dict[int, Host] = {}
-        self.by_ip: dict[str, Host] = {}
+        self.hosts: dict[int, SimulatedMeshHost] = {}
+        self.by_ip: dict[str, SimulatedMeshHost] = {}
         #: What the name server says: the hosts' numbers.
         self.names: dict[str, tuple[int, ...]] = {}
         #: Families whose datagrams are lost, and the time that a SYN takes if it is not usual.
@@ -288,7 +288,7 @@ class Net:
         unnoticed: bool = False,
         families: Iterable[Family] = (),
         **options: Any,
-    ) -> Host:
+    ) -> SimulatedMeshHost:
         """Start the router of host ``number``, or start it again with another UID.
 
         ``unnoticed``: the other hosts do not see that the old connections ended.
@@ -308,7 +308,7 @@ class Net:
             core.peers.short_ids.delete(core.peers.ourself.short_id or 0, core.options.name)
             core.peers.ourself.short_id = short_id
             core.peers.short_ids.add(short_id, core.options.name)
-        host = Host(self, number, core)
+        host = SimulatedMeshHost(self, number, core)
         if families:
             host.ips = {family: ip_of(number, family) for family in families}
             addresses = tuple(map(pack, host.ips.values()))
@@ -319,7 +319,7 @@ class Net:
         host.sync()
         return host
 
-    def stop(self, host: Host) -> None:
+    def stop(self, host: SimulatedMeshHost) -> None:
         """Kill the process; its peers see the end of their connections."""
         host.alive = False
         for conn, link in host.links.items():
@@ -328,7 +328,7 @@ class Net:
                 self.later(LATENCY_S, self.deliver_end, link, host, conn)
         host.links.clear()
 
-    def reset(self, host: Host, number: int) -> None:
+    def reset(self, host: SimulatedMeshHost, number: int) -> None:
         """End a connection on one side only: ``host`` sees the end, the other side does not."""
         for conn, link in list(host.links.items()):
             if link.other(host, conn)[0] is self.hosts[number]:
@@ -344,7 +344,7 @@ class Net:
     def heal(self) -> None:
         self._parts = {}
 
-    def connected(self, one: Host, two: Host) -> bool:
+    def connected(self, one: SimulatedMeshHost, two: SimulatedMeshHost) -> bool:
         return (
             one.alive
             and two.alive
@@ -391,7 +391,7 @@ class Net:
 
     # --- the wire --------------------------------------------------------------------------------
 
-    def dial(self, host: Host, event: events.Dial, answered: bool) -> None:
+    def dial(self, host: SimulatedMeshHost, event: events.Dial, answered: bool) -> None:
         if not host.alive:
             return
         ip, port = split_host_port(event.addr)
@@ -410,13 +410,15 @@ class Net:
             host.sync()
             return
         accepted = target.core.accepted(join_host_port(source, next(self._ports)), self.now)
-        link = Link(host, event.conn, target, accepted, lan=lan)
+        link = SimulatedConnection(host, event.conn, target, accepted, lan=lan)
         host.links[event.conn] = target.links[accepted] = link
         host.core.dialled(event.conn, event.addr, self.now)
         target.sync()
         host.sync()
 
-    def deliver(self, link: Link, sender: Host, sender_conn: int, data: bytes) -> None:
+    def deliver(
+        self, link: SimulatedConnection, sender: SimulatedMeshHost, sender_conn: int, data: bytes
+    ) -> None:
         host, conn = link.other(sender, sender_conn)
         if conn in host.links and link.is_up and self.connected(sender, host):
             self.messages += 1
@@ -424,7 +426,9 @@ class Net:
             host.core.receive(conn, data, self.now)
             host.sync()
 
-    def deliver_end(self, link: Link, sender: Host, sender_conn: int) -> None:
+    def deliver_end(
+        self, link: SimulatedConnection, sender: SimulatedMeshHost, sender_conn: int
+    ) -> None:
         host, conn = link.other(sender, sender_conn)
         parted = self._parts.get(sender.number, 0) != self._parts.get(host.number, 0)
         if host.alive and conn in host.links and link.is_up and not parted:
@@ -435,7 +439,7 @@ class Net:
 
     # --- what is looked at -----------------------------------------------------------------------
 
-    def alive(self) -> list[Host]:
+    def alive(self) -> list[SimulatedMeshHost]:
         return [host for host in self.hosts.values() if host.alive]
 
     def agree(self, *numbers: int) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.sim.mesh.net import Host, Net
+from tests.sim.mesh.net import Net, SimulatedMeshHost
 from weftnet.base.names import PeerName
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason
@@ -24,10 +24,10 @@ pytestmark = pytest.mark.sim
 EPOCH = 1_600_000_000.0
 
 
-class Names:
+class SimulatedNameService:
     """The names' service of a simulated host: the channel, and what its shell does."""
 
-    def __init__(self, net: Net, host: Host, *, ipv6: bool = False) -> None:
+    def __init__(self, net: Net, host: SimulatedMeshHost, *, ipv6: bool = False) -> None:
         self.net = net
         self.host = host
         self._announced = True
@@ -96,7 +96,7 @@ class Names:
 class WeaveNames:
     """The table of a Weave Net router, as strict as the original where that may crash."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: SimulatedMeshHost) -> None:
         self.host = host
         self.states: dict[Name, State] = {}
 
@@ -120,12 +120,12 @@ class WeaveNames:
         return None
 
 
-def mesh(net: Net, count: int) -> list[Names]:
+def mesh(net: Net, count: int) -> list[SimulatedNameService]:
     """Hosts in a line of targets, all of which find each other."""
     found = []
     for number in range(1, count + 1):
         host = net.add(number)
-        found.append(Names(net, host))
+        found.append(SimulatedNameService(net, host))
         if number > 1:
             host.connect(1)
     assert net.run_until(lambda: net.agree() and net.established(), 60) < 60
@@ -133,7 +133,7 @@ def mesh(net: Net, count: int) -> list[Names]:
     return found
 
 
-def agree(*hosts: Names, names: set[str]) -> bool:
+def agree(*hosts: SimulatedNameService, names: set[str]) -> bool:
     return all(each.known() == names for each in hosts)
 
 
@@ -206,7 +206,7 @@ def test_after_a_restart_old_names_die_and_present_ones_stay() -> None:
     hosts[2].add("gone", "stays")
     net.run(1)
     host = net.add(3, unnoticed=True)
-    hosts[2] = Names(net, host)
+    hosts[2] = SimulatedNameService(net, host)
     hosts[2].add("stays")
     host.connect(1)
     assert within(net, 60, lambda: agree(*hosts, names={"stays"}))
@@ -237,13 +237,13 @@ def test_ipv6_names_cross_routers_that_keep_none() -> None:
     """Hosts 2 and 3 do not have the channel. Periodic gossip would take up to 30 s."""
     net = Net(7)
     line = [net.add(number, discovery=False) for number in (1, 2, 3)]
-    first = Names(net, line[0], ipv6=True)
+    first = SimulatedNameService(net, line[0], ipv6=True)
     first.add("web", "db")
     line[1].connect(1)
     net.run(35)
 
-    def join(*names: str) -> Names:
-        last = Names(net, net.add(4, discovery=False), ipv6=True)
+    def join(*names: str) -> SimulatedNameService:
+        last = SimulatedNameService(net, net.add(4, discovery=False), ipv6=True)
         last.add(*names)
         last.host.connect(3)
         return last
@@ -266,7 +266,7 @@ def test_the_table_follows_the_living_names_for_a_day() -> None:
     """A thousand names an hour come, and each goes after a quarter of an hour."""
     net = Net(5)
     hosts = mesh(net, 3)
-    living: deque[tuple[Names, str]] = deque()
+    living: deque[tuple[SimulatedNameService, str]] = deque()
     every_s, batch, life_s = 180, 50, 900
     most_living = batch * life_s // every_s
     sizes = []

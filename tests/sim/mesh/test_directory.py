@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from tests.sim.mesh.net import Host, Net, name_of
+from tests.sim.mesh.net import Net, SimulatedMeshHost, name_of
 from weftnet.base.ip import Family
 from weftnet.contract.features import Feature
 from weftnet.contract.warnings import WarningCode
@@ -51,7 +51,7 @@ def received(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return counts
 
 
-def _line(net: Net, kinds: str) -> list[Host]:
+def _line(net: Net, kinds: str) -> list[SimulatedMeshHost]:
     """Connect new ("n") and old ("o") routers in a line."""
     hosts = [
         net.add(number, families=NEW if kind == "n" else (), discovery=False)
@@ -62,7 +62,7 @@ def _line(net: Net, kinds: str) -> list[Host]:
     return hosts
 
 
-def _agree(hosts: Iterable[Host]) -> bool:
+def _agree(hosts: Iterable[SimulatedMeshHost]) -> bool:
     own = {host: info for host in hosts if (info := host.mesh.own_info()) is not None}
     return all(
         host.mesh.peer_infos() == {other.name: own[other] for other in own if other is not host}
@@ -135,7 +135,7 @@ def test_features_are_listed_in_the_order_of_their_offers() -> None:
     assert two.peer_infos()[one.options.name].features == ("WeftPing", "WeftJoin", "WeftFloods")
 
 
-def _lose_change(net: Net, host: Host, **fields: Any) -> None:
+def _lose_change(net: Net, host: SimulatedMeshHost, **fields: Any) -> None:
     """Change a record while its host is cut off, so briefly that no connection notices."""
     net.part(set(), {host.number})
     host.mesh.describe(**fields)
@@ -196,7 +196,7 @@ def test_a_dense_mesh_compares_with_few_and_repairs_all(received: Counter[str]) 
     assert net.run_until(lambda: _agree(net.alive()), 90, every_s=1) < GOSSIP_INTERVAL_S
 
 
-def test_the_departure_of_a_distant_old_router_is_a_change() -> None:
+def test_the_departure_of_a_distant_legacy_peer_is_a_change() -> None:
     net = Net()
     one, _, old = _line(net, "nno")
     net.run(SETTLED_S)

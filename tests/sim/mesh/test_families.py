@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from tests.sim.mesh.net import Host, Net, ip_of
+from tests.sim.mesh.net import Net, SimulatedMeshHost, ip_of
 from weftnet.base.ip import Family
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.membership.mesh_options import parse_subnets
@@ -25,20 +25,20 @@ V4, V6 = Family
 BOTH = (V4, V6)
 
 
-def _connect(host: Host, number: int, family: Family) -> None:
+def _connect(host: SimulatedMeshHost, number: int, family: Family) -> None:
     host.mesh.add([ConfiguredPeer(ip_of(number, family), ip_of(number, family))])
 
 
-def _established(host: Host) -> dict[str, Family]:
+def _established(host: SimulatedMeshHost) -> dict[str, Family]:
     found = host.mesh.connections()
     return {each.nick: family_of(each.addr) for each in found if each.state == "established"}
 
 
-def _dialled(host: Host) -> list[Family]:
+def _dialled(host: SimulatedMeshHost) -> list[Family]:
     return [family_of(each.addr) for each in host.seen(events.Dial)]
 
 
-def _pair(seed: int = 1, **options: object) -> tuple[Net, Host, Host]:
+def _pair(seed: int = 1, **options: object) -> tuple[Net, SimulatedMeshHost, SimulatedMeshHost]:
     """Return two hosts with both families; the name "one" has both addresses of the first."""
     net = Net(seed)
     net.names["one"] = (1,)
@@ -68,7 +68,7 @@ def test_ipv6_follows_after_a_head_start() -> None:
 
 
 @pytest.mark.parametrize(("ipv4_s", "ipv6_s", "kept"), [(1.0, 0.001, V6), (0.5, 0.5, V4)])
-def test_the_slower_answer_never_becomes_a_connection(
+def test_the_slower_family_never_becomes_a_connection(
     ipv4_s: float, ipv6_s: float, kept: Family
 ) -> None:
     net, one, two = _pair()
@@ -150,7 +150,7 @@ def test_a_peer_that_refuses_is_not_dialled_in_a_tight_loop() -> None:
     assert len(_dialled(two)) < 2 * 120 / 3
 
 
-def _mixed(families: Iterable[tuple[Family, ...]]) -> tuple[Net, list[Host]]:
+def _mixed(families: Iterable[tuple[Family, ...]]) -> tuple[Net, list[SimulatedMeshHost]]:
     """Connect hosts to the first one, which has both families; () stands for a legacy peer."""
     net = Net()
     hosts = [net.add(n, families=each) for n, each in enumerate((BOTH, *families), 1)]

@@ -171,7 +171,7 @@ def test_many_peers_at_once_are_not_blamed() -> None:
     assert not one.seen(events.SourceLimited)
 
 
-def test_guests_count_against_the_limit_of_handshakes() -> None:
+def test_connections_beyond_the_limit_count_as_handshakes() -> None:
     net = Net(53)
     full = net.add(1, conn_limit=1, handshakes_max=3, discovery=False)
     for number in range(2, 12):

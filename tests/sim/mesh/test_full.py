@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.mesh.net import Host, Net, ip_of
+from tests.sim.mesh.net import Net, SimulatedMeshHost, ip_of
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import POLICIES, ClosePolicy, CloseReason
 from weftnet.mesh.dialer import UNREACHABLE_AFTER_S, Dialer
@@ -13,7 +13,7 @@ from weftnet.mesh.targets import INTERVAL_UNREACHED_S
 pytestmark = pytest.mark.sim
 
 
-def _knows(host: Host, *numbers: int) -> bool:
+def _knows(host: SimulatedMeshHost, *numbers: int) -> bool:
     routes = host.core.routes.frame_routes()
     return {int(name) & 0xFFFF for name in routes} == set(numbers)
 
@@ -55,7 +55,7 @@ def test_a_connection_is_evicted_when_all_peers_are_at_their_limit(seed: int) ->
         assert all(len(host.neighbours()) <= 2 for host in net.alive())
 
 
-def _triangle_and_tail(net: Net, *, configured: bool) -> Host:
+def _triangle_and_tail(net: Net, *, configured: bool) -> SimulatedMeshHost:
     """Connect 1, 2 and 3 to each other, and 4 to 2. Return 3, which is at its limit.
 
     With ``configured`` it has 4 as a configured peer, else it only discovers it. Its link to 2 is
@@ -76,7 +76,7 @@ def _triangle_and_tail(net: Net, *, configured: bool) -> Host:
 
 
 @pytest.mark.parametrize("configured", [False, True])
-def test_a_full_node_looks_for_no_targets(
+def test_a_full_node_discovers_no_targets(
     configured: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     net = Net(1)
@@ -89,7 +89,7 @@ def test_a_full_node_looks_for_no_targets(
 
 
 @pytest.mark.parametrize("configured", [False, True])
-def test_a_node_dials_again_when_it_has_room(configured: bool) -> None:
+def test_a_node_dials_again_when_it_is_below_its_limit(configured: bool) -> None:
     net = Net(1)
     full = _triangle_and_tail(net, configured=configured)
     net.run(600)
@@ -111,7 +111,7 @@ def test_a_full_node_heals_a_partition(configured: bool) -> None:
     assert len(full.neighbours()) == 2
 
 
-def _with_room_next_to_a_full_peer(net: Net) -> Host:
+def _with_room_next_to_a_full_peer(net: Net) -> SimulatedMeshHost:
     """Fill 1 by 2 and 3. Return 4, which is connected to 2 and has been refused by 1."""
     net.add(1, conn_limit=2, discovery=False)
     net.add(2, discovery=False).connect(1)
@@ -127,7 +127,7 @@ def _with_room_next_to_a_full_peer(net: Net) -> Host:
 
 
 @pytest.mark.parametrize("notice", [True, False], ids=["Weftnet", "Weave Net"])
-def test_a_full_peer_is_dialled_only_when_it_has_room(
+def test_a_full_peer_is_dialled_only_when_it_is_below_its_limit(
     notice: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(POLICIES, CloseReason.CONNECTION_LIMIT, ClosePolicy(notify=notice))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.mesh.net import Host, Net
+from tests.sim.mesh.net import Net, SimulatedMeshHost
 from weftnet.contract.features import Feature
 from weftnet.crypto.renewal import EXPIRED, INTERVAL_S, LIFETIME_S, Renewal
 from weftnet.mesh import events
@@ -12,7 +12,7 @@ from weftnet.mesh import events
 RENEWS = ((Feature.KEY_RENEWAL, "true"),)
 
 
-def connected(*features: tuple[tuple[str, str], ...]) -> tuple[Net, list[Host]]:
+def connected(*features: tuple[tuple[str, str], ...]) -> tuple[Net, list[SimulatedMeshHost]]:
     net = Net()
     hosts = [net.add(n, password=b"x", features=each) for n, each in enumerate(features, 1)]
     hosts[0].connect(2)
@@ -20,7 +20,7 @@ def connected(*features: tuple[tuple[str, str], ...]) -> tuple[Net, list[Host]]:
     return net, hosts
 
 
-def renewal_of(host: Host) -> Renewal:
+def renewal_of(host: SimulatedMeshHost) -> Renewal:
     (connection,) = host.core.connections()
     assert connection.renewal is not None
     return connection.renewal

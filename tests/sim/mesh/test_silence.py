@@ -7,7 +7,7 @@ from itertools import permutations
 import pytest
 
 from tests.sim.mesh import thin
-from tests.sim.mesh.net import Host, Items, Net, SetChannel, name_of
+from tests.sim.mesh.net import Items, Net, SetChannel, SimulatedMeshHost, name_of
 from weftnet.base.ip import Family
 from weftnet.mesh import events
 
@@ -22,14 +22,14 @@ def ring(size: int, old: tuple[int, ...] = ()) -> Net:
     return net
 
 
-def judge(host: Host, number: int, *, silent: bool = True, held: bool = False) -> None:
+def judge(host: SimulatedMeshHost, number: int, *, silent: bool = True, held: bool = False) -> None:
     connection = host.core.local.get(name_of(number))
     assert connection is not None
     host.mesh.overlay_silent(connection.ident, silent=silent, held_down=held)
     host.net.run(0.5)
 
 
-def listen(net: Net) -> dict[Host, SetChannel]:
+def listen(net: Net) -> dict[SimulatedMeshHost, SetChannel]:
     channels = {host: SetChannel() for host in net.alive()}
     for host, channel in channels.items():
         host.core.gossip.register("test", channel)
@@ -93,7 +93,7 @@ def test_all_gossip_arrives_once_while_a_relay_hangs(hung: tuple[int, ...]) -> N
 
 
 @pytest.mark.parametrize(("old", "arrived"), [(3, 1), (5, 0)])
-def test_a_detour_may_end_at_an_old_router_and_never_loops(old: int, arrived: int) -> None:
+def test_a_detour_may_end_at_an_earlier_release_and_never_loops(old: int, arrived: int) -> None:
     net = ring(6, (old,))
     net.hosts[2].alive = False
     channels, before = listen(net), net.messages

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.sim.mesh.net import Host, Link, Net
+from tests.sim.mesh.net import Net, SimulatedConnection, SimulatedMeshHost
 from weftnet.base.ip import Family
 from weftnet.contract.features import Feature
 from weftnet.contract.overlays import (
@@ -35,12 +35,12 @@ class StreamNet(Net):
         super().__init__()
         self.without_datagrams = set(Family)  # step() establishes the connections
         self.blocks, self.blocked_families = blocks, set(Family)
-        self.planners: dict[Host, planner.StreamPlanner] = {}
-        self.streams: set[Link] = set()
+        self.planners: dict[SimulatedMeshHost, planner.StreamPlanner] = {}
+        self.streams: set[SimulatedConnection] = set()
         self.refuses: set[int] = set()
         self.opened = 0
-        self._up: set[Link] = set()
-        self._due: dict[Host, float] = {}
+        self._up: set[SimulatedConnection] = set()
+        self._due: dict[SimulatedMeshHost, float] = {}
         for number in range(1, count + 1):
             self.start(number, **options)
         self.step()
@@ -59,11 +59,11 @@ class StreamNet(Net):
         if number > 1:
             host.connect(1)
 
-    def handle(self, host: Host, event: events.Event) -> None:
+    def handle(self, host: SimulatedMeshHost, event: events.Event) -> None:
         if self.planners[host].handle_mesh_event(event):
             self._due[host] = 0
 
-    def open(self, host: Host, own: planner.Link, ticket: bytes) -> None:
+    def open(self, host: SimulatedMeshHost, own: planner.Link, ticket: bytes) -> None:
         link = host.links.get(own.conn)
         if (
             link
@@ -76,7 +76,7 @@ class StreamNet(Net):
             self.planners[host].failed(own)
             self._due[host] = 0
 
-    def set_stream(self, link: Link, state: int) -> None:
+    def set_stream(self, link: SimulatedConnection, state: int) -> None:
         (self.streams.add if state == STREAM_OPEN else self.streams.discard)(link)
         for host, conn in ends(link):
             self.planners[host].handle_stream_state(conn, state)
@@ -91,7 +91,7 @@ class StreamNet(Net):
                 self._due[host] = own.plan()
         self.later(STEP_S, self.step)
 
-    def route(self, link: Link) -> None:
+    def route(self, link: SimulatedConnection) -> None:
         family = family_of(link.dialler.added[link.dialler_conn].addr)
         has_udp = family not in self.blocked_families or not self.blocks(numbers(link))
         is_up = (has_udp or link in self.streams) and self.connected(link.dialler, link.acceptor)
@@ -112,18 +112,20 @@ class StreamNet(Net):
         return sorted((numbers(link) for link in self.streams if link.open), key=sorted)
 
 
-def ends(link: Link) -> tuple[tuple[Host, int], ...]:
+def ends(link: SimulatedConnection) -> tuple[tuple[SimulatedMeshHost, int], ...]:
     return (link.dialler, link.dialler_conn), (link.acceptor, link.acceptor_conn)
 
 
-def numbers(link: Link) -> set[int]:
+def numbers(link: SimulatedConnection) -> set[int]:
     return {link.dialler.number, link.acceptor.number}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("blocked", [1, 12], ids=["acceptor", "dialer"])
 @pytest.mark.parametrize("limit", [0, 4], ids=["full", "thin"])
-def test_a_host_without_udp_gets_one_stream_and_then_rests(blocked: int, limit: int) -> None:
+def test_a_host_without_udp_gets_one_stream_and_then_stops_dialling(
+    blocked: int, limit: int
+) -> None:
     net = StreamNet(12, lambda pair: blocked in pair, full_mesh_limit=limit)
     assert 10 < net.until_routed() < 15
     net.run(100)

@@ -175,7 +175,7 @@ def test_many_dead_addresses_delay_a_start_only_by_seconds() -> None:
     assert net.run_until(lambda: host.neighbours() == [101], 60, every_s=0.1) < 5
 
 
-def test_a_seed_at_its_connection_limit_gets_room_again() -> None:
+def test_a_seed_at_its_connection_limit_drops_below_it_again() -> None:
     net = Net()
     start(net, 1, conn_limit=14)
     for number in range(2, 25):
@@ -214,7 +214,7 @@ def test_legacy_peers_keep_their_connections_and_each_broadcast_arrives_once() -
     [{"full_mesh_limit": 0}, {"discovery": False}, {"full_mesh_limit": 64}],
     ids=["never thin", "no discovery", "higher limit"],
 )
-def test_a_peer_that_is_not_thin_is_everybody_s_neighbour(options: dict[str, object]) -> None:
+def test_a_peer_that_is_not_thin_is_a_neighbour_of_all(options: dict[str, object]) -> None:
     net = _thin(16)
     host = start(net, 17, 1, **options)
     net.run(20)

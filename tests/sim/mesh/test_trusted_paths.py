@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.sim.mesh.net import PORT, Host, Lan, Net, ip_of, name_of
+from tests.sim.mesh.net import PORT, Lan, Net, SimulatedMeshHost, ip_of, name_of
 from weftnet.base.ip import Family, pack
 from weftnet.contract.features import Feature
 from weftnet.control.membership.mesh_options import parse_subnets
@@ -35,7 +35,7 @@ def _net(seed: int, *sites: tuple[int, ...]) -> Net:
 
 def _start(
     net: Net, number: int, subnets: str = SUBNET, *, is_earlier: bool = False, **options: Any
-) -> Host:
+) -> SimulatedMeshHost:
     """Start a node as control does; ``is_earlier``: one of a release without the feature."""
     features = (Feature.TRUSTED,) if subnets and not is_earlier else ()
     options.setdefault("password", b"secret")
@@ -53,7 +53,7 @@ def _start(
     return host
 
 
-def _pair(seed: int = 1) -> tuple[Net, Host, Host]:
+def _pair(seed: int = 1) -> tuple[Net, SimulatedMeshHost, SimulatedMeshHost]:
     """Return two hosts that have met by their public addresses, and moved to their LAN."""
     net = _net(seed, (1, 2))
     one, two = _start(net, 1), _start(net, 2)
@@ -64,14 +64,14 @@ def _pair(seed: int = 1) -> tuple[Net, Host, Host]:
     return net, one, two
 
 
-def _give(host: Host, *ips: str) -> None:
+def _give(host: SimulatedMeshHost, *ips: str) -> None:
     host.mesh.add([ConfiguredPeer(ip, ip) for ip in ips])
 
 
-def _paths(one: Host, two: Host) -> set[str]:
+def _paths(one: SimulatedMeshHost, two: SimulatedMeshHost) -> set[str]:
     """Return what the two ends say of their connection."""
 
-    def path(host: Host, other: Host) -> str:
+    def path(host: SimulatedMeshHost, other: SimulatedMeshHost) -> str:
         for each in host.mesh.connections():
             if each.peer == other.name and each.state == "established":
                 is_public = host_of(each.addr) == other.ip
@@ -81,7 +81,7 @@ def _paths(one: Host, two: Host) -> set[str]:
     return {path(one, two), path(two, one)}
 
 
-def _reasons(host: Host) -> list[str]:
+def _reasons(host: SimulatedMeshHost) -> list[str]:
     return [each.not_trusted for each in host.mesh.connections()]
 
 
@@ -100,7 +100,7 @@ def _assert_calm(net: Net, dials_max: int = 0) -> None:
         assert not host.mesh.targets()
 
 
-def _fall_silent(*hosts: Host) -> None:
+def _fall_silent(*hosts: SimulatedMeshHost) -> None:
     """Report what the routers find once their echoes get no response."""
     for host in hosts:
         for each in host.mesh.connections():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.mesh import thin
-from tests.sim.mesh.net import Host, Link, Net
+from tests.sim.mesh.net import Net, SimulatedConnection, SimulatedMeshHost
 from weftnet.base.ip import Family
 from weftnet.mesh.gossip.topology_gossip import BACKUP_DELAY_S
 from weftnet.mesh.topology import peers
@@ -26,7 +26,9 @@ class StallingNet(Net):
         thin.grow(self, range(2, SIZE + 1), full_mesh_limit=64)
         self.run(15)  # the next periodic gossip is far away
 
-    def deliver(self, link: Link, sender: Host, sender_conn: int, data: bytes) -> None:
+    def deliver(
+        self, link: SimulatedConnection, sender: SimulatedMeshHost, sender_conn: int, data: bytes
+    ) -> None:
         if sender.number != 1 or link.other(sender, sender_conn)[0].number not in self.stalled:
             super().deliver(link, sender, sender_conn, data)
 
@@ -66,7 +68,7 @@ def test_a_record_spreads_although_half_the_connections_are_dead() -> None:
     assert net.spread_change() < 5 * BACKUP_DELAY_S
 
 
-def test_the_record_of_an_old_router_is_forwarded_at_once() -> None:
+def test_the_record_of_an_earlier_release_is_forwarded_at_once() -> None:
     net = StallingNet(features=())
     net.stalled = set(range(2, SIZE // 2 + 2))  # as if it had chosen the others
     assert net.spread_change() < 0.5

@@ -7,14 +7,14 @@ import itertools
 from collections.abc import Iterable
 from typing import Any
 
-from tests.sim.mesh.net import Host, Net, name_of
+from tests.sim.mesh.net import Net, SimulatedMeshHost, name_of
 from weftnet.base.ip import Family
 
 #: A limit with which few hosts make a thin mesh.
 LIMIT = 8
 
 
-def start(net: Net, number: int, *peers: int, **options: Any) -> Host:
+def start(net: Net, number: int, *peers: int, **options: Any) -> SimulatedMeshHost:
     """Start a router of this release, and give it ``peers``."""
     host = net.add(number, **{"families": [Family.IPV4], "full_mesh_limit": LIMIT, **options})
     host.connect(*peers)

@@ -90,7 +90,7 @@ def test_a_stopped_node_is_forgotten_everywhere(seed: int) -> None:
         assert not network.keepers[number].reaches(name_of(4))
 
 
-def test_unicast_turns_round_in_a_ring(seed: int) -> None:
+def test_unicast_reverses_direction_in_a_ring(seed: int) -> None:
     network = chain_of(9, seed, closed=True)
     with network.hitless(network.routers.keys() - {4}):
         network.stop(4)
