@@ -56,12 +56,12 @@ _SEEN_MAX: Final = 10_000
 #: Maximum length of a reason. The description of a rule may list thousands of addresses.
 _REASON_LEN_MAX: Final = 500
 #: How long the pod at an address is cached. IPAM waits longer before it reuses a freed address.
-_NAME_S: Final = 20.0
+_POD_CACHE_S: Final = 20.0
 #: The pause after a request for a pod: its minimum as a multiple of the request's duration, and
 #: its maximum in seconds.
 _PAUSE_FACTOR, _PAUSE_MAX_S = 20, 600.0
 #: Pauses are skipped until they add up to this time, which allows a short burst of requests.
-_WAIVED_S: Final = 30.0
+_PAUSE_CREDIT_S: Final = 30.0
 #: Target for the number of such requests that run at the same time in the whole cluster.
 _CONCURRENT_MAX: Final = 4
 _WAITING_MAX: Final = 100
@@ -122,7 +122,7 @@ class Denials:
                     nodes = len(set(self.enforced.rules.aliases.values()))
                     factor = max(_PAUSE_FACTOR, nodes / _CONCURRENT_MAX)
                     pause_s = min((now - begun) * factor, _PAUSE_MAX_S)
-                    paused_until = max(paused_until, now - _WAIVED_S) + pause_s
+                    paused_until = max(paused_until, now - _PAUSE_CREDIT_S) + pause_s
                     self._named[address] = None if found is None else found.pod, now
                 for packet in self._waiting.pop(address):
                     self._add(packet, time.monotonic())
@@ -136,7 +136,9 @@ class Denials:
     def add(self, packets: Iterable[LoggedPacket]) -> None:
         """Add the connections to which these packets belong."""
         now = time.monotonic()
-        while self._named and now - self._named[oldest := next(iter(self._named))][1] > _NAME_S:
+        while (
+            self._named and now - self._named[oldest := next(iter(self._named))][1] > _POD_CACHE_S
+        ):
             del self._named[oldest]
         for packet in packets:
             if not self._defer(packet):

@@ -97,7 +97,7 @@ class OwnPods:
         if (
             api.has_own
             or changed is None
-            or any(pod.pod in own for each in claims.values() for pod in each)
+            or any(pod.pod in own for of_address in claims.values() for pod in of_address)
             # another pod has got or released an address that the API shows for a local pod
             or any(not changed.isdisjoint(each.pod.addresses) for each in own.values())
         ):
@@ -127,12 +127,12 @@ class OwnPods:
         others: set[str] = set()
         for each in self._attached:
             (pods if each.pod else others).update(each.addresses)
-        names = {name for each in self._unbound_ports.values() for name in each}
+        names = {name for of_policy in self._unbound_ports.values() for name in of_policy}
         ports = {
-            (port.name, each.pod.namespace)
-            for each in own.values()
-            for port in each.pod.ports
-            if each.has_network and port.name in names
+            (port.name, known.pod.namespace)
+            for known in own.values()
+            for port in known.pod.ports
+            if known.has_network and port.name in names
         }
         return OwnAddresses(pods, others, ports)
 

@@ -96,8 +96,10 @@ class Rounds:
             local, known = self.local, self._index.pods
             found = self._addresses.change(api.pods, announced, host.attached)
             pods = {key: pod for key, pod in found.items() if known.get(key) != pod}
-            versions = (each for key, pod in pods.items() for each in (known.get(key), pod) if each)
-            addresses = frozenset(address for each in versions for address in each.addresses)
+            versions = (
+                version for key, pod in pods.items() for version in (known.get(key), pod) if version
+            )
+            addresses = frozenset(address for version in versions for address in version.addresses)
             self._index.change(pods, api.namespaces)
             if failed or host != self._host or not host.aliases.keys().isdisjoint(addresses):
                 self._update_aliases(host)
@@ -134,7 +136,7 @@ class Rounds:
 
     def _update_aliases(self, host: HostState) -> None:
         """Update ``_aliases``, leaving out addresses that a Node shows but containers now have."""
-        here = {address for each in host.attached for address in each.addresses}
+        here = {address for interface in host.attached for address in interface.addresses}
         aliases = {
             at: node
             for at, node in host.aliases.items()

@@ -219,7 +219,7 @@ class PolicyService:
         self.denials = Denials(self.rounds, settings.lookup)
         #: The interfaces of this host's containers; None until ``set_attached`` is first called.
         self._attached: tuple[Attached, ...] | None = None
-        self._here: dict[str, PodRef] = {}
+        self._local_pods: dict[str, PodRef] = {}
         #: The address families whose bridged packets traverse the packet filter (br_netfilter).
         self._filtered = tuple(Family)
         #: Sequence numbers of the last round that was requested, and of the last that was applied.
@@ -239,13 +239,17 @@ class PolicyService:
     def set_attached(self, attached: Iterable[Attached]) -> None:
         """Set the interfaces of this host's containers, and announce new pods to other nodes."""
         is_first, self._attached = self._attached is None, tuple(attached)
-        here = {one: each.ref for each in self._attached for one in each.addresses}
-        for address in self._here.keys() - here.keys():
+        here = {
+            address: interface.ref
+            for interface in self._attached
+            for address in interface.addresses
+        }
+        for address in self._local_pods.keys() - here.keys():
             self.clean.left(address)
-            self._stale_flows.ended(address, self._here[address], soon=False)
-        for address in () if is_first else here.keys() - self._here.keys():
+            self._stale_flows.ended(address, self._local_pods[address], soon=False)
+        for address in () if is_first else here.keys() - self._local_pods.keys():
             self._stale_flows.taken(address, here[address])
-        self._here = here
+        self._local_pods = here
         self.own.set_attached(self._attached)
         self._reconciler.request()
 
@@ -409,8 +413,10 @@ class PolicyService:
                 log.debug("cannot read the policy counters", extra=kv(err=str(err)))
         kinds = (ACCEPTED, DENIED, AUDITED)
         counts = tuple(
-            PolicyCount(each, *(self._counters.get(counter_name(each, kind), 0) for kind in kinds))
-            for each in self.rounds.rules.policies
+            PolicyCount(
+                policy, *(self._counters.get(counter_name(policy, kind), 0) for kind in kinds)
+            )
+            for policy in self.rounds.rules.policies
         )
         pods, repairs = self.rounds.tables.pods, self._enforcer.repairs
         domains, stale_s = self.domains.counts(), self._cache.stale_s()
@@ -445,7 +451,7 @@ class PolicyService:
 
     def on_claim(self, address: str, pod: PodRef, *, has: bool) -> None:
         """Handle the announcement that a pod has just been given an address, or has released it."""
-        if address in self._here:
+        if address in self._local_pods:
             return
         if has:
             self.clean.lent(address)
@@ -541,7 +547,7 @@ class PolicyService:
         This detects the reuse of an address even if the gossip about it was lost.
         """
         for address, old, new in self.rounds.take_moves():
-            if address in self._here:
+            if address in self._local_pods:
                 continue
             if old is not None and self._may_filter:
                 self._stale_flows.lost(address, old)

@@ -1,4 +1,7 @@
-"""The tables that divert DNS responses to a packet queue, one for each family that needs it.
+"""The nftables tables that divert pods' DNS responses to a netfilter queue, for ``domainNames``.
+
+The node reads each response from the queue, and allows its addresses before the pod receives it.
+There is one table for each address family that needs it, with these chains:
 
     forward    ip daddr @pods ct direction reply RESOLVER goto responses
     output     ip daddr @pods RESOLVER goto responses
@@ -6,21 +9,28 @@
     responses  meta protocol != @alive: accept
                udp, with answer records: goto names
                tcp: goto hold
-    names      for each offset in the question: a key of a pattern: goto hold; its end: accept
+    names      for each byte offset in the queried name:
+                   if a part of a rule's domain pattern is there: goto hold
+                   if the name ends there: accept
                goto hold
-    hold       within the pod's limits: queue
+    hold       within the pod's rate limits: queue
                counter name unread drop
 
-RESOLVER is ``ip saddr . th sport @resolvers``. In these hooks the source is still the server's own,
-not that of its Service; port security keeps pods from using it. Also diverted are the responses of
-a Service's backend that this node does not know yet, and those from ``@ports``. The hook ``output``
-does not ask conntrack, which node-local DNS turns off.
+RESOLVER is ``ip saddr . th sport @resolvers``. In these hooks, the source is still the DNS server's
+own address, not yet that of its Service. Port security keeps other pods from forging that address.
+Two more kinds of responses are diverted: those from a backend of the DNS Service that this node
+does not know yet, and those with a source port in ``@ports``. The ``output`` chain does not use
+conntrack, because a node-local DNS cache turns connection tracking off.
 
-The tables outlast this process, and the kernel drops what nobody reads. After a rollback the older
-release reads the same queue. In case no reader ever follows, the element of ``alive`` expires
-without a heartbeat. That is a packet, since a transaction would make all programs reread their
-rules. The sets of ``names`` are anonymous, since old versions of nft cannot list a named set of raw
-bytes in a form that loads.
+The tables stay when this process ends, and the kernel then drops the queued responses until the
+next process reads the queue. After a rollback, the earlier release reads the same queue. If no
+process follows, the diversion must end by itself. The process therefore sends a *heartbeat* that
+refreshes the element of the set ``alive``; when that element expires, responses pass unread. The
+heartbeat is a loopback packet, because an nftables transaction would make all other programs on the
+host reread their rules.
+
+The sets in the chain ``names`` are anonymous, because old versions of nft list a named set of raw
+bytes in a form that cannot be loaded again.
 """
 
 from __future__ import annotations
@@ -71,22 +81,24 @@ from weftnet.policy.rules.addresses import of_family
 log = logging.getLogger(__name__)
 
 QUEUE: Final = 6783
-#: The counter of the packets that were beyond a pod's limits.
+#: The name of the counter of packets that were dropped for exceeding a pod's rate limits.
 UNREAD: Final = "unread"
 HEARTBEAT_S: Final = 0.5
-#: After so long without a reader, responses pass, so that pods reach the addresses that they had.
+#: After this time without a heartbeat, responses pass unread. Pods can then at least resolve the
+#: names whose addresses are already allowed.
 ALIVE_S: Final = 120
-#: The limits of each address of a pod.
+#: The rate limits for each pod address.
 PACKETS_PER_S, PACKETS_BURST = 2000, 2000
 BYTES_PER_S, BYTES_BURST = 512 << 10, 1 << 20
-#: A response for a longer name is always diverted.
+#: The number of bytes of a queried name that are searched. A longer name is always diverted.
 NAME_LEN_MAX: Final = 96
 _QUESTION_AT: Final = 8 + 12
 _QUEUE_PACKETS, _QUEUE_BYTES = 32768, 64 << 20
-#: After the table "security" (50) and those of older releases (51), and before IPVS (99) and NAT
-#: restore the Service's address.
+#: This priority is after the table "security" (50) and the tables of earlier releases (51). It is
+#: before IPVS (99) and NAT, which change the source back to the Service's address.
 _PRIORITY: Final = 52
-#: The chains that show a flush or a reload; "names" is too long to be read with each heartbeat.
+#: The chains that are read to detect a flush or a reload of the ruleset. The chain "names" is too
+#: long to be read at each heartbeat.
 _CHECKED: Final = ("forward", "output", "responses", "hold")
 _CT_DADDR: Final = {Family.IPV4: uapi.NFT_CT_DST_IP, Family.IPV6: uapi.NFT_CT_DST_IP6}
 _PODS_MAX: Final = 4096
@@ -95,7 +107,7 @@ _ANONYMOUS: Final = "__set%d"
 #: The types of keys as nft lists them, with their lengths.
 _PORT, _ETHER_TYPE = (TYPE_INET_SERVICE, 2), (TYPE_ETHERTYPE, 2)
 _LOOPBACK: Final = {Family.IPV4: "127.0.0.1", Family.IPV6: "::1"}
-#: Applied to each byte, this ignores the case of letters.
+#: A mask for each byte of a name, which makes upper and lower case letters equal.
 MASK: Final = 0xDF
 KEYS_MAX: Final = 64
 #: The size of a register of nftables.
@@ -103,14 +115,17 @@ _KEY_LEN_MAX: Final = 16
 
 
 def keys_of(patterns: Collection[str]) -> list[list[bytes]]:
-    """Return at most KEYS_MAX keys, in up to two lists of keys with the same length.
+    """Return the byte strings (keys) by which the kernel recognises names that may match a pattern.
 
-    nftables cannot parse a name, but it can look up the bytes at each offset in a set. Each pattern
-    gives one key, which the wire form of every matching name contains. A set's keys have one
-    length, and each length costs a rule for each offset, so keys are shortened to two lengths. A
-    shorter key only sends more responses to the reader.
+    nftables cannot parse a DNS name, but it can look up the bytes at each offset in a set. Each
+    pattern gives one key, which occurs in the wire form of every name that matches the pattern.
+
+    All keys of a set must have the same length, and each length costs one rule for each offset.
+    The keys are therefore shortened to at most two lengths, and the result has one list for each
+    length. It has at most KEYS_MAX keys in all. A shorter key is safe: it only diverts more
+    responses than necessary.
     """
-    # all Services have the same end, so their start says more; of other names the end does
+    # Service names all have the same suffix, so use their start; for other names, use the end
     names = {(_encode(each), ".svc." in each) for each in patterns}
     for limit in range(_KEY_LEN_MAX, 0, -1):
         lengths = sorted({min(len(name), limit) for name, _ in names})
@@ -126,13 +141,14 @@ def keys_of(patterns: Collection[str]) -> list[list[bytes]]:
 
 def _encode(pattern: str) -> bytes:
     labels = (*pattern.removeprefix("*.").encode().split(b"."), b"")
-    return bytes(each & MASK for label in labels for each in (len(label), *label))
+    return bytes(byte & MASK for label in labels for byte in (len(label), *label))
 
 
 class Diverted(msgspec.Struct, frozen=True):
-    """The responses to ``pods`` from ``resolvers``, or from any address with one of ``ports``.
+    """Describes which DNS responses to divert.
 
-    Over UDP, most of those whose names match none of the ``patterns`` are exempt.
+    They go to one of ``pods``, and come from one of ``resolvers``, or from any address if their
+    source port is in ``ports``. Most UDP responses whose name matches no pattern are not diverted.
     """
 
     pods: frozenset[str] = frozenset()
@@ -142,11 +158,12 @@ class Diverted(msgspec.Struct, frozen=True):
 
 
 class Diversion:
-    """The tables and their heartbeats, until :meth:`close`. All but :meth:`beat` blocks."""
+    """Maintains the tables and their heartbeat. All methods except :meth:`beat` block."""
 
     def __init__(self) -> None:
         self._stack = ExitStack()
-        #: The handles in each table, and its heartbeat's socket. Replaced whole, for other threads.
+        #: Family → the rule handles in its table, and its heartbeat socket. The dict is replaced,
+        #: never modified, because other threads read it.
         self._tables: dict[Family, tuple[list[int], socket.socket]] = {}
         self._lock = threading.Lock()
         self._wanted = Diverted()
@@ -165,11 +182,11 @@ class Diversion:
             self._stack.close()
 
     def beat(self) -> None:
-        """Keep the diversion active for ALIVE_S."""
-        for _, heart in self._tables.values():
-            with suppress(OSError):  # the table has seen the packet, whatever drops it later
-                heart.send(b"")
-                heart.recv(1)
+        """Send a heartbeat, which keeps the diversion active for another ALIVE_S."""
+        for _, heartbeat_socket in self._tables.values():
+            with suppress(OSError):  # the table has seen the packet, even if a firewall drops it
+                heartbeat_socket.send(b"")
+                heartbeat_socket.recv(1)
 
     def divert(self, wanted: Diverted) -> None:
         """Divert these responses, and no others.
@@ -202,22 +219,22 @@ class Diversion:
         """
         with self._lock:
             before = self._tables
-            for family, (handles, heart) in before.items():
+            for family, (handles, heartbeat_socket) in before.items():
                 if not handles or _handles(family) != handles:
-                    self._install(family, heart)
+                    self._install(family, heartbeat_socket)
             return self._tables is not before
 
     def _add_table(self, family: Family) -> None:
         with ExitStack() as stack:
-            heart = stack.enter_context(socket.socket(family.af, socket.SOCK_DGRAM))
-            heart.setblocking(False)
-            heart.bind((_LOOPBACK[family], 0))
-            heart.connect(heart.getsockname())
-            self._install(family, heart)
+            heartbeat_socket = stack.enter_context(socket.socket(family.af, socket.SOCK_DGRAM))
+            heartbeat_socket.setblocking(False)
+            heartbeat_socket.bind((_LOOPBACK[family], 0))
+            heartbeat_socket.connect(heartbeat_socket.getsockname())
+            self._install(family, heartbeat_socket)
             self._stack.enter_context(stack.pop_all())
 
-    def _install(self, family: Family, heart: socket.socket) -> None:
-        port, wanted = heart.getsockname()[1], self._wanted
+    def _install(self, family: Family, heartbeat_socket: socket.socket) -> None:
+        port, wanted = heartbeat_socket.getsockname()[1], self._wanted
         variable = [*_elements(family, wanted), *_names(wanted.patterns)]
         try:
             _change(family, [*_content(family, port, queue_statement(QUEUE)), *variable])
@@ -225,11 +242,11 @@ class Diversion:
             _change(family, [*_content(family, port, queue_target(QUEUE)), *variable])
             log.warning("the kernel lacks nft_queue, so 'nft list ruleset' prints what cannot load")
         self._patterns[family] = wanted.patterns
-        self._tables = {**self._tables, family: (_handles(family), heart)}
+        self._tables = {**self._tables, family: (_handles(family), heartbeat_socket)}
 
 
 class Interception(Diversion):
-    """The tables with their queue. :meth:`close` drops the packets that still wait.
+    """The tables together with their queue. :meth:`close` drops the packets still in the queue.
 
     Raises:
         OSError: the kernel lacks a feature, or another program has the queue.
@@ -241,9 +258,9 @@ class Interception(Diversion):
 
 
 def delete_tables(families: Iterable[Family] = Family) -> None:
-    """Delete the tables, also those of an earlier process or a saved ruleset. Blocks."""
+    """Delete the tables, even if an earlier process or a saved ruleset has made them. Blocks."""
     for family in families:
-        with suppress(OSError):  # without a heartbeat they soon divert nothing
+        with suppress(OSError):  # a table that remains stops diverting when its heartbeat expires
             if _handles(family):
                 _change(family, [(uapi.NFT_MSG_DELTABLE, 0, b"")])
 
@@ -253,7 +270,7 @@ def _handles(family: Family) -> list[int]:
 
 
 def _change(family: Family, messages: Iterable[Message]) -> None:
-    # if the table is missing, each message gets an error
+    # the buffer is large because each message gets an error reply if the table is missing
     with NetlinkSocket(uapi.NETLINK_NETFILTER, buffer_bytes=4 << 20) as kernel:
         change_table(kernel, DIVERSION_TABLE, messages, family)
 
@@ -266,7 +283,7 @@ def _content(family: Family, heartbeat_port: int, to_queue: bytes) -> Iterator[M
         (uapi.NFT_MSG_NEWTABLE, uapi.NLM_F_CREATE, b""),
     )
     address = kind, length = ADDRESS_KEY[family]
-    # the two addresses end the header
+    # source and destination address are the last two fields of the IP header
     saddr, daddr = (
         load(uapi.NFT_PAYLOAD_NETWORK_HEADER, family.header_len - at * length, length)
         for at in (2, 1)
@@ -291,11 +308,13 @@ def _content(family: Family, heartbeat_port: int, to_queue: bytes) -> Iterator[M
 
     to_pod = daddr + lookup("pods")
     is_reply = _ct(uapi.NFT_CT_DIRECTION) + compare(uapi.NFT_CMP_EQ, bytes([uapi.IP_CT_DIR_REPLY]))
-    asked = _ct(_CT_DADDR[family], number(uapi.NFTA_CT_DIRECTION, uapi.IP_CT_DIR_ORIGINAL, 1))
+    original_daddr = _ct(
+        _CT_DADDR[family], number(uapi.NFTA_CT_DIRECTION, uapi.IP_CT_DIR_ORIGINAL, 1)
+    )
     with_port = load(
         uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2, register=uapi.NFT_REG32_00 + length // 4
     )
-    resolver, service = (each + with_port + lookup("resolvers") for each in (saddr, asked))
+    resolver, service = (each + with_port + lookup("resolvers") for each in (saddr, original_daddr))
     anybody = load(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2) + lookup("ports")
     udp, tcp = (
         meta(uapi.NFT_META_L4PROTO) + compare(uapi.NFT_CMP_EQ, bytes([each]))
@@ -313,7 +332,7 @@ def _content(family: Family, heartbeat_port: int, to_queue: bytes) -> Iterator[M
 
     is_abandoned = meta(uapi.NFT_META_PROTOCOL) + lookup("alive", inverted=True)
     yield rule("responses", is_abandoned, verdict(uapi.NF_ACCEPT))
-    # most responses have no answer: those for the search path, and for a missing family
+    # most responses have no answer records: those for search domains, and for a missing family
     has_answers = match(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 8 + 6, uapi.NFT_CMP_NEQ, bytes(2))
     yield rule("responses", udp, has_answers, verdict(uapi.NFT_GOTO, "names"))
     yield rule("responses", tcp, verdict(uapi.NFT_GOTO, "hold"))
@@ -413,7 +432,7 @@ def _fold_case(length: int) -> bytes:
 
 
 def _set(name: str, key: tuple[int, int], timeout_s: int = 0) -> Message:
-    """Return the message that adds a set; one with a timeout is filled by rules."""
+    """Return the message that adds a set. A set with a timeout is dynamic: rules fill it."""
     body = (
         attribute(uapi.NFTA_SET_NAME, name)
         + number(uapi.NFTA_SET_KEY_TYPE, key[0])

@@ -51,12 +51,12 @@ class Journal:
         resolvers, entries, path = Resolvers(), [], self._file.current
         try:
             with suppress(FileNotFoundError):
-                first, _, rest = path.read_bytes().partition(b"\n")
-                header = msgspec.json.decode(first, type=_Header)
+                header_line, _, entry_lines = path.read_bytes().partition(b"\n")
+                header = msgspec.json.decode(header_line, type=_Header)
                 for address, _port in header.resolvers.all:
                     _check(address)
                 resolvers = header.resolvers
-                for line in rest.splitlines() if header.boot == boot_id() else ():
+                for line in entry_lines.splitlines() if header.boot == boot_id() else ():
                     entry = msgspec.json.decode(line, type=Entry)
                     _check(entry.pod, entry.address)
                     entries.append(entry)

@@ -146,9 +146,9 @@ class LearnedAddresses:
         """Return the addresses that the pod at ``address`` would newly learn from a response."""
         return {
             target
-            for each in self._learners(address, resolution)
+            for pod_address in self._learners(address, resolution)
             for target in resolution.ttls_s
-            if (resolution.name, target) not in self._pods[each].entries
+            if (resolution.name, target) not in self._pods[pod_address].entries
         }
 
     def has_room(self, address: str, resolution: Resolution) -> bool:

@@ -151,7 +151,9 @@ class ResponseReader:
         if is_tcp and packet.payload:  # this may retransmit a segment that was read but dropped
             needed = max(pending.values(), default=-1)
         else:
-            keys = ((each.name, address) for each in found for address in each.ttls_s)
+            keys = (
+                (resolution.name, address) for resolution in found for address in resolution.ttls_s
+            )
             needed = max((pending.get(key, -1) for key in keys), default=-1)
         if needed < 0:
             self._verdicts.append(Verdict(ticket[0]))
@@ -187,8 +189,8 @@ class ResponseReader:
         before, self._held = self._held, {}
         for pod, held in before.items():
             self._verdicts += [Verdict(ticket[0]) for ticket, needed in held if needed <= number]
-            if rest := deque(each for each in held if each[1] > number):
-                self._held[pod] = rest
+            if still_held := deque(each for each in held if each[1] > number):
+                self._held[pod] = still_held
 
     def take_verdicts(self) -> list[Verdict]:
         """Return the verdicts that were reached since the last call."""
@@ -198,7 +200,7 @@ class ResponseReader:
     def release(self) -> None:
         """Let all packets pass, since no rule has domain names any more."""
         for queues in (self._held, self._waiting):
-            self._verdicts += [Verdict(each[0][0]) for queue in queues.values() for each in queue]
+            self._verdicts += [Verdict(item[0][0]) for queue in queues.values() for item in queue]
         self._held, self._waiting, self._streams, self._busy_since = {}, {}, {}, {}
 
 

@@ -118,7 +118,9 @@ def read_slice(raw: msgspec.Raw | bytes) -> Slice:
         msgspec.DecodeError: ``raw`` is not an EndpointSlice.
     """
     found = msgspec.json.decode(raw, type=_SliceObject)
-    addresses = (address for each in found.endpoints or () for address in each.addresses or ())
+    addresses = (
+        address for endpoint in found.endpoints or () for address in endpoint.addresses or ()
+    )
     return Slice(
         (found.metadata.labels or {}).get("kubernetes.io/service-name", ""),
         frozenset(canonical_addresses(addresses)),
@@ -141,14 +143,14 @@ def find_resolvers(
     }
     backends = frozenset(
         (address, port)
-        for each in slices
-        if each.service in chosen
-        for name, port in each.ports.items()
-        if name in chosen[each.service].ports
-        for address in each.addresses
+        for endpoint_slice in slices
+        if endpoint_slice.service in chosen
+        for name, port in endpoint_slice.ports.items()
+        if name in chosen[endpoint_slice.service].ports
+        for address in endpoint_slice.addresses
     )
     # node-local DNS also answers at the address of the Service
-    local = (NODE_LOCAL, *(address for each in chosen.values() for address in each.addresses))
+    local = (NODE_LOCAL, *(address for service in chosen.values() for address in service.addresses))
     return Resolvers(backends, _on_dns_port(configured), _on_dns_port(local))
 
 

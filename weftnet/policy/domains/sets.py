@@ -39,8 +39,10 @@ class DomainSets:
         with self.lock:
             self.learned.set_subjects(subjects)
         self.pods = frozenset(address for address, each in subjects.items() if each.peers)
-        keys = {(peer, Family.of(pod)) for pod, each in subjects.items() for peer in each.peers}
-        self.patterns = frozenset(each for peer, _ in keys for each in peer.patterns)
+        keys = {
+            (peer, Family.of(pod)) for pod, subject in subjects.items() for peer in subject.peers
+        }
+        self.patterns = frozenset(pattern for peer, _ in keys for pattern in peer.patterns)
         self._sets = {key: self._sets.get(key) or LiveSet() for key in keys}
         self.update()
 

@@ -30,7 +30,7 @@ _CLUSTER_POLICY_BETA: Final = (cluster_policy.KIND, "policy.networking.k8s.io/v1
 _BY_LOWER: Final = {kind.lower(): kind for kind in VERSIONS}
 _SUPERSEDED: Final = ("AdminNetworkPolicy", "BaselineAdminNetworkPolicy")
 #: For each API group with a kind of policy, the group's other valid kinds, which are not read.
-_NEIGHBOURS: Final = {
+_OTHER_KINDS: Final = {
     "networking.k8s.io": ("Ingress", "IngressClass", "IPAddress", "ServiceCIDR"),
     "policy.networking.k8s.io": _SUPERSEDED,
 }
@@ -60,10 +60,10 @@ def is_read(api_version: str, kind: str) -> bool:
             return False
     elif "." in group and not group.endswith(".k8s.io"):
         return False
-    if not meant and not kind.endswith("List") and kind not in _NEIGHBOURS.get(group, ()):
+    if not meant and not kind.endswith("List") and kind not in _OTHER_KINDS.get(group, ()):
         ours = [each for each, version in VERSIONS.items() if version == api_version]
         meant = similar(kind, ours)
-        if not meant and group in _NEIGHBOURS:
+        if not meant and group in _OTHER_KINDS:
             raise FieldError(("kind",), f"{group} has no kind {quoted(kind)}")
     if not meant:
         return False

@@ -58,9 +58,9 @@ def load_manifests(
         else:
             try:
                 files = [
-                    each
+                    manifest
                     for path in _expand(given)
-                    for each in _files(path, reader, recursive=recursive)
+                    for manifest in _files(path, reader, recursive=recursive)
                 ]
             except OSError as err:
                 raise _unreadable(err.filename or given, err) from err

@@ -95,11 +95,11 @@ def translate(
     matcher = Matcher(traffic, hosts, parts)
 
     def lines(rules: Sequence[Rule]) -> Iterator[Command]:
-        pooled, rest = matcher.pool(rules) if policy.tier is Tier.NETWORK else ([], rules)
+        pooled, unpooled = matcher.pool(rules) if policy.tier is Tier.NETWORK else ([], rules)
         for each in pooled:
             verdict = _verdict(policy, rules[0], traffic, parts, audited=audited)
             yield {"expr": [*each, *verdict], "comment": f"{policy}, blocks"[:_COMMENT_LEN_MAX]}
-        for rule in rest:
+        for rule in unpooled:
             verdict = _verdict(policy, rule, traffic, parts, audited=audited)
             comment = f"{policy}, {rule.name}"[:_COMMENT_LEN_MAX]
             for each in matcher.matches(rule):
@@ -112,7 +112,7 @@ def translate(
     steps: list[Command] = []
     count = 0
     numbered = _numbered(policy, traffic.path)
-    for passes, rules in groupby(numbered, lambda one: one.action is Action.PASS):
+    for passes, rules in groupby(numbered, lambda rule: rule.action is Action.PASS):
         found = list(islice(lines(list(rules)), max(0, rules_max + 1 - count)))
         count += len(found)
         if passes:
@@ -185,7 +185,12 @@ def entry(
     """Build the entry chain for pods that exactly these policies select; return name and parts."""
     parts, path, family = Parts(), traffic.path, traffic.family
     steps = {
-        tier: [step for each, found in policies if each.tier is tier for step in found.steps]
+        tier: [
+            step
+            for policy, translation in policies
+            if policy.tier is tier
+            for step in translation.steps
+        ]
         for tier in Tier
     }
     rules: list[Command] = []
@@ -202,7 +207,7 @@ def entry(
             ends = {"concat": [SADDR[family], DADDR[family]]}
             itself = match(ends, f"@{name_in(family, SELF_SET)}")
             rules.append({"expr": [itself, _ACCEPT], "comment": "to itself"})
-        reason = f"NetworkPolicy {', '.join(f'{one.namespace}/{one.name}' for one in network)}"
+        reason = f"NetworkPolicy {', '.join(f'{each.namespace}/{each.name}' for each in network)}"
         rules.append(
             {"expr": [_deny(network, reason, traffic, parts, audited=Tier.NETWORK in audited)]}
         )

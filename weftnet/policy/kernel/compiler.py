@@ -48,7 +48,7 @@ _EntryKey = tuple[Traffic, frozenset[Tier], tuple[int, ...]]
 
 
 @dataclass(slots=True)
-class _Known:
+class _CachedPolicy:
     """The cached translations of one policy.
 
     The cache is keyed by ``id(policy)``. Holding ``policy`` here keeps that ID from being reused.
@@ -69,7 +69,7 @@ class Compiler:
         self._selections = Selections()
         self._hosts = Hosts({}, ())
         self._rules = Rules((), {})
-        self._known: dict[int, _Known] = {}
+        self._known: dict[int, _CachedPolicy] = {}
         #: The cached entry chains: the translations that each was built from, its name and parts.
         self._entries: dict[_EntryKey, tuple[list[tuple[Policy, Translation]], str, Parts]] = {}
         self._local_pods: list[Pod] = []
@@ -96,31 +96,41 @@ class Compiler:
         self._local_pods = [index[each.key] for each in pods if each.key in index]
         selected = self._selections.select(rules, pods, index)
         profiles = dict.fromkeys(selected.values())
-        selections = [each for profile in profiles for each in profile.selections]
+        selections = [selection for profile in profiles for selection in profile.selections]
         distinct = {_key(each): each for each in selections if each.is_known}
         self._admit(distinct.values(), refused or {})
         parts = {ROUTED: Parts(), BRIDGED: Parts()}
         names = {key: self._entry(key, each, parts) for key, each in distinct.items()}
         self._entries = {key: self._entries[key] for key in distinct}
         entries = _entries(selected, names, parts)
-        self._pod_index.keep({name for each in parts.values() for name in each.followed})
+        self._pod_index.keep(
+            {name for table_parts in parts.values() for name in table_parts.followed}
+        )
         self.domains.set_subjects(self._subjects(pods, selected, parts[ROUTED]))
         if not selected:
             return Tables()
-        enforcing = {each for each in profiles if any(one.is_enforced for one in each.selections)}
+        enforcing = {
+            profile
+            for profile in profiles
+            if any(selection.is_enforced for selection in profile.selections)
+        }
         enforced = [pod for pod, profile in selected.items() if profile in enforcing]
         routed, bridged = (self._table(table, NAME, each) for table, each in parts.items())
         return Tables(
             routed_table(routed, entries, selected),
             bridged_table(bridged, entries, selected, enforced, filtered=filtered),
             len(selected),
-            tuple(each for each in Family if any(one.family is each for one in entries)),
+            tuple(
+                family for family in Family if any(traffic.family is family for traffic in entries)
+            ),
         )
 
     def installed(self) -> list[Policy]:
         """Return the policies whose rules are in the last tables, the largest last."""
         found = (each for each in self._known.values() if str(each.policy) not in self.closed)
-        ordered = sorted(found, key=lambda one: sum(e.rules for e in one.translations.values()))
+        ordered = sorted(
+            found, key=lambda known: sum(each.rules for each in known.translations.values())
+        )
         return [each.policy for each in ordered]
 
     def trial(self, policies: Iterable[Policy]) -> list[Table]:
@@ -153,7 +163,9 @@ class Compiler:
             of_policies = uses.setdefault(each.traffic.family, {})
             for policy in each.policies:
                 if id(policy) not in of_policies:
-                    self._known.setdefault(id(policy), before.get(id(policy)) or _Known(policy))
+                    self._known.setdefault(
+                        id(policy), before.get(id(policy)) or _CachedPolicy(policy)
+                    )
                     of_policies[id(policy)] = Counter()
                 of_policies[id(policy)][each.traffic, policy.tier in each.audited] += 1
         policies = {str(each.policy): each.policy for each in self._known.values()}
@@ -171,7 +183,7 @@ class Compiler:
             if name in policies
         }
 
-    def _size(self, known: _Known, uses: Counter[_Use]) -> limits.Size:
+    def _size(self, known: _CachedPolicy, uses: Counter[_Use]) -> limits.Size:
         rules, examined = 0, 0
         sets: dict[object, int] = {}
         for use, entries in uses.items():
@@ -246,7 +258,7 @@ class Compiler:
         for each, (wanted, family) in parts.followed.items():
             sets[each] = self._pod_index.set_for(each, wanted, family)
         for each, (port, family) in parts.local_ports.items():
-            found = (one for pod in self._local_pods for one in services(port, pod, family))
+            found = (service for pod in self._local_pods for service in services(port, pod, family))
             sets[each] = SERVICES[family], frozenset(found)
         for each, (domains, family) in parts.domains.items():
             sets[each] = PAIRS[family], self.domains[domains, family]

@@ -120,7 +120,9 @@ class Enforcer:
         """
 
         def commands() -> list[nft.Command]:
-            return reduced([one for table in compute() for one in table.replace()], self.missing)
+            return reduced(
+                [command for table in compute() for command in table.replace()], self.missing
+            )
 
         try:
             async with self._lock:

@@ -151,10 +151,10 @@ class Tables(msgspec.Struct, frozen=True):
     def changed_sets(self) -> list[ChangedSet]:
         """Return the live sets with changes that the kernel does not have yet."""
         return [
-            (table.family, name, kind, each)
+            (table.family, name, kind, elements)
             for table in self.both
-            for name, (kind, each) in table.sets.items()
-            if isinstance(each, LiveSet) and (each.added or each.deleted)
+            for name, (kind, elements) in table.sets.items()
+            if isinstance(elements, LiveSet) and (elements.added or elements.deleted)
         ]
 
 
@@ -173,7 +173,7 @@ def _without_match(command: Command, unwanted: Command) -> Command:
     match command:
         case {"add": {"rule": {"expr": statements} as rule}} if unwanted in statements:
             return {
-                "add": {"rule": rule | {"expr": [one for one in statements if one != unwanted]}}
+                "add": {"rule": rule | {"expr": [each for each in statements if each != unwanted]}}
             }
     return command
 
@@ -184,10 +184,13 @@ def routed_table(content: Table, entries: Entries, pods: Collection[LocalPod]) -
     known = [[match({"ct": {"key": "state"}}, ["established", "related"], "in"), _ACCEPT]]
     no_pods: list[_Rule] = []
     for family in (families := _families(entries)):
-        addresses = [one for pod in pods for one in pod.addresses_in(family)]
-        sets[name_in(family, SELF_SET)] = PAIRS[family], frozenset((one, one) for one in addresses)
+        addresses = [address for pod in pods for address in pod.addresses_in(family)]
+        sets[name_in(family, SELF_SET)] = (
+            PAIRS[family],
+            frozenset((address, address) for address in addresses),
+        )
         # two comparisons let VXLAN, and most other host traffic, skip all lookups
-        around = prefix(_around(addresses))
+        around = prefix(_enclosing_network(addresses))
         no_pods.append([*(match(end[family], around, "!=") for end in (SADDR, DADDR)), _ACCEPT])
     if Family.IPV4 in families:
         known.append(_IGMP)
@@ -209,7 +212,9 @@ def routed_table(content: Table, entries: Entries, pods: Collection[LocalPod]) -
         chains["output-egress"] = _base("output", _FILTER - 1, *no_pods, *known, *egress)
     if Path.TO_NODE in paths:
         chains["input"] = _base("input", _INPUT_FILTER, *known, *lookups(Path.TO_NODE, SADDR))
-    used = (Traffic(path, each) for each in families for path in Path if path is not Path.GROUPS)
+    used = (
+        Traffic(path, family) for family in families for path in Path if path is not Path.GROUPS
+    )
     maps = {_map(each): (ADDRESSES[each.family], entries.get(each, {})) for each in used}
     return msgspec.structs.replace(content, sets=sets, maps=maps, chains=chains)
 
@@ -240,7 +245,10 @@ def bridged_table(
     arriving: list[_Rule] = []
     for family in families:
         own = (
-            (port, one) for pod in pods for port in pod.ports for one in pod.addresses_in(family)
+            (port, address)
+            for pod in pods
+            for port in pod.ports
+            for address in pod.addresses_in(family)
         )
         sets[name_in(family, _OWN_SET)] = PORT_ADDRESSES[family], frozenset(own)
         if lacking := [pod for pod in enforced if family not in pod.families]:
@@ -252,7 +260,7 @@ def bridged_table(
     foreign = [not_ip, not_arp] if Family.IPV4 in families else [not_arp]
     others = foreign if Family.IPV4 in filtered else [not_arp]
     if Family.IPV4 in families and Family.IPV4 in filtered:
-        forward += ([_is(Family.IPV4), *each] for each in _usual(Family.IPV4))
+        forward += ([_is(Family.IPV4), *each] for each in _accept_unicast(Family.IPV4))
     if Family.IPV6 in families:
         chains |= _ipv6_chains(filtered=Family.IPV6 in filtered)
         forward.append([_is(Family.IPV6), {"goto": {"target": "forward6"}}])
@@ -271,7 +279,7 @@ def bridged_table(
     return msgspec.structs.replace(content, sets=sets, maps=maps, chains=chains)
 
 
-def _usual(family: Family) -> Iterator[_Rule]:
+def _accept_unicast(family: Family) -> Iterator[_Rule]:
     """Yield two rules that accept unicast to the router or to a selected pod's own address.
 
     These are nearly all frames. The inet table filters them.
@@ -293,14 +301,14 @@ def _ipv6_chains(*, filtered: bool) -> dict[str, Chain]:
     forward = [
         *sent,
         *([match(saddr, each), _TO_POD, *_DROP] for each in (_LINK_LOCAL, _SPECIAL)),
-        *(_usual(family) if filtered else ([end, *_DROP] for end in (_FROM_POD, _TO_POD))),
+        *(_accept_unicast(family) if filtered else ([end, *_DROP] for end in (_FROM_POD, _TO_POD))),
         to_unknown,
         [_lookup(_OIFNAME, Traffic(Path.GROUPS, family))],
     ]
     # the host would route to any address for which a pod answers a neighbour solicitation
     leaving = [
         [match(_ETHER_TYPE, family.nft, "!="), _ACCEPT],
-        *_usual(family),
+        *_accept_unicast(family),
         _TO_DISCOVERY,
         to_unknown,
     ]
@@ -328,7 +336,7 @@ def _discovery() -> Chain:
 
 
 def _families(entries: Entries) -> list[Family]:
-    return [family for family in Family if any(each.family is family for each in entries)]
+    return [family for family in Family if any(traffic.family is family for traffic in entries)]
 
 
 def _is(family: Family) -> Command:
@@ -345,7 +353,7 @@ def _ports(pods: Iterable[LocalPod]) -> Set:
     return PORTS, frozenset(port for pod in pods for port in pod.ports)
 
 
-def _around(addresses: Collection[str]) -> Network:
+def _enclosing_network(addresses: Collection[str]) -> Network:
     """Return the smallest network that contains all the addresses. They must be of one family."""
     found = list(map(pack, addresses))
     first, last = ip_address(min(found)), ip_address(max(found))

@@ -124,7 +124,7 @@ class Matcher:
         if len(rules) < POOLED_MIN or self._path is Path.TO_NODE:
             return [], rules
         pools: dict[int, set[Element]] = {}
-        rest: list[Rule] = []
+        unpooled: list[Rule] = []
         for rule in rules:
             ports = [e for e in rule.ports or () if isinstance(e, PortRange) and e.first == e.last]
             blocks = [each for each in rule.peers or () if isinstance(each, Block)]
@@ -133,14 +133,14 @@ class Matcher:
             ranges = self._hosts.ranges(blocks, self._family) if is_plain else ()
             networks = list(islice(_networks(ranges, self._family), _POOLED_ELEMENTS_MAX + 1))
             if not 0 < len(networks) * len(ports) <= _POOLED_ELEMENTS_MAX:
-                rest.append(rule)
+                unpooled.append(rule)
                 continue
             for address, length in networks:
                 elements = ((address, each.protocol.lower(), each.first) for each in ports)
                 pools.setdefault(length, set()).update(elements)
             if others := tuple(each for each in rule.peers or () if not isinstance(each, Block)):
-                rest.append(replace(rule, peers=others))
-        return [self._in_pool(length, pools[length]) for length in sorted(pools)], rest
+                unpooled.append(replace(rule, peers=others))
+        return [self._in_pool(length, pools[length]) for length in sorted(pools)], unpooled
 
     def _in_pool(self, length: int, elements: set[Element]) -> Match:
         name = name_for("k", elements)

@@ -132,9 +132,9 @@ class PodIndex:
         """Return a small superset of a selector's pods, and the cost of finding that superset."""
         # each condition is a list of groups of pods, and a selected pod is in a group of each list
         conditions = [
-            [self._by_label.get((each.key, value), _NONE) for value in each.values]
-            for each in selector.pods.requirements
-            if each.operator == IN
+            [self._by_label.get((requirement.key, value), _NONE) for value in requirement.values]
+            for requirement in selector.pods.requirements
+            if requirement.operator == IN
         ]
         examined, names, spaces = 0, _named_namespaces(selector), self.namespaces
         fewest = min(map(_total, conditions), default=len(self.pods))
@@ -194,9 +194,9 @@ class _Followers:
 def services(port: NamedPort, pod: Pod, family: Family) -> list[Element]:
     """Return address, protocol and number of a pod's ports that have this name."""
     return [
-        (address, each.protocol.lower(), each.number)
-        for each in pod.ports
-        if each.name == port.name and port.protocol in ("", each.protocol)
+        (address, declared.protocol.lower(), declared.number)
+        for declared in pod.ports
+        if declared.name == port.name and port.protocol in ("", declared.protocol)
         for address in of_family(pod.addresses, family)
     ]
 

@@ -88,7 +88,9 @@ class Selections:
             if pod is not None:
                 known = before.get(each.key)
                 if known is None or known[0] is not pod or known[1] is not policies:
-                    chosen = (one for one in policies if one.subject.pods.matches(pod.labels))
+                    chosen = (
+                        policy for policy in policies if policy.subject.pods.matches(pod.labels)
+                    )
                     known = pod, policies, tuple(chosen)
                 self._results[each.key] = known
                 policies = known[2]
@@ -120,7 +122,9 @@ def _candidates(
         if namespace not in rules.namespaces
         or policy.subject.has_namespace(namespace, rules.namespaces)
     ]
-    return tuple(sorted([*shared, *by_namespace.get(namespace, ())], key=lambda one: one.tier))
+    return tuple(
+        sorted([*shared, *by_namespace.get(namespace, ())], key=lambda policy: policy.tier)
+    )
 
 
 def _are_same(some: _Policies, others: _Policies) -> bool:
@@ -131,7 +135,7 @@ def _by_path(
     rules: Rules, pod: LocalPod, policies: _Policies, *, is_known: bool
 ) -> Iterator[Selection]:
     ingress, egress = (
-        tuple(each for each in policies if direction in each.rules)
+        tuple(policy for policy in policies if direction in policy.rules)
         for direction in (Direction.INGRESS, Direction.EGRESS)
     )
     if rules.modes.own_node:

@@ -74,8 +74,10 @@ def _pack(part: str, value: str | int) -> bytes:
 def _by_family(*parts: str, **more: Any) -> Mapping[Family, SetOf]:
     """Return a set type for each address family. The part ``addr`` stands for an address in it."""
     return {
-        each: SetOf(tuple(one.replace("addr", f"ipv{each.version}_addr") for one in parts), **more)
-        for each in Family
+        family: SetOf(
+            tuple(part.replace("addr", f"ipv{family.version}_addr") for part in parts), **more
+        )
+        for family in Family
     }
 
 

@@ -53,8 +53,12 @@ class Aliases:
             for alias, node in () if name in self._removed else aliases.items():
                 listed[alias] = node if listed.get(alias, node) == node else ""
         if self._nodes:
-            silent = {one for node, shown in self._nodes.values() if not shown for one in node}
-            self._unlisted = {at: node for at, node in self._unlisted.items() if node in silent}
+            without_aliases = {
+                address for node, shown in self._nodes.values() if not shown for address in node
+            }
+            self._unlisted = {
+                at: node for at, node in self._unlisted.items() if node in without_aliases
+            }
         return {at: node for at, node in (self._unlisted | listed | self._own).items() if node}
 
     def change_nodes(self, nodes: Mapping[str, Host | None]) -> None:
@@ -92,7 +96,9 @@ class Aliases:
         """Add (alias, Node address) pairs from the last run or a neighbour; keep known ones."""
         if given := list(aliases):
             known = set(self._unlisted.values())
-            self._set_unlisted({at: one for at, one in given if one not in known} | self._unlisted)
+            self._set_unlisted(
+                {alias: node for alias, node in given if node not in known} | self._unlisted
+            )
 
     def _set_unlisted(self, aliases: dict[str, str]) -> None:
         if aliases != self._unlisted and len(aliases) <= _UNLISTED_MAX:

@@ -164,7 +164,9 @@ class WatchedPods:
 
     def all(self) -> dict[str, KnownPod]:
         """Return all records."""
-        keys = set(self._saved).union(self.own.items, *(one.items for one in self.stores.values()))
+        keys = set(self._saved).union(
+            self.own.items, *(each.items for each in self.stores.values())
+        )
         return {key: found for key in keys if (found := self.get(key)) is not None}
 
     @property

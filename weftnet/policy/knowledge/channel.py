@@ -86,8 +86,13 @@ class PodChannel:
         """
         kind = Kind.STATE if self._own is None else Kind.EVENT
         before, self._own = self._own or (), tuple(each for each in attached if each.pod)
-        self._unnamed = {one for each in attached if not each.pod for one in each.addresses}
-        holders = {one: each for each in self._own for one in each.addresses}
+        self._unnamed = {
+            address
+            for interface in attached
+            if not interface.pod
+            for address in interface.addresses
+        }
+        holders = {address: interface for interface in self._own for address in interface.addresses}
         self._addresses = {}
         for address, each in holders.items():
             self._addresses.setdefault(each.pod, {})[address] = each.uid
@@ -247,9 +252,9 @@ def _without(pods: Iterable[Attached], others: Iterable[Attached]) -> list[Attac
     others = set(others)
     pods = [each for each in pods if each not in others]
     keys = {each.pod for each in pods}
-    known = {(each.ref, one) for each in others if each.pod in keys for one in each.addresses}
+    known = {(pod.ref, address) for pod in others if pod.pod in keys for address in pod.addresses}
     return [
-        Attached(each.port, left, each.pod, each.uid)
-        for each in pods
-        if (left := tuple(one for one in each.addresses if (each.ref, one) not in known))
+        Attached(pod.port, left, pod.pod, pod.uid)
+        for pod in pods
+        if (left := tuple(address for address in pod.addresses if (pod.ref, address) not in known))
     ]

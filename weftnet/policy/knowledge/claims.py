@@ -130,12 +130,19 @@ class ClaimStore:
     def _claims_of(self, pod: KnownPod) -> Iterator[tuple[str, _Claim]]:
         ref = PodRef(pod.pod.key, pod.uid)
         for address in self._by_pod.get(ref.pod, ()) if pod.has_network else ():
-            yield from ((address, one) for one in self._by_address[address] if one.ref.is_same(ref))
+            yield from (
+                (address, claim) for claim in self._by_address[address] if claim.ref.is_same(ref)
+            )
 
     def expire(self, now: float) -> None:
         """Drop the claims whose time is over, unless they are persistent."""
         claims = self._by_address.items()
-        over = [(at, one) for at, each in claims for one in each if one.until <= now]
+        over = [
+            (address, claim)
+            for address, of_address in claims
+            for claim in of_address
+            if claim.until <= now
+        ]
         pods = filter(None, map(self._watched.get, {claim.ref.pod for _, claim in over}))
         kept = {
             id(claim)

@@ -29,7 +29,7 @@ from weftnet.policy.rules.fields import merged, subtract
 
 #: A starting node publishes this instead of a record. It means that its last record still applies.
 PENDING: Final = msgspec.msgpack.encode(None)
-_NUMBER: Final = struct.Struct("!I")
+_RING_ADDRESS: Final = struct.Struct("!I")
 _Name = Annotated[str, msgspec.Meta(pattern=r"^[-a-z0-9]{1,63}\Z")]
 
 
@@ -62,12 +62,12 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         ``others`` are addresses as text, and ``allocated`` are further ones as ring addresses. Any
         of them that are also in ``pods`` count as addresses of pods.
         """
-        numbers, foreign = _in_ring(pods, plan)
-        not_pods = _in_ring(others, plan)[0].union(allocated) - numbers
-        strays = _outside(sorted(numbers), merged(owned))
+        ring_addresses, foreign = _in_ring(pods, plan)
+        not_pods = _in_ring(others, plan)[0].union(allocated) - ring_addresses
+        strays = _outside(sorted(ring_addresses), merged(owned))
         return cls(
-            b"".join(map(_NUMBER.pack, sorted(not_pods))),
-            tuple(sorted((*map(_NUMBER.pack, strays), *foreign))),
+            b"".join(map(_RING_ADDRESS.pack, sorted(not_pods))),
+            tuple(sorted((*map(_RING_ADDRESS.pack, strays), *foreign))),
             tuple(sorted(set(ports))),
         )
 
@@ -79,11 +79,11 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         except (msgspec.DecodeError, ValueError, RecursionError):
             return None
         is_valid = all(len(each) in (4, 16) for each in found.strays)
-        return found if is_valid and not len(found.others) % _NUMBER.size else None
+        return found if is_valid and not len(found.others) % _RING_ADDRESS.size else None
 
     def other_numbers(self) -> Iterator[int]:
         """Yield the ring addresses in ``others``, as integers."""
-        return (each for (each,) in _NUMBER.iter_unpack(self.others))
+        return (each for (each,) in _RING_ADDRESS.iter_unpack(self.others))
 
 
 _decoder: Final = msgspec.msgpack.Decoder(NodeRecord)
@@ -91,24 +91,24 @@ _decoder: Final = msgspec.msgpack.Decoder(NodeRecord)
 
 def _in_ring(addresses: Iterable[str], plan: AddressPlan) -> tuple[set[int], set[bytes]]:
     """Convert addresses to ring addresses. Also return, packed, those that have no ring address."""
-    numbers, foreign = set(), set()
+    ring_addresses, foreign = set(), set()
     for packed in map(pack, addresses):
-        if len(packed) == _NUMBER.size:
-            numbers.add(int.from_bytes(packed, "big"))
+        if len(packed) == _RING_ADDRESS.size:
+            ring_addresses.add(int.from_bytes(packed, "big"))
         elif (ring_address := plan.ring_address(IPv6Address(packed))) is not None:
-            numbers.add(int(ring_address))
+            ring_addresses.add(int(ring_address))
         else:
             foreign.add(packed)
-    return numbers, foreign
+    return ring_addresses, foreign
 
 
-def _outside(numbers: list[int], ranges: Iterable[Range]) -> Iterator[int]:
+def _outside(ring_addresses: list[int], ranges: Iterable[Range]) -> Iterator[int]:
     """Yield the ring addresses that are in none of the ranges. Both arguments must be sorted."""
     start = 0
     for first, last in ranges:
-        yield from numbers[start : bisect_left(numbers, first)]
-        start = bisect_right(numbers, last)
-    yield from numbers[start:]
+        yield from ring_addresses[start : bisect_left(ring_addresses, first)]
+        start = bisect_right(ring_addresses, last)
+    yield from ring_addresses[start:]
 
 
 class Coverage(msgspec.Struct, frozen=True):
@@ -154,23 +154,25 @@ def only_pods(
 ) -> tuple[Range, ...]:
     """Return the addresses that only pods can have. ``pieces`` are the ring's (owner, range)."""
     owned = merged(piece for peer, piece in pieces if peer in records)
-    others = merged((each, each) for one in records.values() for each in one.other_numbers())
-    strays = [ip_address(each) for one in records.values() for each in one.strays]
-    numbers = [(int(each), int(each)) for each in strays if each.version == 4]
+    others = merged(
+        (address, address) for record in records.values() for address in record.other_numbers()
+    )
+    strays = [ip_address(packed) for record in records.values() for packed in record.strays]
+    ring_ranges = [(int(each), int(each)) for each in strays if each.version == 4]
     foreign = [(number_of(str(each)),) * 2 for each in strays if each.version == 6]
-    return tuple(merged([*in_families([*subtract(owned, others), *numbers], plan), *foreign]))
+    return tuple(merged([*in_families([*subtract(owned, others), *ring_ranges], plan), *foreign]))
 
 
 def port_namespaces(records: Iterable[NodeRecord]) -> dict[str, frozenset[str]]:
     """Map each port name in the records to the namespaces in which pods have such a port."""
     found: dict[str, set[str]] = {}
-    for name, namespace in (each for one in records for each in one.ports):
+    for name, namespace in (port for record in records for port in record.ports):
         found.setdefault(name, set()).add(namespace)
     return {name: frozenset(each) for name, each in found.items()}
 
 
-def in_families(numbers: Iterable[Range], plan: AddressPlan) -> tuple[Range, ...]:
+def in_families(ring_ranges: Iterable[Range], plan: AddressPlan) -> tuple[Range, ...]:
     """Convert ranges of ring addresses to the corresponding ranges in both address families."""
-    found = merged(numbers)
+    found = merged(ring_ranges)
     offsets = [0, *([number_of(str(plan.mapped(IPv4Address(0))))] if plan.prefix else [])]
-    return tuple((first + each, last + each) for each in offsets for first, last in found)
+    return tuple((first + offset, last + offset) for offset in offsets for first, last in found)

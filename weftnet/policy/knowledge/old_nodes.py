@@ -44,12 +44,12 @@ class OldNodes:
         self._gossip = gossip
         self._confirmations = confirmations
         self._peers = peers
-        self._heard_at = self._sent_at = -math.inf
+        self._received_at = self._sent_at = -math.inf
         self._sent: Host | None = None
 
     def receive(self, found: Announcement, source: PeerName | None, now: float) -> None:
         """Handle an old node's message."""
-        self._heard_at = now
+        self._received_at = now
         if found.request and source is not None:
             addresses = [address for address, _, _ in found.claims()][:_ADDRESSES_MAX]
             self._confirmations.owe(source, found.request, addresses)
@@ -57,7 +57,7 @@ class OldNodes:
     def repeat_host(self, host: Host, now: float) -> None:
         """Broadcast this host's addresses if old nodes exist, and a change or repetition is due."""
         is_due = host != self._sent or now - self._sent_at >= REPEAT_S
-        if is_due and all(host) and (now - self._heard_at < 3 * REPEAT_S or self._is_new(host)):
+        if is_due and all(host) and (now - self._received_at < 3 * REPEAT_S or self._is_new(host)):
             self._sent, self._sent_at = host, now
             self._gossip.broadcast(Blobs(tuple(encode((), *host))))
 

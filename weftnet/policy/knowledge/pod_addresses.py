@@ -79,7 +79,7 @@ class PodAddresses:
         self._claimed: dict[str, set[str]] = {}
         self._attached: tuple[Attached, ...] = ()
         #: The addresses of this host's interfaces.
-        self._here: frozenset[str] = frozenset()
+        self._local_addresses: frozenset[str] = frozenset()
         #: The pods of this host. The tuple stays the same object for as long as they do not change.
         self.local: tuple[LocalPod, ...] = ()
         #: Each local pod with its interfaces. An unchanged pod is reused from here.
@@ -115,8 +115,10 @@ class PodAddresses:
         keys.update(map(self.owner, addresses))
         if is_attached:
             self._attached = attached
-            self._here = frozenset(address for each in attached for address in each.addresses)
-        if is_attached or not self._here.isdisjoint(addresses):
+            self._local_addresses = frozenset(
+                address for interface in attached for address in interface.addresses
+            )
+        if is_attached or not self._local_addresses.isdisjoint(addresses):
             local = self._local()
             self.local = self.local if local == self.local else local
         return {key: self._pod(key) for key in keys if key}
@@ -217,13 +219,20 @@ class PodAddresses:
 def _own_changes(
     before: Mapping[str, PodRef], attached: Iterable[Attached]
 ) -> dict[str, PodRef | None]:
-    now = {one: each.ref for each in attached if each.pod for one in each.addresses}
+    now = {
+        address: interface.ref
+        for interface in attached
+        if interface.pod
+        for address in interface.addresses
+    }
     return {
-        one: now.get(one) for one in before.keys() | now.keys() if before.get(one) != now.get(one)
+        address: now.get(address)
+        for address in before.keys() | now.keys()
+        if before.get(address) != now.get(address)
     }
 
 
 def _joined(key: str, found: list[Attached]) -> LocalPod:
     """Return a pod with all of its interfaces."""
-    addresses = dict.fromkeys(address for each in found for address in each.addresses)
+    addresses = dict.fromkeys(address for interface in found for address in interface.addresses)
     return LocalPod(key, tuple(addresses), tuple(each.port for each in found))

@@ -42,8 +42,8 @@ class PodLookup:
         ):
             source = store.pods(fields=f"status.podIP={each.ip}")
             found, _ = await list_once(self._api, source, read_pod, _TIMEOUT_S)
-            if running := [one for one in found.values() if address in one.pod.addresses]:
-                return max(running, key=lambda one: one.made_at)
+            if running := [known for known in found.values() if address in known.pod.addresses]:
+                return max(running, key=lambda known: known.made_at)
         return None
 
     async def within(self, namespace: str) -> dict[str, KnownPod]:

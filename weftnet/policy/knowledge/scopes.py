@@ -83,7 +83,7 @@ def peers_of(
     near = [each for each in policies if each.subject.namespace in spaces]
     near.sort(key=lambda each: each.order)
     selections = {
-        tuple(at for at, each in enumerate(near) if each.subject.matches(pod, namespaces))
+        tuple(at for at, policy in enumerate(near) if policy.subject.matches(pod, namespaces))
         for pod in own
     }
     found: dict[Need, str] = {}
@@ -113,14 +113,14 @@ def peers_of(
 
 def has_range_rule(policy: Policy) -> bool:
     """Return whether a policy has an Accept or Pass rule for all pods. It matches by address."""
-    rules = (rule for each in policy.rules.values() for rule in each)
+    rules = (rule for of_direction in policy.rules.values() for rule in of_direction)
     return any(each.action is not Action.DENY and ALL_PODS in (each.peers or ()) for each in rules)
 
 
 def unbound_ports(policy: Policy) -> set[str]:
     """Return the named ports to which a policy allows egress without selecting pods by label."""
     rules = policy.rules.get(Direction.EGRESS, ())
-    return {one.name for rule in rules for one in _unbound_ports(rule, Direction.EGRESS)}
+    return {port.name for rule in rules for port in _unbound_ports(rule, Direction.EGRESS)}
 
 
 def _has_addresses(rule: Rule) -> bool:
@@ -195,9 +195,13 @@ class Scopes:
         if not peer.namespaces.requirements or self._compared > _COMPARED_MAX:
             return [Scope(labels=labels)]
         having = (
-            [name for value in each.values for name in self._by_label.get((each.key, value), ())]
-            for each in peer.namespaces.requirements
-            if each.operator == IN
+            [
+                name
+                for value in required.values
+                for name in self._by_label.get((required.key, value), ())
+            ]
+            for required in peer.namespaces.requirements
+            if required.operator == IN
         )
         candidates = min(having, key=len, default=self._namespaces)
         self._compared += len(candidates)

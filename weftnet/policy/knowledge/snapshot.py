@@ -171,10 +171,15 @@ def _changed(
         return replace(given, peers=peers)
 
     def policy(given: Policy) -> Policy:
-        peers = (peer for one in given.rules.values() for each in one for peer in each.peers or ())
+        peers = (
+            peer for rules in given.rules.values() for each in rules for peer in each.peers or ()
+        )
         if not any(map(_has_ipv6, peers)):
             return given
-        return replace(given, rules={to: tuple(map(rule, one)) for to, one in given.rules.items()})
+        return replace(
+            given,
+            rules={direction: tuple(map(rule, rules)) for direction, rules in given.rules.items()},
+        )
 
     policies, cluster_policies = (
         {key: policy(each) for key, each in kind.items()}

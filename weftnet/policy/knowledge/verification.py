@@ -107,7 +107,9 @@ class Verifier:
         """
         own = self._own.items.items()
         new = {
-            PodRef(key, one.uid) for key, one in own if one.has_network and not one.pod.addresses
+            PodRef(key, known.uid)
+            for key, known in own
+            if known.has_network and not known.pod.addresses
         }
         return new.union(self._starting, self._refused) - self._verified
 
@@ -220,7 +222,9 @@ class Verifier:
 
         def is_behind() -> bool:
             items = watched.items.items()
-            versions = {key: one for key, one in items if namespace in ("", key.partition("/")[0])}
+            versions = {
+                key: version for key, version in items if namespace in ("", key.partition("/")[0])
+            }
             return not (watched.synced and is_current(versions, reflector.revision, listed))
 
         with anyio.move_on_after(0 if watched.problem else LAG_S):

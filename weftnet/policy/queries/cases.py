@@ -79,14 +79,19 @@ def common_families(cluster: Cluster, source: Party, destination: Party) -> list
         return found
     parties = ((source, ours), (destination, theirs))
     has = (
-        f"{one.name} has {f'only {each.pop()}' if each else 'no address'}" for one, each in parties
+        f"{party.name} has {f'only {families.pop()}' if families else 'no address'}"
+        for party, families in parties
     )
     raise ConfigError(f"there is no common family: {', and '.join(has)}")
 
 
 def _families(cluster: Cluster, party: Party, other: Party) -> set[Family]:
     if party.members:
-        found = {one for each in party.members for one in _possible(cluster, each, party, other)}
+        found = {
+            family
+            for member in party.members
+            for family in _possible(cluster, member, party, other)
+        }
     elif party.node and not party.families:
         found = set(families_of(cluster.nodes[party.node].addresses))
     else:
@@ -99,7 +104,7 @@ def _possible(cluster: Cluster, member: Member, *parties: Party) -> Collection[F
 
     Files may say nothing about that. If the query then names one family, the pod gets that family.
     """
-    asked = {family for each in parties for family in each.families}
+    asked = {family for party in parties for family in party.families}
     node = cluster.nodes.get(member.node) if member.host_network else None
     is_known = cluster.is_live or cluster.prefix or (node or member.pod).addresses
     return asked if len(asked) == 1 and not is_known else cluster.families_at(member)
@@ -118,19 +123,29 @@ def find_cases(cluster: Cluster, source: Party, destination: Party, family: Fami
     kinds = [distinct(cluster, each.members) for each in (source, destination)]
     if max(len(kinds[0]), 1) * max(len(kinds[1]), 1) > CASES_MAX:
         raise too_many
-    rules = cluster.rules(each.pod for members in kinds for each in members)
+    rules = cluster.rules(member.pod for members in kinds for member in members)
     egress, ingress = (
-        {str(one): one for each in members for one in rules.selecting(each.pod, direction)}
+        {
+            str(policy): policy
+            for member in members
+            for policy in rules.selecting(member.pod, direction)
+        }
         for members, direction in zip(kinds, (Direction.EGRESS, Direction.INGRESS), strict=True)
     )
     selecting = egress.keys() | ingress.keys()
-    rules = replace(rules, policies=tuple(one for one in rules.policies if str(one) in selecting))
-    senders = AddressClasses(r for one in ingress.values() for r in one.rules[Direction.INGRESS])
-    receivers = AddressClasses(r for one in egress.values() for r in one.rules[Direction.EGRESS])
+    rules = replace(
+        rules, policies=tuple(policy for policy in rules.policies if str(policy) in selecting)
+    )
+    senders = AddressClasses(
+        rule for policy in ingress.values() for rule in policy.rules[Direction.INGRESS]
+    )
+    receivers = AddressClasses(
+        rule for policy in egress.values() for rule in policy.rules[Direction.EGRESS]
+    )
     found: list[Case] = []
-    for one in _candidates(cluster, source, destination, senders, family):
-        for other in _candidates(cluster, destination, source, receivers, family):
-            case = Case(one, _with_names(cluster, one, other), rules)
+    for sender in _candidates(cluster, source, destination, senders, family):
+        for receiver in _candidates(cluster, destination, source, receivers, family):
+            case = Case(sender, _with_names(cluster, sender, receiver), rules)
             for placed in _placed(_paired(case, source, destination)):
                 found += _from_bridge(cluster, placed, senders)
             if len(found) > CASES_MAX:
@@ -230,12 +245,12 @@ def _node_address(cluster: Cluster, name: str, family: Family) -> str:
 
 def _paired(case: Case, source: Party, destination: Party) -> Case:
     """If both ends are the same pod, treat them as two replicas, unless the user named that pod."""
-    one, other = case.source.end.pod, case.destination.end.pod
-    if one is None or other is None or one.key != other.key:
+    sender, receiver = case.source.end.pod, case.destination.end.pod
+    if sender is None or receiver is None or sender.key != receiver.key:
         return case
     if source.is_exact or destination.is_exact:
         return case
-    end = replace(case.destination.end, pod=replace(other, name=f"{other.name} (replica)"))
+    end = replace(case.destination.end, pod=replace(receiver, name=f"{receiver.name} (replica)"))
     return replace(case, destination=replace(case.destination, end=end), are_replicas=True)
 
 

@@ -40,7 +40,9 @@ class PodClasses:
             selectors.update(each.pods for each in peers if isinstance(each, PodSelector))
             selectors.add(policy.subject.pods)
         self._values: dict[str, set[str]] = {}
-        for each in (one for selector in selectors for one in selector.requirements):
+        for each in (
+            requirement for selector in selectors for requirement in selector.requirements
+        ):
             self._values.setdefault(each.key, set()).update(each.values)
 
     def of(self, pod: Pod) -> Hashable:
@@ -60,11 +62,11 @@ class AddressClasses:
         sets: set[tuple[tuple[int, int], ...]] = set()
         for rule in rules:
             blocks = [peer for peer in rule.peers or () if isinstance(peer, Block)]
-            sets.add(tuple(merged(one for each in blocks for one in each.ranges)))
-            sets.add(tuple(merged(one for each in blocks for one in each.without)))
+            sets.add(tuple(merged(span for block in blocks for span in block.ranges)))
+            sets.add(tuple(merged(span for block in blocks for span in block.without)))
         edges = {0: 0}
         for bit, ranges in enumerate(sets):
-            for edge in (one for first, last in ranges for one in (first, last + 1)):
+            for edge in (point for first, last in ranges for point in (first, last + 1)):
                 edges[edge] = edges.get(edge, 0) ^ 1 << bit
         self._starts = sorted(edges)
         self._classes: list[int] = []

@@ -155,9 +155,9 @@ def encode_cluster(cluster: Cluster) -> Iterator[bytes]:
 
 def decode_cluster(content: bytes) -> Cluster:
     """Read what :func:`encode_cluster` wrote. Raises msgspec.DecodeError for anything else."""
-    first, _, rest = content.partition(b"\n")
-    lists = msgspec.json.Decoder(list[Member]).decode_lines(rest)
-    members = tuple(member for each in lists for member in each)
+    first, _, member_lines = content.partition(b"\n")
+    lists = msgspec.json.Decoder(list[Member]).decode_lines(member_lines)
+    members = tuple(member for batch in lists for member in batch)
     return replace(msgspec.json.decode(first, type=Cluster), members=members)
 
 

@@ -68,8 +68,8 @@ def explain(
         result = _connections(cluster, assumptions, *parties, text=port)
     else:
         result = _selecting(cluster, assumptions, parties[0])
-    assumed = [line for each in parties for line in each.assumed]
-    notes = [line for each in parties for line in (*each.notes, *_in_host_network(each))]
+    assumed = [line for party in parties for line in party.assumed]
+    notes = [line for party in parties for line in (*party.notes, *_in_host_network(party))]
     return replace(
         result,
         assumed=list(dict.fromkeys((*assumed, *result.assumed, *assumptions.lines()))),
@@ -99,8 +99,10 @@ def _merged(subject: str, results: Sequence[Explanation]) -> Explanation:
 
 def _of_families(subject: str, results: Mapping[Family, Sequence[Explanation]]) -> Explanation:
     """Merge the results of IPv4 and IPv6. If they differ, include the result of each family."""
-    first, *_ = found = [_merged(f"{subject}, by {key}", one) for key, one in results.items()]
-    if len({frozenset(each.result for each in one) for one in results.values()}) == 1:
+    first, *_ = found = [
+        _merged(f"{subject}, by {family}", of_family) for family, of_family in results.items()
+    ]
+    if len({frozenset(each.result for each in of_family) for of_family in results.values()}) == 1:
         return replace(first, subject=subject)
     outcome = first.outcome if first.outcome is found[-1].outcome else Outcome.DEPENDS
     result = f"{outcome}; IPv4 and IPv6 differ"
@@ -121,8 +123,10 @@ def _selecting(cluster: Cluster, assumptions: Assumptions, party: Party) -> Expl
     for member in members:
         for direction in Direction:
             assumptions.check_subject(member, direction)
-        one = _of_pod(rules, member)
-        found.setdefault(tuple(each.policy for side in one.sides for each in side.policies), one)
+        of_pod = _of_pod(rules, member)
+        found.setdefault(
+            tuple(each.policy for side in of_pod.sides for each in side.policies), of_pod
+        )
     first, *others = found.values()
     if not others:
         return replace(first, subject=party.name)

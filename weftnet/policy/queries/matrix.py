@@ -144,11 +144,13 @@ class Reachability:
         own = replace(own, pod=replace(own.pod, name=f"{own.pod.name} (replica)"))
         rules = replace(self._rules, policies=policies)
         kinds: dict[int, list[Hashable]] = {}
-        for number, rule in enumerate(one for each in policies for one in each.rules[direction]):
-            for at, kind in self._told_apart(rule, direction).items():
+        for number, rule in enumerate(
+            rule for policy in policies for rule in policy.rules[direction]
+        ):
+            for at, kind in self._singled_out(rule, direction).items():
                 kinds.setdefault(at, []).append((number, kind))
-        if (rest := next((at for at in self._ends if at not in kinds), None)) is not None:
-            ports = open_ports(rules, direction, own, self._ends[rest])[0]
+        if (ordinary_peer := next((at for at in self._ends if at not in kinds), None)) is not None:
+            ports = open_ports(rules, direction, own, self._ends[ordinary_peer])[0]
             row = array("I", [self._sets.number(ports)]) * self._length
         known: dict[Hashable, int] = {}
         for at, matching in kinds.items():
@@ -157,14 +159,15 @@ class Reachability:
             row[at] = known[key]
         return row
 
-    def _told_apart(self, rule: Rule, direction: Direction) -> dict[int, Hashable]:
+    def _singled_out(self, rule: Rule, direction: Direction) -> dict[int, Hashable]:
         """Return the ends that a rule singles out, each with its ports that the rule names."""
         found = (at for peer in rule.peers or () for at in self._matching(peer))
         names = {each.name for each in rule.ports or () if isinstance(each, NamedPort)}
         if direction is Direction.INGRESS or not names:
             return dict.fromkeys(found)
         return {
-            at: at in self._pods and tuple(p for p in self._pods[at].ports if p.name in names)
+            at: at in self._pods
+            and tuple(port for port in self._pods[at].ports if port.name in names)
             for at in (self._pods if rule.peers is None else found)
         }
 
@@ -172,7 +175,9 @@ class Reachability:
         if peer not in self._matched:
             if isinstance(peer, PodSelector):
                 namespaces = self._rules.namespaces
-                found = [at for at in self._near(peer) if peer.matches(self._pods[at], namespaces)]
+                found = [
+                    at for at in self._candidates(peer) if peer.matches(self._pods[at], namespaces)
+                ]
             elif isinstance(peer, Block):
                 found = [at for at, address in self._addresses.items() if peer.has(address)]
             else:
@@ -180,13 +185,15 @@ class Reachability:
             self._matched[peer] = found
         return self._matched[peer]
 
-    def _near(self, selector: PodSelector) -> Iterable[int]:
+    def _candidates(self, selector: PodSelector) -> Iterable[int]:
         """Return a superset of the pods that a selector matches."""
         if selector.namespace:
             return self._by_namespace.get(selector.namespace, ())
         for each in selector.pods.requirements:
             if each.operator == IN:
-                return [at for one in each.values for at in self._by_label.get((each.key, one), ())]
+                return [
+                    at for value in each.values for at in self._by_label.get((each.key, value), ())
+                ]
         return self._pods
 
 
@@ -248,7 +255,9 @@ class _Cells:
     def __init__(self, sets: PortSets, units: Mapping[Family, Sequence[_Unit]]) -> None:
         self._sets = sets
         self._text = functools.cache(lambda number: describe_ports(sets.sets[number]))
-        self._groups = {family: {one.group for one in each} for family, each in units.items()}
+        self._groups = {
+            family: {unit.group for unit in members} for family, members in units.items()
+        }
         self._places = {name: at for at, name in enumerate(_groups(units))}
         #: Pair of groups → family → the set of ports, and whether only some members have them all.
         self._found: dict[tuple[str, str], dict[Family, tuple[int, bool]]] = {}
@@ -342,7 +351,7 @@ def _changes(before: Cluster, after: Cluster, namespaces: Collection[str], by: G
                     f"more than {CHANGES_MAX} pairs of {by}s change; name some namespaces"
                 )
     opened, closed = opening.cells(), closing.cells()
-    changed = {name for each in (*opened, *closed) for name in (each.source, each.destination)}
+    changed = {name for cell in (*opened, *closed) for name in (cell.source, cell.destination)}
     groups = [name for name in _groups(units) if name in changed]
     notes = [*_differences([*opened, *closed]), *_notes(after)]
     if names := some(_audited(before) - _audited(after)):
@@ -352,7 +361,7 @@ def _changes(before: Cluster, after: Cluster, namespaces: Collection[str], by: G
 
 def _groups(units: Mapping[Family, Sequence[_Unit]]) -> list[str]:
     """Return the names of the groups: pods, domain names, and the outside."""
-    found = {one.group: _is_host(one) for each in units.values() for one in each}
+    found = {unit.group: _is_host(unit) for members in units.values() for unit in members}
     return sorted(found, key=lambda name: (found[name], name in (OTHERS, OUTSIDE), name))
 
 
@@ -374,7 +383,7 @@ def _pairs(
     pairs whose rules give the same results in both are left out.
     """
     verdicts = [
-        Reachability(state, [each.ends[at] for each in units], sets)
+        Reachability(state, [unit.ends[at] for unit in units], sets)
         for at, state in enumerate(states)
     ]
     spans, start = {}, 0
@@ -385,7 +394,7 @@ def _pairs(
         if source in outside and source != OUTSIDE:  # a domain name is only a destination
             continue
         rows = [
-            [row for each in verdicts for row in each.from_end(at)]
+            [row for verdict in verdicts for row in verdict.from_end(at)]
             for at in range(span.start, span.stop)
         ]
         if all(each[:2] == each[2:] for each in rows):
@@ -410,13 +419,18 @@ def _units(
     states: Sequence[Cluster], namespaces: Collection[str], by: Grouping
 ) -> dict[Family, list[_Unit]]:
     """Return the units of each family that some pod has."""
-    present = {each.pod.namespace for state in states for each in _pods(state)}
+    present = {member.pod.namespace for state in states for member in _pods(state)}
     origin = states[-1].origin
     if not present:
         raise ConfigError(f"there is no pod or workload in {origin}; a matrix needs them")
     if missing := some(set(namespaces) - present):
         raise ConfigError(f"{missing}: {origin} has no pod there; it has some in {some(present)}")
-    used = {one for state in states for each in _pods(state) for one in state.families_at(each)}
+    used = {
+        family
+        for state in states
+        for member in _pods(state)
+        for family in state.families_at(member)
+    }
     return {each: _units_of(each, states, namespaces, by) for each in Family if each in used}
 
 
@@ -425,7 +439,7 @@ def _units_of(
 ) -> list[_Unit]:
     """Return one unit for each class in each group, in the order of the groups."""
     pod_range = states[-1].pod_addresses(family)
-    policies = [each for state in states for each in state.rules(()).policies]
+    policies = [policy for state in states for policy in state.rules(()).policies]
     classes, addresses = PodClasses(policies), AddressClasses(rules_of(policies))
     possible = addresses.within(pod_range)
     found: dict[Hashable, _Unit] = {}
@@ -444,7 +458,9 @@ def _units_of(
     units = sorted(found.values(), key=lambda each: (each.group == OTHERS, each.group))
     hosts = addresses.outside(pod_range)
     peers = (peer for rule in rules_of(policies) for peer in rule.peers or ())
-    domains = sorted({one for each in peers if isinstance(each, Domains) for one in each.patterns})
+    domains = sorted(
+        {pattern for peer in peers if isinstance(peer, Domains) for pattern in peer.patterns}
+    )
     _check_classes(len(units) + len(hosts) * (len(domains) + 1))
     units += (
         _Unit(f"({name})", (End(address, names=(name,)),) * len(states))
@@ -467,7 +483,10 @@ def _matched(states: Sequence[Cluster]) -> Iterator[tuple[Member | None, ...]]:
     if len(states) == 1:
         yield from ((each,) for each in _pods(states[0]))
         return
-    before, after = ({(m.pod.key, m.is_template): m for m in _pods(each)} for each in states)
+    before, after = (
+        {(member.pod.key, member.is_template): member for member in _pods(state)}
+        for state in states
+    )
     new = dict(after)
     for key, old in before.items():
         successor = key if key in after else (old.workload, True)

@@ -118,8 +118,8 @@ def open_ports(rules: Rules, direction: Direction, own: End, other: End) -> tupl
     allowed = passing = 0
     parts = _split(matching, destination.pod, own.pod)
     if rules.is_unattributed(destination):  # on an unknown pod, a named port may be any port
-        parts = _cut(parts, ports_of(tuple(map(PortRange, PROTOCOLS)), None))
-    for ports in _cut(parts, _DNS) if other.is_node else parts:
+        parts = _partition(parts, ports_of(tuple(map(PortRange, PROTOCOLS)), None))
+    for ports in _partition(parts, _DNS) if other.is_node else parts:
         protocol, last = divmod(ports.bit_length() - 1, PORT_MAX)
         decision = decide(rules, Connection(source, destination, _NAMES[protocol], last + 1))
         verdict = decision.egress if direction is Direction.EGRESS else decision.ingress
@@ -138,9 +138,9 @@ def _split(rules: Iterable[Rule], receiver: Pod | None, subject: Pod) -> list[Po
         )
     found = [ALL_PORTS]
     for each in lists - {None}:
-        found = _cut(found, ports_of(each, receiver))
+        found = _partition(found, ports_of(each, receiver))
     return found
 
 
-def _cut(sets: Iterable[Ports], ports: Ports) -> list[Ports]:
-    return [part for one in sets for part in (one & ports, one ^ one & ports) if part]
+def _partition(sets: Iterable[Ports], ports: Ports) -> list[Ports]:
+    return [part for whole in sets for part in (whole & ports, whole ^ whole & ports) if part]

@@ -92,8 +92,8 @@ def describe_verdict(verdict: Verdict) -> str:
         case Reason.UNKNOWN_POD:
             return f"the API server does not show it, and {_join(verdict.policies)} may select it"
         case Reason.NO_RULE:
-            one = len(verdict.policies) == 1
-            verb, rules = ("isolates", "its rules") if one else ("isolate", "their rules")
+            is_single = len(verdict.policies) == 1
+            verb, rules = ("isolates", "its rules") if is_single else ("isolate", "their rules")
             return f"{_join(verdict.policies)} {verb} it, and none of {rules} matches"
         case Reason.RULE | Reason.UNATTRIBUTED if verdict.policy and verdict.rule:
             name = f' "{verdict.rule.name}"' if verdict.rule.name else ""

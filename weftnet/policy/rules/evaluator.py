@@ -170,8 +170,8 @@ class Rules(msgspec.Struct, frozen=True):
         modes: Modes | None = None,
     ) -> Rules:
         """Sort the policies, and fill in the addresses of the Nodes that they select."""
-        ordered = sorted(policies, key=lambda one: one.order)
-        filled = tuple(with_addresses(one, nodes) for one in ordered)
+        ordered = sorted(policies, key=lambda policy: policy.order)
+        filled = tuple(with_addresses(policy, nodes) for policy in ordered)
         return cls(filled, namespaces, aliases or {}, modes or Modes())
 
     def audited_tiers(self, namespace: str) -> frozenset[Tier]:
@@ -186,9 +186,11 @@ class Rules(msgspec.Struct, frozen=True):
         found = (policy for policy in self.policies if direction in policy.rules)
         if isinstance(pod, UnknownPod):
             return tuple(
-                one for one in found if one.subject.has_namespace(pod.namespace, self.namespaces)
+                policy
+                for policy in found
+                if policy.subject.has_namespace(pod.namespace, self.namespaces)
             )
-        return tuple(one for one in found if one.subject.matches(pod, self.namespaces))
+        return tuple(policy for policy in found if policy.subject.matches(pod, self.namespaces))
 
     def is_unattributed(self, end: End) -> bool:
         """Return whether an end may be a pod whose labels or namespace labels are not known."""
@@ -261,7 +263,7 @@ def _verdict(rules: Rules, connection: Connection, direction: Direction) -> Verd
     if policies and own.known_pod is None:
         is_audited = all(each.tier in audited for each in policies)
         return Verdict(direction, False, Reason.UNKNOWN_POD, policies=policies, audited=is_audited)
-    tiers = {tier: [each for each in policies if each.tier is tier] for tier in Tier}
+    tiers = {tier: [policy for policy in policies if policy.tier is tier] for tier in Tier}
     for tier, found in tiers.items():
         if tier is Tier.NETWORK:
             if not found:

@@ -128,7 +128,7 @@ def convert_pod(found: PodObject) -> KnownPod:
     pod = Pod(
         sys.intern(meta.namespace or "default"),
         meta.name,
-        _kept(meta.labels or {}),
+        _interned(meta.labels or {}),
         named_ports(found.spec),
         canonical_addresses(status.addresses) if has_network else (),
     )
@@ -144,7 +144,7 @@ def named_ports(spec: PodSpec) -> tuple[ContainerPort, ...]:
     """Return the ports that have names, those of sidecars included."""
     sidecars = [each for each in spec.init_containers or () if each.restart_policy == _ALWAYS]
     found = (*(spec.containers or ()), *sidecars)
-    return tuple(_named(port for each in found for port in each.ports or ()))
+    return tuple(_named(port for container in found for port in container.ports or ()))
 
 
 def _named(ports: Iterable[_Port]) -> Iterable[ContainerPort]:
@@ -161,7 +161,7 @@ def read_namespace(raw: msgspec.Raw | bytes) -> Labels:
         msgspec.DecodeError: ``raw`` is not a Namespace.
     """
     meta = _namespaces.decode(raw).metadata
-    return _kept({NAME_LABEL: meta.name} | (meta.labels or {}))
+    return _interned({NAME_LABEL: meta.name} | (meta.labels or {}))
 
 
 def read_node(raw: msgspec.Raw | bytes) -> Node:
@@ -176,9 +176,9 @@ def read_node(raw: msgspec.Raw | bytes) -> Node:
 def convert_node(found: NodeObject) -> Node:
     """Convert a Node object to a record."""
     addresses = (each.address for each in found.status.addresses or ())
-    return Node(_kept(found.metadata.labels or {}), canonical_addresses(addresses))
+    return Node(_interned(found.metadata.labels or {}), canonical_addresses(addresses))
 
 
-def _kept(labels: Labels) -> Labels:
+def _interned(labels: Labels) -> Labels:
     """Return the labels with interned strings, since most are repeated."""
     return {sys.intern(key): sys.intern(value) for key, value in labels.items()}

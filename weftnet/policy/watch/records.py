@@ -50,8 +50,8 @@ class Denial(msgspec.Struct, rename="pascal", frozen=True):
     def ends(self) -> tuple[str, str]:
         """The source and the destination, each with its pod if it has one."""
         return (
-            _place(self.source, self.source_address),
-            _place(self.destination, self.destination_address),
+            _describe_end(self.source, self.source_address),
+            _describe_end(self.destination, self.destination_address),
         )
 
     @property
@@ -76,7 +76,7 @@ class Denial(msgspec.Struct, rename="pascal", frozen=True):
         )
 
 
-def _place(pod: str, address: str) -> str:
+def _describe_end(pod: str, address: str) -> str:
     return f"{pod} ({address})" if pod else address
 
 
