@@ -168,7 +168,7 @@ class RangeTracker:
         self._publish()
         if (own := self._own) is None or self._confirmed is None:
             return
-        others = set(own.other_numbers())
+        others = set(own.other_ring_addresses())
         if not others <= self._confirmed and self._policy.own.is_range_used:
             self.update()
             await self._policy.confirmations.request(
@@ -194,7 +194,7 @@ class RangeTracker:
         others = (*exposed, *own.others)
         record = NodeRecord.of(others, own.pods, own.ports, self._owned, self._plan, allocated)
         record = replace(record, request=request or (self._own.request if self._own else 0))
-        numbers = set(record.other_numbers())
+        numbers = set(record.other_ring_addresses())
         self._confirmed = numbers if self._confirmed is None else self._confirmed & numbers
         if record != self._own:
             self._own = record

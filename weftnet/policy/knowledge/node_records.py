@@ -81,7 +81,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         is_valid = all(len(each) in (4, 16) for each in found.strays)
         return found if is_valid and not len(found.others) % _RING_ADDRESS.size else None
 
-    def other_numbers(self) -> Iterator[int]:
+    def other_ring_addresses(self) -> Iterator[int]:
         """Yield the ring addresses in ``others``, as integers."""
         return (each for (each,) in _RING_ADDRESS.iter_unpack(self.others))
 
@@ -155,7 +155,9 @@ def only_pods(
     """Return the addresses that only pods can have. ``pieces`` are the ring's (owner, range)."""
     owned = merged(piece for peer, piece in pieces if peer in records)
     others = merged(
-        (address, address) for record in records.values() for address in record.other_numbers()
+        (address, address)
+        for record in records.values()
+        for address in record.other_ring_addresses()
     )
     strays = [ip_address(packed) for record in records.values() for packed in record.strays]
     ring_ranges = [(int(each), int(each)) for each in strays if each.version == 4]
