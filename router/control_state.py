@@ -75,20 +75,21 @@ class ControlState:
     def apply_first(self, snapshot: Snapshot) -> None:
         """Apply the first snapshot on a new control link. Raises the same errors as :meth:`apply`.
 
-        Each applied connection with a grant is retained if the snapshot lacks it. This matters
+        An applied connection that the snapshot lacks is retained, provided that it has a
+        :class:`~weftnet.contract.ipc.PathGrant` by which control can check it later. This matters
         after a handover, when control does not name the connections that the predecessor retained.
         """
         granted = (each.peer for each in self._table.applied.connections.values() if each.grant)
         self.apply(msgspec.structs.replace(snapshot, cut=(*snapshot.cut, *granted)))
-        self.judge(PathVerdicts())
+        self.apply_verdicts(PathVerdicts())
 
     def control_lost(self) -> None:
         """Keep all direct paths and held routes while control is down and cannot restore them."""
-        self.judge(PathVerdicts(frozenset(self._table.pinned), held=self._table.absent))
+        self.apply_verdicts(PathVerdicts(frozenset(self._table.pinned), held=self._table.absent))
 
-    def judge(self, verdicts: PathVerdicts) -> None:
+    def apply_verdicts(self, verdicts: PathVerdicts) -> None:
         """Apply control's decisions on which paths, retained connections and held routes stay."""
-        self._paths.judge(verdicts)
+        self._paths.apply_verdicts(verdicts)
         retention = self._table.retention
         ended = retention.persistent & verdicts.ended.keys()
         for name in ended:

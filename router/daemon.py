@@ -305,7 +305,7 @@ class Router:
         if tap is not None and isinstance(self._fast.current, NoFastPath):
             tap.close()  # A later attempt to open the fast path needs this TAP's name.
             await run_in_thread(remove_inherited_path, self._esp_manager.vxlan_port, layout.port)
-        not_cached = (
+        off_reason = (
             "--no-flow-cache is set" if self._settings.no_flow_cache else self._router_only()
         )
         vxlan_port = self._esp_manager.vxlan_port
@@ -314,7 +314,7 @@ class Router:
             layout=layout,
             port=port,
             fast=self._fast,
-            flow_cache=FlowCache(self._fast, layout.bridge, layout.port, vxlan_port, not_cached),
+            flow_cache=FlowCache(self._fast, layout.bridge, layout.port, vxlan_port, off_reason),
             datapath=self._datapath,
             udp=self._udp,
             box=self._box,
@@ -341,7 +341,7 @@ class Router:
         return ""
 
     async def _open_fast_path(self, layout: BridgeLayout, upcalls: HandedTap | None = None) -> None:
-        """Try to open the fast path, and give the result to its users."""
+        """Try to open the fast path, and store the result where all its users read it."""
         self._fast.set(await self._try_fast_path(layout, upcalls))
 
     async def _try_fast_path(
@@ -414,7 +414,7 @@ class Router:
         elif isinstance(message, PathRefused):
             self._paths.refuse(message)
         elif isinstance(message, PathVerdicts):
-            self._state.judge(message)
+            self._state.apply_verdicts(message)
         elif isinstance(message, FloodUpdate):
             self._floods.update(message)
         elif isinstance(message, Drain):

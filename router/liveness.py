@@ -50,7 +50,7 @@ class LinkStatus(NamedTuple):
     loss: float | None
     is_lossy: bool
     #: The link is held down only because of its loss.
-    is_left: bool
+    is_held_for_loss: bool
     #: Both ends have announced that they have no frames for each other.
     is_idle: bool
     #: The time since the last response.

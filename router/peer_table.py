@@ -110,11 +110,11 @@ class SnapshotFlags(msgspec.Struct, frozen=True, kw_only=True):
     def of(cls, snapshot: Snapshot) -> Self:
         """Return the flags of a snapshot."""
         return cls(
-            is_encrypted=snapshot.sealed,
+            is_encrypted=snapshot.is_encrypted,
             is_mixed=snapshot.mixed,
-            allows_unencrypted=snapshot.clear,
+            allows_unencrypted=snapshot.allows_unencrypted,
             trusted_subnets=snapshot.trusted,
-            fast_path_off_reason=snapshot.not_fast,
+            fast_path_off_reason=snapshot.fast_path_off_reason,
             has_direct_paths=snapshot.paths,
             supports_drain=snapshot.drains,
         )

@@ -93,7 +93,7 @@ def forwarder_reports(
     for name, neighbour in table.neighbours.items():
         stats = datapath.forwarder_stats(neighbour.forwarder)
         kernel, cipher = fast.counts(name), neighbour.connection.cipher
-        report = _report(table.peers[name], stats, cipher, kernel, fast.not_fast(name), cache)
+        report = _report(table.peers[name], stats, cipher, kernel, fast.off_reason(name), cache)
         sleeve = connections.get(name)
         if sleeve is not None:
             report = _with_sleeve(report, sleeve, now)
@@ -126,7 +126,7 @@ def path_reports(
                 datapath.forwarder_stats(each.forwarder),
                 each.terms.cipher,
                 each.vxlan.counts(),
-                each.vxlan.not_fast(now),
+                each.vxlan.off_reason(now),
                 cache,
             ),
             state="established",
@@ -146,9 +146,10 @@ def _report(
     stats: ForwarderStats,
     cipher: str,
     kernel: FastCounts,
-    not_fast: str,
+    fast_path_off_reason: str,
     cache: FlowCache | None,
 ) -> ForwarderReport:
+    is_fast = not fast_path_off_reason
     return ForwarderReport(
         peer=peer.name,
         nick=peer.nick,
@@ -163,9 +164,9 @@ def _report(
         kernel_tx_frames=kernel.tx_frames,
         kernel_rx_frames=kernel.rx_frames,
         cipher=cipher,
-        overlay="sleeve" if not_fast else FAST,
-        not_fast=not_fast,
-        not_cached=None if cache is None else cache.not_cached(peer.name, is_fast=not not_fast),
+        overlay=FAST if is_fast else "sleeve",
+        not_fast=fast_path_off_reason,
+        not_cached=None if cache is None else cache.off_reason_for(peer.name, is_fast=is_fast),
         segments_refused=os.strerror(stats.segments_err) if stats.segments_err else "",
     )
 

@@ -96,7 +96,9 @@ class Retention:
             for end in (retained.preferred_until, retained.since + RETENTION_S)
             if end > self._applied_at
         )
-        return min((self._routes.deadline, *ends, *(one.until for one in self._retained.values())))
+        return min(
+            (self._routes.deadline, *ends, *(each.until for each in self._retained.values()))
+        )
 
     def retain(self, names: Iterable[bytes], applied: RoutingState, now: float) -> None:
         """Retain the applied connections to these neighbours, which control no longer has.

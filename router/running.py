@@ -253,7 +253,7 @@ class Running:
         backoff = Backoff(*FAST_RETRY_S)
         while isinstance(fast := self._fast.current, NoFastPath):
             await anyio.sleep(backoff.next_delay())
-            if fast.is_missed:
+            if fast.should_retry:
                 # Do not cancel here. Whatever is opened must be stored, so that close() finds it.
                 with anyio.CancelScope(shield=True):
                     await reopen(self.bridge.layout)

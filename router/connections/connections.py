@@ -273,6 +273,7 @@ class SleeveConnections:
             self._emit(PathMtuChanged(name, mtu, path.kernel_bytes))
 
     def _begin(self, name: bytes, neighbour: Neighbour, now: float) -> SleeveConnection:
+        """Create the state of a new connection, and send its first heartbeat if possible."""
         connection = neighbour.connection
         cipher = Cipher.of_label(connection.cipher)
         forwarder = Forwarder(
@@ -333,7 +334,7 @@ class SleeveConnections:
         """Handle a special frame from a neighbour."""
         sleeve = self._connections.get(name)
         if sleeve is None:
-            return  # a static link has no heartbeats
+            return  # A static link has no heartbeats.
         now = time.monotonic()
         forwarder = sleeve.forwarder
         if event.renewal:
@@ -471,6 +472,7 @@ class SleeveConnections:
         )
 
     def _liveness_changed(self, forwarder: int) -> None:
+        """Log a change of a link's state or loss, and report a new state to control."""
         name = self._table.neighbour_of_forwarder(forwarder)
         if name is None or (sleeve := self._connections.get(name)) is None:
             return
@@ -534,6 +536,7 @@ class SleeveConnections:
     # --- forwarders' actions ---------------------------------------------------------------------
 
     def _run_actions(self, name: bytes, sleeve: SleeveConnection, now: float) -> None:
+        """Carry out the actions that a forwarder has requested, and set its next timer."""
         changed = False
         while actions := sleeve.forwarder.take_actions():
             for action in actions:

@@ -65,7 +65,8 @@ def _routed(netlink: RouteSocket, links: Mapping[int, Link]) -> tuple[Family, se
     routes = list_routes(netlink, Family.IPV4)
     if not _outward(routes, links):
         routes6 = list_routes(netlink, Family.IPV6)
-        if found := _outward((one for one in routes6 if not one.destination.is_link_local), links):
+        routable = (route for route in routes6 if not route.destination.is_link_local)
+        if found := _outward(routable, links):
             return Family.IPV6, found
     return Family.IPV4, {index for route in routes for index in route.interfaces}
 

@@ -75,7 +75,7 @@ NOWHERE: Final[Endpoint] = ("", 0)
 
 
 class Kind(enum.IntEnum):
-    """The kinds of messages. A response repeats its request's value; an MTU ack has the MTU."""
+    """The kinds of messages. A response has its request's value. An MTU ack has the tested MTU."""
 
     REQUEST = 1
     RESPONSE = 2
@@ -163,7 +163,7 @@ class Path:
         self.failure = ""
         #: True while no new offer could reach the peer. The path then stays open even when idle.
         self.is_only_route = False
-        #: Our flags about VXLAN, and the peer's.
+        #: The VXLAN flags of our messages, and the flags of the peer's last message.
         self.flags = self.peer_flags = 0
         self._is_own = {(each.addr, each.port): each.own for each in candidates}
         self._measure = measure

@@ -269,7 +269,7 @@ class DirectPaths:
         for entry in self.opened.values():
             self._report(entry)
 
-    def judge(self, verdicts: PathVerdicts) -> None:
+    def apply_verdicts(self, verdicts: PathVerdicts) -> None:
         """End the paths in ``verdicts.ended``, and keep the working paths in ``verdicts.kept``."""
         now = time.monotonic()
         for name, entry in list(self.opened.items()):
@@ -350,7 +350,7 @@ class DirectPaths:
     def _reprobe(self) -> None:
         """Re-read the kernel's path MTU for the paths that use VXLAN, which see no EMSGSIZE."""
         now = time.monotonic()
-        for entry in [each for each in self.opened.values() if not each.vxlan.not_fast(now)]:
+        for entry in [each for each in self.opened.values() if not each.vxlan.off_reason(now)]:
             entry.path.read_kernel_mtu(now)
             self._flush(entry, now)
 
@@ -422,7 +422,7 @@ class DirectPaths:
     def _why_unused(self, entry: OpenedPath) -> str:
         if not entry.applied.usable:
             return "probing for a direct path"
-        return _LOSSY if self.liveness.status(entry.forwarder).is_left else _GIVEN_UP
+        return _LOSSY if self.liveness.status(entry.forwarder).is_held_for_loss else _GIVEN_UP
 
     # --- inside ----------------------------------------------------------------------------------
 

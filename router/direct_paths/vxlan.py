@@ -45,7 +45,7 @@ class PathVxlan:
         """The time at which :meth:`update` must be called next."""
         return math.inf if self._link is None else self._link.deadline
 
-    def not_fast(self, now: float) -> str:
+    def off_reason(self, now: float) -> str:
         """Return why the kernel does not forward the path's frames; "" if it does."""
         if self._link is None or self._fast is None:
             return self._refusal
@@ -86,7 +86,7 @@ class PathVxlan:
             self._fast.kernel.maps.clear_peer(self._peer)
             self._fast.kernel.maps.set_echoes(self._terms.uid, None)
             self._liveness.watch(forwarder_of(self._peer), None, FAST)
-            self._fast.set_clear_link(self._terms.peer, None)
+            self._fast.set_unencrypted_link(self._terms.peer, None)
         self._link, self._programmed, self._receives_heartbeats = None, None, False
 
     def _echoes(self) -> LinkStatus:
@@ -128,7 +128,7 @@ class PathVxlan:
             self._programmed = direction, mtu
             vnis = Vnis(terms.vni_in, terms.vni_out)
             maps.set_peer(self._peer, direction.target, vnis, mtu, source=direction.source)
-            fast.set_clear_link(terms.peer, (self._peer, direction) if mtu else None)
+            fast.set_unencrypted_link(terms.peer, (self._peer, direction) if mtu else None)
         for action in link.take_actions():
             if not isinstance(action, SendMessage):
                 fast.send_heartbeat(self._peer, terms.uid, path.mtu.mtu)

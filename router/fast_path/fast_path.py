@@ -99,10 +99,10 @@ class NoFastPath:
         self._table = table
         self._esp_manager = esp_manager
         self._lacks_ipsec = lacks_ipsec
-        self.clear_links: Mapping[bytes, tuple[int, Direction]] = {}
+        self.unencrypted_links: Mapping[bytes, tuple[int, Direction]] = {}
 
     @property
-    def is_missed(self) -> bool:
+    def should_retry(self) -> bool:
         """Whether opening the fast path should be tried again.
 
         If only IPsec is lacking, that is of use only while some connection asks for ESP.
@@ -123,7 +123,7 @@ class NoFastPath:
         """Return zero counts."""
         return FastCounts()
 
-    def not_fast(self, name: bytes) -> str:
+    def off_reason(self, name: bytes) -> str:
         """Return why the kernel does not forward a neighbour's frames."""
         if self._lacks_ipsec and (neighbour := self._table.neighbour(name)) is not None:
             return self._esp_manager.refusal(name, neighbour.connection)
@@ -156,10 +156,10 @@ class FastPath:
         self._short_ids: dict[int, bytes] = {}
         #: The cached result of ``route_refusal``, by connection number and addresses. It is valid
         #: until the host's routes change.
-        self._paths: dict[tuple[int, Direction], str] = {}
+        self._route_refusals: dict[tuple[int, Direction], str] = {}
         self._timers = TimerTask(self._timeout, "send VXLAN heartbeats")
         #: The peer index and addresses of each peer to which the kernel forwards unencrypted.
-        self.clear_links: dict[bytes, tuple[int, Direction]] = {}
+        self.unencrypted_links: dict[bytes, tuple[int, Direction]] = {}
         self._listeners: list[Callable[[], None]] = []
         self._esp_wanted = Trigger()
         self.is_started = False
@@ -167,14 +167,14 @@ class FastPath:
         self.mtu_hinted = Signal[[]]()
 
     def subscribe(self, listener: Callable[[], None]) -> None:
-        """Call ``listener`` after each change of :attr:`clear_links`."""
+        """Call ``listener`` after each change of :attr:`unencrypted_links`."""
         self._listeners.append(listener)
 
-    def set_clear_link(self, name: bytes, link: tuple[int, Direction] | None) -> None:
-        """Set an entry of :attr:`clear_links`, or remove it if ``link`` is None."""
-        before = self.clear_links.pop(name, None)
+    def set_unencrypted_link(self, name: bytes, link: tuple[int, Direction] | None) -> None:
+        """Set an entry of :attr:`unencrypted_links`, or remove it if ``link`` is None."""
+        before = self.unencrypted_links.pop(name, None)
         if link is not None:
-            self.clear_links[name] = link
+            self.unencrypted_links[name] = link
         for listener in self._listeners if link != before else ():
             listener()
 
@@ -205,11 +205,11 @@ class FastPath:
         """End each link that ``connections`` no longer allow. Call this before they are applied."""
         for name, entry in list(self._links.items()):
             after = connections.get(name)
-            sealed = entry.esp is not None
+            has_esp = entry.esp is not None
             if (
                 after is None
                 or after.conn != entry.connection.conn
-                or _is_unencrypted(after) == sealed
+                or _is_unencrypted(after) == has_esp
             ):
                 self._end(name)
 
@@ -218,7 +218,7 @@ class FastPath:
         self.kernel.maps.clear_peer(entry.peer)
         self.kernel.maps.set_echoes(entry.link.uid, None)
         self._connections.liveness.watch(entry.forwarder, None, FAST)
-        self.set_clear_link(name, None)
+        self.set_unencrypted_link(name, None)
         self._datapath.set_vxlan(entry.forwarder, "")
         if entry.esp is not None:
             entry.esp.close()
@@ -364,14 +364,14 @@ class FastPath:
         if min(self._ids(name)) < 0:
             return "one end has no short ID"
         connection, direction = neighbour.connection, _direction(sleeve)
-        if (key := (connection.conn, direction)) not in self._paths:
-            self._paths[key] = self.kernel.route_refusal(
+        if (key := (connection.conn, direction)) not in self._route_refusals:
+            self._route_refusals[key] = self.kernel.route_refusal(
                 direction,
                 trusted=bool(connection.trusted),
                 esp=bool(connection.key),
                 weave_net=connection.bridge_loses,
             )
-        return self._paths[key]
+        return self._route_refusals[key]
 
     # --- heartbeats ------------------------------------------------------------------------------
 
@@ -418,7 +418,7 @@ class FastPath:
         # A host's routes may change all the time. So a route event does not trigger a check, but
         # waits in its own socket for the next one.
         with route_events(groups | ROUTING_GROUPS) as routing:
-            self._paths.clear()
+            self._route_refusals.clear()
             await watch_route_events(groups, partial(self._check_host, routing), SLOW_HEARTBEAT_S)
 
     def _check_host(self, routing: EventSocket) -> None:
@@ -431,8 +431,12 @@ class FastPath:
         connections = self._table.applied.connections.values()
         self.kernel.esp_manager.remove_inherited(connections, time.monotonic())
         # Never reuse a result for ESP. It also depends on the guards, whose changes cause no event.
-        valid = set() if any(routing.take(1)) else {one.conn for one in connections if not one.key}
-        self._paths = {key: verdict for key, verdict in self._paths.items() if key[0] in valid}
+        valid = (
+            set() if any(routing.take(1)) else {each.conn for each in connections if not each.key}
+        )
+        self._route_refusals = {
+            key: refusal for key, refusal in self._route_refusals.items() if key[0] in valid
+        }
         self.offer()
 
     def _reprobe_paths(self, targets: Set[bytes]) -> None:
@@ -509,8 +513,10 @@ class FastPath:
             packed=entry.esp is None and not entry.connection.bridge_loses,
         )
         entry.programmed = programmed
-        is_clear = mtu > 0 and entry.esp is None
-        self.set_clear_link(name, (entry.peer, entry.direction) if is_clear else None)
+        forwards_unencrypted = mtu > 0 and entry.esp is None
+        self.set_unencrypted_link(
+            name, (entry.peer, entry.direction) if forwards_unencrypted else None
+        )
         if was_up != (mtu > 0):
             log.info(
                 "fast path up" if mtu else "fast path down; using sleeve",
@@ -552,7 +558,7 @@ class FastPath:
             return FastCounts()
         return self.kernel.maps.counts(entry.peer).since(entry.before)
 
-    def not_fast(self, name: bytes) -> str:
+    def off_reason(self, name: bytes) -> str:
         """Return why the kernel does not forward a neighbour's frames; "" if it does."""
         entry = self._links.get(name)
         if entry is None:

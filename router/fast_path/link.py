@@ -118,7 +118,11 @@ class FastLink:
         elif echoes is None or not echoes.state.is_given_up:
             return ""
         else:
-            symptom = "VXLAN loses many packets" if echoes.is_left else "VXLAN echoes have stopped"
+            symptom = (
+                "VXLAN loses many packets"
+                if echoes.is_held_for_loss
+                else "VXLAN echoes have stopped"
+            )
         return f"{symptom}; {cause}" if cause else symptom
 
     def _symptom(self, now: float) -> str:

@@ -165,13 +165,13 @@ class FlowCache:
         no_ipv6 = self._active.ipv6_rules.reason
         return FlowCacheReport(self.reason, flows, maps.packets, refused, delivered, no_ipv6)
 
-    def not_cached(self, name: bytes, *, is_fast: bool) -> str:
+    def off_reason_for(self, name: bytes, *, is_fast: bool) -> str:
         """Return why the flows to and from a peer are not cached; "" if they are."""
         if (reason := self.reason) or self._active is None:
             return reason
         if not is_fast:
             return "the router forwards its frames"
-        if (link := self._fast.current.clear_links.get(name)) is None:
+        if (link := self._fast.current.unencrypted_links.get(name)) is None:
             return "its frames are encrypted"
         if refusal := self._active.refusal(Family.of(link[1].target)):
             return refusal
@@ -252,7 +252,7 @@ class _Active:
 
     def _list_neighbours(self) -> dict[int, Direction]:
         """Return the neighbours whose flows may be cached, by peer index."""
-        links = dict(self._fast.clear_links.values())
+        links = dict(self._fast.unencrypted_links.values())
         by_ipv6 = {peer for peer, each in links.items() if Family.of(each.target) is Family.IPV6}
         self._has_ipv6_neighbour = bool(by_ipv6)
         self._watch_rules()

@@ -48,7 +48,9 @@ class Changes(msgspec.Struct):
             link = read_change(message)
             self.links.add(link.index)
             if link.gone:  # The kernel sends no notification for the qdiscs of a deleted link.
-                self.qdiscs += (tc.QdiscChange(link.index, one, False) for one in tc.INGRESS_KINDS)
+                self.qdiscs += (
+                    tc.QdiscChange(link.index, qdisc, False) for qdisc in tc.INGRESS_KINDS
+                )
         elif kind not in tc.EVENTS:
             self.routes = True
         elif (index := tc.interface_of(message)) is None:

@@ -242,7 +242,7 @@ class Deliver(_Immediate):
         self._out = out
 
     def work(self, batch: Batch) -> bool:
-        """Write the batch to the bridge, each frame or super-frame by one call."""
+        """Write the frames for this host to the bridge, with one call per frame or super-frame."""
         port = self._port_ref.port
         if lib.wn_coalesce(self._datapath.c, batch.c, port.gso_types):
             port.write(self._datapath, batch)

@@ -71,7 +71,7 @@ class SleeveSocket:
             ConfigError: the address or port cannot be used; the message names the option.
             UnderlayError: the kernel refused for another reason.
         """
-        self._place = (addr_to_c(host), port, buffer_bytes)
+        self._bind_args = (addr_to_c(host), port, buffer_bytes)
         self.port = port
         self.pairs = dict(handed or {})
         for family in (Family.of(host),) if host else Family:
@@ -114,7 +114,7 @@ class SleeveSocket:
             UnderlayError: the port cannot be opened again; the sockets are unusable.
         """
         err = ffi.new("int *")
-        if lib.wn_udp_reopen(datapath.c, self.c, *self._place, err) != lib.WN_OK:
+        if lib.wn_udp_reopen(datapath.c, self.c, *self._bind_args, err) != lib.WN_OK:
             code = int(err[0])
             raise UnderlayError(f"UDP port {self.port}: {os.strerror(code)}", code)
 

@@ -93,7 +93,9 @@ class End:
             self.datapath, self.table, self.connections, fast_ref, self.said.append
         )
         peers = (Peer(ours, "us", side), Peer(theirs, "they", 3 - side))
-        snapshot = Snapshot(1, ours, "us", peers, (self.connection,), sealed=True, clear=False)
+        snapshot = Snapshot(
+            1, ours, "us", peers, (self.connection,), is_encrypted=True, allows_unencrypted=False
+        )
         self.state.apply(snapshot)
         esp_manager.open(remove_old=True)
         kernel = KernelPath.open(self.table, esp_manager, "port0", MTU)
@@ -135,7 +137,7 @@ async def _poll(end: End, port: TapPort, stream: ByteStream) -> None:
             said = end.said.pop(0)
             if isinstance(said, OverlayMessage) and said.overlay == "fastdp":
                 await stream.send(json.dumps([said.kind, said.data.hex()]).encode() + b"\n")
-        now = end.fast.not_fast(end.connection.peer) or "carried"
+        now = end.fast.off_reason(end.connection.peer) or "carried"
         if now != reported_at:
             reported_at = now
             print(now, flush=True)

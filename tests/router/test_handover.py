@@ -41,11 +41,11 @@ pytestmark = pytest.mark.anyio
 KEY = bytes(range(32))
 
 
-def sealed(key: bytes = KEY) -> Snapshot:
+def encrypted(key: bytes = KEY) -> Snapshot:
     label = Cipher.SECRETBOX.label
     one = connection(P1, conn=7, cipher=label, key=key)
     return msgspec.structs.replace(
-        SNAPSHOT, sealed=True, connections=(one, *SNAPSHOT.connections[1:])
+        SNAPSHOT, is_encrypted=True, connections=(one, *SNAPSHOT.connections[1:])
     )
 
 
@@ -161,7 +161,7 @@ async def test_a_release_without_ipv6_gets_only_what_it_can_use(tmp_path: Path) 
 
 async def test_state_and_descriptors_arrive(tmp_path: Path) -> None:
     settings = settings_in(tmp_path)
-    given = data(sealed())
+    given = data(encrypted())
     got = await hand_over(settings, settings, given)
     assert got is not None
     assert got.data == given
@@ -180,7 +180,7 @@ async def test_no_handover_without_an_old_router(tmp_path: Path) -> None:
 
 
 def test_a_key_goes_on_only_where_its_use_is_known() -> None:
-    given = data(sealed())
+    given = data(encrypted())
     datapath = Datapath()
     table = new_table(datapath)
     used = {7: msgspec.structs.replace(given.used[7], next_df=41)}

@@ -72,7 +72,7 @@ class Host:
         self._transmit()
 
     def _changed(self, forwarder: int) -> None:
-        if self.liveness.status(forwarder).is_left != (forwarder in self._left):
+        if self.liveness.status(forwarder).is_held_for_loss != (forwarder in self._left):
             self._left ^= {forwarder}
             self.moves.append(self.mesh.now)
 
@@ -154,7 +154,7 @@ class Mesh:
         return self.now - begun
 
     def _frames(self) -> None:
-        if self.per_s and not self.hosts[0].to(1).is_left:
+        if self.per_s and not self.hosts[0].to(1).is_held_for_loss:
             self.hosts[0].send_frame()
         self.later(self.rng.expovariate(self.per_s or 1), self.hosts[0], self._frames)
 

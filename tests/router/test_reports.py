@@ -157,5 +157,5 @@ def test_a_very_lossy_link_stays_connected_and_lossy_until_it_is_down(node: Node
 def test_vxlan_with_too_few_echoes_has_the_loss_of_its_sleeve(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node.fast, "not_fast", lambda _: "")
+    monkeypatch.setattr(node.fast, "off_reason", lambda _: "")
     assert (node.report.overlay, node.report.loss) == (FAST, 0)

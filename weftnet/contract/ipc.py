@@ -183,13 +183,14 @@ class BroadcastRoute(msgspec.Struct, frozen=True, tag=False, gc=False):
 class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
     """The complete state that the router needs; replaces its earlier state.
 
-    ``seq`` is the number of this state. ``sealed`` says that connections to come may be encrypted,
-    so that MTUs leave room for this, and ``clear`` that they may be unencrypted.
+    ``seq`` is the number of this state. ``is_encrypted`` says that future connections may be
+    encrypted, so MTUs must leave room for that. ``allows_unencrypted`` says that future connections
+    may be unencrypted.
 
     The neighbours in ``cut`` had a connection that was aborted, not closed. Their routers may
     still run, even if there is no new connection yet. ``young``: control has only just started, so
     the same holds for all neighbours that the snapshot does not name.
-    ``not_fast`` says why the fast path is disabled for all neighbours; "": it is not.
+    ``fast_path_off_reason`` says why the fast path is disabled for all neighbours; "" if it is not.
 
     ``paths``: control negotiates direct paths. In a network with a password, these may be
     unencrypted only between addresses of the subnets ``trusted``.
@@ -207,12 +208,12 @@ class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
     connections: tuple[Connection, ...] = ()
     unicast: tuple[UnicastRoute, ...] = ()
     broadcast: tuple[BroadcastRoute, ...] = ()
-    sealed: bool = False
+    is_encrypted: bool = msgspec.field(default=False, name="sealed")
     cut: tuple[NameBytes, ...] = ()
     young: bool = False
     drains: bool = False
-    clear: bool = True
-    not_fast: str = ""
+    allows_unencrypted: bool = msgspec.field(default=True, name="clear")
+    fast_path_off_reason: str = msgspec.field(default="", name="not_fast")
     paths: bool = False
     trusted: tuple[str, ...] = ()
     revoked: frozenset[NameBytes] = frozenset()

@@ -45,7 +45,7 @@ class RecordedMaps(FastMaps):
         self.forwarded: dict[int, tuple[str, int, int, int]] = {}
         self.owners: dict[int, bytes] = {}
         #: For each change: whether the neighbour's key was installed then.
-        self.sealed_when_cleared: list[bool] = []
+        self.had_key_when_removed: list[bool] = []
 
     def set_peer(self, peer, addr, vnis, mtu, *, source="", sealed=False, packed=True):
         assert not sealed
@@ -53,7 +53,7 @@ class RecordedMaps(FastMaps):
         if mtu:
             self.forwarded[peer] = (addr, *divmod(vnis.inbound, 4096), mtu)
         elif self.forwarded.pop(peer, None):
-            self.sealed_when_cleared.append(has_key(self._datapath))
+            self.had_key_when_removed.append(has_key(self._datapath))
 
     def block_cleartext(self, addr: str, port: int) -> None:
         assert not port

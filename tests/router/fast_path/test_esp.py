@@ -146,7 +146,7 @@ def test_the_kernel_forwards_frames_once_both_directions_have_their_keys(
     assert node.kernel.forwarded == {}
     node.beat()
     assert node.kernel.forwarded == {1: (ADDR, 0x123, 0x456, 1386)}
-    assert node.fast.not_fast(P1) == ""
+    assert node.fast.off_reason(P1) == ""
     assert node.offers() == [ours]
 
 
@@ -198,7 +198,7 @@ def test_after_an_ipsec_flush_the_router_encrypts_until_a_new_connection(
     (node.ipsec.required if gone == "policy" else node.ipsec.keys).clear()
     node.fast.check_esp()
     assert node.kernel.forwarded == {}
-    assert "IPsec was removed" in node.fast.not_fast(P1)
+    assert "IPsec was removed" in node.fast.off_reason(P1)
     assert OverlayMessage(P1, 5, 2, overlay="fastdp") in node.said
     node.fast.offer()
     node.beat()
@@ -221,7 +221,7 @@ def test_keys_are_not_made_again_when_a_link_ends_and_its_connection_goes_on(
     node.beat()
     assert node.kernel.forwarded == {}
     assert node.ipsec.keys == {}
-    assert "were used before" in node.fast.not_fast(P1)
+    assert "were used before" in node.fast.off_reason(P1)
 
 
 def test_esp_resumes_after_a_fallback_to_tcp(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -231,7 +231,7 @@ def test_esp_resumes_after_a_fallback_to_tcp(monkeypatch: pytest.MonkeyPatch) ->
         forwarder.use_stream(time.monotonic(), on=on_stream)
         node.fast.offer()
         assert bool(node.kernel.forwarded) is not on_stream
-        assert node.fast.not_fast(P1) == reason
+        assert node.fast.off_reason(P1) == reason
         assert node.ipsec.keys == keys
 
 
@@ -252,7 +252,7 @@ def test_a_refusal_leaves_frames_to_the_router(monkeypatch: pytest.MonkeyPatch) 
     node.delta(connections=(msgspec.structs.replace(SEALED, fast_offer=THEIRS.encode()),))
     node.beat()
     assert node.kernel.forwarded == {}
-    assert "it is encrypted, and add association IPsec: no" in node.fast.not_fast(P1)
+    assert "it is encrypted, and add association IPsec: no" in node.fast.off_reason(P1)
     assert node.ipsec.keys == {}
     assert node.ipsec.required == {}
 
@@ -263,14 +263,14 @@ def test_a_message_that_is_not_an_offer_leaves_frames_to_the_router(
     node = SealedNode(monkeypatch, msgspec.structs.replace(SEALED, fast_offer=b"x" * 63))
     node.beat()
     assert node.kernel.forwarded == {}
-    assert "not an offer" in node.fast.not_fast(P1)
+    assert "not an offer" in node.fast.off_reason(P1)
 
 
 def test_an_interface_without_guard_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Devices, "guarded", frozenset({1}))
     node = SealedNode(monkeypatch)
     assert node.ipsec.keys == {}
-    assert "interface" in node.fast.not_fast(P1)
+    assert "interface" in node.fast.off_reason(P1)
 
 
 def test_the_end_of_a_connection_removes_its_associations(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -288,7 +288,7 @@ def test_keys_of_a_router_that_hands_over_are_not_made_again(
     node.fast.kernel.esp_manager.take_over([SEALED])
     node.delta(connections=(msgspec.structs.replace(SEALED, fast_offer=THEIRS.encode()),))
     assert node.ipsec.keys == {}
-    assert "another router has used" in node.fast.not_fast(P1)
+    assert "another router has used" in node.fast.off_reason(P1)
 
 
 def test_a_packet_fits_the_path_with_esp_around_it() -> None:

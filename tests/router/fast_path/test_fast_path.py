@@ -33,27 +33,27 @@ def test_the_kernel_forwards_frames_once_both_ends_got_heartbeats() -> None:
     assert node.kernel.forwarded == {1: (ADDR, 0x123, 0x456, 1438)}
     assert node.kernel.owners == {0x123: US, 0x456: P1}
     assert OverlayMessage(P1, 5, 0, overlay="fastdp") in node.said
-    assert node.fast.not_fast(P1) == ""
+    assert node.fast.off_reason(P1) == ""
 
 
 def test_a_connection_that_becomes_encrypted_leaves_the_kernel_before_its_key_is_applied() -> None:
     node = Node()
     node.heartbeat()
-    sealed = msgspec.structs.replace(CLEAR, conn=6, cipher="secretbox", key=b"k" * 32)
-    node.delta(connections=(sealed,))
+    encrypted = msgspec.structs.replace(CLEAR, conn=6, cipher="secretbox", key=b"k" * 32)
+    node.delta(connections=(encrypted,))
     assert node.kernel.forwarded == {}
-    assert node.kernel.sealed_when_cleared == [False]
+    assert node.kernel.had_key_when_removed == [False]
     assert has_key(node.datapath)
     node.heartbeat()
     node.fast.offer()
     assert node.kernel.forwarded == {}
-    assert node.fast.not_fast(P1) == "it is encrypted"
+    assert node.fast.off_reason(P1) == "it is encrypted"
 
 
 @pytest.mark.parametrize("cipher", ["secretbox", "aes-256-gcm"])
 def test_an_encrypted_connection_is_never_the_kernels(cipher: str) -> None:
-    sealed = msgspec.structs.replace(CLEAR, cipher=cipher, key=b"e" * 32)
-    node = Node(msgspec.structs.replace(SNAPSHOT, connections=(sealed,)))
+    encrypted = msgspec.structs.replace(CLEAR, cipher=cipher, key=b"e" * 32)
+    node = Node(msgspec.structs.replace(SNAPSHOT, connections=(encrypted,)))
     node.heartbeat()
     assert node.kernel.forwarded == {}
     assert not [said for said in node.said if getattr(said, "overlay", "") == "fastdp"]
@@ -80,7 +80,7 @@ def test_what_ends_the_fast_path(changes: dict[str, object], reason: str) -> Non
     node.heartbeat()
     node.delta(**changes)
     assert node.kernel.forwarded == {}
-    assert reason in node.fast.not_fast(P1)
+    assert reason in node.fast.off_reason(P1)
 
 
 def test_a_neighbour_that_is_gone_leaves_nothing_behind() -> None:
@@ -149,14 +149,14 @@ def test_a_neighbour_by_ipv6_needs_heartbeats_of_that_family() -> None:
 
 def test_the_router_encrypts_over_ipv6() -> None:
     node = Node(with_connection(addr="2001:db8::1", cipher="secretbox", key=b"6" * 32))
-    assert node.fast.not_fast(P1) == "it is encrypted, and ESP is used over IPv4 only"
+    assert node.fast.off_reason(P1) == "it is encrypted, and ESP is used over IPv4 only"
 
 
 def test_a_heartbeat_from_outside_the_trusted_subnets_does_not_count() -> None:
     node = Node(with_connection(trusted=("192.0.2.0/29", "fd00::/8")))
     node.heartbeat(addr="192.0.2.200")
     assert node.kernel.forwarded == {}
-    assert "from 192.0.2.200, outside --trusted-subnets" in node.fast.not_fast(P1)
+    assert "from 192.0.2.200, outside --trusted-subnets" in node.fast.off_reason(P1)
     node.heartbeat()
     assert node.kernel.forwarded
 

@@ -64,7 +64,7 @@ def test_a_known_cause_follows_every_symptom() -> None:
     assert link.reason(1.0, cause=cause) == ""
     silent = LinkStatus(LinkState.SILENT, 1, 1, 0, 1.0, False, False, False)
     assert link.reason(1.0, echoes=silent, cause=cause) == f"VXLAN echoes have stopped; {cause}"
-    lossy = silent._replace(state=LinkState.HELD, is_left=True)
+    lossy = silent._replace(state=LinkState.HELD, is_held_for_loss=True)
     assert link.reason(1.0, echoes=lossy, cause=cause) == f"VXLAN loses many packets; {cause}"
     link.timeout(SILENT_S)
     assert link.reason(SILENT_S, cause=cause) == f"VXLAN heartbeats have stopped; {cause}"

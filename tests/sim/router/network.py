@@ -64,7 +64,7 @@ class Router:
             usable = self._responds(name)
             keeper.note(PathAddress(name, ip_of(name[-1]), PORT, grant, usable, True, behind))
 
-    def judge(self, verdicts: PathVerdicts) -> None:
+    def apply_verdicts(self, verdicts: PathVerdicts) -> None:
         self.table.retention.held = verdicts.held
         for name in verdicts.ended:
             self.table.retention.limit(name)
@@ -102,9 +102,11 @@ class Network:
         host = start(net, number, *peers, **options, **self._options)
         links = MeshLinks(host.mesh, "")
         router.update(links.take_snapshot())
-        router.judge(PathVerdicts())
+        router.apply_verdicts(PathVerdicts())
         links.young = False
-        keeper = self.keepers[number] = PathKeeper(host.mesh, lambda _: True, set, router.judge)
+        keeper = self.keepers[number] = PathKeeper(
+            host.mesh, lambda _: True, set, router.apply_verdicts
+        )
         host.on_event = partial(self._handle, links, router)
 
         def check() -> None:
@@ -125,7 +127,7 @@ class Network:
     def stop_control(self, number: int) -> None:
         del self.keepers[number]
         if (router := self.routers.get(number)) is not None:
-            router.judge(PathVerdicts(held=router.table.absent))
+            router.apply_verdicts(PathVerdicts(held=router.table.absent))
         self.net.stop(self.net.hosts[number])
 
     def stop(self, number: int) -> None:

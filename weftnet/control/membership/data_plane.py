@@ -69,11 +69,13 @@ class DataPlane:
         self.paths: DirectPathService | None = None
         if to_router is not None and node.options.discovery and not settings.no_direct_paths:
             self.paths = DirectPathService(node, ciphers, to_router)
-        not_fast = "--no-fastdp" if settings.no_fastdp else ""
-        self._links = MeshLinks(node, ciphers, not_fast, paths=bool(self.paths), esp=esp)
+        fast_path_off_reason = "--no-fastdp" if settings.no_fastdp else ""
+        self._links = MeshLinks(
+            node, ciphers, fast_path_off_reason, paths=bool(self.paths), esp=esp
+        )
         self.responds = self._links.responds
         self._fast_offer: FastOffer | None = None
-        if not not_fast:
+        if not fast_path_off_reason:
             self._fast_offer = FastOffer(self._links, settings.port, sealed=sealed)
             self._fast_offer.changed.connect(self._dirty.set)
         #: None if the node sends no frames over TCP.

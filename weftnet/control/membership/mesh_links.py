@@ -146,18 +146,24 @@ class _Topology(NamedTuple):
 class MeshLinks:
     """The sleeve sides by connection number. ``offer`` is this node's value of the cipher feature.
 
-    ``not_fast`` and ``paths`` are those of a :class:`~weftnet.contract.ipc.Snapshot`.
+    ``fast_path_off_reason`` and ``paths`` are those of a :class:`~weftnet.contract.ipc.Snapshot`.
     ``esp``: the user has chosen the ciphers, so secretbox leads to ESP with any neighbour.
     """
 
     def __init__(
-        self, mesh: Mesh, offer: str, not_fast: str = "", *, paths: bool = False, esp: bool = False
+        self,
+        mesh: Mesh,
+        offer: str,
+        fast_path_off_reason: str = "",
+        *,
+        paths: bool = False,
+        esp: bool = False,
     ) -> None:
         self._esp = esp
         self._paths = paths
         self._mesh = mesh
         self._revoked: frozenset[bytes] = frozenset()
-        self._not_fast = not_fast
+        self._fast_path_off_reason = fast_path_off_reason
         self._offer = offer
         #: Why the kernel has no VXLAN, and no IPsec; None if it is not asked.
         self._kernel_lacks: tuple[str, str] | None = None
@@ -405,7 +411,7 @@ class MeshLinks:
             seq=1,
             name=mesh.options.name.octets,
             nick=mesh.options.nick,
-            sealed=mesh.may_encrypt,
+            is_encrypted=mesh.may_encrypt,
             peers=topology.peers,
             connections=tuple(
                 link.connection() for link in sorted(links, key=lambda link: link.peer.octets)
@@ -415,8 +421,8 @@ class MeshLinks:
             cut=_octets(self._aborted),
             young=self.young,
             drains=True,
-            clear=not mesh.must_encrypt or bool(mesh.options.trusted_subnets),
-            not_fast=self._not_fast,
+            allows_unencrypted=not mesh.must_encrypt or bool(mesh.options.trusted_subnets),
+            fast_path_off_reason=self._fast_path_off_reason,
             paths=self._paths,
             trusted=tuple(map(str, mesh.options.trusted_subnets)),
             revoked=self._revoked,

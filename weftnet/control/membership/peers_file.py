@@ -406,7 +406,7 @@ def snapshot_of(table: StaticPeers, ourself: StaticPeer, seq: int = 1) -> Snapsh
         unicast = unicast_routes(graph, ourself.name)
         broadcast = broadcast_routes(graph, ourself.name)
     return Snapshot(
-        not_fast="a peers file gives no short IDs",
+        fast_path_off_reason="a peers file gives no short IDs",
         seq=seq,
         name=ourself.name.octets,
         nick=ourself.nick,

@@ -362,7 +362,7 @@ class LinkCore:
 
 def _settings(state: Snapshot) -> tuple[object, ...]:
     """Return the fields that may change while control runs, and that a delta does not have."""
-    return state.nick, state.sealed, state.clear, state.mixed
+    return state.nick, state.is_encrypted, state.allows_unencrypted, state.mixed
 
 
 def without_keys(state: Snapshot) -> Snapshot:
