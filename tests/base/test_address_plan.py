@@ -6,29 +6,30 @@ from ipaddress import ip_address, ip_interface, ip_network
 
 import pytest
 
-from weftnet.base.address_plan import IPV4_ONLY, parse_plan
+from weftnet.base.address_plan import IPV4_ONLY, AddressPlan, parse_plan
 from weftnet.base.errors import OptionError
 
 PLAN = parse_plan("fd00:32::/56")
 
 
 @pytest.mark.parametrize(
-    ("kind", "number", "mapped"),
+    ("kind", "ipv4", "mapped"),
     [
         (ip_address, "10.32.0.5", "fd00:32::a20:5"),
         (ip_interface, "10.32.0.5/12", "fd00:32::a20:5/108"),
         (ip_network, "10.32.7.0/24", "fd00:32::a20:700/120"),
     ],
 )
-def test_a_mapped_address_is_the_prefix_and_the_ring_address(kind, number, mapped):
-    assert PLAN.mapped(kind(number)) == kind(mapped)
-    assert PLAN.number(kind(mapped)) == PLAN.number(kind(number)) == kind(number)
-    assert IPV4_ONLY.number(kind(mapped)) is None
+def test_a_mapped_address_is_the_prefix_and_the_ring_address(kind, ipv4, mapped):
+    assert PLAN.mapped(kind(ipv4)) == kind(mapped)
+    to_ring = AddressPlan.ring_subnet if kind is ip_network else AddressPlan.ring_address
+    assert to_ring(PLAN, kind(mapped)) == to_ring(PLAN, kind(ipv4)) == kind(ipv4)
+    assert to_ring(IPV4_ONLY, kind(mapped)) is None
 
 
 def test_the_rest_of_the_prefix_maps_to_no_ring_address():
-    assert PLAN.number(ip_address("fd00:32::1:a20:5")) is None
-    assert PLAN.number(ip_network("fd00:32::/64")) is None
+    assert PLAN.ring_address(ip_address("fd00:32::1:a20:5")) is None
+    assert PLAN.ring_subnet(ip_network("fd00:32::/64")) is None
 
 
 @pytest.mark.parametrize(
@@ -40,9 +41,9 @@ def test_the_rest_of_the_prefix_maps_to_no_ring_address():
     ],
 )
 def test_the_families_choose_the_addresses(families, expected):
-    plan, number = parse_plan("fd00:32::/96", families), ip_interface("10.32.0.5/12")
-    assert list(map(str, plan.addresses(number))) == expected
-    assert plan.networks(number.network) == tuple(ip_interface(e).network for e in expected)
+    plan, ipv4 = parse_plan("fd00:32::/96", families), ip_interface("10.32.0.5/12")
+    assert list(map(str, plan.addresses(ipv4))) == expected
+    assert plan.networks(ipv4.network) == tuple(ip_interface(e).network for e in expected)
 
 
 @pytest.mark.parametrize(

@@ -147,12 +147,6 @@ class AddressPlan(msgspec.Struct, frozen=True):
             return None
         return IPv4Network((value & _LOW_32_BITS, length))
 
-    def number(self, given: Address | Network) -> IPv4Address | IPv4Network | None:
-        """Return :meth:`ring_subnet` of a subnet, or :meth:`ring_address` of an address."""
-        if isinstance(given, IPv4Network | IPv6Network):
-            return self.ring_subnet(given)
-        return self.ring_address(given)
-
     def _is_in_prefix(self, address: int) -> bool:
         """Return whether an IPv6 address begins with the same 96 bits as the network's prefix."""
         prefix = self.prefix

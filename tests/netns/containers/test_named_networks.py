@@ -99,13 +99,13 @@ async def test_cni_with_a_gateway(lab: Lab, tmp_path: Path) -> None:
 async def test_a_container_on_two_networks_reaches_foreign_addresses(
     lab: Lab, ifname: str, prefix: str
 ) -> None:
-    outsider, proxy = (lab.new_guest(lab.hosts[0], f"{one}-{ifname}") for one in ("out", "proxy"))
-    addresses = await outsider.attach(f"{prefix}.200/12")
+    foreign, proxy = (lab.new_guest(lab.hosts[0], f"{one}-{ifname}") for one in ("out", "proxy"))
+    addresses = await foreign.attach(f"{prefix}.200/12")
     await proxy.attach()
     await proxy.attach(f"--network=late-{ifname}", f"--name={ifname}", f"net:{prefix}.0/24")
     for address in addresses:
         await proxy.run("ping", "-c1", "-i0.2", "-w10", address)
-    await outsider.detach(f"{prefix}.200/12")
+    await foreign.detach(f"{prefix}.200/12")
 
     async def has_no_host_routes() -> bool:
         routes = (await proxy.run("ip", "route", "show", "table", "all")).stdout
