@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.ip import pack
+from weftnet.base.ip import checksum, pack
 from weftnet.linux.packet_filter.ip_header import decode_header
 
 #: A stream is forgotten after this idle time. That is sooner than the diversion can time out
@@ -80,15 +80,11 @@ def encode_reset(packet: Packet) -> bytes:
     (source, source_port), (destination, port) = packet.source, packet.destination
     ends = pack(source) + pack(destination)
     tcp = _TCP.pack(source_port, port, packet.sequence, 5 << 4, _RST) + bytes(2)
-    tcp += _checksum(ends + struct.pack("!HH", socket.IPPROTO_TCP, 20) + tcp) + bytes(2)
+    tcp += checksum(ends + struct.pack("!HH", socket.IPPROTO_TCP, 20) + tcp).to_bytes(2) + bytes(2)
     if ":" in source:
         return struct.pack("!B3xHBB", 0x60, 20, socket.IPPROTO_TCP, 64) + ends + tcp
     header = struct.pack("!BxH4xBB", 0x45, 40, 64, socket.IPPROTO_TCP)
-    return header + _checksum(header + ends) + ends + tcp
-
-
-def _checksum(words: bytes) -> bytes:
-    return (-int.from_bytes(words, "big") % 0xFFFF).to_bytes(2, "big")
+    return header + checksum(header + ends).to_bytes(2) + ends + tcp
 
 
 @dataclass(slots=True)
