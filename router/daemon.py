@@ -105,8 +105,8 @@ _DRAIN_MAX_S: Final = 2.5
 class Drainer:
     """Lets other peers move their routes away from this router before it stops.
 
-    The router sends :class:`Leaving` to control. Control withdraws this node's connections from the
-    topology, and responds with :class:`Drain`, which says how long the router must keep relaying.
+    The router sends :class:`Leaving` to control. Control announces this node's connections as not
+    established, and responds with :class:`Drain`, which says how long the router must still relay.
 
     Ref: docs/protocol/sleeve.md#changes-of-routes.
     """
