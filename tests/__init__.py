@@ -1,1 +1,1 @@
-"""Tests, laid out like the packages they test."""
+"""The tests of Weftnet. Most directories are named after the package that they test."""

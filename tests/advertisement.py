@@ -1,4 +1,4 @@
-"""IPv6 router advertisements and redirects, as a container sends them."""
+"""Helper that sends IPv6 router advertisements and redirects from a container."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Bulk traffic that makes a router open its TAP queues, however its node was installed."""
+"""Helpers that send bulk traffic until a router opens additional TAP queues.
+
+They work with every installation method of the node.
+"""
 
 from __future__ import annotations
 

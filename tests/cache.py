@@ -1,4 +1,4 @@
-"""Entries of the user's cache, which tools/cache.sh names and expires."""
+"""Access to entries of the user's build cache. tools/cache.sh names and expires the entries."""
 
 from __future__ import annotations
 

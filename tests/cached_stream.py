@@ -1,4 +1,7 @@
-"""A TCP stream that lasts long enough for the flow cache, between any two places with Python."""
+"""Helper that runs a TCP stream for long enough to enter the flow cache.
+
+The two ends can be any hosts or containers that have Python.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""Fixtures for all tests: the event loops, and the markers that follow from others.
+"""Fixtures and hooks for all tests. They choose the event loop, and add implied markers.
 
-Markers choose the tier of a test: docs/internals/testing.md#markers.
+The markers decide which make target runs a test: docs/internals/testing.md#markers.
 
-Async tests carry ``@pytest.mark.anyio`` and run on plain asyncio and on uvloop. Tests marked
-``netns`` start real routers, which choose their own loop, so those run once.
+Async tests have ``@pytest.mark.anyio``, and run twice: on plain asyncio and on uvloop. Tests marked
+``netns`` run only once, because they start real routers, which choose their own loop.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""A pytest plugin with a clock that skips the time in which an async test only waits.
+"""A pytest plugin whose clock skips the time in which an async test only waits.
 
 A test with the marker ``fake_clock`` keeps its real sockets and threads, but must not wait for
-another process. uvloop reads the clock in C, so the test's run on uvloop is ``slow`` instead.
+another process. uvloop reads the clock in C, where the plugin cannot change it. On uvloop the test
+therefore runs in real time, and is marked ``slow``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Frames as a neighbour would send them, built without the product's code."""
+"""Builders of frames as a neighbour would send them. They use none of the product's code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The vectors of the real program, read once."""
+"""Loader for the test vectors in tests/vectors, which were recorded from Weave Net."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The real helm, and the chart."""
+"""Helpers that render the Helm chart with the real helm."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""HTTP transports to a node's unix socket.
+"""HTTP transports that connect to a node's Unix socket.
 
-httpx loads all CA certificates for each new transport unless ``verify`` is off. That costs more
-than the request, and tests poll with a new client each time. No TLS is spoken here.
+They turn ``verify`` off, because no TLS is used. Otherwise httpx would load all CA certificates for
+each new transport. That takes longer than the request, and tests create a new client for each poll.
 """
 
 from __future__ import annotations

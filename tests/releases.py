@@ -1,4 +1,4 @@
-"""Released code from the repository's history, for nodes that run next to today's.
+"""Helpers that build earlier releases from git history, to run them next to the current code.
 
     host.code = await built(OLD_ROUTER)     # before host.start_weft()
 

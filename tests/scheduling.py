@@ -1,4 +1,4 @@
-"""CPU time for tests that must reach a rate of packets, also on a busy machine."""
+"""Helper that secures CPU time for tests that must reach a packet rate, even on a busy machine."""
 
 from __future__ import annotations
 

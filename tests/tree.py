@@ -1,4 +1,4 @@
-"""The checkout under test: its root, its metadata and its files."""
+"""Helpers that locate the checkout under test, and list its metadata and files."""
 
 from __future__ import annotations
 

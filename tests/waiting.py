@@ -1,4 +1,4 @@
-"""Waiting for a condition, the one way in which tests poll.
+"""Helpers that wait for a condition. All tests poll through them.
 
 The time limit only ends a test that has failed, so it is long enough for a busy machine. Where a
 deadline is a promise of the product, assert the returned duration::

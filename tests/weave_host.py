@@ -1,9 +1,9 @@
-"""What Weave Net 2.8.1 leaves on a host, made from the listings in tests/vectors/weave-host.
+"""Helpers that recreate what Weave Net 2.8.1 leaves on a host, from tests/vectors/weave-host.
 
     python -m tests.weave_host fastdp|no-fastdp      fails where Weave Net would refuse to start
 
-The functions work in the calling thread's network namespace. Only Debian's kernel has Open vSwitch
-and ESP here, so tests/kernel runs the modes with a datapath.
+The functions work in the calling thread's network namespace. The modes with a datapath need Open
+vSwitch and ESP, so tests/kernel runs them on Debian's kernel.
 """
 
 from __future__ import annotations

@@ -1,15 +1,20 @@
-"""Leave on a host what the pod of Weave Net leaves there when its DaemonSet ends it.
+"""This program leaves on a host what Weave Net's pod leaves when its DaemonSet stops it.
 
     python -m tests.weave_left STATE_PREFIX ROOT [IDENT=ADDRESS ...]
 
-Weave Net itself is played by a router that is held to its protocol. Once that has stopped, this
-program runs in the host's network namespace and makes of its state what Weave Net would have left,
-by the specifications: the state file with the ring and the pods' addresses, the pair to a packet
-socket, the links of pods by the beginning of their ids, the rules of :mod:`tests.weave_host`.
-STATE_PREFIX is that router's, ROOT the host's root. IDENT holds ADDRESS as well: a pod that ended
-while nobody could be notified.
+In the tests, our router imitates Weave Net, restricted to its protocol. After that router has
+stopped, this program runs in the host's network namespace. Following the specifications, it
+converts the router's state into Weave Net's:
 
-Source of truth: docs/reference/host.md#names, docs/protocol/packet-filter.md#layout,
+- the state file, with the ring and the pods' addresses
+- the veth pair for the packet socket
+- the pods' links, named after the beginning of their container IDs
+- the rules of :mod:`tests.weave_host`
+
+STATE_PREFIX is the stopped router's state prefix, and ROOT is the host's root directory. Each
+IDENT=ADDRESS adds the allocation of a pod that ended while no router could be notified.
+
+Ref: docs/reference/host.md#names, docs/protocol/packet-filter.md#layout,
 docs/protocol/packet-filter.md#rules-of-weave-net;
 docs/protocol/addresses.md#state-file-of-weave-net.
 """

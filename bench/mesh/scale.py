@@ -26,7 +26,7 @@ import msgspec
 
 from bench.mesh.result import Scale, Stable
 from tests.sim.mesh import thin
-from tests.sim.mesh.net import Net, SimulatedMeshHost, ip_of, name_of
+from tests.sim.mesh.net import SimulatedMesh, SimulatedMeshHost, ip_of, name_of
 from weftnet.base.errors import WeftError
 from weftnet.base.go import gob
 from weftnet.base.names import PeerName
@@ -79,7 +79,7 @@ class _Deaf(Surrogate):
         """Drop the gossip."""
 
 
-def thin_mesh(count: int) -> Net:
+def thin_mesh(count: int) -> SimulatedMesh:
     """Return a settled thin mesh.
 
     Hundreds of joins would take minutes. So the routers dial their successors without learning the
@@ -88,7 +88,7 @@ def thin_mesh(count: int) -> Net:
     Raises:
         WeftError: the routers do not keep the connections of a thin mesh.
     """
-    net, numbers = Net(1), range(1, count + 1)
+    net, numbers = SimulatedMesh(1), range(1, count + 1)
     for number in numbers:
         host = thin.start(
             net, number, full_mesh_limit=MeshSettings.full_mesh_limit, short_id=number
@@ -114,7 +114,7 @@ def thin_mesh(count: int) -> Net:
     return net
 
 
-def _received_kb(net: Net, hosts: list[SimulatedMeshHost]) -> float:
+def _received_kb(net: SimulatedMesh, hosts: list[SimulatedMeshHost]) -> float:
     """Let JOIN_S pass; return what ``hosts`` receive meanwhile, on average."""
     before = sum(host.bytes_received for host in hosts)
     net.run(JOIN_S)

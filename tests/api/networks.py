@@ -1,4 +1,4 @@
-"""A three-tier application on the hosts of ``tests.ui.network``, as the API receives it."""
+"""Sample data for the API tests: a three-tier application on the hosts of ``tests.ui.network``."""
 
 from __future__ import annotations
 

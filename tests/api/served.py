@@ -1,4 +1,8 @@
-"""The API on real sockets, beside the test: what it shows and the commands it received."""
+"""Harness that serves the real HTTP API on real sockets in the test's process.
+
+The test chooses the node state that the API shows. The harness records the commands that
+the API receives.
+"""
 
 from __future__ import annotations
 

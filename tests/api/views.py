@@ -1,4 +1,4 @@
-"""Pictures of nodes for tests of what the API shows."""
+"""Builders of sample node states (``NodeView``) for the tests of what the API shows."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""What holds only for the wheel for arm64. make test-arm64 runs it under qemu-user."""
+"""Tests that apply only to the arm64 wheel. ``make test-arm64`` runs them under qemu-user."""

@@ -1,4 +1,4 @@
-"""A pytest plugin: few examples for each property, since emulation is slow."""
+"""A pytest plugin that lowers Hypothesis's number of examples, because emulation is slow."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A clock that tests set."""
+"""A fake clock whose time the test sets."""
 
 from __future__ import annotations
 

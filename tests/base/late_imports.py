@@ -1,7 +1,10 @@
-"""Prints what a process may import after its start, but has not pinned: ``late_imports.py ROLE``.
+"""This program lists the modules that a process may import later, but has not pinned.
 
-It loads the process's first modules and pins the files, as the process does. Then it follows all
-imports in the code, also those inside functions, and runs them.
+    late_imports.py ROLE
+
+A process pins its files at the start, so that an upgrade on disk cannot change what it imports
+later. The program loads the role's first modules and pins the files, as the real process does. Then
+it runs every import in the code, including the imports inside functions.
 """
 
 from __future__ import annotations

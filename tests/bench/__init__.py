@@ -1,1 +1,1 @@
-"""Tests of what the benchmarks make of their measurements."""
+"""Tests of the benchmarks, and of how they evaluate and publish their measurements."""

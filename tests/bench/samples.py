@@ -1,4 +1,4 @@
-"""Measurements that are made up for the tests of figures and of their publication."""
+"""Made-up measurements for the tests of the benchmarks' figures and of their publication."""
 
 from __future__ import annotations
 

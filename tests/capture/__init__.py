@@ -1,1 +1,1 @@
-"""Tests of the capture room."""
+"""Tests of capture/."""

@@ -1,4 +1,4 @@
-"""Settings of the bridge port, and access to the kernel's links."""
+"""Helpers that read and change the kernel's links, and settings for a test's bridge port."""
 
 from __future__ import annotations
 

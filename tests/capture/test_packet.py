@@ -14,7 +14,7 @@ from tests.native.batch_content import messages_of
 from tests.native.flows import Segment
 from tests.native.io.batches import delivering
 from tests.native.namespace import KernelSide, in_new_netns, no_ip6, set_up
-from tests.native.world import World, captured_batch, frame_of, mac_of, split_datagram
+from tests.native.world import DatapathHarness, captured_batch, frame_of, mac_of, split_datagram
 from weftnet.base.errors import CaptureError
 from weftnet.capture.packet import PacketPort, open_packet
 from weftnet.native import lib
@@ -39,7 +39,7 @@ def packet_port(*, near: str = "pcap", far: str = "bridged") -> Iterator[tuple[P
         port.close()
 
 
-def captured(world: World, port: PacketPort, count: int) -> list[bytes]:
+def captured(world: DatapathHarness, port: PacketPort, count: int) -> list[bytes]:
     """Frames that go to peers once ``count`` have been captured."""
     frames: list[bytes] = []
     batch = Batch()
@@ -64,7 +64,7 @@ def test_what_the_bridge_sends_is_captured_in_order() -> None:
         frames = [frame_of(OURS, THEIRS, bytes([n]) * (46 + n * 10)) for n in range(100)]
         for frame in frames:
             host.send(frame)
-        assert captured(World(2), port, 100) == frames
+        assert captured(DatapathHarness(2), port, 100) == frames
 
 
 @in_new_netns
@@ -79,7 +79,7 @@ def test_vlan_tags_are_put_back(tags: str) -> None:
         host.send(frame)
         host.send(tagged)
         host.send(frame)
-        assert captured(World(2), port, 3) == [frame, tagged, frame]
+        assert captured(DatapathHarness(2), port, 3) == [frame, tagged, frame]
 
 
 @in_new_netns
@@ -99,7 +99,7 @@ def test_super_frames_and_partial_checksums_are_finished(
     with packet_port() as (port, far), KernelSide(far) as host:
         header, frame = segment.super_frame(1000)
         host.send(frame, header)
-        world = World(2)
+        world = DatapathHarness(2)
         pieces = captured(world, port, 1)
         assert pieces == [piece.frame() for piece in segment.cut(1000)]
         assert world.counted()["captured_frames"] == 1
@@ -112,7 +112,7 @@ def test_super_frames_and_partial_checksums_are_finished(
 @in_new_netns
 def test_our_own_frames_are_not_captured() -> None:
     with packet_port() as (port, far), KernelSide(far) as host:
-        world = World(2)
+        world = DatapathHarness(2)
         frames = [frame_of(THEIRS, OURS, bytes([n])) for n in range(5)]
         assert port.write(world.datapath, delivering(world, *frames)) == 5
         assert [host.receive()[1] for _ in frames] == frames
@@ -122,7 +122,7 @@ def test_our_own_frames_are_not_captured() -> None:
 @in_new_netns
 def test_coalesced_frames_are_written_as_one_super_frame() -> None:
     with packet_port() as (port, far), KernelSide(far) as host:
-        world = World(2)
+        world = DatapathHarness(2)
         segment = Segment(dst=mac_of(OURS), payload=bytes(range(250)) * 160)
         world.lookup(captured_batch(frame_of(OURS, THEIRS)))
         pieces = [piece.frame() for piece in segment.cut(1000)]
@@ -136,7 +136,7 @@ def test_frames_for_other_macs_are_captured_too() -> None:
         frames = [frame_of(OURS, mac_of(n)) for n in (THEIRS, 12)]
         for frame in frames:
             host.send(frame)
-        assert captured(World(2), port, 2) == frames
+        assert captured(DatapathHarness(2), port, 2) == frames
 
 
 @in_new_netns
@@ -151,7 +151,7 @@ def test_an_end_that_goes_down_raises_once() -> None:
     with packet_port() as (port, _):
         set_up("pcap", up=False)
         with pytest.raises(CaptureError, match="read from pcap") as err:
-            port.read(World(2).datapath, Batch())
+            port.read(DatapathHarness(2).datapath, Batch())
         assert err.value.errno == errno.ENETDOWN
 
 

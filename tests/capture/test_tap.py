@@ -20,7 +20,7 @@ from tests.native.flows import Segment
 from tests.native.io.batches import delivering
 from tests.native.namespace import KernelSide, in_new_netns, no_ip6, set_mtu, set_up
 from tests.native.world import (
-    World,
+    DatapathHarness,
     captured_batch,
     frame_infos,
     frame_of,
@@ -54,7 +54,7 @@ def interfaces() -> set[str]:
     return {name for _, name in socket.if_nameindex()}
 
 
-def leaving(world: World, port: TapPort, count: int) -> list[bytes]:
+def leaving(world: DatapathHarness, port: TapPort, count: int) -> list[bytes]:
     """Frames that go to peers once ``count`` have been captured."""
     frames: list[bytes] = []
     deadline = time.monotonic() + 2
@@ -139,7 +139,7 @@ def test_a_tun_of_that_name_is_another_kind_too() -> None:
 @in_new_netns
 def test_frames_are_read_as_the_host_sent_them() -> None:
     with tap() as port, KernelSide(NAME) as host:
-        world = World(2)
+        world = DatapathHarness(2)
         frames = [frame_of(OURS, THEIRS, bytes([n]) * (46 + 40 * n)) for n in range(20)]
         for frame in frames:
             host.send(frame)
@@ -161,7 +161,7 @@ def test_the_kernel_hands_over_super_frames(tcp: bool, version: int) -> None:
         )
         header, frame = segment.super_frame(1000)
         host.send(frame, header)
-        world = World(2)
+        world = DatapathHarness(2)
         assert leaving(world, port, 1) == [piece.frame() for piece in segment.cut(1000)]
         assert world.counted()["captured_frames"] == 1
 
@@ -172,13 +172,13 @@ def test_a_partial_checksum_is_finished_for_peers() -> None:
         segment = Segment(tcp=False, payload=b"hello", dst=mac_of(THEIRS))
         header, frame = segment.super_frame(0)
         host.send(frame, header[:1] + b"\0" + header[2:])
-        assert leaving(World(2), port, 1) == [segment.frame()]
+        assert leaving(DatapathHarness(2), port, 1) == [segment.frame()]
 
 
 @in_new_netns
 def test_frames_are_written_as_they_are() -> None:
     with tap() as port, KernelSide(NAME) as host:
-        world = World(2)
+        world = DatapathHarness(2)
         frames = [frame_of(THEIRS, OURS, bytes([n]) * 100 * n) for n in range(15)]
         assert port.write(world.datapath, delivering(world, *frames)) == 15
         assert [host.receive()[1] for _ in frames] == frames
@@ -190,7 +190,7 @@ def test_frames_are_written_as_they_are() -> None:
 @pytest.mark.parametrize("tcp", [True, False], ids=["tcp", "udp"])
 def test_coalesced_frames_are_one_write_and_one_super_frame(tcp: bool, version: int) -> None:
     with tap() as port, KernelSide(NAME) as host:
-        world = World(2)
+        world = DatapathHarness(2)
         segment = Segment(
             tcp=tcp, version=version, dst=mac_of(OURS), payload=bytes(range(250)) * 160
         )
@@ -207,7 +207,7 @@ def test_coalesced_frames_are_one_write_and_one_super_frame(tcp: bool, version: 
 @in_new_netns
 def test_a_port_that_is_down_drops_and_says_so() -> None:
     with tap() as port:
-        world = World(2)
+        world = DatapathHarness(2)
         set_up(NAME, up=False)
         assert port.write(world.datapath, delivering(world, frame_of(THEIRS, OURS))) == 0
         assert world.drops() == {"drop_port_down": 1}
@@ -218,7 +218,7 @@ def test_a_port_that_is_down_drops_and_says_so() -> None:
 @in_new_netns
 def test_a_port_that_was_deleted_raises() -> None:
     with tap() as port:
-        world = World(2)
+        world = DatapathHarness(2)
         with IPRoute() as ip:
             ip.link("del", index=ip.link_lookup(ifname=NAME)[0])
         with pytest.raises(CaptureError, match=f"read from {NAME}") as err:
@@ -232,7 +232,7 @@ def test_a_port_that_was_deleted_raises() -> None:
 def test_vlan_tags_pass_both_ways() -> None:
     tagged = frame_of(OURS, THEIRS)[:12] + b"\x81\0\x20\x2a\x88\xb5" + bytes(60)
     with tap() as port, KernelSide(NAME) as host:
-        world = World(2)
+        world = DatapathHarness(2)
         host.send(tagged)
         assert leaving(world, port, 1) == [tagged]
         inward = tagged[6:12] + tagged[:6] + tagged[12:]
@@ -256,6 +256,6 @@ def test_offloads_are_set_anew_on_each_open() -> None:
         segment = Segment(dst=mac_of(THEIRS), payload=bytes(range(256)) * 40)
         header, frame = segment.super_frame(1000)
         host.send(frame, header)
-        world = World(2)
+        world = DatapathHarness(2)
         assert leaving(world, port, 1) == [piece.frame() for piece in segment.cut(1000)]
         assert world.counted()["captured_frames"] == 1

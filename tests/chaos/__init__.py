@@ -1,1 +1,4 @@
-"""Seeded runs of faults on real nodes. Ref: docs/internals/testing.md#chaos."""
+"""Tests that inject seeded random faults into real nodes.
+
+Ref: docs/internals/testing.md#chaos.
+"""

@@ -1,6 +1,7 @@
-"""Random faults of hosts and of the underlay, and containers that come and go meanwhile.
+"""The chaos test's driver, which injects random faults into the hosts and the underlay.
 
-The seed fixes the order of the steps. Their timing depends on the machine.
+It starts and stops containers in the meantime. The seed fixes the order of the steps, but their
+timing depends on the machine.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A control process with a bridge, and the commands that attach containers to it."""
+"""Harness that runs a real control process with a bridge, and attaches containers to it."""
 
 from __future__ import annotations
 

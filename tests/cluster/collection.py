@@ -1,4 +1,4 @@
-"""One collection of objects as an API server shows it: lists in pages, and watches."""
+"""A collection of objects in the fake API server, which serves paged lists and watches."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The writes of Leases, with the preconditions that an API server checks."""
+"""The fake API server's handler for Leases. It checks preconditions as the real server does."""
 
 from __future__ import annotations
 

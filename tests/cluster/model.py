@@ -1,4 +1,4 @@
-"""A cluster in memory: its Nodes, its ConfigMap, and peers with planners."""
+"""An in-memory model of a cluster: its Nodes, its ConfigMap, and peers that run real planners."""
 
 from __future__ import annotations
 

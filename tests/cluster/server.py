@@ -1,7 +1,8 @@
-"""A minimal API server: Nodes, one ConfigMap, Events and watches, with fault injection.
+"""A fake Kubernetes API server with fault injection.
 
-It speaks HTTPS with a certificate of its own, on a socket that the caller has opened, which may be
-in another network namespace. It runs in a thread; all methods are for the test's thread.
+It serves Nodes, one ConfigMap, Events and watches, and speaks HTTPS with its own certificate. The
+caller opens the listening socket, which may be in another network namespace. The server runs in its
+own thread, and the test's thread calls the methods.
 """
 
 from __future__ import annotations

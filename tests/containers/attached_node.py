@@ -1,6 +1,6 @@
-"""A node's attachments over a real state file, a real allocator and a real bridge, for tests.
+"""Harness that runs a node's attachments with a real state file, allocator and bridge.
 
-The test's thread is in a namespace of its own, which is the host; so are the worker threads.
+The test's thread and the worker threads are in a new network namespace, which acts as the host.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A host and containers for tests of attachments: the test's own namespace, and more of them."""
+"""Helpers that build a host and containers from network namespaces, for tests of attachments.
+
+The test's own namespace is the host, and each container is a further namespace.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real ``weft`` processes for tests: started, fed with signals, always ended."""
+"""Harness that starts real ``weft`` processes, sends them signals, and always stops them."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from ipaddress import ip_network
 import pytest
 
 from tests.members.hosts import ROOT, admit, founder, key_of, revoke
-from tests.sim.mesh.net import PORT, Net, ip_of, name_of
+from tests.sim.mesh.net import PORT, SimulatedMesh, ip_of, name_of
 from weftnet.base.ip import Family
 from weftnet.contract.features import Feature
 from weftnet.contract.ipc import Candidate, OpenPath, PathRefused, PathWanted
@@ -23,7 +23,7 @@ class ThreeHostsInLine:
     """The hosts 1 and 3, which only have a connection to 2; 2 knows nothing of paths."""
 
     def __init__(self, first=None, last=None, *, ciphers=BOTH, middle=None):
-        self.net = Net()
+        self.net = SimulatedMesh()
         self.offers, self.to_router = {}, {1: [], 3: []}
         self.has_router = True
         self.net.add(2, discovery=False, **(middle or first or {}))

@@ -10,7 +10,7 @@ import anyio
 import pytest
 
 from tests.networks.test_service import running
-from tests.sim.mesh.net import Net
+from tests.sim.mesh.net import SimulatedMesh
 from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.containers.records import Attachment
 from weftnet.contract.networks import NetworkRequest
@@ -42,7 +42,7 @@ async def test_a_full_comparison_changes_nothing(tmp_path, seed):
     with StateStore.open(f"{tmp_path}/") as state:
         async with running(state) as (networks, _):
             await networks.acquire(NetworkRequest("front", IPv4Network("10.32.0.0/28")), "attach")
-            channel = NameChannel(Net().add(1).mesh.peers, time.time, lambda: None)
+            channel = NameChannel(SimulatedMesh().add(1).mesh.peers, time.time, lambda: None)
             host = Containers(Scopes(networks, IPV4_ONLY, records_of), "weave", ())
             names = LocalNames([channel], Domain(), NameStore(state), host)
             directory, seen = Directory([channel.table], Domain()), set()

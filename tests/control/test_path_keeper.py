@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from tests.sim.mesh.net import PORT, Net, ip_of, name_of
+from tests.sim.mesh.net import PORT, SimulatedMesh, ip_of, name_of
 from weftnet.contract.features import Feature
 from weftnet.contract.ipc import PathAddress, PathGrant, PathVerdicts
 from weftnet.control.membership.mesh_links import MeshLinks
@@ -20,7 +20,12 @@ NOTHING, KEPT = PathVerdicts(), PathVerdicts(frozenset({PEER.octets}))
 
 class KeeperOnSimulatedMesh:
     def __init__(self, grant: PathGrant | None = GRANT, **options) -> None:
-        self.net, self.admitted, self.owners, self.sent = Net(), {ip_of(3)}, set(), [NOTHING]
+        self.net, self.admitted, self.owners, self.sent = (
+            SimulatedMesh(),
+            {ip_of(3)},
+            set(),
+            [NOTHING],
+        )
         options.setdefault("password", b"old")
         self.hub = self.net.add(2, discovery=False, **options)
         for number in (1, 3):

@@ -1,1 +1,1 @@
-"""Tests of the crypto room."""
+"""Tests of crypto/."""

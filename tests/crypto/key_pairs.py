@@ -1,4 +1,4 @@
-"""Key pairs of test vectors and recordings."""
+"""Helper that builds the key pairs used in test vectors and recorded sessions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Encrypted sleeve datagrams of one connection: nonces, sequence numbers and replay windows.
+"""A Python implementation of one connection's encrypted sleeve datagrams, for tests.
 
      0             6                         14           30
     +-------------+-------------------------+------------+------------------------+

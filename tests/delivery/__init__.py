@@ -1,1 +1,1 @@
-"""Each delivered form, installed as its users do: make test-delivery."""
+"""Tests that install each release artifact as a user would: ``make test-delivery``."""

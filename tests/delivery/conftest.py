@@ -1,4 +1,4 @@
-"""What make test-delivery has built, and a way to install it without an index."""
+"""Fixtures that provide what ``make test-delivery`` has built, and install it without an index."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands, and what every installation has to satisfy."""
+"""Helpers that run commands, and the checks that every installation must pass."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Tests of the Docker driver's parts; tests/runtimes has those with a real dockerd."""
+"""Tests of the Docker driver's parts. The tests with a real dockerd are in tests/runtimes."""

@@ -1,4 +1,4 @@
-"""A client of the Docker driver's calls."""
+"""Harness that calls the Docker driver as dockerd would."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Read the examples of the manual, and replay those that show their output.
+"""Helpers that read the examples of the manual, and replay the examples that show output.
 
-An indented block has commands only. In a ``console`` block each command follows a prompt, ``$`` or
-``[host]$``, and its output follows it. With WEFT_RECORD=1, a replay writes the real output into the
-page, except where that was shortened with ``…`` and still agrees.
+An indented block contains only commands. In a ``console`` block, each command follows a prompt
+(``$`` or ``[host]$``), and the command's output is below it. With WEFT_RECORD=1, a replay writes
+the real output into the page. Output that was shortened with ``…`` is kept if it still matches.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Faults of a host and its network: what goes on working, and how ``weft doctor`` names them."""
+"""Tests that inject faults into a host, and check what still works and what the doctor reports."""

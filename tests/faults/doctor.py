@@ -1,4 +1,4 @@
-"""What ``weft doctor`` has to say about a fault, and how a test follows its remedy."""
+"""Helpers that wait for a finding of ``weft doctor``, and apply the remedy that it prints."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How the faults of a host's disk, log, configuration and clock are staged and lifted."""
+"""Functions that inject and remove faults of a host's disk, log, configuration and clock."""
 
 from __future__ import annotations
 

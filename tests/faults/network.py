@@ -1,7 +1,8 @@
-"""How the faults of a host's firewall and routes, and of the underlay, are staged and lifted.
+"""Functions that inject and remove faults of a host's firewall and routes, and of the underlay.
 
-Where the doctor's remedy is a command, the test runs it while the firewall or the VPN is still
-there. What follows ``yield`` then lifts nothing on the faulty host, and sees that remedy work.
+If the doctor's remedy is a command, the test runs it while the firewall or the VPN is still in
+place. In that case, the code after ``yield`` removes nothing from the faulty host, so that the test
+proves that the remedy works.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""How the faults of a node's processes are staged and lifted."""
+"""Functions that inject and remove faults of a node's processes."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The network on which a fault is staged: two hosts, joined by a token, with a container each.
+"""The lab into which faults are injected: two hosts, joined by a token, with one container each.
 
-Each node has the default paths in its host's own mounts, so that a remedy's command runs as it is.
+Each host has its own mounts, so its node can use the default paths. The command of a remedy
+therefore runs unchanged.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a host does for its containers, and probes that find out which of that has stopped."""
+"""The services that a host provides to containers, and probes that detect which have stopped."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The faults, under the names that docs/troubleshoot/failures.md has in its first column.
+"""The table of all tested faults, named as in docs/troubleshoot/failures.md.
 
-To add one, write how it is staged and lifted, and give it a row here and in that page.
+To add a fault, write a function that injects and removes it. Then add a row here, and a row
+to that page.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Numbered datagrams between two containers, by which a test learns when traffic was lost."""
+"""Helper that sends numbered datagrams between two containers, to detect when traffic was lost."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Fuzz every Python target: ``python -m tests.fuzz [-s SECONDS] [TARGET...]``.
+"""This program fuzzes every Python target: ``python -m tests.fuzz [-s SECONDS] [TARGET...]``.
 
-``-s`` is the time of all of them together (60). Writes below build/fuzz/python only: grown corpora
-(``corpus/TARGET``), logs, and inputs that broke a claim (``failed/TARGET-...``). Exit code 1 if any
-target failed.
+``-s`` is the total time for all targets, 60 seconds by default. The program writes only below
+build/fuzz/python: the grown corpora (``corpus/TARGET``), logs, and the inputs that failed
+(``failed/TARGET-...``). It exits with 1 if any target failed.
 """
 
 from __future__ import annotations

@@ -1,10 +1,12 @@
-"""A whole mesh core under a script of what up to four neighbours and the time do to it.
+"""A fuzz target that drives a whole mesh core by a script of up to four neighbours and a clock.
 
-Input: options, then operations (:class:`Op`) with their arguments. Neighbours either introduce
-themselves properly, with the password, and then say what the script wants, or send raw bytes from
-the start. The script runs twice, each delivery in one piece and byte by byte: the same events have
-to come out and the same topology has to stand at the end. What the core sends is read as a
-neighbour would.
+The input holds options, and then operations (:class:`Op`) with their arguments. A neighbour either
+completes the handshake with the password and then sends what the script says, or sends raw bytes
+from the start.
+
+The script runs twice: once with each delivery in one piece, and once byte by byte. Both runs must
+produce the same events, and end with the same topology. The target also parses everything that the
+core sends, as a neighbour would.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Claims about names: a table that others can take after any gossip, and a reply to any query."""
+"""Fuzz targets for DNS.
+
+After any gossip, the table must be one that other nodes accept. Any query must get a reply.
+"""
 
 from __future__ import annotations
 

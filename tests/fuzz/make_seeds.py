@@ -1,6 +1,8 @@
-"""Write the seeds that come from ``tests/vectors``: ``python -m tests.fuzz.make_seeds``.
+"""This program writes the fuzz seeds that are derived from ``tests/vectors``.
 
-Seeds made by hand and inputs of bugs that were mended have other names and stay as they are.
+    python -m tests.fuzz.make_seeds
+
+It leaves the other seeds alone: those written by hand, and the inputs of bugs that were fixed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The targets for host keys: tokens, the channels WeftMembers and WeftJoin, and the handshake."""
+"""Fuzz targets for host keys: tokens, the channels WeftMembers and WeftJoin, and the handshake."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import suppress
 import msgspec
 
 from tests.members.hosts import ROOT, KeyedHost, admit, founder, host_of, key_of, revoke
-from tests.sim.mesh.net import Net, name_of
+from tests.sim.mesh.net import SimulatedMesh, name_of
 from weftnet.members import replication, status
 from weftnet.members.member_list import Change
 from weftnet.members.records import Admit, InvalidRecordError, Signed, sign
@@ -28,7 +28,7 @@ def token(data: bytes) -> None:
 
 def members(data: bytes) -> None:
     """Give a node a message, credentials, and a record that its admin has signed."""
-    node = KeyedHost(Net(), 1, founder())
+    node = KeyedHost(SimulatedMesh(), 1, founder())
     roster = node.roster
     node.replication.on_unicast(name_of(1), data, 0.0)
     node.replication.on_gossip(data, 0.0)
@@ -47,7 +47,7 @@ def members(data: bytes) -> None:
 
 def key_handshake(data: bytes) -> None:
     """Send a locked node any bytes in place of TLS, or inside it; no connection is added."""
-    core = KeyedHost(Net(), 1, founder()).host.core
+    core = KeyedHost(SimulatedMesh(), 1, founder()).host.core
     ident = core.accepted("192.0.2.9:1000", 0.0)
     core.receive(ident, _HEADER, 0.0)
     if data[:1] == b"\0":

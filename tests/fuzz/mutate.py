@@ -1,4 +1,4 @@
-"""Inputs from seeds by seeded chance: the same seed of the chance gives the same inputs."""
+"""A generator of random mutations of fuzz seeds. The same random seed gives the same inputs."""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""Fuzz one target by coverage: ``python -m tests.fuzz.one TARGET [libFuzzer option or path...]``.
+"""This program fuzzes one target, guided by coverage.
 
-A file as argument is replayed, and so a finding is reproduced. Where there is no Atheris, inputs
-are seeds mutated at random (:mod:`tests.fuzz.mutate`), determined by the random seed.
+    python -m tests.fuzz.one TARGET [libFuzzer option or path...]
+
+To reproduce a finding, pass its file as an argument. If Atheris is not installed, the program
+mutates the seeds at random (:mod:`tests.fuzz.mutate`), and the random seed determines the inputs.
 """
 
 from __future__ import annotations

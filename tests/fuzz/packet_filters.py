@@ -1,4 +1,7 @@
-"""Claims about other programs' packet filter rules: any bytes give a finding, none, or an error."""
+"""Fuzz targets for the readers of other programs' packet filter rules.
+
+For any bytes, a reader must return a finding, return nothing, or raise its documented error.
+"""
 
 from __future__ import annotations
 

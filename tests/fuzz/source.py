@@ -1,4 +1,7 @@
-"""The input as a source of choices, and the two ways in which a stream can arrive."""
+"""Helpers that read a fuzzer's input as a series of choices, and deliver a stream in two ways.
+
+A stream arrives either in one piece or byte by byte.
+"""
 
 from __future__ import annotations
 

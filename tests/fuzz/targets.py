@@ -1,4 +1,7 @@
-"""All targets by name. A target takes any bytes and returns; whatever it raises is a finding."""
+"""The table of all fuzz targets, by name.
+
+A target must return for any bytes. Every exception that it raises is a finding.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Claims about text from users and files: it parses or raises the user's error, in one line."""
+"""Fuzz targets for text from users and files.
+
+A parser must either succeed, or raise an error for the user whose message is one line.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Claims about each parser of bytes from other nodes: they parse or raise the remote error.
+"""Fuzz targets for each parser of bytes from other nodes.
 
-Whatever a target lets out (an exception of another kind, a failed assertion) is a finding. Streams
-are read twice, in one piece and byte by byte, with the same result.
+A parser must either succeed, or raise the error that blames the remote peer. Any other exception,
+including a failed assertion, is a finding. Streams are read twice, in one piece and byte by byte,
+and both results must be equal.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The host service on a real bridge, with its records in memory."""
+"""Harness that runs the host service on a real bridge, with its records in memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Async tests on a real kernel: a network namespace of its own for each, and helpers in it."""
+"""Helpers that run an async test in a new network namespace, and inspect the real kernel there."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Allocators in one place: messages are delivered at once and in order, commits succeed at once."""
+"""Harness that connects real allocators in memory.
+
+Messages are delivered at once and in order, and commits succeed at once.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Vectors' shapes as our values."""
+"""Helpers that convert the JSON of the IPAM test vectors into our own types."""
 
 from __future__ import annotations
 

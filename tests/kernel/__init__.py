@@ -1,1 +1,1 @@
-"""The data path on the kernel that Debian ships. Begin with tests/kernel/test_kernel.py."""
+"""Tests of the data path on Debian's kernel. Begin reading at tests/kernel/test_kernel.py."""

@@ -1,4 +1,4 @@
-"""Two hosts that talk through an encrypted fast path, and a watch on what of it is seen outside."""
+"""Harness for two hosts on an encrypted fast path, with a capture of their underlay traffic."""
 
 from __future__ import annotations
 

@@ -1,11 +1,13 @@
-"""One end of an encrypted connection whose frames the kernel forwards, without a mesh around it.
+"""This program is one end of an encrypted fast path connection, without a mesh around it.
 
     python -m tests.kernel.esp_end SIDE OWN_ADDRESS OTHER_ADDRESS
 
-SIDE is 1 or 2. The fast path is the router's own, and what its ends tell each other goes over a TCP
-connection between them. The host itself stands for the containers: its interface ``port0`` is the
-router's port, with the address 10.9.0.SIDE. Prints why the kernel does not carry frames, at each
-change, and "carried" when it does; for each frame that came to the router instead, "captured".
+SIDE is 1 or 2. The fast path is the router's real code, and its two ends exchange their control
+messages over a TCP connection. There are no containers: the host's interface ``port0`` is the
+router's port, and has the address 10.9.0.SIDE.
+
+At each change, the program prints "carried" if the kernel forwards the frames, or else the reason
+why it does not. It prints "captured" for each frame that reached the router instead.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ def _set_up_port(side: int) -> TapPort:
     return port
 
 
-class End:
+class EspEnd:
     """State of a router around its fast path."""
 
     def __init__(self, side: int, other_address: str) -> None:
@@ -117,14 +119,14 @@ class End:
         self.state.apply(delta)
 
 
-async def _listen(end: End, stream: ByteStream) -> None:
+async def _listen(end: EspEnd, stream: ByteStream) -> None:
     lines = BufferedByteReceiveStream(stream)
     while True:
         kind, data = json.loads(await lines.receive_until(b"\n", 4096))
         end.receive(kind, bytes.fromhex(data))
 
 
-async def _poll(end: End, port: TapPort, stream: ByteStream) -> None:
+async def _poll(end: EspEnd, port: TapPort, stream: ByteStream) -> None:
     """Hand on what the fast path and the kernel say."""
     reported_at, batch = "", Batch()
     while True:
@@ -164,7 +166,7 @@ async def main(side: int, own: str, other: str) -> None:
     """Run until killed."""
     port = _set_up_port(side)
     stream = await _connect(side, own, other)
-    end = await anyio.to_thread.run_sync(End, side, other)  # it blocks on netlink
+    end = await anyio.to_thread.run_sync(EspEnd, side, other)  # it blocks on netlink
     end.fast.start()
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(end.fast.run)

@@ -1,6 +1,6 @@
-"""Scenarios of whole nodes with the fast path, for Debian's own kernel.
+"""Scenarios that run whole nodes with the fast path on Debian's kernel.
 
-``WEFT_ESP_S`` is the least time for which IPsec is broken again and again, in seconds.
+``WEFT_ESP_S`` sets the minimum time, in seconds, during which IPsec is broken repeatedly.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Another kernel as a process of this machine, and the results of a program on it.
+"""Base class that runs a guest kernel as a process, and collects the results of a program on it.
 
-It runs in a namespace of a lab, so that it ends with this process, however that ends, and its files
-are in memory that goes with it. Each result is a file, in a directory that both kernels see.
+The guest runs in a namespace of a lab, so it always ends with this process. Its files are in
+memory, and disappear with it. Each result is a file in a directory that both kernels can see.
 """
 
 from __future__ import annotations

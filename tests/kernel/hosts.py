@@ -1,4 +1,4 @@
-"""The hosts that all scenarios share, with routers on them; patient, for a slow kernel."""
+"""The hosts and routers that all scenarios share, with time-outs that suit a slow kernel."""
 
 from __future__ import annotations
 

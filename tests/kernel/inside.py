@@ -1,7 +1,9 @@
-"""``python -m tests.kernel.inside DIRECTORY NAME...`` runs scenarios on the running kernel.
+"""This program runs scenarios inside the guest kernel.
 
-All run on the same hosts, since starting Python takes long there. The result of each is a file in
-DIRECTORY, that of the machine outside: what went wrong, or nothing.
+    python -m tests.kernel.inside DIRECTORY NAME...
+
+All scenarios run on the same hosts, because Python starts slowly there. DIRECTORY is shared with
+the outer machine. Each scenario writes a file there, which is empty or describes the failure.
 """
 
 from __future__ import annotations

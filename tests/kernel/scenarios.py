@@ -1,7 +1,7 @@
-"""Scenarios for Debian's own kernel, each a function of the hosts that all share.
+"""The scenarios for Debian's kernel. Each is a function that takes the shared hosts.
 
-Some of it the kernel refuses, and the router then does without: nothing is lost, and status says
-so. What is refused depends on the kernel's version, see docs/design/datapath.md.
+The kernel refuses some features, depending on its version; see docs/design/datapath.md. The router
+must then work without the feature, lose no frame, and report the refusal in its status.
 """
 
 from __future__ import annotations

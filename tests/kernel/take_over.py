@@ -1,8 +1,9 @@
-"""Take-over from Weave Net and the rollback, with a real datapath of Open vSwitch and real keys.
+"""Scenarios that take over from Weave Net and roll back, with real Open vSwitch and IPsec keys.
 
     python -m tests.kernel.take_over
 
-It runs on a host of its own. Whole nodes start too slowly on that kernel, so it calls their steps.
+The program runs on a separate host. Whole nodes start too slowly on the guest kernel, so it calls
+the individual steps of a node instead.
 """
 
 from __future__ import annotations

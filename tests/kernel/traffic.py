@@ -1,7 +1,7 @@
-"""Traffic between containers that waits for a slow kernel, instead of measuring it.
+"""Helpers that send traffic between containers at the pace of a slow kernel.
 
-Sockets of both ends belong to this process, so it sends the next datagrams once it has what came of
-the last ones.
+The sockets of both ends belong to this process. It sends the next datagrams only after it knows the
+outcome of the previous ones.
 """
 
 from __future__ import annotations

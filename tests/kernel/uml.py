@@ -1,6 +1,6 @@
-"""Debian's own kernel as an ordinary program (user-mode Linux), and the results of a program on it.
+"""Harness that runs Debian's kernel as an ordinary program (user-mode Linux).
 
-It has one core, no network but its own, and sees this machine's files read-only.
+The guest has one core and no access to the outer network. It sees this machine's files read-only.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Underlays on which some kernels refuse to send UDP in segments."""
+"""Builders of underlays on which some kernels refuse UDP segmentation offload (GSO)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""The smallest VPN: packets of a TUN device as UDP datagrams, and back.
+"""This program is a minimal unencrypted VPN, which tunnels a TUN device's packets over UDP.
 
-``python vpn.py DEVICE OWN_ADDRESS PEER_ADDRESS``. Without encryption. Standard library only.
+    python vpn.py DEVICE OWN_ADDRESS PEER_ADDRESS
+
+It uses only the standard library.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One cluster for most tests here, since its start takes most of their time."""
+"""Fixtures that share one cluster among most tests here, because it is slow to start."""
 
 from __future__ import annotations
 

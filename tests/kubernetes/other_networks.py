@@ -1,6 +1,7 @@
-"""Hosts with the devices, routes, rules and lists of flannel and Calico, but without their daemons.
+"""Helpers that give hosts the devices, routes, rules and conflists of flannel or Calico.
 
-The reference plugin ``bridge`` serves the pods, as it does under flannel. Node N has 10.32.N.0/24.
+The daemons of these networks do not run. The reference plugin ``bridge`` serves the pods, as it
+does under flannel. Node N has 10.32.N.0/24.
 """
 
 from __future__ import annotations

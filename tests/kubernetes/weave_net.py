@@ -1,11 +1,12 @@
-"""Weave Net on a real Kubernetes: its objects, and a router that plays it in its pods.
+"""An imitation of Weave Net for a real Kubernetes: its API objects, and a router in its pods.
 
-The DaemonSet has the shape of Weave Net's: the containers weave and weave-npc with their commands,
-the init container, the names and places of its volumes. The commands are scripts of this test. They
-start a router that is held to Weave Net's protocol, and at its end leave what Weave Net leaves
-(:mod:`tests.weave_left`). Like that, the script refuses a host with the devices of another mode.
+The DaemonSet is laid out like Weave Net's. It has the containers weave and weave-npc with their
+commands, the init container, and volumes with the same names and paths. The commands are test
+scripts. They start our router, restricted to Weave Net's protocol. When the router ends, they leave
+on the host what Weave Net would leave (:mod:`tests.weave_left`). Like Weave Net, the scripts refuse
+a host that has the devices of another mode.
 
-Source of truth: docs/reference/cni.md#installed-files, docs/protocol/cni.md#kubernetes;
+Ref: docs/reference/cni.md#installed-files, docs/protocol/cni.md#kubernetes;
 docs/protocol/packet-filter.md#layout.
 """
 

@@ -1,4 +1,4 @@
-"""Finding what a process of a test may have left behind."""
+"""Helpers that find the processes that a test has left behind."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""Hosts with keys, alone and on the simulated mesh."""
+"""Helpers that create hosts with host keys, either standalone or on the simulated mesh."""
 
 from __future__ import annotations
 
 import hashlib
 
-from tests.sim.mesh.net import Net, name_of
+from tests.sim.mesh.net import SimulatedMesh, name_of
 from weftnet.base.ip import Family
 from weftnet.crypto.host_key import PrivateKey
 from weftnet.members.member_list import Change, MemberList
@@ -63,7 +63,7 @@ def members_of(roster: SignedRoster) -> list[int]:
 class KeyedHost:
     """A simulated router with the channel of the member list. It stores and enforces at once."""
 
-    def __init__(self, net: Net, number: int, roster: SignedRoster | None, **options):
+    def __init__(self, net: SimulatedMesh, number: int, roster: SignedRoster | None, **options):
         self.host = net.add(number, families=[Family.IPV4], **options)
         self.mesh = self.host.mesh
         self.replication = Replication(self.mesh, self._adopt)

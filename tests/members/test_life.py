@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.members.hosts import KeyedHost, key_of
-from tests.sim.mesh.net import Net
+from tests.sim.mesh.net import SimulatedMesh
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.members import admission, invitations, joining, storage
@@ -97,7 +97,7 @@ class SimulatedMachine:
 
 class MembershipLife:
     def __init__(self, seed: int, directory: Path):
-        self.rng, self.net, self.step = random.Random(seed), Net(seed), 0
+        self.rng, self.net, self.step = random.Random(seed), SimulatedMesh(seed), 0
         self.files, self.serials = KeyFiles(f"{directory}/"), itertools.count(1)
         #: The machines that the present step has started anew.
         self.told = set()

@@ -19,7 +19,7 @@ from tests.members.hosts import (
     members_of,
     revoke,
 )
-from tests.sim.mesh.net import Net, name_of
+from tests.sim.mesh.net import SimulatedMesh, name_of
 from weftnet.contract.warnings import WarningCode
 from weftnet.members import status
 from weftnet.members.member_list import MemberList
@@ -37,7 +37,7 @@ PASSWORD = {"password": b"secret"}
 
 def network(count, *, line=False, **options):
     """Start an admin and its members; in a line each is connected only to the one before."""
-    net, admin = Net(), founder()
+    net, admin = SimulatedMesh(), founder()
     rosters = {1: admin} | {number: joined(admin, number) for number in range(2, count + 1)}
     hosts = {
         n: KeyedHost(net, n, each, discovery=not line, **options) for n, each in rosters.items()
@@ -318,7 +318,7 @@ def test_ends_with_different_root_keys_refuse_each_other_whatever_keys_they_list
 
 
 def password_network(count=3):
-    net = Net()
+    net = SimulatedMesh()
     hosts = {number: KeyedHost(net, number, None, **PASSWORD) for number in range(1, count + 1)}
     for number in range(2, count + 1):
         hosts[number].host.connect(1)
@@ -354,7 +354,7 @@ def test_listed_pairs_change_to_keys_one_at_a_time_and_are_never_apart():
 
 
 def test_rival_root_keys_stay_connected_by_the_password():
-    net = Net()
+    net = SimulatedMesh()
     one = KeyedHost(net, 1, founder(Keyless.PASSWORD), **PASSWORD)
     other = KeyedHost(net, 2, founder(Keyless.PASSWORD, key_of("rival"), 2), **PASSWORD)
     other.host.connect(1)
@@ -366,7 +366,7 @@ def test_rival_root_keys_stay_connected_by_the_password():
 
 @pytest.mark.parametrize(("options", "keyless"), [({}, Keyless.ALL), (PASSWORD, Keyless.NONE)])
 def test_a_list_is_taken_only_on_the_passwords_authority_and_unlocked(options, keyless):
-    net = Net()
+    net = SimulatedMesh()
     one, other = (KeyedHost(net, number, None, **options) for number in (1, 2))
     other.host.connect(1)
     net.run(5)
@@ -377,7 +377,7 @@ def test_a_list_is_taken_only_on_the_passwords_authority_and_unlocked(options, k
 
 
 def test_a_host_without_the_password_never_connects_unencrypted_in_an_unlocked_network():
-    net, admin = Net(), founder(Keyless.PASSWORD)
+    net, admin = SimulatedMesh(), founder(Keyless.PASSWORD)
     newcomer = KeyedHost(net, 2, joined(admin, 2))
     KeyedHost(net, 1, admin, **PASSWORD)
     KeyedHost(net, 9, None).host.connect(2)
@@ -387,7 +387,7 @@ def test_a_host_without_the_password_never_connects_unencrypted_in_an_unlocked_n
 
 
 def test_a_list_crosses_a_router_that_does_not_know_the_channel():
-    net = Net()
+    net = SimulatedMesh()
     one, far = (KeyedHost(net, number, None, discovery=False, **PASSWORD) for number in (1, 3))
     net.add(2, discovery=False, **PASSWORD).connect(1, 3)
     net.run(5)

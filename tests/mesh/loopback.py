@@ -1,4 +1,4 @@
-"""Nodes of a mesh on real sockets of the loopback device."""
+"""Harness that runs real mesh nodes on loopback sockets."""
 
 from __future__ import annotations
 

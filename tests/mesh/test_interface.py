@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from tests.sim.mesh.net import Net, ip_of, name_of
+from tests.sim.mesh.net import SimulatedMesh, ip_of, name_of
 from weftnet.mesh.interface import connection_statuses, target_statuses
 
 
 def test_connections_and_targets() -> None:
-    net = Net(1)
+    net = SimulatedMesh(1)
     one = net.add(1, password=b"x", discovery=False)
     net.add(2, password=b"x", discovery=False)
     net.add(4, password=b"y", discovery=False)
@@ -33,7 +33,7 @@ def test_connections_and_targets() -> None:
 
 
 def test_what_the_other_end_offers_besides() -> None:
-    net = Net(4)
+    net = SimulatedMesh(4)
     one = net.add(1)
     net.add(2, overlays=("fastdp", "sleeve"))
     one.connect(2)
@@ -44,7 +44,7 @@ def test_what_the_other_end_offers_besides() -> None:
 
 
 def test_status_without_a_password_and_without_a_retry() -> None:
-    net = Net(2)
+    net = SimulatedMesh(2)
     one = net.add(1)
     net.add(2, name=name_of(1))
     net.add(3)

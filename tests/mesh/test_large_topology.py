@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.sim.mesh.net import Items, Net, SetChannel, SimulatedMeshHost, name_of
+from tests.sim.mesh.net import Items, SetChannel, SimulatedMesh, SimulatedMeshHost, name_of
 from weftnet.base.ip import Family
 from weftnet.base.names import PeerName
 from weftnet.control.membership.mesh_links import MeshLinks
@@ -18,8 +18,8 @@ from weftnet.mesh.topology import peers
 from weftnet.mesh.topology.changes import PAUSE_FACTOR, PAUSE_MAX_S
 
 
-def _net(*edges: tuple[int, int]) -> tuple[Net, dict[int, SetChannel]]:
-    net, channels = Net(1), {}
+def _net(*edges: tuple[int, int]) -> tuple[SimulatedMesh, dict[int, SetChannel]]:
+    net, channels = SimulatedMesh(1), {}
     for number in sorted(set(itertools.chain(*edges))):
         channels[number] = SetChannel()
         net.add(number, discovery=False).core.gossip.register("items", channels[number])
@@ -64,7 +64,9 @@ def test_other_work_causes_no_pause() -> None:
     assert _calculations(host) > before
 
 
-def _circle(monkeypatch: pytest.MonkeyPatch, method: str, result: Any) -> tuple[Net, SetChannel]:
+def _circle(
+    monkeypatch: pytest.MonkeyPatch, method: str, result: Any
+) -> tuple[SimulatedMesh, SetChannel]:
     """Make routes lead from host 4 into the circle 1, 2, 3, as differing views may."""
     net, channels = _net((4, 1), (1, 2), (2, 3), (3, 1), (3, 5))
     for number, following in ((1, 2), (2, 3), (3, 1)):
@@ -141,7 +143,7 @@ def test_a_lost_short_id_is_replaced_once_a_legacy_peer_is_a_neighbour(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(peers, "COMPETING_PEERS_MAX", 1)
-    net = Net(1)
+    net = SimulatedMesh(1)
     for number in (1, 2):
         net.add(number, families=[Family.IPV4], short_id=7, discovery=False)
     loser = net.hosts[2]
@@ -176,7 +178,7 @@ def test_the_router_learns_its_parent_in_each_tree() -> None:
 
 
 def test_a_hub_sends_updates_to_all_its_leaves() -> None:
-    net = Net(1)
+    net = SimulatedMesh(1)
     for number in range(1, 21):
         net.add(number, discovery=False).connect(*{1} - {number})
     assert net.run_until(lambda: net.agree() and net.established(), 10, every_s=0.5) < 10

@@ -1,1 +1,1 @@
-"""The state file of a Weave Net router, and its take-over."""
+"""Tests of reading a Weave Net router's state file, and of taking over from that router."""

@@ -1,4 +1,7 @@
-"""Write bbolt files as Weave Net leaves them, with what a real one held; in any size and tree."""
+"""A writer of bbolt files in the format of Weave Net's state file.
+
+The content comes from a real file. A test can choose any size and any tree of pages.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A host's root, and a place for our own state."""
+"""Fixtures that provide a host's root directory, and a directory for our own state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files of Weave Net, their stored values, and the settings of a take-over."""
+"""Helpers that create Weave Net's files, decode their values, and build a take-over's settings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Rules that Weave Net writes into iptables; docs/protocol/packet-filter.md#rules-of-weave-net."""
+"""Samples of the rules that Weave Net writes into iptables.
+
+Ref: docs/protocol/packet-filter.md#rules-of-weave-net.
+"""
 
 from __future__ import annotations
 

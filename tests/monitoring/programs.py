@@ -1,4 +1,4 @@
-"""Prometheus and promtool, and the chart's files for them."""
+"""Helpers that find Prometheus and promtool, and render the chart's files for them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Responders with given names, and queries to them."""
+"""Helpers that build DNS responders with given names, and query them."""
 
 from __future__ import annotations
 

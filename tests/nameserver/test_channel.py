@@ -9,7 +9,7 @@ import pytest
 
 from tests.golden import load
 from tests.nameserver.world import NOW, ONE, THREE, TWO, US, Clock, SimulatedDnsPeer, entries, said
-from tests.sim.mesh.net import Net
+from tests.sim.mesh.net import SimulatedMesh
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.dns_wire import CHANNEL, TOMBSTONE_LIFE_S, Name, State, decode, encode
 from weftnet.mesh.topology.departures import LEAVE_S
@@ -255,7 +255,7 @@ def test_a_wrong_clock_is_reported_until_its_next_right_message(has_prefix: bool
 
 
 def test_gossip_names_the_neighbour_with_the_wrong_clock() -> None:
-    net = Net()
+    net = SimulatedMesh()
     right, late = net.add(1), net.add(2)
     ours = channel.NameChannel(right.mesh.peers, Clock(), lambda: None)
     theirs = channel.NameChannel(late.mesh.peers, Clock(NOW - 1200), lambda: None)

@@ -1,4 +1,4 @@
-"""DNS servers on loopback that respond, refuse, or say nothing, as a test wants."""
+"""Fake upstream DNS servers on loopback, which respond, refuse or stay silent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Channels of names without a mesh: fixed clocks, known peers, entries from the vectors."""
+"""Harness that runs the DNS gossip channel without a mesh.
+
+The clocks are fixed, the test chooses the known peers, and the entries come from the test vectors.
+"""
 
 from __future__ import annotations
 

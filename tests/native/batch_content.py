@@ -1,4 +1,4 @@
-"""Fill a batch without a TAP or socket, and copy out what it would send or write."""
+"""Helpers that fill a batch without a TAP or socket, and read what it would send or write."""
 
 from __future__ import annotations
 

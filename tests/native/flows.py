@@ -1,4 +1,4 @@
-"""TCP and UDP segments as an IP stack sends them, and the result of splitting a super-frame.
+"""Builders of TCP and UDP segments, and of the expected result of splitting a super-frame.
 
 Plain Python over :mod:`tests.native.wire`, which shares nothing with the C code.
 """

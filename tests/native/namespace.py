@@ -1,4 +1,4 @@
-"""Tests that need their own network: each runs in a thread with a new network namespace.
+"""Helpers that run a test in a thread with a new network namespace.
 
 The namespace and its devices disappear when the thread has ended and its sockets are closed.
 """

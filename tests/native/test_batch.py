@@ -6,7 +6,7 @@ import pytest
 
 from tests.native.batch_content import injects_of, messages_of, put_captured, put_datagram
 from tests.native.world import (
-    World,
+    DatapathHarness,
     captured_batch,
     datagram,
     frame_infos,
@@ -63,7 +63,7 @@ def test_datagrams_end_with_the_receive_slots() -> None:
 
 
 def test_indices_outside_are_refused() -> None:
-    world = World(2)
+    world = DatapathHarness(2)
     batch = captured_batch(frame_of(1, 2))
     world.lookup(batch)
     lib.wn_encap(world.datapath.c, batch.c, world.now_s)
@@ -78,7 +78,7 @@ def test_indices_outside_are_refused() -> None:
 
 
 def test_copies_fit_or_are_refused() -> None:
-    world = World(2)
+    world = DatapathHarness(2)
     batch = captured_batch(frame_of(1, 2))
     world.lookup(batch)
     lib.wn_encap(world.datapath.c, batch.c, world.now_s)
@@ -90,7 +90,7 @@ def test_copies_fit_or_are_refused() -> None:
 
 
 def test_reset_forgets_everything() -> None:
-    world = World(2)
+    world = DatapathHarness(2)
     batch = captured_batch(frame_of(1, 2))
     world.lookup(batch)
     lib.wn_encap(world.datapath.c, batch.c, world.now_s)
@@ -104,7 +104,7 @@ def test_reset_forgets_everything() -> None:
 
 
 def test_events_past_the_table_are_lost_but_counted() -> None:
-    world = World(2)
+    world = DatapathHarness(2)
     heartbeat = bytes(14) + (1).to_bytes(8, "big")
     outcome = world.receive(datagram(1, *[record(1, 0, heartbeat)] * (EVENT_TABLE + 6)))
     assert len(outcome.events) == EVENT_TABLE
@@ -112,7 +112,7 @@ def test_events_past_the_table_are_lost_but_counted() -> None:
 
 
 def test_special_frames_beyond_a_bounded_number_per_second_are_dropped() -> None:
-    world = World(2)
+    world = DatapathHarness(2)
     heartbeat = bytes(14) + (1).to_bytes(8, "big")
     for _ in range(85):
         world.receive(datagram(1, *[record(1, 0, heartbeat)] * 100))
@@ -122,8 +122,8 @@ def test_special_frames_beyond_a_bounded_number_per_second_are_dropped() -> None
 
 
 def test_transfer_moves_messages_once_and_in_order() -> None:
-    world = World(3)
-    there = World(3, us=1)
+    world = DatapathHarness(3)
+    there = DatapathHarness(3, us=1)
     source = captured_batch(*(frame_of(1, 2, bytes([n]) * 600) for n in range(8)))
     world.lookup(source)
     lib.wn_encap(world.datapath.c, source.c, world.now_s)
@@ -139,7 +139,7 @@ def test_transfer_moves_messages_once_and_in_order() -> None:
 
 
 def test_transfer_stops_when_the_receiver_is_full() -> None:
-    world = World(SLOTS + 10)
+    world = DatapathHarness(SLOTS + 10)
     source = captured_batch(frame_of(1, 2))
     world.lookup(source)
     more = lib.wn_encap(world.datapath.c, source.c, world.now_s)
@@ -154,7 +154,7 @@ def test_transfer_stops_when_the_receiver_is_full() -> None:
 
 
 def test_frame_infos_tell_what_lookup_decided() -> None:
-    world = World(3)
+    world = DatapathHarness(3)
     world.learn(2, 20)
     batch = captured_batch(frame_of(1, 20), frame_of(1, 30), frame_of(1, 1))
     world.lookup(batch)

@@ -1,4 +1,4 @@
-"""Frames that plain Python writes and reads, to check the C code; it shares nothing with that."""
+"""Plain Python builders and parsers of frames, as an independent check of the C code."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""The data path of one node with its peers, used without a kernel.
+"""Harness that runs one node's real data path, with simulated peers and without a kernel.
 
-Peer ``n`` is called :func:`name_of` ``(n)``. The index of a neighbour's forwarder is its peer index
-plus ``FORWARDER_BASE``, so that tests notice if the code confuses the two. :class:`World` runs
-whole batches through the stages until no work is left, and returns what plain Python reads from the
-results.
+:class:`DatapathHarness` runs whole batches through the stages until no work is left, and returns
+the results as parsed by plain Python. Peer ``n`` is called :func:`name_of` ``(n)``. The index of a
+neighbour's forwarder is its peer index plus ``FORWARDER_BASE``, so that tests notice if the code
+confuses the two.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class BatchOutcome:
     _sender: bytes = b""
 
 
-class World:
+class DatapathHarness:
     """A data path and its peers; by default, all peers are neighbours of each other."""
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Address allocation on the hosts of a lab, by the HTTP API, which is faster than commands."""
+"""Helpers that allocate addresses on lab hosts by HTTP, which is faster than the CLI."""
 
 from __future__ import annotations
 

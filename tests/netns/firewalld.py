@@ -1,4 +1,4 @@
-"""The real firewalld on one host of the lab, with a message bus that only the lab has."""
+"""Harness that runs the real firewalld on one lab host, with a private D-Bus."""
 
 from __future__ import annotations
 

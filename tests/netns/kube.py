@@ -1,4 +1,4 @@
-"""A Kubernetes cluster in a lab: ``weft kube-node`` on each host, and one API server."""
+"""Harness for a cluster in a lab: a real ``weft kube-node`` on each host, and a fake API server."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Keeping a node's control or router out of service for as long as a test needs.
+"""Helpers that keep a node's control or router process out of service while a test needs that.
 
-The supervisor restarts a child that has died, and replaces one that stays stopped for 10 to 30 s.
-A test takes longer than that on a busy machine, so these helpers stop the supervisor as well.
+The supervisor restarts a child that has died, and replaces a child that stays stopped for 10 to 30
+s. A test can take longer on a busy machine, so these helpers suspend the supervisor as well.
 """
 
 from __future__ import annotations

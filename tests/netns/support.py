@@ -1,4 +1,4 @@
-"""Helpers for the tests of running nodes: marks, waiting, state of a host, checked traffic.
+"""Helpers for the tests of running nodes: pytest marks, waiting, host state and verified traffic.
 
 Fixtures are in conftest.py. tools/stream.c sends the traffic, and its receiver checks every byte.
 """

@@ -1,4 +1,4 @@
-"""The real ufw, with its files in a directory. Run it only in a network namespace of a test."""
+"""Helper that sets up the real ufw in a directory. Run ufw only in a test's network namespace."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Networks by name."""
+"""Tests of weftnet/networks/, which manages named networks."""

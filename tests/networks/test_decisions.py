@@ -7,8 +7,8 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Network
 import pytest
 from msgspec.structs import replace
 
-from tests.sim.mesh.net import Net
-from tests.sim.mesh.networks import RANGE, Node, endpoint, ring_of, start
+from tests.sim.mesh.net import SimulatedMesh
+from tests.sim.mesh.networks import RANGE, SimulatedNetworksNode, endpoint, ring_of, start
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
 from weftnet.ipam.address import Cidr
@@ -23,13 +23,13 @@ RING = ring_of({"10.32.0.0": 1, "10.40.0.128": 2})
 GATEWAY = IPv4Address("10.40.0.1")
 
 
-def join(first: Node, second: Node) -> None:
+def join(first: SimulatedNetworksNode, second: SimulatedNetworksNode) -> None:
     second.host.connect(first.host.number)
     first.net.run(5)
 
 
 def test_two_hosts_choose_one_subnet_without_a_message():
-    first, second = start(Net(), 2, RING)
+    first, second = start(SimulatedMesh(), 2, RING)
     made = first.acquire("front").subnet
     assert made.prefixlen == 22
     owner = 1 if made[0] < GATEWAY else 2
@@ -39,7 +39,7 @@ def test_two_hosts_choose_one_subnet_without_a_message():
 
 
 def test_the_choice_avoids_what_other_hosts_use():
-    net = Net()
+    net = SimulatedMesh()
     first, second = start(net, 2)
     seen = set()
     for occupy in (
@@ -60,7 +60,7 @@ def test_the_choice_avoids_what_other_hosts_use():
 
 @pytest.mark.parametrize("other", ["down", "silent", "old", "default subnet"])
 def test_the_choice_avoids_the_space_of_absent_peers_and_the_default_subnet(other):
-    net, upper = Net(), "10.40.0.0/13"
+    net, upper = SimulatedMesh(), "10.40.0.0/13"
     if other == "default subnet":
         (node,) = start(net, 1, space=Space(RANGE, Cidr.parse(upper)))
     elif other == "silent":
@@ -77,7 +77,7 @@ def test_the_choice_avoids_the_space_of_absent_peers_and_the_default_subnet(othe
 
 def test_a_small_range_keeps_addresses_for_the_default_network():
     small = Cidr.parse(SUBNET)
-    (node,) = start(Net(), 1, space=Space(small, small))
+    (node,) = start(SimulatedMesh(), 1, space=Space(small, small))
     assert {node.acquire(f"n{each}").subnet.prefixlen for each in range(14)} == {28}
     with pytest.raises(ConfigError, match=f"no subnet of {SUBNET} is left.*ls'.$"):
         node.acquire("more")
@@ -107,7 +107,7 @@ def test_a_small_range_keeps_addresses_for_the_default_network():
     ],
 )
 def test_refusals(name, subnet, more, error):
-    first, second = start(Net(), 2)
+    first, second = start(SimulatedMesh(), 2)
     first.acquire("front", SUBNET, gateway=GATEWAY)
     first.acquire("open", "10.42.0.0/24", isolated=False)
     first.net.run(0.1)
@@ -118,7 +118,7 @@ def test_refusals(name, subnet, more, error):
 
 
 def test_open_networks_are_never_refused_and_are_named_if_they_share_a_subnet():
-    first, second = start(Net(), 2)
+    first, second = start(SimulatedMesh(), 2)
     first.acquire("a", SUBNET, isolated=False)
     first.acquire("wide", isolated=False)
     first.net.run(0.1)
@@ -134,7 +134,7 @@ def test_open_networks_are_never_refused_and_are_named_if_they_share_a_subnet():
 
 
 def test_an_open_network_is_remembered_until_the_last_node_is_updated():
-    net = Net()
+    net = SimulatedMesh()
     (node,) = start(net, 1, RING)
     net.add(2, families=[Family.IPV4]).connect(1)
     net.run(2)
@@ -142,18 +142,18 @@ def test_an_open_network_is_remembered_until_the_last_node_is_updated():
     node.drop("shop")
     assert not node.core.networks
     net.stop(net.hosts[2])
-    node = Node(net, 1, before=node)
+    node = SimulatedNetworksNode(net, 1, before=node)
     node.core.set_ring(RING)
     net.run(30)
     assert not node.acquire("shop").isolated
     node.drop("shop")
-    Node(net, 2, 1)
+    SimulatedNetworksNode(net, 2, 1)
     net.run(5)
     assert node.acquire("shop").isolated
 
 
 def test_foreign_addresses_members_and_the_gateway_of_a_host_without_the_network():
-    net = Net()
+    net = SimulatedMesh()
     first, second = start(net, 2, RING)
     second.attach("10.40.0.200/12")
     second.core.allocated((), [Allocation(int(GATEWAY) + 200, 25, "weave:expose", False)])
@@ -176,7 +176,7 @@ def test_foreign_addresses_members_and_the_gateway_of_a_host_without_the_network
 
 
 def test_two_names_with_one_subnet_are_apart_at_every_moment_of_healing():
-    net = Net()
+    net = SimulatedMesh()
     first, second = start(net, 2, RING, connected=False)
     first.acquire("red", SUBNET)
     net.run(1)
@@ -201,7 +201,7 @@ def test_two_names_with_one_subnet_are_apart_at_every_moment_of_healing():
 
 
 def test_new_containers_move_to_the_winner_of_a_name():
-    net = Net()
+    net = SimulatedMesh()
     first, second = start(net, 2, RING, connected=False)
     winner = first.acquire("front").subnet
     net.run(1)
@@ -220,7 +220,7 @@ def test_new_containers_move_to_the_winner_of_a_name():
 
 @pytest.mark.parametrize("name", ["shop", "other"])
 def test_an_updated_host_keeps_its_open_network_next_to_an_isolated_one(name):
-    first, second = start(Net(), 2, RING, connected=False)
+    first, second = start(SimulatedMesh(), 2, RING, connected=False)
     first.acquire("shop", SUBNET)
     second.acquire(name, SUBNET, isolated=False)
     second.attach("10.40.0.130/24")
@@ -232,7 +232,7 @@ def test_an_updated_host_keeps_its_open_network_next_to_an_isolated_one(name):
 
 
 def test_a_join_elsewhere_ranks_no_networks():
-    first, second = start(Net(), 2, RING)
+    first, second = start(SimulatedMesh(), 2, RING)
     first.acquire("front")
     first.net.run(0.1)
     ranked = first.core.catalogue.by_name
@@ -243,19 +243,19 @@ def test_a_join_elsewhere_ranks_no_networks():
 
 
 def test_a_name_that_is_created_again_at_once_gets_its_subnet():
-    (node,) = start(Net(), 1)
+    (node,) = start(SimulatedMesh(), 1)
     subnet = node.acquire("front").subnet
     node.core.allocated((), [Allocation(int(subnet[36]), 22, "weave:network", False)])
     node.drop("front")
     assert node.acquire("front").subnet == subnet
 
 
-def custom(node: Node, name: str, subnet: str, **more):
+def custom(node: SimulatedNetworksNode, name: str, subnet: str, **more):
     return node.acquire(name, subnet, allows_custom=True, **more)
 
 
 def test_a_custom_subnet_has_one_slot_and_is_enforced_only_by_its_hosts():
-    net = Net()
+    net = SimulatedMesh()
     first, second, third = start(net, 3, RING)
     made = custom(first, "dns", "172.20.0.0/24")
     assert (made.slot.window, made.gateway) == (made.subnet, made.subnet[1])
@@ -271,7 +271,7 @@ def test_a_custom_subnet_has_one_slot_and_is_enforced_only_by_its_hosts():
 
 
 def test_a_large_custom_subnet_allocates_around_its_ip_range():
-    (node,) = start(Net(), 1, ring_of({"10.32.0.0": 1}))
+    (node,) = start(SimulatedMesh(), 1, ring_of({"10.32.0.0": 1}))
     made = custom(node, "big", "172.28.0.0/16", ip_range=IPv4Network("172.28.85.0/24"))
     assert str(made.slot.window) == "172.28.80.0/20"
     assert not made.foreign_ranges
@@ -291,21 +291,21 @@ def test_a_large_custom_subnet_allocates_around_its_ip_range():
     ],
 )
 def test_refused_custom_subnets(subnet, more, error):
-    (node,) = start(Net(), 1, RING)
+    (node,) = start(SimulatedMesh(), 1, RING)
     node.acquire("first", subnet6=IPv6Network("fd00:9::/64"))
     with pytest.raises(ConfigError, match=error):
         node.acquire("new", subnet, **more)
 
 
 def test_both_sides_of_a_partition_give_a_custom_subnet_the_same_slot():
-    first, second = start(Net(), 2, RING, connected=False)
+    first, second = start(SimulatedMesh(), 2, RING, connected=False)
     assert custom(first, "dns", "172.20.0.0/24").slot == custom(second, "dns", "172.20.0.0/24").slot
     join(first, second)
     assert not first.warnings()
 
 
 def test_what_another_name_has_borrowed_is_foreign():
-    first, second = start(Net(), 2, ring_of({"10.32.0.0": 1}), connected=False)
+    first, second = start(SimulatedMesh(), 2, ring_of({"10.32.0.0": 1}), connected=False)
     first.acquire("a", SUBNET)
     second.acquire("b", SUBNET)
     second.attach("10.40.0.239/24")
@@ -316,7 +316,7 @@ def test_what_another_name_has_borrowed_is_foreign():
 
 
 def test_nodes_without_custom_subnets_are_named():
-    net = Net()
+    net = SimulatedMesh()
     first, second, _ = start(net, 3, RING)
     second.host.mesh.describe(features=(CHANNEL,))
     first.acquire("plain")
@@ -334,7 +334,7 @@ def test_nodes_without_custom_subnets_are_named():
     [({}, 1), ({"unique": False}, 1), ({"network": "other"}, 0), ({"label": "wiki-db-2"}, 0)],
 )
 def test_one_container_name_on_two_hosts_is_one_warning_unless_both_are_replicas(other, count):
-    net = Net()
+    net = SimulatedMesh()
     first, second = start(net, 2)
     both = [replace(endpoint(1), label="wiki-db-1", network=each, unique=True) for each in "ab"]
 

@@ -8,7 +8,7 @@ from ipaddress import IPv4Interface, IPv4Network
 import anyio
 import pytest
 
-from tests.sim.mesh.net import Net, name_of
+from tests.sim.mesh.net import SimulatedMesh, name_of
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import ClaimConflictError, ConfigError
 from weftnet.contract.networks import Endpoint, NetworkRequest
@@ -37,7 +37,7 @@ def state(tmp_path):
 
 
 def load(state, universe="10.32.0.0/24") -> tuple[NetworkService, IpamService]:
-    mesh = Net().add(1).mesh
+    mesh = SimulatedMesh().add(1).mesh
     name = mesh.options.name
     options = AllocatorOptions(name=name, nick="host1", uid=1, universe=Cidr.parse(universe))
     ipam = IpamService(options, IpamStore(state), plan=AddressPlan())

@@ -1,4 +1,4 @@
-"""Spellings of one ``weft.env``, all of which mean ``WORDS``."""
+"""Sample spellings of one ``weft.env`` file, all of which must parse to ``WORDS``."""
 
 WORDS = ["h2", "--nickname=a b"]
 #: systemd reads these as intended.

@@ -1,4 +1,7 @@
-"""Seeded random clusters: pods, namespaces and policies of both kinds, and how they change."""
+"""A seeded generator of random clusters, and of changes to them.
+
+A cluster has pods, namespaces, NetworkPolicies and ClusterNetworkPolicies.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Policy files, and the result of reading them."""
+"""Helpers that read policy files, and return the result or the error."""
 
 from __future__ import annotations
 

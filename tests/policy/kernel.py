@@ -1,4 +1,4 @@
-"""Pods, and the loading of their compiled rules into a real kernel."""
+"""Helpers that describe pods, and load their compiled policy rules into a real kernel."""
 
 from __future__ import annotations
 

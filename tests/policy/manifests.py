@@ -1,4 +1,4 @@
-"""Manifests that are in memory, and their pods and namespaces."""
+"""Helpers that read manifests from memory, and list their pods and namespaces."""
 
 from __future__ import annotations
 

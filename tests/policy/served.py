@@ -1,4 +1,4 @@
-"""The policy service with an API server and a real kernel, without a whole node."""
+"""Harness that runs only the policy service, with a fake API server and a real kernel."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Short manifests for the namespace ``shop``; the arguments are YAML without its braces."""
+"""Builders of short manifests for the namespace ``shop``.
+
+Their arguments are YAML flow mappings without the outer braces.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,11 @@
-"""Raw packets between pods, other hosts and the world outside, through a real bridge and kernel.
+"""Harness that sends raw packets through a real bridge and kernel, and reports which arrive.
 
-The bridge ``weave`` is in the namespace of the calling thread. The far ends of its ports are in
-another one and have no addresses: the test itself writes their frames and reads what arrives. A
-frame that nothing stops comes after all the others, so a packet that is missing by then was
-dropped. Nothing waits for a timeout.
+The packets travel between pods, other hosts and external addresses. The bridge ``weave`` is in the
+namespace of the calling thread. The far ends of its ports are in another namespace, and have no
+addresses: the test itself writes their frames and reads what arrives.
+
+After the probes, the harness sends one frame that no rule drops. A probe that has not arrived
+before that frame was dropped, so no test waits for a time-out.
 """
 
 from __future__ import annotations

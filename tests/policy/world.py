@@ -1,4 +1,7 @@
-"""A small cluster in text: pods a, b, c in the namespaces x, y, z, and queries about them."""
+"""Harness that evaluates policies from a YAML text against a small cluster, without a kernel.
+
+The cluster has the pods a, b and c in each of the namespaces x, y and z.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Tests of the router room."""
+"""Tests of router/."""

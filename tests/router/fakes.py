@@ -1,4 +1,4 @@
-"""A sleeve socket without a kernel, and a router's peer table without the router."""
+"""A fake sleeve socket, and builders of a router's peer table and control state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A router's peer table, and the snapshots that fill it."""
+"""Harness with a router's real peer table, and builders of the snapshots that fill it."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ SNAPSHOT = Snapshot(
 )
 
 
-class Router:
+class TableWithDatapath:
     """A table and its data path."""
 
     def __init__(self) -> None:

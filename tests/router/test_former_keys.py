@@ -6,7 +6,7 @@ import pytest
 
 from tests.native.batch_content import messages_of, put_datagram
 from tests.native.world import BROADCAST, captured_batch, frame_of, record
-from tests.router.tables import NOW_S, P1, P2, Router, connection, peer
+from tests.router.tables import NOW_S, P1, P2, TableWithDatapath, connection, peer
 from weftnet.contract.ipc import BroadcastRoute, Snapshot, UnicastRoute
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import SealedBox, put_records, set_key
@@ -16,7 +16,7 @@ from weftnet.native.paths import forwarder_of
 from weftnet.router.held_routes import HOLD_S
 
 
-class RouterWithFormerKey(Router):
+class RouterWithFormerKey(TableWithDatapath):
     def __init__(self, name: bytes, other: bytes) -> None:
         super().__init__()
         self.other = other

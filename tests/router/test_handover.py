@@ -175,7 +175,7 @@ async def test_a_router_for_another_port_gets_no_state(tmp_path: Path) -> None:
     assert await hand_over(settings_in(tmp_path), other, data(SNAPSHOT)) is None
 
 
-async def test_no_handover_without_an_old_router(tmp_path: Path) -> None:
+async def test_no_handover_without_a_predecessor(tmp_path: Path) -> None:
     assert await take_over(settings_in(tmp_path)) is None
 
 

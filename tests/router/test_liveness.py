@@ -14,7 +14,7 @@ import anyio
 import pytest
 
 from tests.native.batch_content import Message, messages_of, put_captured, put_datagram
-from tests.native.world import World, datagram, frame_of, record
+from tests.native.world import DatapathHarness, datagram, frame_of, record
 from tests.router.fakes import FakeSocket, apply, new_table
 from tests.router.tables import P1, P2, US
 from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot
@@ -28,12 +28,12 @@ UID = 77
 SEEDS = range(3)
 
 
-class End:
+class ProbingRouter:
     """A router whose first neighbour is the other end. ``loss`` and ``delay_s`` apply to that."""
 
-    other: End
+    other: ProbingRouter
 
-    def __init__(self, wire: Wire, name: bytes, peer: bytes) -> None:
+    def __init__(self, wire: SimulatedLink, name: bytes, peer: bytes) -> None:
         self.wire, self.name = wire, name
         self.loss = self.paused_until = 0.0
         self.delay_s = 0.001
@@ -107,16 +107,16 @@ class End:
         return self.wire.now - begun
 
 
-class Wire:
+class SimulatedLink:
     """Both ends and the time. What arrives at a paused end waits for it."""
 
     def __init__(
         self, seed: int = 0, *, transit: bool = True, in_use: bool = True, delay_s: float = 0.001
     ) -> None:
         self.now, self.rng = 0.0, random.Random(seed)
-        self._queue: list[tuple[float, int, End, Callable[[], None]]] = []
+        self._queue: list[tuple[float, int, ProbingRouter, Callable[[], None]]] = []
         self._count = itertools.count()
-        self.one, self.two = End(self, US, P1), End(self, P1, US)
+        self.one, self.two = ProbingRouter(self, US, P1), ProbingRouter(self, P1, US)
         self.one.other, self.two.other = self.two, self.one
         for end in (self.one, self.two):
             end.delay_s = delay_s
@@ -126,7 +126,7 @@ class Wire:
         self.run(5 + self.rng.random())
         assert self.one.liveness.state(0) is self.two.liveness.state(0) is LinkState.ALIVE
 
-    def later(self, delay_s: float, end: End, action: Callable[[], None]) -> None:
+    def later(self, delay_s: float, end: ProbingRouter, action: Callable[[], None]) -> None:
         heapq.heappush(self._queue, (self.now + delay_s, next(self._count), end, action))
 
     def run(self, seconds: float) -> None:
@@ -143,8 +143,8 @@ class Wire:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("busy", [False, True])
-def test_both_ends_give_up_a_link_that_is_cut_one_way(seed: int, busy: bool) -> None:
-    wire = Wire(seed)
+def test_both_ends_give_up_a_link_that_fails_in_one_direction(seed: int, busy: bool) -> None:
+    wire = SimulatedLink(seed)
     for end in (wire.one, wire.two) if busy else ():
         end.send_frames(100)
     wire.run(1)
@@ -155,7 +155,7 @@ def test_both_ends_give_up_a_link_that_is_cut_one_way(seed: int, busy: bool) -> 
 
 
 def test_an_idle_link_is_probed_when_frames_are_sent() -> None:
-    wire = Wire(transit=False)
+    wire = SimulatedLink(transit=False)
     wire.run(10)
     wire.one.sent = 0
     wire.run(300)
@@ -169,7 +169,7 @@ def test_an_idle_link_is_probed_when_frames_are_sent() -> None:
 def test_a_router_without_any_frames_probes_its_relay_seldom(
     in_use: bool, interval_s: float
 ) -> None:
-    wire = Wire(in_use=in_use)
+    wire = SimulatedLink(in_use=in_use)
     wire.run(60)
     wire.one.sent = 0
     wire.run(100)
@@ -179,14 +179,14 @@ def test_a_router_without_any_frames_probes_its_relay_seldom(
 
 
 def test_the_round_trip_of_an_idle_link_follows_a_change() -> None:
-    wire = Wire(transit=False, delay_s=0.05)
+    wire = SimulatedLink(transit=False, delay_s=0.05)
     wire.one.delay_s = wire.two.delay_s = 0.001
     wire.run(32)
     assert wire.one.liveness.status(0).rtt_us == pytest.approx(2000, abs=2)
 
 
 def test_a_suspected_link_is_given_up_sooner_but_only_if_it_is_silent() -> None:
-    wire = Wire(transit=False)
+    wire = SimulatedLink(transit=False)
     wire.one.liveness.suspect(0)
     wire.run(3)
     assert wire.one.silences == 0
@@ -196,7 +196,7 @@ def test_a_suspected_link_is_given_up_sooner_but_only_if_it_is_silent() -> None:
 
 
 def test_a_link_that_fails_before_its_first_response_is_given_up() -> None:
-    wire = Wire()
+    wire = SimulatedLink()
     wire.two.loss = 1
     wire.run(0.01)
     wire.one.liveness.reset(0)
@@ -207,12 +207,12 @@ def test_a_link_that_fails_before_its_first_response_is_given_up() -> None:
 
 
 def test_the_first_response_of_a_long_link_is_awaited() -> None:
-    wire = Wire(delay_s=0.7)
+    wire = SimulatedLink(delay_s=0.7)
     assert (wire.one.silences, wire.two.silences) == (0, 0)
 
 
 def test_the_wait_begins_again_at_each_reset() -> None:
-    wire = Wire()
+    wire = SimulatedLink()
     wire.two.loss = 1
     for _ in range(100):
         wire.one.liveness.reset(0)
@@ -222,7 +222,7 @@ def test_the_wait_begins_again_at_each_reset() -> None:
 
 @pytest.mark.parametrize(("uid", "state"), [(UID, LinkState.HELD), (UID + 1, LinkState.SILENT)])
 def test_a_response_needs_the_uid(uid: int, state: LinkState) -> None:
-    wire = Wire()
+    wire = SimulatedLink()
     wire.two.loss = 1
     wire.one.until(LinkState.SILENT)
     wire.one.receive(P1 + P1 + US + b"\0\x20" + bytes(14) + uid.to_bytes(8) + b"\x11" + bytes(9))
@@ -234,7 +234,7 @@ def test_a_response_needs_the_uid(uid: int, state: LinkState) -> None:
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("delay_s", [0.001, 0.3])
 def test_loss_and_delay_are_no_silence(seed: int, delay_s: float) -> None:
-    wire = Wire(seed, delay_s=delay_s)
+    wire = SimulatedLink(seed, delay_s=delay_s)
     wire.one.loss = wire.two.loss = 0.05
     wire.run(600)
     assert (wire.one.silences, wire.two.silences) == (0, 0)
@@ -246,7 +246,7 @@ def test_loss_and_delay_are_no_silence(seed: int, delay_s: float) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_saturated_link_stays(seed: int) -> None:
-    wire = Wire(seed)
+    wire = SimulatedLink(seed)
     wire.one.loss = 0.9
     wire.one.send_frames(400)
     wire.run(30)
@@ -256,7 +256,7 @@ def test_a_saturated_link_stays(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_host_that_keeps_pausing_is_given_up_twice_and_blames_nobody(seed: int) -> None:
-    wire = Wire(seed)
+    wire = SimulatedLink(seed)
     for _ in range(60):
         wire.two.paused_until = wire.now + wire.rng.uniform(3, 4)
         wire.run(wire.rng.uniform(8, 15))
@@ -268,7 +268,7 @@ def test_a_host_that_keeps_pausing_is_given_up_twice_and_blames_nobody(seed: int
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_hosts_that_share_an_overload_do_not_give_each_other_up(seed: int) -> None:
-    wire = Wire(seed)
+    wire = SimulatedLink(seed)
     for step in range(1, 100):
         wire.one.paused_until = wire.now + 0.4
         if step % 15 == 0:
@@ -281,7 +281,7 @@ def test_hosts_that_share_an_overload_do_not_give_each_other_up(seed: int) -> No
 
 
 def test_no_verdict_while_datagrams_wait_for_a_starved_reader() -> None:
-    wire = Wire()
+    wire = SimulatedLink()
     ours, theirs = socket.socketpair()
     with ours, theirs:
         wire.one.liveness.add_socket(ours.fileno())
@@ -295,7 +295,7 @@ def test_no_verdict_while_datagrams_wait_for_a_starved_reader() -> None:
 
 @pytest.mark.slow
 def test_the_hold_down_grows_with_each_flap_and_decays() -> None:
-    wire = Wire()
+    wire = SimulatedLink()
 
     def flap() -> float:
         wire.one.loss = 1
@@ -310,22 +310,22 @@ def test_the_hold_down_grows_with_each_flap_and_decays() -> None:
 
 
 def test_a_handover_is_no_silence_unless_it_fails() -> None:
-    wire = Wire()
+    wire = SimulatedLink()
     wire.two.liveness.announce_pause()
     wire.two.paused_until = wire.now + 100
     assert 4 < wire.one.until(LinkState.SILENT) < 6
 
 
 def test_a_neighbour_without_an_address_gets_no_requests() -> None:
-    wire = Wire()
+    wire = SimulatedLink()
     wire.one.datapath.set_forwarder(0, 0, P1, "", 0)
     wire.one.sent = 0
     wire.one.until(LinkState.SILENT)
     assert wire.one.sent == 0
 
 
-def test_a_flood_of_small_frames_leaves_room_for_the_responses_to_others() -> None:
-    world = World(3, neighbours=(1, 2))
+def test_a_burst_of_small_frames_does_not_displace_the_responses_to_others() -> None:
+    world = DatapathHarness(3, neighbours=(1, 2))
     request = bytes(14) + UID.to_bytes(8) + b"\x10" + bytes(9)
     flood = datagram(2, *[record(2, 0, frame_of(50, 7))] * 500)
     outcome = world.receive(datagram(1, record(1, 0, request)), *[flood] * 5)
@@ -335,7 +335,7 @@ def test_a_flood_of_small_frames_leaves_room_for_the_responses_to_others() -> No
 
 @pytest.mark.anyio
 async def test_ticks_go_on_after_an_error() -> None:
-    wire, errors, sent = Wire(), list[object](), anyio.Event()
+    wire, errors, sent = SimulatedLink(), list[object](), anyio.Event()
 
     def send(_: Message) -> None:
         if not errors:

@@ -24,7 +24,7 @@ SEEDS = range(3)
 
 
 @dataclass
-class Line:
+class SimulatedLine:
     """One direction between two hosts. With ``per_s`` it has a FIFO of 20 datagrams."""
 
     loss: float = 0.0
@@ -38,10 +38,10 @@ def name_of(number: int) -> bytes:
     return bytes((2, 0, 0, 0, 0, number + 1))
 
 
-class Host:
+class RouterOnLossyLines:
     """A router. Only host 0 has frames, for host 1, and none while it has left that link."""
 
-    def __init__(self, mesh: Mesh, number: int, others: list[int]) -> None:
+    def __init__(self, mesh: SimulatedLossyMesh, number: int, others: list[int]) -> None:
         self.mesh, self.number, self.paused_until = mesh, number, 0.0
         self.datapath, self.batch = Datapath(), Batch()
         name, table = name_of(number), new_table(self.datapath)
@@ -102,7 +102,7 @@ class Host:
             self._send(message)
 
 
-class Mesh:
+class SimulatedLossyMesh:
     """Hosts, the lines between them except the ``missing`` ones, and the time."""
 
     def __init__(
@@ -115,11 +115,13 @@ class Mesh:
         missing: tuple[set[int], ...] = (),
     ) -> None:
         self.now, self.rng, self.per_s = 1000.0, random.Random(seed), per_s
-        self._queue: list[tuple[float, int, Host, Callable[[], None]]] = []
+        self._queue: list[tuple[float, int, RouterOnLossyLines, Callable[[], None]]] = []
         self._count = itertools.count()
         pairs = (each for each in itertools.permutations(range(size), 2) if {*each} not in missing)
-        self.lines = {each: Line(delay_s=delay_s) for each in pairs}
-        self.hosts = [Host(self, n, [b for a, b in self.lines if a == n]) for n in range(size)]
+        self.lines = {each: SimulatedLine(delay_s=delay_s) for each in pairs}
+        self.hosts = [
+            RouterOnLossyLines(self, n, [b for a, b in self.lines if a == n]) for n in range(size)
+        ]
         self.later(0, self.hosts[0], self._frames)
         self.run(5)
 
@@ -131,7 +133,7 @@ class Mesh:
         for pair in pairs:
             self.lines[pair].loss = loss
 
-    def later(self, delay_s: float, host: Host, action: Callable[[], None]) -> None:
+    def later(self, delay_s: float, host: RouterOnLossyLines, action: Callable[[], None]) -> None:
         heapq.heappush(self._queue, (self.now + delay_s, next(self._count), host, action))
 
     def run(self, seconds: float) -> None:
@@ -164,7 +166,7 @@ class Mesh:
 def test_a_lossy_link_is_left_once_and_taken_back_once(
     seed: int, loss: float, within_s: float
 ) -> None:
-    mesh = Mesh(seed, per_s=50)
+    mesh = SimulatedLossyMesh(seed, per_s=50)
     mesh.lose(loss, (0, 1))
     assert 10 < mesh.until(LinkState.HELD) < within_s
     assert mesh.hosts[0].to(1).loss == pytest.approx(loss, abs=0.15)
@@ -179,7 +181,7 @@ def test_a_lossy_link_is_left_once_and_taken_back_once(
 
 @pytest.mark.parametrize("seed", range(8))
 def test_the_end_that_is_sure_first_decides_for_both(seed: int) -> None:
-    mesh = Mesh(seed)
+    mesh = SimulatedLossyMesh(seed)
     mesh.lose(0.2, (0, 1))
     while not (mesh.hosts[0].to(1).is_lossy or mesh.hosts[1].to(0).is_lossy):
         mesh.run(0.1)
@@ -189,7 +191,7 @@ def test_the_end_that_is_sure_first_decides_for_both(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0.001, 0.3])
 def test_a_few_percent_do_not_count(delay_s: float) -> None:
-    mesh = Mesh(delay_s=delay_s)
+    mesh = SimulatedLossyMesh(delay_s=delay_s)
     mesh.lose(0.025, (0, 1), (1, 0))
     shares = []
     for _ in range(600):
@@ -200,14 +202,14 @@ def test_a_few_percent_do_not_count(delay_s: float) -> None:
 
 
 def test_a_long_link_is_judged_too() -> None:
-    mesh = Mesh(delay_s=0.3)
+    mesh = SimulatedLossyMesh(delay_s=0.3)
     mesh.lose(0.3, (1, 0))
     assert mesh.until(LinkState.HELD) < 30
 
 
 @pytest.mark.parametrize(("loss", "seconds"), [(0.5, 7), (1.0, 20)])
 def test_a_short_loss_and_a_silence_do_not_count(loss: float, seconds: float) -> None:
-    mesh = Mesh(per_s=50)
+    mesh = SimulatedLossyMesh(per_s=50)
     for _ in range(3):
         mesh.lose(loss, (0, 1))
         mesh.run(seconds)
@@ -226,7 +228,7 @@ def test_a_short_loss_and_a_silence_do_not_count(loss: float, seconds: float) ->
     ],
 )
 def test_no_detour_is_taken_that_has_the_same_loss(seed: int, lossy: list[tuple[int, int]]) -> None:
-    mesh = Mesh(seed, size=4)
+    mesh = SimulatedLossyMesh(seed, size=4)
     mesh.lose(0.25, *lossy)
     mesh.run(150)
     assert mesh.hosts[0].to(1).is_lossy
@@ -234,19 +236,19 @@ def test_no_detour_is_taken_that_has_the_same_loss(seed: int, lossy: list[tuple[
 
 
 def test_one_clean_relay_among_lossy_ones_suffices() -> None:
-    mesh = Mesh(size=5)
+    mesh = SimulatedLossyMesh(size=5)
     mesh.lose(0.3, (0, 1), (0, 3), (2, 1))
     assert mesh.until(LinkState.HELD) < 30
 
 
 def test_ends_without_a_common_neighbour_take_a_longer_detour() -> None:
-    mesh = Mesh(size=4, missing=({0, 3}, {1, 2}))
+    mesh = SimulatedLossyMesh(size=4, missing=({0, 3}, {1, 2}))
     mesh.lose(0.3, (0, 1))
     assert mesh.until(LinkState.HELD) < 30
 
 
 def test_a_detour_that_becomes_as_lossy_is_given_up() -> None:
-    mesh = Mesh()
+    mesh = SimulatedLossyMesh()
     mesh.lose(0.3, (0, 1))
     mesh.until(LinkState.HELD)
     mesh.lose(0.3, (0, 2))
@@ -255,10 +257,12 @@ def test_a_detour_that_becomes_as_lossy_is_given_up() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("line", "per_s"), [(Line(per_s=97), 200), (Line(loss=0.4), 2000)], ids=["queue", "policer"]
+    ("line", "per_s"),
+    [(SimulatedLine(per_s=97), 200), (SimulatedLine(loss=0.4), 2000)],
+    ids=["queue", "policer"],
 )
-def test_a_link_that_our_own_frames_saturate_stays(line: Line, per_s: float) -> None:
-    mesh = Mesh()
+def test_a_link_that_our_own_frames_saturate_stays(line: SimulatedLine, per_s: float) -> None:
+    mesh = SimulatedLossyMesh()
     mesh.lines[0, 1], mesh.per_s = line, per_s
     mesh.run(20)
     assert (mesh.hosts[0].to(1).loss or 0) > 0.2
@@ -267,7 +271,7 @@ def test_a_link_that_our_own_frames_saturate_stays(line: Line, per_s: float) -> 
 
 @pytest.mark.parametrize("paused", [0, 1])
 def test_a_host_that_pauses_loses_nothing(paused: int) -> None:
-    mesh = Mesh()
+    mesh = SimulatedLossyMesh()
     for _ in range(60):
         mesh.hosts[paused].paused_until = mesh.now + mesh.rng.uniform(0.3, 0.9)
         mesh.run(1.5)
@@ -275,7 +279,7 @@ def test_a_host_that_pauses_loses_nothing(paused: int) -> None:
 
 
 def test_loss_costs_little_on_a_link_without_frames() -> None:
-    mesh = Mesh(size=2)
+    mesh = SimulatedLossyMesh(size=2)
     mesh.lose(0.3, (0, 1))
     mesh.run(30)
     assert mesh.hosts[0].to(1).is_lossy
@@ -287,7 +291,7 @@ def test_loss_costs_little_on_a_link_without_frames() -> None:
 
 
 def test_a_link_is_idle_while_neither_end_has_frames() -> None:
-    mesh = Mesh(size=2, per_s=0)
+    mesh = SimulatedLossyMesh(size=2, per_s=0)
     one, two = mesh.hosts
     mesh.run(7)
     assert one.to(1).is_idle
@@ -301,7 +305,7 @@ def test_a_link_is_idle_while_neither_end_has_frames() -> None:
 
 
 def test_only_long_frames_call_for_a_probe_of_the_mtu() -> None:
-    mesh = Mesh(size=2)
+    mesh = SimulatedLossyMesh(size=2)
     host, changes = mesh.hosts[0], list[int]()
     host.liveness.changed.connect(changes.append)
     assert not host.liveness.take_long(0)
@@ -313,7 +317,7 @@ def test_only_long_frames_call_for_a_probe_of_the_mtu() -> None:
 
 
 def test_a_relay_is_probed_less_while_the_router_has_no_frames() -> None:
-    mesh = Mesh(per_s=0)
+    mesh = SimulatedLossyMesh(per_s=0)
     mesh.hosts[0].liveness.set_transit({0, 1})
     mesh.run(60)
     before = mesh.lines[0, 2].sent

@@ -11,15 +11,15 @@ from tests.native.world import (
     BROADCAST,
     mac_of,
 )
-from tests.router.tables import P1, P2, P3, SNAPSHOT, US, Router, connection, name, peer
+from tests.router.tables import P1, P2, P3, SNAPSHOT, US, TableWithDatapath, connection, name, peer
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot, UnicastRoute
 from weftnet.native.paths import forwarder_of
 
 
 @pytest.fixture
-def router() -> Router:
-    router = Router()
+def router() -> TableWithDatapath:
+    router = TableWithDatapath()
     assert router.snapshot() == {P1, P2}
     return router
 
@@ -27,7 +27,7 @@ def router() -> Router:
 # ---- snapshots ----
 
 
-def test_a_snapshot_is_applied(router: Router) -> None:
+def test_a_snapshot_is_applied(router: TableWithDatapath) -> None:
     assert (router.table.name, router.table.nick, router.table.seq) == (US, "us", 7)
     assert router.send(BROADCAST) == [(P1, P1), (P2, P2)]
     assert router.receive(P1, P3, 33)
@@ -40,7 +40,7 @@ def test_a_snapshot_is_applied(router: Router) -> None:
 
 @pytest.mark.parametrize("deduplicates", [True, False])
 def test_floods_take_a_direct_path_when_control_has_no_route(deduplicates: bool) -> None:
-    router = Router()
+    router = TableWithDatapath()
     router.snapshot(connections=(connection(P1, conn=1, overlaps=True), connection(P2)))
     index, by_path = router.table.index_of(P3), (None, P3)
     router.datapath.set_forwarder(forwarder_of(index), index, P3, "10.0.0.3", 6783)
@@ -58,7 +58,7 @@ def test_floods_take_a_direct_path_when_control_has_no_route(deduplicates: bool)
 
 
 def test_a_revoked_peer_is_dropped_whatever_is_retained_or_held() -> None:
-    router = Router()
+    router = TableWithDatapath()
     keyed = tuple(connection(each, conn=at + 1, overlaps=True) for at, each in enumerate((P1, P2)))
     router.snapshot(connections=keyed)
     left = {"unicast": (UnicastRoute(P2, P2),), "broadcast": (BroadcastRoute(US, (P2,)),)}
@@ -76,13 +76,13 @@ def test_a_revoked_peer_is_dropped_whatever_is_retained_or_held() -> None:
     assert P1 not in router.table.neighbours, "a name that returns does not get its old key back"
 
 
-def test_only_neighbours_are_listened_to(router: Router) -> None:
+def test_only_neighbours_are_listened_to(router: TableWithDatapath) -> None:
     assert not router.receive(P3, P3, 33)
     assert not router.receive(US, P3, 33)
 
 
 def test_before_the_first_snapshot_nothing_is_known() -> None:
-    router = Router()
+    router = TableWithDatapath()
     assert router.table.seq == -1
     assert router.table.neighbours == {}
     assert router.send(BROADCAST) == []
@@ -91,26 +91,26 @@ def test_before_the_first_snapshot_nothing_is_known() -> None:
 
 
 def test_we_are_known_even_if_not_listed() -> None:
-    router = Router()
+    router = TableWithDatapath()
     router.snapshot(peers=tuple(map(peer, (P1, P2, P3))))
     assert router.send(BROADCAST) == [(P1, P1), (P2, P2)]
     assert {one.name for one in router.table.peers_by_index().values()} == {US, P1, P2, P3}
 
 
 def test_a_route_to_ourselves_is_no_route() -> None:
-    router = Router()
+    router = TableWithDatapath()
     router.snapshot(unicast=(UnicastRoute(US, P1), *SNAPSHOT.unicast))
     assert router.table.seq == 7
 
 
-def test_the_same_snapshot_again_changes_nothing(router: Router) -> None:
+def test_the_same_snapshot_again_changes_nothing(router: TableWithDatapath) -> None:
     router.receive(P1, P3, 33)
     before = router.picture()
     assert router.snapshot() == set()
     assert router.picture() == before
 
 
-def test_changed_connections_are_reported(router: Router) -> None:
+def test_changed_connections_are_reported(router: TableWithDatapath) -> None:
     moved = connection(P2, addr="10.9.9.9")
     assert router.snapshot(seq=8, connections=(connection(P1), moved)) == {P2}
     stats = router.datapath.forwarder_stats(router.table.neighbours[P2].forwarder)
@@ -118,7 +118,7 @@ def test_changed_connections_are_reported(router: Router) -> None:
     assert router.snapshot(seq=9, connections=(connection(P1), connection(P2, mtu=1400))) == {P2}
 
 
-def test_a_smaller_snapshot_forgets(router: Router) -> None:
+def test_a_smaller_snapshot_forgets(router: TableWithDatapath) -> None:
     router.receive(P1, P3, 33)
     router.receive(P2, P2, 22)
     gone = router.table.neighbours[P2].forwarder
@@ -140,7 +140,7 @@ def test_a_smaller_snapshot_forgets(router: Router) -> None:
 # ---- deltas ----
 
 
-def test_a_delta_keeps_what_it_does_not_name(router: Router) -> None:
+def test_a_delta_keeps_what_it_does_not_name(router: TableWithDatapath) -> None:
     router.receive(P1, P3, 33)
     assert router.delta() == set()
     assert router.table.seq == 8
@@ -148,7 +148,7 @@ def test_a_delta_keeps_what_it_does_not_name(router: Router) -> None:
     assert router.send(33) == [(P1, P3)]
 
 
-def test_a_new_neighbour(router: Router) -> None:
+def test_a_new_neighbour(router: TableWithDatapath) -> None:
     p4 = name(4)
     changed = router.delta(
         peers=(peer(p4),),
@@ -161,7 +161,7 @@ def test_a_new_neighbour(router: Router) -> None:
     assert router.receive(p4, p4, 44)
 
 
-def test_a_peer_that_is_gone_and_its_index_used_again(router: Router) -> None:
+def test_a_peer_that_is_gone_and_its_index_used_again(router: TableWithDatapath) -> None:
     router.receive(P1, P3, 33)
     (index,) = [at for at, one in router.table.peers_by_index().items() if one.name == P3]
     router.delta(peers_gone=(P3,), unicast=SNAPSHOT.unicast[:2], broadcast=SNAPSHOT.broadcast[:1])
@@ -175,7 +175,7 @@ def test_a_peer_that_is_gone_and_its_index_used_again(router: Router) -> None:
     assert router.send(55) == [(P2, p5)]
 
 
-def test_a_peer_replaced_in_one_delta_inherits_nothing(router: Router) -> None:
+def test_a_peer_replaced_in_one_delta_inherits_nothing(router: TableWithDatapath) -> None:
     router.receive(P1, P3, 33)
     p5 = name(5)
     router.delta(
@@ -188,7 +188,7 @@ def test_a_peer_replaced_in_one_delta_inherits_nothing(router: Router) -> None:
     assert router.send(33) == [(P1, P1), (P2, P2)]
 
 
-def test_a_neighbour_that_stays_known_but_loses_its_connection(router: Router) -> None:
+def test_a_neighbour_that_stays_known_but_loses_its_connection(router: TableWithDatapath) -> None:
     router.receive(P2, P2, 22)
     router.delta(
         connections_gone=(P2,),
@@ -200,12 +200,12 @@ def test_a_neighbour_that_stays_known_but_loses_its_connection(router: Router) -
     assert router.table.neighbours.keys() == {P1}
 
 
-def test_removing_an_unknown_peer_is_harmless(router: Router) -> None:
+def test_removing_an_unknown_peer_is_harmless(router: TableWithDatapath) -> None:
     router.delta(peers_gone=(name(9),), connections_gone=(name(9),))
     assert router.table.seq == 8
 
 
-def test_a_new_nick(router: Router) -> None:
+def test_a_new_nick(router: TableWithDatapath) -> None:
     router.delta(peers=(Peer(P1, "renamed"),))
     assert {one.nick for one in router.table.peers_by_index().values()} >= {"renamed"}
 
@@ -247,7 +247,9 @@ CONTRADICTIONS: dict[str, dict[str, object]] = {
 
 
 @pytest.mark.parametrize("what", CONTRADICTIONS)
-def test_a_contradiction_is_refused_and_the_old_state_stays(router: Router, what: str) -> None:
+def test_a_contradiction_is_refused_and_the_old_state_stays(
+    router: TableWithDatapath, what: str
+) -> None:
     router.receive(P1, P3, 33)
     router.send(BROADCAST)
     before = router.picture()
@@ -262,7 +264,7 @@ def test_a_contradiction_is_refused_and_the_old_state_stays(router: Router, what
 @pytest.mark.parametrize(
     "what", [key for key, value in CONTRADICTIONS.items() if not value.keys() & {"peers_gone"}]
 )
-def test_a_contradictory_snapshot_is_refused_too(router: Router, what: str) -> None:
+def test_a_contradictory_snapshot_is_refused_too(router: TableWithDatapath, what: str) -> None:
     changes = CONTRADICTIONS[what]
     if "connections_gone" in changes:
         changes = {"connections": (connection(P2),)}
@@ -278,7 +280,7 @@ def test_a_contradictory_snapshot_is_refused_too(router: Router, what: str) -> N
     assert router.picture() == before
 
 
-def test_an_address_that_is_not_known_yet_is_none(router: Router) -> None:
+def test_an_address_that_is_not_known_yet_is_none(router: TableWithDatapath) -> None:
     router.delta(connections=(connection(P1, addr=""),))
     assert router.send(BROADCAST) == [(P2, P2)]
 
@@ -293,7 +295,7 @@ class Histories(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.router = Router()
+        self.router = TableWithDatapath()
         self.router.snapshot(Snapshot(seq=0, name=US, nick="us"))
         self.known: set[bytes] = set()
         self.near: set[bytes] = set()

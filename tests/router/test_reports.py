@@ -39,7 +39,7 @@ _HEAD_LEN = 20
 _KIND_AT = 22
 
 
-class Node:
+class RouterWithFakeNeighbour:
     """A router with frames for P1, which sends no heartbeats. Echoes have this ``loss``."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,18 +110,22 @@ class Node:
 
 
 @pytest.fixture
-def node(monkeypatch: pytest.MonkeyPatch) -> Node:
-    return Node(monkeypatch)
+def node(monkeypatch: pytest.MonkeyPatch) -> RouterWithFakeNeighbour:
+    return RouterWithFakeNeighbour(monkeypatch)
 
 
-def test_an_address_is_not_wrong_once_the_neighbour_has_moved_there(node: Node) -> None:
+def test_an_address_is_not_wrong_once_the_neighbour_has_moved_there(
+    node: RouterWithFakeNeighbour,
+) -> None:
     node.receive(FRAME, AWAY)
     assert node.report.degraded.endswith(f"the wrong address, {AWAY}")
     node.heartbeat(AWAY)
     assert node.report.degraded == ""
 
 
-def test_a_wrong_address_is_forgotten_while_echoes_come_from_the_right_one(node: Node) -> None:
+def test_a_wrong_address_is_forgotten_while_echoes_come_from_the_right_one(
+    node: RouterWithFakeNeighbour,
+) -> None:
     node.receive(FRAME, AWAY)
     node.run(5)
     assert AWAY in node.report.degraded
@@ -129,7 +133,7 @@ def test_a_wrong_address_is_forgotten_while_echoes_come_from_the_right_one(node:
     assert node.report.degraded == ""
 
 
-def test_only_a_route_by_a_relay_is_called_a_detour(node: Node) -> None:
+def test_only_a_route_by_a_relay_is_called_a_detour(node: RouterWithFakeNeighbour) -> None:
     node.loss = 0.4
     node.run(20)
     for via, text in ((P2, "frames take a detour"), (P1, "no better route is known")):
@@ -137,7 +141,9 @@ def test_only_a_route_by_a_relay_is_called_a_detour(node: Node) -> None:
         assert node.report.degraded.endswith(f"lossy: {text}")
 
 
-def test_a_very_lossy_link_stays_connected_and_lossy_until_it_is_down(node: Node) -> None:
+def test_a_very_lossy_link_stays_connected_and_lossy_until_it_is_down(
+    node: RouterWithFakeNeighbour,
+) -> None:
     node.loss = 0.84  # 60 % in each direction
     node.run(40)
     for _ in range(int(2 * TIMEOUT_S)):
@@ -155,7 +161,7 @@ def test_a_very_lossy_link_stays_connected_and_lossy_until_it_is_down(node: Node
 
 
 def test_vxlan_with_too_few_echoes_has_the_loss_of_its_sleeve(
-    node: Node, monkeypatch: pytest.MonkeyPatch
+    node: RouterWithFakeNeighbour, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(node.fast, "off_reason", lambda _: "")
     assert (node.report.overlay, node.report.loss) == (FAST, 0)

@@ -17,7 +17,7 @@ from tests.router.tables import (
     P3,
     SNAPSHOT,
     US,
-    Router,
+    TableWithDatapath,
     connection,
     name,
     peer,
@@ -44,9 +44,9 @@ WITHOUT_P1 = {
 }
 
 
-def running() -> Router:
+def running() -> TableWithDatapath:
     """A router that knows containers 11 at P1, 22 at P2, 33 at P3."""
-    router = Router()
+    router = TableWithDatapath()
     router.snapshot()
     assert router.receive(P1, P1, 11)
     assert router.receive(P2, P2, 22)
@@ -54,11 +54,11 @@ def running() -> Router:
     return router
 
 
-def flooded(router: Router) -> list[tuple[bytes | None, bytes]]:
+def flooded(router: TableWithDatapath) -> list[tuple[bytes | None, bytes]]:
     return sorted(router.send(BROADCAST), key=repr)
 
 
-def deadline(router: Router) -> float | None:
+def deadline(router: TableWithDatapath) -> float | None:
     return router.table.deadline
 
 
@@ -106,7 +106,7 @@ def test_a_detour_is_taken_once_it_can_be_trusted() -> None:
     assert router.receive(P1, P1, 12), "it may not know the detour yet"
 
 
-def test_a_new_connection_takes_the_place() -> None:
+def test_a_new_connection_replaces_the_retained_one() -> None:
     router = running()
     router.delta(cut=(P1,), peers_gone=(P1, P3), **WITHOUT_P1)
     again = connection(P1, conn=9, addr="10.0.0.77")
@@ -259,7 +259,7 @@ def states(draw: st.DrawFn) -> RoutingState:
 def test_the_applied_state_stays_consistent_whatever_is_lost(
     history: list[tuple[RoutingState, bool, float]],
 ) -> None:
-    router, now = Router(), 0.0
+    router, now = TableWithDatapath(), 0.0
     router.snapshot(Snapshot(seq=1, name=US, nick=""))
     retention, applied = Retention(never_responds), RoutingState(US, {US: Peer(US, "")}, {})
     for wanted, cut, passed_s in history:
@@ -346,7 +346,7 @@ AROUND_P1 = {
 }
 
 
-def overlapping() -> Router:
+def overlapping() -> TableWithDatapath:
     router = running()
     router.delta(connections=tuple(connection(one, conn=1, overlaps=True) for one in (P1, P2)))
     router.now = 100.0
@@ -363,7 +363,7 @@ def test_floods_stay_on_the_previous_tree_for_a_while() -> None:
     assert deadline(router) is None
 
 
-def test_an_old_router_gets_no_second_copy_even_from_its_new_control() -> None:
+def test_an_earlier_release_gets_no_second_copy_even_from_its_new_control() -> None:
     router = running()
     router.delta(**AROUND_P1)
     assert flooded(router) == [(P2, P2)]
@@ -431,7 +431,7 @@ GRANT = PathGrant(b"salt", b"proof")
 LATER_S = 100 * RETENTION_S
 
 
-def persistent(*, responds: bool = True, **changes: object) -> Router:
+def persistent(*, responds: bool = True, **changes: object) -> TableWithDatapath:
     """A router whose neighbour P1 has lost its control a long time ago."""
     router = running()
     fields = {"conn": 1, "overlaps": True, "echoes": True, "grant": GRANT} | changes
@@ -442,7 +442,7 @@ def persistent(*, responds: bool = True, **changes: object) -> Router:
     return router
 
 
-def wait(router: Router, seconds: float) -> None:
+def wait(router: TableWithDatapath, seconds: float) -> None:
     end = router.now + seconds
     while (due := deadline(router)) is not None and due <= end:
         router.table.swap(router.table.plan_expiry(max(due, router.now)))
@@ -470,7 +470,7 @@ def test_any_other_connection_ends(change: dict[str, Any]) -> None:
     assert persistent(**change).table.peers.keys() == {US, P2}
 
 
-def test_a_revocation_ends_a_lasting_connection_under_a_new_control() -> None:
+def test_a_revocation_ends_a_retained_connection_under_a_new_control() -> None:
     router = persistent()
     router.snapshot(Snapshot(seq=1, name=US, nick="us", young=True, revoked=frozenset({P1})))
     assert router.table.neighbours.keys() == router.table.retention.persistent == {P2}
@@ -487,7 +487,7 @@ def test_an_unencrypted_connection_does_not_outlast_its_trusted_subnet() -> None
     assert not router.table.neighbours
 
 
-def test_the_successor_of_a_lasting_connection_has_time_to_get_its_routes() -> None:
+def test_the_successor_of_a_retained_connection_has_time_to_get_its_routes() -> None:
     router = persistent()
     router.delta(peers=(peer(P1),), connections=(connection(P1, conn=9, overlaps=True),))
     wait(router, RETENTION_S - 1)

@@ -1,1 +1,1 @@
-"""Real container runtimes on lab hosts, with our plugins installed as a user would."""
+"""Tests with real container runtimes on lab hosts, and our plugins installed as a user would."""

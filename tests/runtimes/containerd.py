@@ -1,4 +1,4 @@
-"""A containerd with its CRI plugin."""
+"""Harness that runs a real containerd with its CRI plugin."""
 
 from __future__ import annotations
 

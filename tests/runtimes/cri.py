@@ -1,6 +1,6 @@
-"""As much of the Container Runtime Interface as a kubelet needs for a pod, over a socket.
+"""A minimal client of the Container Runtime Interface, with the calls that a pod's sandbox needs.
 
-Messages and their numbers: kubernetes/cri-api, pkg/apis/runtime/v1/api.proto.
+The messages and their field numbers are from kubernetes/cri-api, pkg/apis/runtime/v1/api.proto.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A real dockerd, with its containerd, on a host of the lab.
+"""Harness that runs a real dockerd, with its containerd, on a lab host.
 
 ::
 

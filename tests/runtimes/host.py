@@ -1,7 +1,8 @@
-"""A lab host as a container runtime sees it: its network, our plugins, a root file system.
+"""Harness that prepares a lab host for a container runtime: our plugins and a root file system.
 
-The runtime itself runs in the machine's own mount and process namespaces, only its network is the
-lab host's: its mounts are the machine's. podman gets the host's cgroup, which ends with the lab.
+The runtime uses only the network namespace of the lab host. It runs in the machine's own mount and
+PID namespaces, so its mounts appear on the machine. podman gets the host's cgroup, which is removed
+with the lab.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""podman 5 with netavark and our driver, on a host of the lab. ``tools/setup.sh`` installs both.
+"""Harness that runs podman 5 with netavark and our driver on a lab host.
+
+``tools/setup.sh`` installs podman and netavark.
 
 ``WEFT_PODMAN_PREFIX`` names a directory like /usr with another version of podman and netavark.
 """

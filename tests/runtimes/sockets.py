@@ -1,4 +1,4 @@
-"""Servers and clients as the test's sockets, in the namespaces of hosts and Docker's containers."""
+"""Helpers that open server and client sockets in the namespaces of hosts and Docker containers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The flushes of a state file, which a test counts and holds up."""
+"""Helper that lets a test count and delay the flushes of a state file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The state directories in ``stored/``, which :mod:`tests.state.record` has had a release write."""
+"""Helpers that restore the state directories in ``stored/``.
+
+Earlier releases wrote these directories, and :mod:`tests.state.record` recorded them.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The Debian package and its services on bare Debian hosts that boot a systemd of their own."""
+"""Tests of the Debian package and its services, on minimal Debian hosts that boot systemd."""

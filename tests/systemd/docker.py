@@ -1,4 +1,4 @@
-"""Booted hosts with Debian's Docker under its own unit, Compose, and the images of the examples.
+"""Helpers that boot hosts with Debian's Docker service, Compose, and the images of the examples.
 
 There is no registry, so the images are made of the host's own busybox, nginx and Redis.
 """

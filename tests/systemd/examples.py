@@ -1,4 +1,4 @@
-"""Run the commands of the manual on booted hosts."""
+"""Helpers that run the commands of the manual on booted hosts."""
 
 from __future__ import annotations
 

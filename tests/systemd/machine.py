@@ -1,8 +1,8 @@
-"""Hosts that boot a bare Debian with systemd, by systemd-nspawn, and a switch between them.
+"""Harness that boots minimal Debian hosts with systemd-nspawn, and connects them by a switch.
 
-All hosts share one read-only root directory; what a host writes is in a directory of its own and
-survives its reboots. A host has its own network, process and mount namespaces, and its own control
-groups. The switch is a bridge in a network namespace, which ends with the process that holds it.
+All hosts share one read-only root directory. Each host writes to its own directory, which survives
+its reboots. A host has its own network, PID and mount namespaces, and its own cgroups. The switch
+is a bridge in a network namespace, which ends with the process that keeps it open.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The root directories of the hosts: a bare Debian, and layers on top of it that apt has installed.
+"""Builders of the hosts' root directories: a minimal Debian, and layers that apt installs on it.
 
-They take minutes, so layers with our package are kept under build/, and the others in the user's
-cache. Several test processes may ask at once.
+A layer takes minutes to build, so it is kept: below build/ if it contains our package, and
+otherwise in the user's cache. Several test processes may request the same layer at once.
 """
 
 from __future__ import annotations

@@ -1,1 +1,4 @@
-"""The tiers behind make check, make test and make test-all, and the program that runs them."""
+"""The program behind ``make check``, ``make test`` and ``make test-all``, and its tests.
+
+A tier is the list of suites that one of these make targets runs.
+"""

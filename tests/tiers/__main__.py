@@ -1,4 +1,7 @@
-"""``python -m tests.tiers [--coverage] TIER [SUBJECT...]``: docs/internals/testing.md."""
+"""This program runs the suites of one tier; see docs/internals/testing.md.
+
+python -m tests.tiers [--coverage] TIER [SUBJECT...]
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""``python -m tests.tiers.compile`` has pytest rewrite the test modules once, on all cores.
+"""This program makes pytest rewrite the assertions of all test modules once, on all cores.
 
-Otherwise all workers of a fresh clone rewrite the same assertions at the same time.
+    python -m tests.tiers.compile
+
+Without it, all pytest workers in a fresh clone would rewrite the same modules at the same time.
 """
 
 from __future__ import annotations

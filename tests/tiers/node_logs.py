@@ -1,7 +1,7 @@
-"""A pytest plugin that keeps the logs of the programs in a lab, next to the JUnit report.
+"""A pytest plugin that keeps the logs of a lab's programs next to the JUnit report.
 
-A log is in the directory of the test that started its program. A failure shows the end of each log
-that grew during the test, also if the lab comes from a fixture that earlier tests have used.
+Each log is in the directory of the test that started the program. A failure shows the end of each
+log that grew during the test, even if an earlier test created the lab.
 """
 
 from __future__ import annotations

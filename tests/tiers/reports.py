@@ -1,4 +1,7 @@
-"""The reports of test runs. ``python -m tests.tiers.reports [DIRECTORY]`` ranks their tests."""
+"""This module stores and reads the reports of test runs.
+
+``python -m tests.tiers.reports [DIRECTORY]`` ranks the tests by failures and by time.
+"""
 
 from __future__ import annotations
 

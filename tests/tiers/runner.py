@@ -1,4 +1,4 @@
-"""Runs suites stage by stage, whatever fails, and sums up what happened."""
+"""The runner executes the suites stage by stage, continues after failures, and writes a summary."""
 
 from __future__ import annotations
 

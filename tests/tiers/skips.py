@@ -1,4 +1,4 @@
-"""A pytest plugin that leaves out what this machine cannot run, and names the reason.
+"""A pytest plugin that skips the tests that this machine cannot run, and names the reason.
 
 With ``WEFT_NO_SKIPS=1``, which ``.ci/run`` and the workflows set, a skipped test fails the run.
 """

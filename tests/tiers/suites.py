@@ -1,4 +1,7 @@
-"""The suites, and the tiers that they form. docs/internals/testing.md describes both for users."""
+"""The definitions of the test suites, and of the tiers (make targets) that group them.
+
+docs/internals/testing.md describes both.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The page at ``/ui``: its parts alone, and as a whole in a real browser."""
+"""Tests of the web UI: of its individual parts, and of the whole UI in a real browser."""

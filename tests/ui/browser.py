@@ -1,6 +1,6 @@
-"""Debian's chromium, driven by its chromedriver over HTTP (W3C WebDriver).
+"""Harness that drives Debian's chromium through its chromedriver (W3C WebDriver).
 
-The browser talks to nobody but pages on loopback, and its profile is in a directory of the test.
+The browser connects only to loopback, and keeps its profile in a directory of the test.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A node's API with a network of any size behind it, and a browser that looks at it."""
+"""Fixtures that serve the web UI for a simulated network of any size, and open it in a browser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Nodes in networks of any size, with a host that was killed, a slow path and a fast one."""
+"""Builders of a node's view of a simulated network of any size.
+
+The network can have an unreachable host, a slow path and a fast path.
+"""
 
 from __future__ import annotations
 

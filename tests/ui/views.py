@@ -1,4 +1,4 @@
-"""Views of a network as the drawing functions take them."""
+"""Builder of a network's view in the form that the web UI's drawing functions take."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The test suites of Kubernetes itself, against a cluster with the manifest."""
+"""Tests that run Kubernetes' own test suites on a cluster with our manifest."""

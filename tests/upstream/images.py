@@ -1,7 +1,7 @@
-"""The images of the suites' pods, made here since the lab reaches no registry.
+"""Builder of the images that the upstream suites use, because the lab cannot reach a registry.
 
-All have the same files: a small Debian, and the programs that ``tools/kubernetes.sh suites`` built.
-Their names are those that the suites ask for.
+The images have the names that the suites expect. All contain the same files: a small Debian, and
+the programs that ``tools/kubernetes.sh suites`` has built.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Both ends of the supported ranges of nft, Python and Docker: make test-versions."""
+"""Tests with the oldest and newest supported nft, Python and Docker: ``make test-versions``."""

@@ -1,4 +1,4 @@
-"""The nft of Debian's suites and that of the image, each in a directory to put on PATH."""
+"""Helpers that unpack the nft of a Debian release or of our image into a directory for PATH."""
 
 from __future__ import annotations
 

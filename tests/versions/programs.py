@@ -1,4 +1,4 @@
-"""Other versions of programs than this machine's, below build/versions or in the cache."""
+"""Helpers that install other versions of programs, below build/versions or in the cache."""
 
 from __future__ import annotations
 

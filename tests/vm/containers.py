@@ -1,8 +1,10 @@
-"""``python -m tests.vm.containers CHOSEN`` starts containers in the virtual machine, on cgroup v2.
+"""This program starts containers inside the virtual machine, on cgroup v2.
 
-Each starter runs a container with a memory limit, and returns the limit that the kernel shows. It
-does so on the plain host and in a CI job's container, and finds no controller enabled in either.
-CHOSEN and the results are as in inside.py.
+    python -m tests.vm.containers CHOSEN
+
+Each check starts a container with a memory limit, and returns the limit that the kernel shows. It
+runs on the plain host and in a container like a CI job's. In both places, no cgroup controller is
+enabled beforehand. inside.py describes CHOSEN and the results.
 """
 
 from __future__ import annotations

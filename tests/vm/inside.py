@@ -1,8 +1,10 @@
-"""``python -m tests.vm.inside CHOSEN`` runs checks in the virtual machine.
+"""This program runs checks inside the virtual machine.
 
-They share one dual-stack cluster of two nodes, and each undoes its changes. A check's result is
-empty, or else the error with the logs of nodes and kernel. CHOSEN has their positions in CHECKS,
-with commas: the kernel's command line is short.
+    python -m tests.vm.inside CHOSEN
+
+CHOSEN is a comma-separated list of positions in CHECKS, because the kernel's command line is too
+short for names. The checks share one dual-stack cluster of two nodes, and each undoes its changes.
+A check's result is empty on success. Otherwise it is the error, with the nodes' and kernel's logs.
 """
 
 from __future__ import annotations

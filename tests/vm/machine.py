@@ -1,10 +1,11 @@
-"""Debian's stock kernel under qemu, with two NICs of each driver and a link between the two.
+"""Harness that boots Debian's stock kernel under qemu, with a linked pair of NICs for each driver.
 
 The kernel's package is unpacked below build/vm, not installed. ``WEFT_VM_KERNEL`` names another
-metapackage, such as linux-image-6.12-amd64. The machine has no network but these links.
+metapackage, such as linux-image-6.12-amd64. The machine has no network except these links.
 
-The CPU is emulated, which takes tens of times as long. So the guest's clock counts
-instructions: it sees a CPU of 1 GHz however busy this machine is, and no timeout of a node expires.
+The CPU is emulated, and is tens of times slower than a real one. The guest's clock therefore counts
+instructions. The guest sees a 1 GHz CPU however busy this machine is, and slow emulation does not
+make a node's time-outs expire.
 """
 
 from __future__ import annotations

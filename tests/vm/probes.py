@@ -1,4 +1,4 @@
-"""Single connections by sockets of this process, since starting a program is slow here."""
+"""Helpers that test connections with sockets, because starting a program is slow in the VM."""
 
 from __future__ import annotations
 

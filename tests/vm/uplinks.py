@@ -1,4 +1,4 @@
-"""The NICs of the virtual machine as the uplinks of two hosts. Each is named after its driver."""
+"""Helpers that make the VM's NICs the uplinks of two hosts. Each NIC is named after its driver."""
 
 from __future__ import annotations
 

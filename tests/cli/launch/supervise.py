@@ -1,4 +1,7 @@
-"""Runs a Supervisor over any two commands: ``supervise.py '["argv"...]' '["argv"...]'``."""
+"""This program runs a Supervisor with any two commands as its children.
+
+supervise.py '["argv"...]' '["argv"...]'
+"""
 
 from __future__ import annotations
 

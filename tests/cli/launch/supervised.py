@@ -1,4 +1,4 @@
-"""A supervisor as a process, with real or scripted children."""
+"""Harness that runs a supervisor as a process, with real or scripted children."""
 
 from __future__ import annotations
 

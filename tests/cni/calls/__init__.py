@@ -1,1 +1,1 @@
-"""CNI calls as a runtime makes them, against a real service."""
+"""Tests that call the CNI plugins as a runtime does, against a real CNI service."""

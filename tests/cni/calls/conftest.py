@@ -1,4 +1,7 @@
-"""One node for the tests of a file; every test leaves it as it found it."""
+"""Fixtures that share one CNI service among the tests of a file.
+
+Every test must leave the service as it found it.
+"""
 
 from __future__ import annotations
 

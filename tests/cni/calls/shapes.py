@@ -1,4 +1,4 @@
-"""The keys that a result may have and must have, by version."""
+"""A check that a CNI result has the required keys of its version, and only permitted keys."""
 
 from __future__ import annotations
 

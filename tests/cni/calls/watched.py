@@ -1,4 +1,4 @@
-"""Containers whose namespaces or sandboxes a node watches."""
+"""Harness for tests in which a node watches the namespaces or sandboxes of containers."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Tests of the service that knows whether a container lives."""
+"""Tests of the service that detects when a container has ended."""

@@ -1,1 +1,1 @@
-"""Tests of weftnet.containers.persistent; tests/runtimes has those with real runtimes."""
+"""Tests of weftnet/containers/persistent/. The tests with real runtimes are in tests/runtimes."""

@@ -1,4 +1,7 @@
-"""Control processes that form a mesh on loopback and share a range; there are no routers."""
+"""Harness that runs real control processes without routers.
+
+The processes form a mesh on loopback, and share an address range.
+"""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.mesh.net import Net
+from tests.sim.mesh.net import SimulatedMesh
 from weftnet.contract.features import Feature
 from weftnet.contract.overlays import FAST, FAST_OFFER
 from weftnet.control.membership.mesh_links import MeshLinks
@@ -27,7 +27,7 @@ BOTH, BOX, WEAVE_NET = "aes-256-gcm secretbox", "secretbox", ""
 def test_a_node_begins_esp_only_for_weave_net_or_its_user_and_follows_a_neighbour(
     ours: str, theirs: str, is_chosen: bool, begins: bool, follows: bool
 ) -> None:
-    net = Net()
+    net = SimulatedMesh()
     for number, offer in enumerate((ours, theirs), 1):
         host = net.add(
             number, password=b"secret", features=((Feature.CIPHERS, offer),) if offer else ()

@@ -7,7 +7,7 @@ from collections import Counter
 import anyio
 import pytest
 
-from tests.sim.mesh.net import Net
+from tests.sim.mesh.net import SimulatedMesh
 from tests.waiting import until
 from weftnet.contract.features import Feature
 from weftnet.contract.ipc import Connection
@@ -33,7 +33,7 @@ class OfferOnFakeKernel:
         monkeypatch.setattr(fast_offer, "no_vxlan", lambda *_: self._check("VXLAN"))
         monkeypatch.setattr(fast_offer, "no_ipsec", lambda: self._check("IPsec"))
         monkeypatch.setattr(fast_offer, "FAST_RETRY_S", (0.0, 0.0))
-        self.net = Net()
+        self.net = SimulatedMesh()
         self.host = self.net.add(1, password=password, features=((Feature.CIPHERS, CIPHERS),))
         other = self.net.add(
             2, password=password, features=((Feature.CIPHERS, theirs),) if theirs else ()

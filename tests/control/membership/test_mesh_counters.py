@@ -7,7 +7,7 @@ import io
 import msgspec
 
 from tests.api.views import node
-from tests.sim.mesh.net import Net, name_of
+from tests.sim.mesh.net import SimulatedMesh, name_of
 from weftnet.api.views import report
 from weftnet.api.views.printable import json_bytes
 from weftnet.base.console import literal_console
@@ -26,7 +26,7 @@ def report_of(mesh: Mesh) -> tuple[dict, str]:
 
 
 def test_the_report_counts_ignored_messages_and_lost_unicasts():
-    net = Net()
+    net = SimulatedMesh()
     host = net.add(1)
     channel = host.mesh.channel("Example", UnicastOnly())
     net.add(2).connect(1)

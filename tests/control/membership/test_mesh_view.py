@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from tests.sim.mesh.net import Net, name_of
+from tests.sim.mesh.net import SimulatedMesh, name_of
 from weftnet.contract.status import PeerRecord
 from weftnet.control.membership.mesh_view import PeerViews
 
 
 def test_records_are_cached_until_they_change() -> None:
-    net = Net(1)
+    net = SimulatedMesh(1)
     views = PeerViews()
     first = net.add(1)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.mesh.net import Net, name_of
+from tests.sim.mesh.net import SimulatedMesh, name_of
 from tests.sim.mesh.thin import start
 from weftnet.base.names import PeerName
 from weftnet.cli.commands.ipam import silent_targets
@@ -63,7 +63,7 @@ def test_a_peer_that_is_refused_at_once_is_not_taken_for_blocked_udp() -> None:
 
 def test_legacy_peers_are_named_only_in_a_large_network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mesh_warnings, "LEGACY_PEERS_MAX", 2)
-    net = Net()
+    net = SimulatedMesh()
     mesh = start(net, 1).mesh
     net.add(2).connect(1)
     net.run(30)

@@ -9,7 +9,7 @@ import dataclasses
 
 import pytest
 
-from tests.sim.mesh.net import Net, ip_of
+from tests.sim.mesh.net import SimulatedMesh, ip_of
 from weftnet.base.ip import Family
 from weftnet.control.membership.own_routes import OwnRoutes
 from weftnet.linux.routes import Path
@@ -30,7 +30,7 @@ CHANGES = {
 }
 
 
-class SimulatedPair(Net):
+class SimulatedPair(SimulatedMesh):
     """Host 2 has dialled host 1. The routes of ``mover`` are :attr:`paths`."""
 
     def __init__(self, mover: int, seed: int = 1, **other: object) -> None:

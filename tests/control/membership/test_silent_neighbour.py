@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.sim.mesh.net import Net, SimulatedMeshHost, name_of
+from tests.sim.mesh.net import SimulatedMesh, SimulatedMeshHost, name_of
 from weftnet.contract.ipc import OverlayMessage
 from weftnet.contract.overlays import ECHO, LinkState
 from weftnet.control.membership.mesh_links import MeshLinks
@@ -11,7 +11,7 @@ from weftnet.mesh import events
 
 
 def with_silent_neighbour() -> tuple[SimulatedMeshHost, MeshLinks]:
-    net = Net()
+    net = SimulatedMesh()
     net.add(2)
     host = net.add(1)
     host.connect(2)

@@ -1,8 +1,9 @@
-"""A router that moves no frame: it speaks the control link over a real socket.
+"""A fake router that speaks the control link's protocol on a real socket, but forwards nothing.
 
-As a class for tests; as a program (``python -m tests.control.router_link.fake_router
---control-socket PATH``) for tests of the supervisor: it says that it is ready, answers reports and
-stops on SIGTERM.
+Most tests use the class. The tests of the supervisor run the module as a program, which reports
+that it is ready, responds to requests for reports, and stops on SIGTERM:
+
+    python -m tests.control.router_link.fake_router --control-socket PATH
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A stand-in for kernels that lack parts of nftables: an ``nft`` that returns their errors."""
+"""A wrapper for ``nft`` that returns the errors of a kernel without some parts of nftables."""
 
 from __future__ import annotations
 

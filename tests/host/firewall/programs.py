@@ -1,4 +1,4 @@
-"""Programs that change the packet filter beside the node, and the node's own watch over it."""
+"""Helpers that act as other programs changing the packet filter, and run the node's watch."""
 
 from __future__ import annotations
 

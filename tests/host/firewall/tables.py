@@ -1,4 +1,4 @@
-"""The bridge family's table as a node installs it."""
+"""Builder of the nftables table of the bridge family, as a node installs it."""
 
 from __future__ import annotations
 

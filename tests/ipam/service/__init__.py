@@ -1,1 +1,1 @@
-"""Tests of ipam/service/."""
+"""Tests of the IPAM service, with its state file and its HTTP API."""

@@ -1,4 +1,4 @@
-"""Sealing and opening of single datagrams."""
+"""Helpers that seal (encrypt) and open (decrypt) single datagrams."""
 
 from __future__ import annotations
 

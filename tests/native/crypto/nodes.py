@@ -1,4 +1,4 @@
-"""Data paths with keys, and frames for them to seal."""
+"""Harness with real data paths that have session keys, and sample frames to encrypt."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""Frames to encapsulate, and the segmentation of coalesced frames."""
+"""Builders of frames to encapsulate, and a helper that segments coalesced frames again."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from tests.native import wire
-from tests.native.world import MTU, World, mac_of
+from tests.native.world import MTU, DatapathHarness, mac_of
 
 Inject = tuple[bytes, bytes]
 NO_VNET = bytes(10)
@@ -19,7 +19,7 @@ def cut_again(inject: Inject) -> list[bytes]:
     header, frame = inject
     if header == NO_VNET:
         return [frame]
-    world = World(2, mtu=65_000)
+    world = DatapathHarness(2, mtu=65_000)
     world.datapath.fill_fdb([(frame[:6], 1)], world.now_s)
     world.counted()
     pieces = [sent.frame for sent in world.capture((header, frame)).sent]
@@ -45,9 +45,9 @@ def plain(frame: bytes) -> bytes:
 OURS, THEIRS = 1, 11
 
 
-def world_of(mtu: int = MTU, *, stack_frag: bool = False) -> World:
+def world_of(mtu: int = MTU, *, stack_frag: bool = False) -> DatapathHarness:
     """Make a world with the neighbours 1 and 2; the MAC address THEIRS is at neighbour 1."""
-    world = World(3, mtu=mtu, stack_frag=stack_frag)
+    world = DatapathHarness(3, mtu=mtu, stack_frag=stack_frag)
     world.learn(1, THEIRS)
     return world
 

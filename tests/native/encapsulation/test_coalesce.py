@@ -18,7 +18,7 @@ from tests.native.world import (
     GSO_TCP6,
     GSO_UDP,
     NEEDS_CSUM,
-    World,
+    DatapathHarness,
     captured_batch,
     datagram,
     record,
@@ -29,9 +29,9 @@ pytestmark = pytest.mark.native
 PAYLOAD = bytes((11 * n + n // 256) & 0xFF for n in range(70_000))
 
 
-def world_with(*macs: bytes, peers: int = 2) -> World:
+def world_with(*macs: bytes, peers: int = 2) -> DatapathHarness:
     """Make a world whose own bridge has these MAC addresses."""
-    world = World(peers)
+    world = DatapathHarness(peers)
     hello = [BROADCAST + mac + b"\x88\xb5" + bytes(46) for mac in macs]
     world.lookup(captured_batch(*hello))
     world.counted()

@@ -17,8 +17,8 @@ from tests.native.world import (
     PORT,
     STP,
     BatchOutcome,
+    DatapathHarness,
     SentRecord,
-    World,
     address_of,
     datagram,
     forwarder_of,
@@ -42,18 +42,18 @@ ZEROS = bytes(14)
 OURS, THEIRS = 1, 11
 
 
-def vector_world() -> World:
-    return World(
+def vector_world() -> DatapathHarness:
+    return DatapathHarness(
         3, neighbours=[1], unicast={1: 1, 2: 1}, broadcast={}, names=VECTOR_NAMES.__getitem__
     )
 
 
-def triangle() -> World:
+def triangle() -> DatapathHarness:
     """Make a world where we are peer 0, peers 1 and 2 are neighbours, and peer 3 is behind 2.
 
     The MAC address OURS is on our own bridge.
     """
-    world = World(
+    world = DatapathHarness(
         4, neighbours=[1, 2], unicast={1: 1, 2: 2, 3: 2}, broadcast={0: [1, 2], 1: [2], 3: [1]}
     )
     world.capture(frame_of(OURS, BROADCAST))
@@ -107,7 +107,7 @@ def test_damaged_vectors(case: dict[str, Any]) -> None:
 )
 def test_special_frame_vectors(case: dict[str, Any]) -> None:
     frame = vector_frame(case["frame"])
-    world = World(2)
+    world = DatapathHarness(2)
     outcome = world.receive(datagram(1, record(1, 0, frame)))
     assert bool(outcome.events) == case["is_special"]
     delivered = not case["is_special"] and len(frame) >= 14
@@ -130,7 +130,7 @@ def test_special_frame_vectors(case: dict[str, Any]) -> None:
     ],
 )
 def test_events_of_special_frames(frame: bytes, kind: str, all_zero: bool, uid: int) -> None:
-    world = World(2)
+    world = DatapathHarness(2)
     outcome = world.receive(datagram(1, record(1, 0, frame)))
     (event,) = outcome.events
     assert event.kind == lib.WN_EVENT_SPECIAL
@@ -144,14 +144,14 @@ def test_events_of_special_frames(frame: bytes, kind: str, all_zero: bool, uid: 
 
 @pytest.mark.parametrize(("src", "dst"), [(2, 0), (1, 2), (0, 0), (0, 1), (2, 1)], ids=str)
 def test_a_stray_special_frame_is_neither_handled_nor_relayed(src: int, dst: int) -> None:
-    world = World(3, broadcast={0: [1, 2], 1: [2], 2: [1]})
+    world = DatapathHarness(3, broadcast={0: [1, 2], 1: [2], 2: [1]})
     outcome = world.receive(datagram(1, record(src, dst, ZEROS + b"12345678")))
     assert (outcome.events, outcome.injects, outcome.messages) == ([], [], [])
     assert world.drops() == {"drop_stray_special": 1}
 
 
 def test_thirteen_zeros_are_no_special_frame() -> None:
-    world = World(2)
+    world = DatapathHarness(2)
     frame = bytes(13) + b"\1" + bytes(46)
     assert world.receive(datagram(1, record(1, 0, frame))).frames == [frame]
 
@@ -161,7 +161,7 @@ def test_thirteen_zeros_are_no_special_frame() -> None:
 
 @pytest.mark.parametrize("length", range(6))
 def test_too_short_for_a_name(length: int) -> None:
-    world = World(2)
+    world = DatapathHarness(2)
     world.receive(name_of(1)[:length])
     assert world.drops() == {"drop_short_datagram": 1}
 
@@ -252,7 +252,7 @@ def test_row_3_a_relayed_broadcast_address_is_no_broadcast() -> None:
 
 
 def test_row_3_without_a_route() -> None:
-    world = World(4, neighbours=[1], unicast={1: 1})
+    world = DatapathHarness(4, neighbours=[1], unicast={1: 1})
     world.receive(datagram(1, record(1, 3, frame_of(THEIRS, 33))))
     assert world.drops() == {"drop_no_route": 1}
 
@@ -316,7 +316,7 @@ def test_row_4b_where_the_tree_ends_nothing_goes_on() -> None:
 
 def test_a_flooded_frame_never_goes_straight_back() -> None:
     # trees disagree for a moment: ours for peer 3 leads where the frame came from
-    world = World(4, broadcast={3: [1, 2]})
+    world = DatapathHarness(4, broadcast={3: [1, 2]})
     outcome = world.receive(datagram(1, record(3, 0, frame_of(THEIRS, BROADCAST))))
     assert [sent.to for sent in outcome.sent] == [2]
 

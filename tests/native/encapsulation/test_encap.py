@@ -20,8 +20,8 @@ from tests.native.world import (
     BROADCAST,
     MTU,
     BatchOutcome,
+    DatapathHarness,
     SentRecord,
-    World,
     captured_batch,
     datagram,
     forwarder_of,
@@ -235,7 +235,7 @@ def test_fragmentation_vectors_through_both_nodes(case: dict[str, Any]) -> None:
     frame = bytes.fromhex(case["frame"])
     expected = [bytes.fromhex(piece) for piece in case["fragments"]]
     assert case["too_big"]
-    here, there = World(2, mtu=case["mtu"]), World(2, us=1)
+    here, there = DatapathHarness(2, mtu=case["mtu"]), DatapathHarness(2, us=1)
     here.datapath.fill_fdb([(frame[:6], 1)], here.now_s)
     outcome = here.capture(frame)
     assert outcome.sent == [
@@ -258,17 +258,17 @@ TOO_BIG = [
 def test_icmp_error_vectors_through_the_pipeline(case: dict[str, Any]) -> None:
     frame = bytes.fromhex(case["offending_frame_first_bytes"])
     frame += bytes(case["offending_frame_length"] - len(frame))
-    world = World(2, mtu=case["mtu"])
+    world = DatapathHarness(2, mtu=case["mtu"])
     world.datapath.fill_fdb([(frame[:6], 1)], world.now_s)
     outcome = world.capture(frame)
     assert [answer.hex() for answer in outcome.frames] == [case["icmp_frame"]]
 
 
-def line(us: int = 1, *, mtu: int = 9000) -> World:
+def line(us: int = 1, *, mtu: int = 9000) -> DatapathHarness:
     """Make node ``us`` of the line 0 - 1 - 2."""
     ends = {0: 0, 2: 2} if us == 1 else {peer: 1 for peer in range(3) if peer != us}
     near = [0, 2] if us == 1 else [1]
-    return World(3, us=us, neighbours=near, unicast=ends, broadcast={}, mtu=mtu)
+    return DatapathHarness(3, us=us, neighbours=near, unicast=ends, broadcast={}, mtu=mtu)
 
 
 def test_a_relay_sends_icmp_towards_the_source_peer() -> None:
@@ -298,14 +298,14 @@ def test_the_icmp_error_goes_through_whatever_the_rules_say_for_its_own_path() -
 
 
 def test_an_icmp_error_without_a_route_back_is_lost() -> None:
-    relay = World(3, us=1, neighbours=[0, 2], unicast={2: 2}, broadcast={}, mtu=MTU)
+    relay = DatapathHarness(3, us=1, neighbours=[0, 2], unicast={2: 2}, broadcast={}, mtu=MTU)
     outcome = relay.receive(datagram(0, record(0, 2, ip4_frame(FITS + 1, df=True))), sender=0)
     assert outcome.messages == []
     assert relay.drops() == {"drop_too_big": 1, "drop_no_route": 1}
 
 
 def test_the_icmp_error_teaches_us_where_the_destination_lives() -> None:
-    world = World(3, mtu=MTU)
+    world = DatapathHarness(3, mtu=MTU)
     world.learn(1, THEIRS)
     batch = captured_batch(ip4_frame(FITS + 1, df=True))
     world.lookup(batch)
@@ -525,21 +525,21 @@ def test_no_address_yet() -> None:
 
 
 def test_no_route_to_the_destinations_peer() -> None:
-    world = World(3, neighbours=[1], unicast={1: 1})
+    world = DatapathHarness(3, neighbours=[1], unicast={1: 1})
     world.learn(2, THEIRS)
     assert world.capture(frame_of(OURS, THEIRS)).messages == []
     assert world.drops() == {"drop_no_route": 1}
 
 
 def test_unicast_names_the_final_peer_and_leaves_through_the_next_hop() -> None:
-    world = World(3, neighbours=[1], unicast={1: 1, 2: 1})
+    world = DatapathHarness(3, neighbours=[1], unicast={1: 1, 2: 1})
     world.learn(2, THEIRS)
     (sent,) = world.capture(frame_of(OURS, THEIRS)).sent
     assert (sent.to, sent.src, sent.dst) == (1, name_of(0), name_of(2))
 
 
 def test_broadcast_names_each_neighbour_and_follows_our_own_tree() -> None:
-    world = World(4, broadcast={0: [1, 3], 1: [2]})
+    world = DatapathHarness(4, broadcast={0: [1, 3], 1: [2]})
     frame = frame_of(OURS, BROADCAST)
     assert world.capture(frame).sent == [
         SentRecord(peer, False, name_of(0), name_of(peer), frame) for peer in (1, 3)
@@ -548,7 +548,7 @@ def test_broadcast_names_each_neighbour_and_follows_our_own_tree() -> None:
 
 @pytest.mark.parametrize("count", [63, 64, 65, 200, 1500])
 def test_flooding_to_very_many_neighbours(count: int) -> None:
-    world = World(count + 1)
+    world = DatapathHarness(count + 1)
     small, big = frame_of(OURS, BROADCAST, b"1"), ip4_frame(4000, df=False, dst=BROADCAST)
     last = frame_of(OURS, BROADCAST, b"2")
     outcome = world.capture(small, big, last)
@@ -566,7 +566,7 @@ def test_flooding_to_very_many_neighbours(count: int) -> None:
 
 
 def test_flooding_super_frames_to_many_neighbours() -> None:
-    world = World(101)
+    world = DatapathHarness(101)
     segment = SUPER4.changed(dst=mac_of(99), payload=bytes(range(250)) * 250)
     outcome = world.capture(segment.super_frame(1000), segment.super_frame(1000))
     expected = [part.frame() for part in segment.cut(1000)] * 2
@@ -611,7 +611,7 @@ def test_sent_and_relayed_are_counted_apart() -> None:
 
 
 def test_what_is_dropped_was_not_relayed() -> None:
-    relay = World(3, us=1, neighbours=[0], unicast={0: 0}, broadcast={})
+    relay = DatapathHarness(3, us=1, neighbours=[0], unicast={0: 0}, broadcast={})
     relay.receive(datagram(0, record(0, 2, frame_of(OURS, THEIRS))), sender=0)
     counted = relay.counted()
     assert counted["drop_no_route"] == 1
@@ -619,7 +619,7 @@ def test_what_is_dropped_was_not_relayed() -> None:
 
 
 def test_the_spec_example_of_a_datagram() -> None:
-    world = World(
+    world = DatapathHarness(
         2, names=lambda peer: [b"\x7a\x9f\xeb\xb6\x0c\x6e", b"\xce\x31\x3c\x8a\x02\xf1"][peer]
     )
     world.learn(1, THEIRS)

@@ -15,7 +15,15 @@ from scapy.layers.l2 import Ether
 
 from tests.native import wire
 from tests.native.fragments import rebuilt
-from tests.native.world import BROADCAST, World, datagram, frame_of, mac_of, name_of, record
+from tests.native.world import (
+    BROADCAST,
+    DatapathHarness,
+    datagram,
+    frame_of,
+    mac_of,
+    name_of,
+    record,
+)
 from weftnet.lab.frames import bad_checksums
 
 pytestmark = pytest.mark.native
@@ -24,9 +32,9 @@ BRIDGE_MTU = 1438
 OURS, THEIRS, NOBODYS = 1, 11, 99
 
 
-def world_of(mtu: int = BRIDGE_MTU) -> World:
+def world_of(mtu: int = BRIDGE_MTU) -> DatapathHarness:
     """Make a world with the MAC address OURS on our bridge, and THEIRS at neighbour 1."""
-    world = World(3, broadcast={0: [1, 2], 1: []})
+    world = DatapathHarness(3, broadcast={0: [1, 2], 1: []})
     world.datapath.set_port_mtu(mtu)
     world.learn(0, OURS)
     return world
@@ -147,7 +155,7 @@ def test_flooded_frames_are_fragmented_even_with_df(
 
 def test_the_next_peer_gets_what_came() -> None:
     """A frame that our bridge gets in fragments is passed on to the next peer in one piece."""
-    world = World(3, broadcast={0: [1, 2], 1: [2]}, mtu=9000, stack_frag=True)
+    world = DatapathHarness(3, broadcast={0: [1, 2], 1: [2]}, mtu=9000, stack_frag=True)
     world.datapath.set_port_mtu(BRIDGE_MTU)
     frame = ip4(3000, df=True, dst=BROADCAST)
     outcome = world.receive(arriving(frame))
@@ -204,7 +212,7 @@ def test_icmp_errors_are_bounded() -> None:
 
 
 def test_a_relay_leaves_the_size_to_the_end() -> None:
-    world = World(3, unicast={1: 1, 2: 2}, mtu=9000)
+    world = DatapathHarness(3, unicast={1: 1, 2: 2}, mtu=9000)
     world.datapath.set_port_mtu(BRIDGE_MTU)
     frame = ip4(5000, df=True)
     (sent,) = world.receive(datagram(1, record(1, 2, frame))).sent

@@ -20,7 +20,7 @@ from tests.native.encapsulation.frames import THEIRS, ip4_frame, world_of
 from tests.native.packets.records import vector_frame
 from tests.native.world import (
     MTU,
-    World,
+    DatapathHarness,
     captured_batch,
     datagram,
     frame_of,
@@ -40,7 +40,7 @@ OVERHEAD, RECORD = 6, 14
 MAX_PAYLOAD = MTU + 62 - 28
 
 
-def sizes(world: World, *frames: bytes) -> list[list[int]]:
+def sizes(world: DatapathHarness, *frames: bytes) -> list[list[int]]:
     """Return the number of records in each datagram of each message."""
     outcome = world.capture(*frames)
     assert [sent.frame for sent in outcome.sent] == list(frames)
@@ -62,7 +62,7 @@ def test_overheads_are_those_of_the_vectors() -> None:
 
 
 def test_encrypted_paths_leave_room_for_the_box() -> None:
-    world = World(2, mtu=1414)
+    world = DatapathHarness(2, mtu=1414)
     world.datapath.set_mtu(101, 1414, lib.WN_OVERHEAD_ENCRYPTED)
     world.learn(1, THEIRS)
     (data,) = world.capture(ip4_frame(1414 + 14, df=True)).datagrams
@@ -76,7 +76,7 @@ ONE_DATAGRAM = [case for case in VECTORS["plain"] if case["name"] == "single_sma
 def test_our_datagram_is_the_vectors(case: dict[str, Any]) -> None:
     (item,) = case["frames"]
     names = [bytes.fromhex(item["src_peer"]), bytes.fromhex(item["dst_peer"])]
-    world = World(2, names=lambda peer: names[peer])
+    world = DatapathHarness(2, names=lambda peer: names[peer])
     frame = vector_frame(item)
     world.datapath.fill_fdb([(frame[:6], 1)], world.now_s)
     assert [data.hex() for data in world.capture(frame).datagrams] == [case["udp_payload"]["bytes"]]
@@ -86,7 +86,7 @@ def test_our_broadcast_is_the_vectors() -> None:
     (case,) = [case for case in VECTORS["plain"] if case["name"] == "broadcast_arp"]
     (item,) = case["frames"]
     names = [bytes.fromhex(item["src_peer"]), bytes.fromhex(item["dst_peer"])]
-    world = World(2, names=lambda peer: names[peer])
+    world = DatapathHarness(2, names=lambda peer: names[peer])
     outcome = world.capture(vector_frame(item))
     assert [data.hex() for data in outcome.datagrams] == [case["udp_payload"]["bytes"]]
 
@@ -96,7 +96,9 @@ def test_our_relayed_datagram_is_the_vectors() -> None:
     (item,) = case["frames"]
     names = [bytes.fromhex(item[key]) for key in ("src_peer", "dst_peer")]
     names.insert(1, bytes.fromhex(case["sender"]))
-    relay = World(3, us=1, neighbours=[0, 2], broadcast={}, names=lambda peer: names[peer])
+    relay = DatapathHarness(
+        3, us=1, neighbours=[0, 2], broadcast={}, names=lambda peer: names[peer]
+    )
     incoming = datagram(names[0], record(names[0], names[2], vector_frame(item)))
     outcome = relay.receive(incoming, sender=0)
     assert [data.hex() for data in outcome.datagrams] == [case["udp_payload"]["bytes"]]
@@ -185,7 +187,7 @@ def test_datagrams_longer_than_the_path_are_no_gso_batch() -> None:
 
 
 def test_neighbours_do_not_share() -> None:
-    world = World(3)
+    world = DatapathHarness(3)
     world.learn(1, 11)
     world.learn(2, 12)
     frames = [ip4_frame(100, df=True, dst=dst) for dst in (11, 12, 11, 12)]
@@ -215,7 +217,7 @@ FRAMES = st.tuples(
 def test_any_mixture_obeys_the_limits_and_keeps_the_order(
     specs: list[tuple[int, str, int]], mtu: int, stack_frag: bool
 ) -> None:
-    world = World(3, mtu=mtu, stack_frag=stack_frag)
+    world = DatapathHarness(3, mtu=mtu, stack_frag=stack_frag)
     world.learn(1, 11)
     world.learn(2, 12)
     frames = []
@@ -287,7 +289,7 @@ def check_messages(messages: list[Any], mtu: int) -> None:
 
 def test_a_sender_name_does_not_overwrite_a_neighbours_frame() -> None:
     # records are laid out in each frame's own headroom; the name goes in front of the first
-    world = World(3)
+    world = DatapathHarness(3)
     frames = [frame_of(1, mac_of(99), bytes([n]) * 50) for n in range(40)]
     for sent_to in (1, 2):
         sent = [one for one in world.capture(*frames).sent if one.to == sent_to]

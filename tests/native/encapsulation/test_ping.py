@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.native.world import World, datagram, name_of, record
+from tests.native.world import DatapathHarness, datagram, name_of, record
 from weftnet.base.names import PeerName
 from weftnet.control.ping import frames
 
@@ -16,15 +16,15 @@ def request(source: int, target: int, size: int = frames.SIZE_MIN) -> bytes:
 
 
 @pytest.fixture
-def line() -> list[World]:
+def line() -> list[DatapathHarness]:
     return [
-        World(us=0, neighbours=[1], unicast={1: 1, 2: 1}, stack_frag=True),
-        World(us=1, stack_frag=True),
-        World(us=2, neighbours=[1], unicast={0: 1, 1: 1}, stack_frag=True),
+        DatapathHarness(us=0, neighbours=[1], unicast={1: 1, 2: 1}, stack_frag=True),
+        DatapathHarness(us=1, stack_frag=True),
+        DatapathHarness(us=2, neighbours=[1], unicast={0: 1, 1: 1}, stack_frag=True),
     ]
 
 
-def exchange(line: list[World], size: int) -> frames.Reply:
+def exchange(line: list[DatapathHarness], size: int) -> frames.Reply:
     at, outcome = 0, line[0].capture(request(0, 2, size))
     while not outcome.frames:
         (sent,) = outcome.sent
@@ -58,7 +58,7 @@ def test_the_bridge_of_the_destination_limits_the_size(line):
 
 
 def test_one_peer_cannot_use_up_the_replies():
-    world = World()
+    world = DatapathHarness()
 
     def replies(peer: int, count: int) -> int:
         return len(world.receive(datagram(peer, *[record(peer, 0, request(peer, 0))] * count)).sent)
@@ -70,7 +70,7 @@ def test_one_peer_cannot_use_up_the_replies():
 
 
 def test_short_and_misdirected_pings_go_nowhere():
-    world = World(broadcast={0: [1, 2], 1: [2]})
+    world = DatapathHarness(broadcast={0: [1, 2], 1: [2]})
     bad = [request(1, 2), *(request(1, 0)[:length] for length in range(14, 314))]
     outcome = world.receive(datagram(1, *(record(1, 0, one) for one in bad)))
     assert (outcome.sent, outcome.frames, world.drops()) == ([], [], {"drop_ping": len(bad)})
@@ -80,9 +80,9 @@ def test_short_and_misdirected_pings_go_nowhere():
 def test_a_full_list_of_hops_is_left_alone(count):
     ping = bytearray(request(1, 0, 1000))
     ping[41] = count
-    (sent,) = World().receive(datagram(1, record(1, 0, bytes(ping)))).sent
+    (sent,) = DatapathHarness().receive(datagram(1, record(1, 0, bytes(ping)))).sent
     assert sent.frame[54:] == ping[54:]
 
 
 def test_a_container_cannot_use_the_macs_of_an_error():
-    assert World().capture(bytes(6) + frames.MAC + request(0, 1)[12:]).sent == []
+    assert DatapathHarness().capture(bytes(6) + frames.MAC + request(0, 1)[12:]).sent == []

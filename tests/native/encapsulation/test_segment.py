@@ -18,16 +18,16 @@ from tests.native.world import (
     GSO_TCP4,
     GSO_TCP6,
     GSO_UDP,
-    World,
+    DatapathHarness,
     vnet,
 )
 
 pytestmark = pytest.mark.native
 
 
-def world_for(segment: Segment, mtu: int = 60_000) -> World:
+def world_for(segment: Segment, mtu: int = 60_000) -> DatapathHarness:
     """Make a world where the segment's destination is at peer 1."""
-    world = World(2, mtu=mtu)
+    world = DatapathHarness(2, mtu=mtu)
     world.datapath.fill_fdb([(segment.dst, 1)], world.now_s)
     return world
 

@@ -1,4 +1,4 @@
-"""A host with the fast path's BPF programs loaded."""
+"""Harness for a host that has the fast path's BPF programs loaded."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from tests.native.namespace import KernelSide, no_ip6, set_up
-from tests.native.world import PORT, World, forwarder_of, name_of
+from tests.native.world import PORT, DatapathHarness, forwarder_of, name_of
 from weftnet.base.ip import Family
 from weftnet.capture.tap import TapPort, open_tap
 from weftnet.capture.vxlan import FastDevices
@@ -31,7 +31,7 @@ class FastHost:
     ) -> None:
         self.address = address
         self.port, self.bridge, self.underlay = port, bridge, underlay
-        self.world = World(2)
+        self.world = DatapathHarness(2)
         self.datapath = self.world.datapath
         self.world.now_s = int(time.monotonic())
         self.datapath.set_forwarder(forwarder_of(1), 1, name_of(1), address, PORT)

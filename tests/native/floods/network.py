@@ -1,4 +1,4 @@
-"""A data path that limits floods, and the frames of hosts on its bridge."""
+"""Harness with a data path that limits floods, and builders of the frames on its bridge."""
 
 from __future__ import annotations
 
@@ -11,7 +11,15 @@ from scapy.layers.inet import IP, UDP
 from scapy.layers.inet6 import ICMPv6ND_NA, ICMPv6ND_NS, IPv6, IPv6ExtHdrHopByHop
 from scapy.layers.l2 import ARP, Ether
 
-from tests.native.world import BROADCAST, BatchOutcome, World, datagram, mac_of, name_of, record
+from tests.native.world import (
+    BROADCAST,
+    BatchOutcome,
+    DatapathHarness,
+    datagram,
+    mac_of,
+    name_of,
+    record,
+)
 from weftnet.contract.floods import DIRECTED_MAC, Receives
 from weftnet.native.floods import FloodTable
 
@@ -33,7 +41,7 @@ def entry(kind: Receives, peer: int, address: str = "0.0.0.0") -> bytes:
     return kind.entry(name_of(peer), key & 0xFFFFFFFF if kind is Receives.GROUP else key)
 
 
-class LimitedFloodHarness(World):
+class LimitedFloodHarness(DatapathHarness):
     """A world whose peers all take directed frames."""
 
     def __init__(self, peers: int = PEERS, **world: Any) -> None:

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from tests.native.floods.network import data
-from tests.native.world import BROADCAST, World, datagram, forwarder_of, frame_of, record
+from tests.native.world import BROADCAST, DatapathHarness, datagram, forwarder_of, frame_of, record
 from weftnet.native import lib
 from weftnet.native.datapath import Tables
 
@@ -15,7 +15,7 @@ US, PARENT, OTHER, OLD, CHILD, SOURCE = range(6)
 FRAME = frame_of(50, BROADCAST)
 
 
-class Relay(World):
+class Relay(DatapathHarness):
     """A router that passes the floods of SOURCE on to CHILD."""
 
     parent = PARENT

@@ -1,4 +1,4 @@
-"""Batches that are ready for the bridge port or the sleeve sockets."""
+"""Builders of batches that are ready for the bridge port or the sleeve sockets."""
 
 from __future__ import annotations
 
@@ -7,14 +7,21 @@ from dataclasses import dataclass
 from typing import Any
 
 from tests.native.batch_content import put_datagram
-from tests.native.world import World, captured_batch, datagram, forwarder_of, name_of, record
+from tests.native.world import (
+    DatapathHarness,
+    captured_batch,
+    datagram,
+    forwarder_of,
+    name_of,
+    record,
+)
 from weftnet.base.ip import Family
 from weftnet.native import lib
 from weftnet.native.datapath import Batch
 from weftnet.native.sockets import SocketPair, sockets_to_c
 
 
-def delivering(world: World, *frames: bytes) -> Batch:
+def delivering(world: DatapathHarness, *frames: bytes) -> Batch:
     """Return a batch whose frames are ready to be written to the port."""
     batch = Batch()
     assert put_datagram(batch, datagram(1, *(record(1, 0, frame) for frame in frames))) == lib.WN_OK
@@ -50,7 +57,7 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-def prepared(world: World, *frames: bytes) -> Batch:
+def prepared(world: DatapathHarness, *frames: bytes) -> Batch:
     """Return a batch whose messages are ready to be sent."""
     batch = captured_batch(*frames)
     world.lookup(batch)
@@ -58,9 +65,9 @@ def prepared(world: World, *frames: bytes) -> Batch:
     return batch
 
 
-def towards(pair: SleeveSocketPair, host: str = LOOPBACK, mtu: int = 1438) -> World:
+def towards(pair: SleeveSocketPair, host: str = LOOPBACK, mtu: int = 1438) -> DatapathHarness:
     """Make a world with peer 1 at the other port; the MAC address THEIRS is there."""
-    world = World(2, mtu=mtu)
+    world = DatapathHarness(2, mtu=mtu)
     world.datapath.set_forwarder(forwarder_of(1), 1, name_of(1), host, pair.port)
     world.learn(1, THEIRS)
     return world

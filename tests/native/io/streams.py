@@ -1,4 +1,4 @@
-"""The neighbour's end of a stream, on loopback."""
+"""Helpers that act as the neighbour's end of a TCP stream, on loopback."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from tests.native.batch_content import injects_of, messages_of
 from tests.native.flows import Segment
 from tests.native.io.batches import delivering
 from tests.native.world import (
-    World,
+    DatapathHarness,
     captured_batch,
     frame_infos,
     frame_of,
@@ -52,7 +52,7 @@ def read(batch: Batch, port: socket.socket, max_frames: int = MAX_FRAMES) -> int
     return int(lib.wn_port_read(Datapath().c, batch.c, port.fileno(), lib.WN_PORT_TAP, max_frames))
 
 
-def write(world: World, batch: Batch, port: socket.socket) -> int:
+def write(world: DatapathHarness, batch: Batch, port: socket.socket) -> int:
     return int(lib.wn_port_write(world.datapath.c, batch.c, port.fileno()))
 
 
@@ -66,7 +66,7 @@ def test_frames_come_with_their_virtio_headers(ends: Ends) -> None:
     bridge.send(header + frame)
     batch = Batch()
     assert read(batch, port) == 2
-    world = World(2, mtu=60_000)
+    world = DatapathHarness(2, mtu=60_000)
     world.lookup(batch)
     lib.wn_encap(world.datapath.c, batch.c, world.now_s)
     assert sum(message.frames for message in messages_of(batch)) == 1 + 3
@@ -128,7 +128,7 @@ def test_a_port_that_is_gone_says_why(ends: Ends) -> None:
 def test_a_frame_and_a_super_frame_are_one_write_each(ends: Ends) -> None:
     port, bridge = ends
     segments = Segment(payload=bytes(range(250)) * 10, dst=mac_of(OURS)).cut(1000)
-    world = World(2)
+    world = DatapathHarness(2)
     lone = frame_of(THEIRS, OURS)
     world.lookup(captured_batch(frame_of(OURS, THEIRS)))
     batch = delivering(world, lone, *(segment.frame() for segment in segments))
@@ -143,7 +143,7 @@ def test_a_frame_and_a_super_frame_are_one_write_each(ends: Ends) -> None:
 
 def test_a_full_port_is_counted_and_the_rest_is_dropped(ends: Ends) -> None:
     port, bridge = ends
-    world = World(2)
+    world = DatapathHarness(2)
     frames = [frame_of(THEIRS, 50 + n, bytes(500)) for n in range(700)]
     written = 0
     while True:
@@ -165,7 +165,7 @@ def test_a_full_port_is_counted_and_the_rest_is_dropped(ends: Ends) -> None:
 def test_a_frame_that_the_port_cannot_take_is_too_long(ends: Ends) -> None:
     port, bridge = ends
     port.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8192)
-    world = World(2)
+    world = DatapathHarness(2)
     short = frame_of(THEIRS, OURS)
     batch = delivering(world, frame_of(THEIRS, OURS, bytes(40_000)), short)
     assert write(world, batch, port) == 1
@@ -176,7 +176,7 @@ def test_a_frame_that_the_port_cannot_take_is_too_long(ends: Ends) -> None:
 def test_a_port_without_a_bridge_is_down(ends: Ends) -> None:
     port, bridge = ends
     bridge.close()
-    world = World(2)
+    world = DatapathHarness(2)
     segments = Segment(payload=bytes(2000), dst=mac_of(OURS)).cut(1000)
     world.lookup(captured_batch(frame_of(OURS, THEIRS)))
     batch = delivering(world, frame_of(THEIRS, OURS), *(one.frame() for one in segments))
@@ -223,7 +223,7 @@ def test_frames_of_a_refused_super_frame_are_written_one_by_one(
     port, reader = narrow
     segment = Segment(tcp=tcp, version=version, payload=bytes(range(250)) * 30, dst=mac_of(OURS))
     frames = [piece.frame() for piece in segment.changed(vlans=vlans).cut(900)]
-    world = World(2)
+    world = DatapathHarness(2)
     batch = delivering(world, *frames)
     assert len(injects_of(batch)) == 1
     assert write(world, batch, port) == 1
@@ -241,7 +241,7 @@ def test_frames_of_a_refused_super_frame_are_written_one_by_one(
 
 def test_coalescing_is_tried_again(narrow: tuple[socket.socket, PortReaderThread]) -> None:
     port, _ = narrow
-    world = World(2)
+    world = DatapathHarness(2)
     segments = Segment(payload=bytes(9000), dst=mac_of(OURS)).cut(900)
     frames = [piece.frame() for piece in segments]
     write(world, delivering(world, *frames), port)
@@ -258,6 +258,6 @@ def test_a_frame_that_is_refused_by_itself_is_lost_and_counted(
     narrow: tuple[socket.socket, PortReaderThread],
 ) -> None:
     port, _ = narrow
-    world = World(2)
+    world = DatapathHarness(2)
     assert write(world, delivering(world, frame_of(THEIRS, OURS, bytes(9000))), port) == 0
     assert world.drops() == {"drop_frame_too_long": 1}

@@ -17,7 +17,7 @@ from tests.native.batch_content import messages_of
 from tests.native.io.streams import framed, read_datagram, tcp_pair
 from tests.native.world import (
     BatchOutcome,
-    World,
+    DatapathHarness,
     captured_batch,
     datagram,
     forwarder_of,
@@ -34,7 +34,7 @@ from weftnet.native.streams import StreamTable
 pytestmark = pytest.mark.native
 
 
-class DatapathWithRealStreams(World):
+class DatapathWithRealStreams(DatapathHarness):
     """A node with streams to the peers 1 and 2, whose ends are ``far``; it has no UDP socket."""
 
     def __init__(self, held: ExitStack) -> None:

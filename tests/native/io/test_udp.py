@@ -29,7 +29,7 @@ from tests.native.io.batches import (
 )
 from tests.native.namespace import in_new_netns, set_mtu
 from tests.native.world import (
-    World,
+    DatapathHarness,
     datagram,
     forwarder_of,
     frame_of,
@@ -75,13 +75,13 @@ def sleeve(host: str = LOOPBACK, buffer_bytes: int = BUFFER) -> Iterator[SleeveS
         os.close(pair.frag)
 
 
-def receive(pair: SleeveSocketPair, world: World, batch: Batch) -> int:
+def receive(pair: SleeveSocketPair, world: DatapathHarness, batch: Batch) -> int:
     """Wait for datagrams, then receive all that are there."""
     assert select.select([pair.frag], [], [], 2)[0], "nothing arrived"
     return int(lib.wn_udp_recv(world.datapath.c, batch.c, pair.frag, 64))
 
 
-def receive_all(pair: SleeveSocketPair, world: World) -> list[bytes]:
+def receive_all(pair: SleeveSocketPair, world: DatapathHarness) -> list[bytes]:
     """Return the frames of all datagrams that are waiting."""
     batch, frames = Batch(), []
     while select.select([pair.frag], [], [], 0.05)[0]:
@@ -90,7 +90,7 @@ def receive_all(pair: SleeveSocketPair, world: World) -> list[bytes]:
     return frames
 
 
-def send(world: World, batch: Batch, pair: SleeveSocketPair) -> int:
+def send(world: DatapathHarness, batch: Batch, pair: SleeveSocketPair) -> int:
     return int(lib.wn_udp_send(world.datapath.c, batch.c, pair.c))
 
 
@@ -151,7 +151,7 @@ def test_the_first_socket_receives_everything() -> None:
                 stranger.sendto(b"x", (LOOPBACK, pair.port))
         with pytest.raises(BlockingIOError), socket.socket(fileno=os.dup(pair.df)) as second:
             second.recv(10)
-        world = World(2)
+        world = DatapathHarness(2)
         batch = Batch()
         assert receive(pair, world, batch) == 50
         world.ingress(batch)
@@ -167,7 +167,7 @@ def test_nothing_there_is_no_error() -> None:
 
 
 def test_one_call_takes_a_batch_and_the_next_the_rest() -> None:
-    world = World(2)
+    world = DatapathHarness(2)
     frames = [frame_of(1, 2, bytes([n])) for n in range(150)]
     with sleeve() as pair, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as peer:
         for frame in frames:
@@ -176,7 +176,7 @@ def test_one_call_takes_a_batch_and_the_next_the_rest() -> None:
 
 
 def test_events_carry_the_datagrams_source() -> None:
-    world = World(2)
+    world = DatapathHarness(2)
     with sleeve() as pair, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as peer:
         peer.bind(("127.0.0.9", 0))
         heartbeat = bytes(14) + b"12345678"
@@ -200,7 +200,7 @@ def test_the_kernels_drops_are_known() -> None:
 
 def test_gso_batches_of_both_channels_arrive_whole() -> None:
     with sleeve() as here, sleeve() as there:
-        world, other = towards(there), World(2, us=1)
+        world, other = towards(there), DatapathHarness(2, us=1)
         with_df = [ip4_frame(1400 - n // 30, df=True, tos=n % 256) for n in range(90)]
         without = [frame_of(1, THEIRS, bytes([n]) * 1400) for n in range(50)]
         batch = prepared(world, *with_df, *without)
@@ -225,7 +225,7 @@ def test_gso_batches_of_both_channels_arrive_whole() -> None:
 
 def test_a_received_gso_batch_says_the_size_of_its_datagrams() -> None:
     with sleeve() as here, sleeve() as there:
-        world, other = towards(there), World(2, us=1)
+        world, other = towards(there), DatapathHarness(2, us=1)
         frames = [ip4_frame(1400, df=True, tos=n) for n in range(40)]
         assert send(world, prepared(world, *frames), here) == lib.WN_OK
         batch = Batch()
@@ -265,7 +265,7 @@ def test_datagrams_leave_from_the_address_that_the_neighbour_dialled(
 def test_df_datagrams_above_the_path_mtu_are_refused_and_reported() -> None:
     set_mtu("lo", 1500)
     with sleeve() as here, sleeve() as there:
-        world, other = towards(there, mtu=8938), World(2, us=1)
+        world, other = towards(there, mtu=8938), DatapathHarness(2, us=1)
         big, small = ip4_frame(4000, df=True), ip4_frame(1452, df=True, tos=9)
         assert small != big
         batch = prepared(world, big, big)
@@ -286,7 +286,7 @@ def test_df_datagrams_above_the_path_mtu_are_refused_and_reported() -> None:
 def test_a_df_gso_batch_above_the_path_mtu_is_refused_as_a_whole() -> None:
     set_mtu("lo", 1500)
     with sleeve() as here, sleeve() as there:
-        world, other = towards(there, mtu=2938), World(2, us=1)
+        world, other = towards(there, mtu=2938), DatapathHarness(2, us=1)
         batch = prepared(world, *[ip4_frame(2000, df=True)] * 5)
         assert [len(message.datagrams) for message in messages_of(batch)] == [5]
         assert send(world, batch, here) == lib.WN_OK
@@ -300,7 +300,7 @@ def test_a_df_gso_batch_above_the_path_mtu_is_refused_as_a_whole() -> None:
 def test_without_df_the_kernel_fragments() -> None:
     set_mtu("lo", 1500)
     with sleeve() as here, sleeve() as there:
-        world, other = towards(there), World(2, us=1)
+        world, other = towards(there), DatapathHarness(2, us=1)
         frames = [frame_of(1, THEIRS, bytes([n]) * size) for n, size in enumerate((4000, 60_000))]
         batch = prepared(world, *frames)
         assert send(world, batch, here) == lib.WN_OK
@@ -311,7 +311,7 @@ def test_without_df_the_kernel_fragments() -> None:
 @in_new_netns
 def test_a_refused_destination_does_not_stop_the_others() -> None:
     with sleeve() as here, sleeve() as there:
-        world, other = World(3), World(3, us=2)
+        world, other = DatapathHarness(3), DatapathHarness(3, us=2)
         world.datapath.set_forwarder(forwarder_of(1), 1, name_of(1), "198.51.100.1", 6783)
         world.datapath.set_forwarder(forwarder_of(2), 2, name_of(2), LOOPBACK, there.port)
         batch = prepared(world, frame_of(1, 99))
@@ -349,7 +349,7 @@ def accept_gso(pair: SleeveSocketPair) -> None:
 def test_datagrams_of_a_refused_gso_batch_go_one_by_one(cipher: Cipher) -> None:
     with sleeve() as here, sleeve() as there:
         refuse_gso(here)
-        world, other = towards(there), World(2, us=1)
+        world, other = towards(there), DatapathHarness(2, us=1)
         if cipher is not Cipher.NONE:
             set_key(world.datapath, forwarder_of(1), cipher, bytes(32), outbound=True)
             set_key(other.datapath, forwarder_of(0), cipher, bytes(32), outbound=False)
@@ -378,7 +378,7 @@ def test_datagrams_of_a_refused_gso_batch_go_one_by_one(cipher: Cipher) -> None:
 
 def test_gso_batches_are_tried_again_and_the_refusal_is_forgotten() -> None:
     with sleeve() as here, sleeve() as there:
-        world, other = towards(there), World(2, us=1)
+        world, other = towards(there), DatapathHarness(2, us=1)
         frames = [ip4_frame(1400, df=True, tos=n) for n in range(40)]
         refuse_gso(here)
         send(world, prepared(world, *frames), here)
@@ -397,7 +397,7 @@ def test_a_gso_batch_for_a_narrower_path_is_no_refusal() -> None:
     """Only the last, shorter datagram arrives; the kernel refused the length, not the GSO batch."""
     set_mtu("lo", 1400)
     with sleeve() as here, sleeve() as there:
-        world, other = towards(there), World(2, us=1)
+        world, other = towards(there), DatapathHarness(2, us=1)
         frames = [ip4_frame(size, df=True) for size in (1438, 1438, 1438, 500)]
         batch = prepared(world, *frames)
         assert [len(message.datagrams) for message in messages_of(batch)] == [4]
@@ -411,7 +411,7 @@ def test_a_gso_batch_for_a_narrower_path_is_no_refusal() -> None:
 def test_a_gso_refusal_affects_only_one_neighbour() -> None:
     """After a refusal on the path to one neighbour, others still get GSO batches."""
     with sleeve() as here, sleeve() as there:
-        world = World(3)
+        world = DatapathHarness(3)
         for peer in (1, 2):
             world.datapath.set_forwarder(
                 forwarder_of(peer), peer, name_of(peer), LOOPBACK, there.port
@@ -429,7 +429,7 @@ def test_a_gso_refusal_affects_only_one_neighbour() -> None:
 
 
 @contextmanager
-def slow_neighbour() -> Iterator[tuple[World, SleeveSocketPair, SleeveSocketPair]]:
+def slow_neighbour() -> Iterator[tuple[DatapathHarness, SleeveSocketPair, SleeveSocketPair]]:
     """Make datagrams for peer 1 wait for a MAC address that nobody has; peer 2 is reachable."""
     with IPRoute() as ip, sleeve("0.0.0.0") as here, sleeve() as there:
         for fd in (here.df, here.frag):
@@ -440,7 +440,7 @@ def slow_neighbour() -> Iterator[tuple[World, SleeveSocketPair, SleeveSocketPair
         for index in (near, far):
             ip.link("set", index=index, state="up")
         ip.addr("add", index=near, address="10.77.0.1", prefixlen=24)
-        world = World(3)
+        world = DatapathHarness(3)
         world.datapath.set_forwarder(forwarder_of(1), 1, name_of(1), "10.77.0.2", 6783)
         world.datapath.set_forwarder(forwarder_of(2), 2, name_of(2), LOOPBACK, there.port)
         for peer in (1, 2):
@@ -453,7 +453,7 @@ def slow_neighbour() -> Iterator[tuple[World, SleeveSocketPair, SleeveSocketPair
 @in_new_netns
 def test_a_full_queue_towards_one_host_delays_no_other() -> None:
     with slow_neighbour() as (world, here, there):
-        other = World(3, us=2)
+        other = DatapathHarness(3, us=2)
         waiting = [frame_of(1, 11, bytes([n]) * 1400) for n in range(60)]
         going = [frame_of(1, 12, bytes([n]) * 1400) for n in range(10)]
         assert send(world, prepared(world, *waiting[:50], *going, *waiting[50:]), here) == lib.WN_OK
@@ -477,7 +477,7 @@ def test_sockets_of_slow_hosts_receive_nothing_and_are_closed() -> None:
         for _ in range(50):
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
                 stranger.sendto(b"x", (LOOPBACK, here.port))
-        assert receive(here, World(2), Batch()) == 50
+        assert receive(here, DatapathHarness(2), Batch()) == 50
     del world
     assert open_descriptors() == before
 
@@ -493,7 +493,7 @@ def abort(pair: SleeveSocketPair) -> None:
 @in_new_netns
 def test_an_aborted_port_is_opened_again_under_the_same_descriptors() -> None:
     with sleeve() as here, sleeve() as there:
-        world, other = towards(here), World(2, us=1)
+        world, other = towards(here), DatapathHarness(2, us=1)
         frames = [ip4_frame(1400, df=True, tos=n) for n in range(40)]
         guard = lib.wn_udp_guard(other.datapath.c, here.c)
         for _ in range(2):
@@ -514,7 +514,7 @@ def test_an_aborted_port_is_opened_again_under_the_same_descriptors() -> None:
 @in_new_netns
 def test_an_error_pending_on_a_socket_costs_no_datagram() -> None:
     with sleeve() as here, sleeve() as there:
-        world, other = towards(there), World(2, us=1)
+        world, other = towards(there), DatapathHarness(2, us=1)
         frames = [ip4_frame(500, df=True), frame_of(1, THEIRS)]  # one by each socket
         abort(here)
         assert select.select([here.df, here.frag], [], [], 2)[0], "no error is pending"

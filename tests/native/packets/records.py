@@ -1,4 +1,4 @@
-"""Sleeve records, encoded or read from test vectors."""
+"""Helpers that encode sleeve records, or read them from test vectors."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ import pytest
 from tests.native.world import (
     BROADCAST,
     PORT,
-    World,
+    DatapathHarness,
     address_of,
     datagram,
     forwarder_of,
@@ -27,7 +27,9 @@ from weftnet.router.liveness import Liveness
 
 @pytest.fixture
 def world():
-    made = World(4, neighbours=[1], unicast={1: 1, 2: 1, 3: 1}, broadcast={0: [1], 2: [1]})
+    made = DatapathHarness(
+        4, neighbours=[1], unicast={1: 1, 2: 1, 3: 1}, broadcast={0: [1], 2: [1]}
+    )
     for peer in (1, 2):
         made.learn(peer, 10 * peer)
     return made

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.native.world import (
-    World,
+    DatapathHarness,
     datagram,
     forwarder_of,
     frame_of,
@@ -70,7 +70,9 @@ def test_broadcast_hops_end_where_they_were_said_to() -> None:
 
 def test_every_one_of_many_names_is_found() -> None:
     peers = 1000
-    world = World(peers, neighbours=[peers - 1], unicast=dict.fromkeys(range(1, peers), peers - 1))
+    world = DatapathHarness(
+        peers, neighbours=[peers - 1], unicast=dict.fromkeys(range(1, peers), peers - 1)
+    )
     records = [record(peer, 0, frame_of(peer, 0)) for peer in range(1, peers)]
     outcome = world.receive(*(datagram(peers - 1, *records[at::3]) for at in range(3)))
     assert len(outcome.frames) == peers - 1
@@ -80,7 +82,7 @@ def test_every_one_of_many_names_is_found() -> None:
 
 
 def test_a_swap_forgets_the_macs_of_peers_that_are_gone() -> None:
-    world = World(4)
+    world = DatapathHarness(4)
     for peer in (1, 2, 3):
         world.learn(peer, peer)
     tables = Tables(3, 0, 0)  # peer 3 is beyond the new tables, peer 1 is a hole in them
@@ -91,7 +93,7 @@ def test_a_swap_forgets_the_macs_of_peers_that_are_gone() -> None:
 
 
 def test_an_index_used_again_inherits_nothing() -> None:
-    world = World(3)
+    world = DatapathHarness(3)
     world.learn(1, 11)
     without = Tables(3, 0, 0)
     without.set_peer(0, name_of(0))
@@ -105,7 +107,7 @@ def test_an_index_used_again_inherits_nothing() -> None:
 
 
 def test_our_macs_are_forgotten_when_we_are_somebody_else() -> None:
-    world = World(3)
+    world = DatapathHarness(3)
     world.capture(frame_of(10, 11))
     world.learn(2, 12)
     world.us = 1
@@ -114,7 +116,7 @@ def test_our_macs_are_forgotten_when_we_are_somebody_else() -> None:
 
 
 def test_swapping_keeps_what_peers_stay() -> None:
-    world = World(3)
+    world = DatapathHarness(3)
     world.capture(frame_of(10, 11))
     world.learn(2, 12)
     world.swap()
@@ -151,7 +153,7 @@ def test_a_forwarder_starts_with_the_largest_mtu() -> None:
 
 
 def test_a_new_address_keeps_counts_and_mtu_and_a_new_peer_does_not() -> None:
-    world = World(2)
+    world = DatapathHarness(2)
     world.receive(datagram(1, record(1, 0, frame_of(2, 3)), record(1, 0, frame_of(2, 3))))
     forwarder = forwarder_of(1)
     world.datapath.set_forwarder(forwarder, 1, name_of(1), "10.9.9.9", 99)
@@ -165,7 +167,7 @@ def test_a_new_address_keeps_counts_and_mtu_and_a_new_peer_does_not() -> None:
 
 
 def test_a_cleared_forwarder_sends_nothing() -> None:
-    world = World(2)
+    world = DatapathHarness(2)
     world.datapath.clear_forwarder(forwarder_of(1))
     assert world.capture(frame_of(1, 2)).messages == []
     assert world.drops() == {"drop_no_address": 1}
@@ -173,7 +175,7 @@ def test_a_cleared_forwarder_sends_nothing() -> None:
 
 
 def test_counting_from_python_reaches_the_same_counters() -> None:
-    world = World(2)
+    world = DatapathHarness(2)
     world.datapath.count(lib.WN_C__COUNT - 1, 5)
     assert world.counted() == {"drop_socket_buffer": 5}
     world.datapath.count(lib.WN_C__COUNT, 5)
@@ -182,7 +184,7 @@ def test_counting_from_python_reaches_the_same_counters() -> None:
 
 
 def test_the_fdb_dump_says_how_much_it_left_out() -> None:
-    world = World(2)
+    world = DatapathHarness(2)
     world.learn(1, *range(10))
     entries, total = world.datapath.fdb_entries(4)
     assert (len(entries), total) == (4, 10)

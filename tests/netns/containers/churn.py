@@ -1,7 +1,7 @@
-"""Containers that come and go on the hosts of a lab while processes of the nodes are killed.
+"""Harness that starts and stops containers on lab hosts while it kills the nodes' processes.
 
-An address belongs to a container from the response to its attachment until its detachment is
-requested. Like a runtime, a container that ends requests the detachment until the node answers.
+A container owns its address from the response to its attach request until it requests the detach.
+As a runtime would, the harness repeats the detach request until the node responds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Calls of the CNI plugin on a host of the lab."""
+"""Helper that calls the CNI plugin on a lab host."""
 
 from __future__ import annotations
 

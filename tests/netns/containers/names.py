@@ -1,4 +1,4 @@
-"""Containers with names, their DNS clients, and an upstream server."""
+"""Helpers that create containers with DNS names, query DNS, and run an upstream server."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Tests of the frames that running nodes carry."""
+"""Tests of how running nodes forward frames."""

@@ -1,4 +1,4 @@
-"""Session keys between control and router, and datagrams opened by other libraries than ours.
+"""Helpers that capture session keys, and decrypt datagrams with independent libraries.
 
 Control gives the keys to the router over a Unix socket that only root may use. :class:`KeyTap`
 stands between the two and notes the keys.

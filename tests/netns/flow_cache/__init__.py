@@ -1,1 +1,1 @@
-"""Tests of the flow cache, which compare a network that has it with one that has not."""
+"""Tests that compare a network with the flow cache to a network without it."""

@@ -1,4 +1,4 @@
-"""Changes to a network under running flows. Each can be made in both networks, and undone."""
+"""Changes that tests apply while flows run. Each can be made in both networks, and undone."""
 
 from __future__ import annotations
 

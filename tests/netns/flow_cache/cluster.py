@@ -1,4 +1,7 @@
-"""The first two hosts as a dual-stack cluster: pods by CNI, port security and network policy."""
+"""Helper that makes the first two hosts a dual-stack Kubernetes cluster.
+
+The cluster attaches pods by CNI, and has port security and network policy.
+"""
 
 from __future__ import annotations
 

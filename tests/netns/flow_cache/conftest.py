@@ -1,4 +1,4 @@
-"""The networks that the tests of this directory share."""
+"""Fixtures with the networks that the tests of this directory share."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""The differential test: random changes under cached flows have the effect that they have without.
+"""The differential test: a random change must have the same effect with and without the cache.
 
 A round begins when all flows are cached. It adds and removes rules that rewrite headers, and may
-add something that stops flows. A second later the networks are compared, and what stops flows is
-undone. ``WEFT_FLOW_ROUNDS`` is the number of rounds, and ``WEFT_FLOW_SEED`` chooses other changes.
+make a change that stops flows. A second later, the two networks are compared, and the change that
+stops flows is undone. ``WEFT_FLOW_ROUNDS`` sets the number of rounds, and ``WEFT_FLOW_SEED``
+chooses other changes.
 """
 
 from __future__ import annotations

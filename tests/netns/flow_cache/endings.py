@@ -1,6 +1,7 @@
-"""The ways in which a TCP connection ends or stalls, and the entry that each leaves in conntrack.
+"""Checks of the conntrack entry that a TCP connection leaves, for each way it can end or stall.
 
-All run side by side, each on its own connection: once while that is cached, and once after a pause.
+All cases run in parallel, each on its own connection. Each case runs twice: while its connection is
+cached, and after a pause.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
-"""Three hosts with pods, Services, and flows between them that run while a test says so.
+"""Harness with three real nodes, pods, Services, and flows that the test starts and stops.
 
     c, d ══ h2 ══ IPv4 ══ h1 ══ IPv6 ══ h3 ══ e
                          a, b
 
-A rule at the entry of each bridge counts the packets of each flow. What it misses was cached.
+A rule at the ingress of each bridge counts the packets of each flow. The packets that the rule does
+not see have gone through the flow cache.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Two equal networks side by side, one with the flow cache and one without, and their comparison.
+"""Harness that compares two equal networks, one with the flow cache and one without.
 
-The calls block, and the flows run only during them.
+Its calls block, and the flows send only while a call is in progress.
 """
 
 from __future__ import annotations

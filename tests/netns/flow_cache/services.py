@@ -1,7 +1,7 @@
-"""The rules that kube-proxy writes for Services, in its two modes: a command and its input.
+"""Builders of the rules that kube-proxy writes for Services, in iptables and nftables mode.
 
-Each Service has its server twice among its endpoints. So the random choice is there, and its result
-is the same in every network.
+Each builder returns a command and its input. Each Service lists its server twice as an endpoint.
+The rules thus include kube-proxy's random choice, but its result is the same in every network.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Bulk data over a TCP connection whose two ends belong to this process."""
+"""Helpers that send bulk data over a TCP connection whose two ends belong to this process."""
 
 from __future__ import annotations
 

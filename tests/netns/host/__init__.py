@@ -1,1 +1,1 @@
-"""Tests of what a node does for and with its host's network."""
+"""Tests of how a node configures its host's network, and coexists with other software there."""

@@ -1,4 +1,4 @@
-"""Checks of a whole node that hold with every version of firewalld."""
+"""Checks that a whole node must pass with every version of firewalld."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One host with containers, connected to an outside network; its host service runs in a thread.
+"""Harness with one host, its containers and an outside network. The host service runs in a thread.
 
 ::
 

@@ -1,4 +1,4 @@
-"""Two hosts with containers on isolated networks. A veth pair stands for their routers."""
+"""Harness with two hosts and containers on isolated networks. A veth pair replaces the routers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks of whole nodes that hold with every version of nft."""
+"""Checks that whole nodes must pass with every version of nft."""
 
 from __future__ import annotations
 

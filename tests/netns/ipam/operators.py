@@ -1,4 +1,4 @@
-"""Random work of operators on the hosts of a lab, repeatable by a seed."""
+"""Harness that performs random operator actions on lab hosts. A seed makes them repeatable."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Whole networks with IPv6: in containers, between hosts, and added under traffic."""
+"""Tests of IPv6 in whole networks: in containers, between hosts, and enabled under traffic."""

@@ -1,4 +1,4 @@
-"""Checks of what containers reach, in either family. The sockets belong to this process."""
+"""Checks of what containers can reach over IPv4 and IPv6, using sockets of this process."""
 
 from __future__ import annotations
 

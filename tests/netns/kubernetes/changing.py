@@ -1,4 +1,7 @@
-"""A cluster that changes at random, and the verdicts of a node that knows all pods at once."""
+"""Harness for a cluster that changes at random, with an oracle for network policy.
+
+The oracle gives the verdicts of a node that learns of every pod immediately.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pods of the DaemonSet, their connections and their Events."""
+"""Helpers that run the DaemonSet's pods, and check their connections and Events."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A host of a Kubernetes cluster with Weave Net, until its DaemonSet ends it there.
+"""Helpers that imitate Weave Net on a Kubernetes host, until its DaemonSet's pod is stopped.
 
 :mod:`tests.weave_left` makes what Weave Net leaves on the host.
 """

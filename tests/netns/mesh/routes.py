@@ -1,4 +1,4 @@
-"""Blocking the underlay between hosts, and waiting for the route that results."""
+"""Helpers that block the underlay between hosts, and wait for the resulting route."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A host with several uplinks, whose providers admit only their own source addresses (BCP 38).
+"""Harness for a host with several uplinks, each of which filters source addresses (BCP 38).
 
 ::
 

@@ -1,4 +1,4 @@
-"""Nodes that replace a running node, or a Weave Net router."""
+"""Helpers that start a node in place of a running node or of a Weave Net router."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Tests of who gets frames into the network, and of where frames go, on both paths."""
+"""Tests of who can inject frames, and where frames go, on the sleeve and on the fast path."""

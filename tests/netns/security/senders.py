@@ -1,4 +1,4 @@
-"""Forged frames for the first host of a lab, from a stranger, a container or a local user."""
+"""Helpers that send forged frames to a lab's first host as a stranger, container or local user."""
 
 from __future__ import annotations
 

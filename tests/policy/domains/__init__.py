@@ -1,1 +1,1 @@
-"""Egress by domain name."""
+"""Tests of the policy rules that allow egress by domain name."""

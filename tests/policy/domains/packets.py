@@ -1,4 +1,4 @@
-"""DNS responses, and the packets that hold them."""
+"""Builders of DNS responses, and of the UDP and TCP packets that contain them."""
 
 from __future__ import annotations
 

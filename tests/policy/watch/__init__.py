@@ -1,1 +1,1 @@
-"""Tests of denials, and of their way to whoever watches."""
+"""Tests of how denied packets are recorded, and reported to the clients that watch them."""

@@ -1,4 +1,4 @@
-"""Three nodes of a real mesh and API server, and the HTTP API of the first."""
+"""Harness with three nodes on a real mesh, a fake API server, and the first node's HTTP API."""
 
 from __future__ import annotations
 

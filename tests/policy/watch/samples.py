@@ -1,4 +1,4 @@
-"""Denials, and the policies that cause them."""
+"""Sample denials, and the policies that cause them."""
 
 from __future__ import annotations
 

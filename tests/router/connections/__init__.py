@@ -1,1 +1,1 @@
-"""Tests of the paths to neighbours."""
+"""Tests of the router's connections to its neighbours."""

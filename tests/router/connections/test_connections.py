@@ -37,7 +37,7 @@ INBOUND = Connection(P1, "", 0, uid=UID, conn=2, outbound=False, source="2001:db
 SEALED = msgspec.structs.replace(OUTBOUND, cipher="secretbox", key=bytes(32), renews_keys=True)
 
 
-class Node:
+class RouterWithFakeSocket:
     """A router with one neighbour, over a path of 1500 bytes."""
 
     def __init__(self, connection: Connection) -> None:
@@ -67,14 +67,14 @@ class Node:
     ("cipher", "key", "mtu"), [("none", b"", 1418), ("secretbox", bytes(32), 1394)]
 )
 def test_ipv6_costs_20_bytes_more(cipher: str, key: bytes, mtu: int) -> None:
-    node = Node(msgspec.structs.replace(INBOUND, cipher=cipher, key=key))
+    node = RouterWithFakeSocket(msgspec.structs.replace(INBOUND, cipher=cipher, key=key))
     node.heartbeat("2001:db8::2")
     node.connections.refresh_kernel_mtu(0)
     assert (node.stats.addr, node.stats.mtu) == ("2001:db8::2", mtu)
 
 
 def test_a_new_connection_takes_no_address_of_the_other_family() -> None:
-    node = Node(OUTBOUND)
+    node = RouterWithFakeSocket(OUTBOUND)
     node.connect(INBOUND)
     assert node.stats.addr == ""
     node.heartbeat(OUTBOUND.addr)
@@ -83,7 +83,9 @@ def test_a_new_connection_takes_no_address_of_the_other_family() -> None:
 
 @pytest.mark.parametrize(("addr", "taken"), [("2001:db8::2", True), ("2001:db9::2", False)])
 def test_trusted_subnets_may_be_of_both_families(addr: str, taken: bool) -> None:
-    node = Node(msgspec.structs.replace(INBOUND, trusted=("192.0.2.0/24", "2001:db8::/64")))
+    node = RouterWithFakeSocket(
+        msgspec.structs.replace(INBOUND, trusted=("192.0.2.0/24", "2001:db8::/64"))
+    )
     node.heartbeat(addr)
     assert node.stats.addr == (addr if taken else "")
 
@@ -94,13 +96,13 @@ def expired(datapath: Datapath) -> int:
 
 @pytest.mark.parametrize("renews", [False, True])
 def test_a_connections_key_expires_if_the_neighbour_should_have_renewed_it(renews: bool) -> None:
-    node = Node(msgspec.structs.replace(SEALED, renews_keys=renews))
+    node = RouterWithFakeSocket(msgspec.structs.replace(SEALED, renews_keys=renews))
     node.connections._timeout(P1, time.monotonic() + LIFETIME_S)
     assert (OverlayFailed(P1, 1, EXPIRED) in node.said) == expired(node.datapath) == renews
 
 
 def test_the_key_of_a_failed_connection_expires_once_without_control() -> None:
-    node = Node(SEALED)
+    node = RouterWithFakeSocket(SEALED)
     for after_s, count in ((LIFETIME_S / 2, 0), (LIFETIME_S, 1), (2 * LIFETIME_S, 1)):
         node.connections._timeout(P1, time.monotonic() + after_s)
         assert expired(node.datapath) == count
@@ -125,7 +127,7 @@ def test_a_paths_key_expires_likewise(renews: bool) -> None:
 
 @pytest.mark.parametrize("esp", [False, True])
 def test_after_a_handover_renewal_waits_until_the_neighbour_has_left_esp(esp: bool) -> None:
-    node = Node(msgspec.structs.replace(SEALED, fast=esp))
+    node = RouterWithFakeSocket(msgspec.structs.replace(SEALED, fast=esp))
     node.connections.take_over({})
     keys = node.connections.get(P1).keys
     keys.renewal.due_at = now = time.monotonic()
@@ -134,8 +136,10 @@ def test_after_a_handover_renewal_waits_until_the_neighbour_has_left_esp(esp: bo
 
 
 @pytest.mark.parametrize("rolled_back", [False, True])
-def test_an_old_router_stays_while_it_acknowledges_echoes_as_mtu_tests(rolled_back: bool) -> None:
-    node = Node(msgspec.structs.replace(OUTBOUND, echoes=True, heard_us=True))
+def test_an_earlier_release_stays_while_it_acknowledges_echoes_as_mtu_tests(
+    rolled_back: bool,
+) -> None:
+    node = RouterWithFakeSocket(msgspec.structs.replace(OUTBOUND, echoes=True, heard_us=True))
     liveness = node.connections.liveness
     size = lib.WN_ECHO_LEN - lib.WN_ETH_LEN if rolled_back else 1400
     for tick in range(1, 40):

@@ -44,7 +44,7 @@ DIALLED = Connection(
 NEXT = replace(DIALLED, conn=2, key=bytes(range(32)))
 
 
-class Node:
+class RouterWithRealStream:
     """A router whose one neighbour has a stream, with ``far`` as its other end."""
 
     def __init__(self, near: socket.socket, far: socket.socket) -> None:
@@ -80,13 +80,13 @@ class Node:
 
 
 @pytest.fixture
-def node() -> Iterator[Node]:
+def node() -> Iterator[RouterWithRealStream]:
     near, far = tcp_pair()
     with far:
-        yield Node(near, far)
+        yield RouterWithRealStream(near, far)
 
 
-def test_only_three_responses_in_a_row_lead_back_to_udp(node: Node) -> None:
+def test_only_three_responses_in_a_row_lead_back_to_udp(node: RouterWithRealStream) -> None:
     node.connections.liveness.hold(0, 0)  # so that the stream is not stalled
     for responses in (5, 1, 0, 1, 1, 1):
         assert node.kinds() == [STREAM_OPEN]
@@ -99,7 +99,7 @@ def test_only_three_responses_in_a_row_lead_back_to_udp(node: Node) -> None:
     assert (node.far.recv(1), node.kinds()) == (b"", [STREAM_OPEN, STREAM_CLOSED])
 
 
-def test_a_retired_stream_leaves_the_routes_before_it_closes(node: Node) -> None:
+def test_a_retired_stream_leaves_the_routes_before_it_closes(node: RouterWithRealStream) -> None:
     node.streams.control(P1, STREAM_RETIRE, node.now)
     node.wait(LINGER_S / 2)
     assert (node.connections.liveness.state(0), P1 in node.streams) == (LinkState.HELD, True)
@@ -107,12 +107,12 @@ def test_a_retired_stream_leaves_the_routes_before_it_closes(node: Node) -> None
     assert node.far.recv(1) == b""
 
 
-def test_a_stream_without_responses_is_lost(node: Node) -> None:
+def test_a_stream_without_responses_is_lost(node: RouterWithRealStream) -> None:
     node.wait(STALLED_S)
     assert (node.far.recv(1), node.kinds()) == (b"", [STREAM_OPEN, STREAM_LOST])
 
 
-def test_the_next_connection_continues_the_stream(node: Node) -> None:
+def test_the_next_connection_continues_the_stream(node: RouterWithRealStream) -> None:
     node.connect(NEXT)
     assert OverlayMessage(P1, NEXT.conn, STREAM_OPEN, overlay=TCP) in node.said
 
@@ -126,7 +126,9 @@ def test_the_next_connection_continues_the_stream(node: Node) -> None:
     ],
     ids=["turned off", "key refused", "not trusted"],
 )
-def test_a_connection_that_forbids_a_stream_neither_keeps_nor_takes_one(node: Node, fields) -> None:
+def test_a_connection_that_forbids_a_stream_neither_keeps_nor_takes_one(
+    node: RouterWithRealStream, fields
+) -> None:
     node.connect(replace(DIALLED, conn=3, key=b"k" * 32))
     node.connect(replace(NEXT, **fields))
     assert node.far.recv(1) == b""
@@ -154,7 +156,7 @@ def test_a_connection_on_standby_waits_for_udp_with_slow_heartbeats() -> None:
     ],
 )
 def test_a_connection_between_other_addresses_ends_the_stream(
-    node: Node, source: str, remote: str, continues: bool
+    node: RouterWithRealStream, source: str, remote: str, continues: bool
 ) -> None:
     node.connect(replace(NEXT, source="192.0.2.1", remote="192.0.2.2"))
     assert P1 in node.streams, "an earlier release has named no addresses"

@@ -1,4 +1,4 @@
-"""A router's fast path over a kernel that records what it is given."""
+"""Harness that runs a router's fast path on a fake kernel, which records what it is given."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class FakeKernel:
         return ""
 
 
-class Node:
+class RouterOnFakeKernel:
     """A router's state around the fast path, without sockets and devices."""
 
     def __init__(self, snapshot: Snapshot = SNAPSHOT) -> None:

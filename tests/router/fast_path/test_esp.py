@@ -17,8 +17,8 @@ from tests.router.fast_path.node import (
     SNAPSHOT,
     UID,
     US,
-    Node,
     RecordedMaps,
+    RouterOnFakeKernel,
 )
 from weftnet.base.errors import NetlinkError
 from weftnet.contract.ipc import Connection, OverlayFailed, OverlayMessage, Peer
@@ -108,7 +108,7 @@ class Devices:
     guarded = frozenset({INTERFACE})
 
 
-class SealedNode(Node):
+class SealedNode(RouterOnFakeKernel):
     """A router on a kernel with IPsec; ``connection`` is its only one."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, connection: Connection = SEALED) -> None:

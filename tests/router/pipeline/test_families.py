@@ -20,7 +20,7 @@ from scapy.layers.inet6 import IPv6
 from tests.native.encapsulation.frames import ip4_frame
 from tests.native.io.batches import BUFFER, THEIRS, prepared
 from tests.native.namespace import in_new_netns, set_mtu
-from tests.native.world import World, datagram, forwarder_of, frame_of, name_of, record
+from tests.native.world import DatapathHarness, datagram, forwarder_of, frame_of, name_of, record
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, pack
 from weftnet.linux.routes import is_local
@@ -46,9 +46,9 @@ def sleeves(buffer_bytes: int = BUFFER) -> Iterator[tuple[SleeveSocket, SleeveSo
         yield here, there
 
 
-def world_at(*addresses: str, us: int = 0) -> World:
+def world_at(*addresses: str, us: int = 0) -> DatapathHarness:
     """Make a world whose neighbours, in order, have these addresses."""
-    world = World(len(addresses) + 1, us=us, mtu=1418)
+    world = DatapathHarness(len(addresses) + 1, us=us, mtu=1418)
     others = (peer for peer in range(len(addresses) + 1) if peer != us)
     for peer, address in zip(others, addresses, strict=True):
         world.datapath.set_forwarder(forwarder_of(peer), peer, name_of(peer), address, THERE)
@@ -56,13 +56,13 @@ def world_at(*addresses: str, us: int = 0) -> World:
     return world
 
 
-def send(sleeve: SleeveSocket, world: World, *frames: bytes) -> Batch:
+def send(sleeve: SleeveSocket, world: DatapathHarness, *frames: bytes) -> Batch:
     batch = prepared(world, *frames)
     assert sleeve.send(world.datapath, batch)
     return batch
 
 
-def received(sleeve: SleeveSocket, family: Family, world: World) -> list[bytes]:
+def received(sleeve: SleeveSocket, family: Family, world: DatapathHarness) -> list[bytes]:
     """Return the frames of all datagrams that wait in a family."""
     batch, frames, receiver = Batch(), [], sleeve.receivers[family]
     while select.select([receiver], [], [], 0.05)[0]:

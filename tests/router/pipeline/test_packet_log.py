@@ -15,7 +15,7 @@ from tests.native.encapsulation.frames import ip4_frame
 from tests.native.world import (
     BROADCAST,
     STP,
-    World,
+    DatapathHarness,
     datagram,
     frame_of,
     mac_of,
@@ -36,11 +36,11 @@ OURS, THEIRS, THIRD = 1, 11, 21
 PEERS = {index: Peer(name_of(index), f"host{index}") for index in range(3)}
 
 
-class Watched:
+class LoggedPipelines:
     """Both pipelines of a node with two neighbours, watched; THEIRS is at peer 1."""
 
     def __init__(self, watch: PacketLog | None) -> None:
-        self.world = World(3)
+        self.world = DatapathHarness(3)
         self.world.now_s = int(time.monotonic())  # the stages ask the real clock
         self.world.learn(1, THEIRS)
         self.port = FakePort()
@@ -95,9 +95,9 @@ def now() -> list[float]:
 
 
 @pytest.fixture
-def node(lines: Lines, now: list[float]) -> Watched:
+def node(lines: Lines, now: list[float]) -> LoggedPipelines:
     watch = PacketLog(PEERS.get, lambda: now[0])
-    return Watched(watch)
+    return LoggedPipelines(watch)
 
 
 def _between(src: int, dst: int | bytes) -> str:
@@ -109,7 +109,7 @@ def _peer(index: int) -> str:
     return f"{name_of(index).hex(':')}(host{index})"
 
 
-def test_captured_frames(node: Watched, lines: Lines) -> None:
+def test_captured_frames(node: LoggedPipelines, lines: Lines) -> None:
     node.capture(
         frame_of(OURS, THEIRS),
         frame_of(OURS, BROADCAST, ethertype=0x0806),
@@ -129,7 +129,7 @@ def test_captured_frames(node: Watched, lines: Lines) -> None:
     ]
 
 
-def test_frames_that_are_dropped_on_their_way(node: Watched, lines: Lines) -> None:
+def test_frames_that_are_dropped_on_their_way(node: LoggedPipelines, lines: Lines) -> None:
     frame = ip4_frame(3000, df=True)
     node.capture(frame)
     about = f"dir=out {_between(OURS, THEIRS)} type=0x0800 bytes=3000"
@@ -144,7 +144,7 @@ def test_frames_that_are_dropped_on_their_way(node: Watched, lines: Lines) -> No
     assert line.endswith("reason=drop_bad_offload")
 
 
-def test_received_frames(node: Watched, lines: Lines) -> None:
+def test_received_frames(node: LoggedPipelines, lines: Lines) -> None:
     node.receive(
         datagram(1, record(1, 0, frame_of(THEIRS, OURS)), record(1, 2, frame_of(THEIRS, THIRD))),
         datagram(2, record(2, 0, frame_of(THIRD, BROADCAST))),
@@ -166,15 +166,15 @@ def test_received_frames(node: Watched, lines: Lines) -> None:
     ]
 
 
-def test_peers_that_are_not_known_any_more(node: Watched, lines: Lines) -> None:
+def test_peers_that_are_not_known_any_more(node: LoggedPipelines, lines: Lines) -> None:
     watch = PacketLog({}.get)
-    Watched(watch).capture(frame_of(OURS, THEIRS))
+    LoggedPipelines(watch).capture(frame_of(OURS, THEIRS))
     (line,) = lines.take()
     assert line.endswith("peer=unknown")
 
 
 def test_lines_are_bounded_and_the_rest_is_counted(
-    node: Watched, lines: Lines, now: list[float]
+    node: LoggedPipelines, lines: Lines, now: list[float]
 ) -> None:
     count = 100
     for _ in range(LINES_PER_S // count + 2):
@@ -189,12 +189,12 @@ def test_lines_are_bounded_and_the_rest_is_counted(
     assert "suppressed" not in second
 
 
-def test_nothing_is_said_or_looked_at_without_it(
+def test_without_the_packet_log_no_frame_is_inspected_or_logged(
     lines: Lines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("looked_up", "encapsulated", "decapsulated"):
         monkeypatch.setattr(PacketLog, name, None)
-    node = Watched(None)
+    node = LoggedPipelines(None)
     node.capture(frame_of(OURS, THEIRS))
     node.receive(datagram(1, record(1, 0, frame_of(THEIRS, OURS))))
     assert len(node.socket.sent) == 1

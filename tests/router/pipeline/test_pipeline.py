@@ -13,7 +13,7 @@ from tests.native.encapsulation.frames import ip4_frame
 from tests.native.flows import Segment
 from tests.native.world import (
     BROADCAST,
-    World,
+    DatapathHarness,
     datagram,
     frame_of,
     record,
@@ -35,7 +35,7 @@ OURS, THEIRS = 1, 11
 class PipelineWithFakeIo:
     """A world's data path between a fake port and a fake socket."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: DatapathHarness) -> None:
         self.world = world
         self.socket_errors: list[int] = []
         self.port = FakePort()
@@ -71,7 +71,7 @@ class PipelineWithFakeIo:
 @pytest.fixture
 def rig() -> PipelineWithFakeIo:
     """THEIRS is at peer 1; we have two neighbours."""
-    world = World(3)
+    world = DatapathHarness(3)
     world.now_s = int(time.monotonic())  # the stages ask the real clock
     world.learn(1, THEIRS)
     return PipelineWithFakeIo(world)
@@ -148,7 +148,7 @@ def test_a_too_big_error_is_delivered_by_the_egress_pipeline(rig: PipelineWithFa
 
 
 def test_egress_finishes_what_one_call_could_not() -> None:
-    world = World(201)
+    world = DatapathHarness(201)
     rig = PipelineWithFakeIo(world)
     frames = [frame_of(OURS, BROADCAST, bytes([n])) for n in range(3)]
     for frame in frames:
@@ -167,7 +167,7 @@ def test_egress_finishes_what_one_call_could_not() -> None:
 @pytest.mark.slow
 def test_ingress_finishes_what_one_call_could_not() -> None:
     # more frames than the table holds, each delivered and passed on to 100 others
-    world = World(102, broadcast={0: [], 1: list(range(2, 102))})
+    world = DatapathHarness(102, broadcast={0: [], 1: list(range(2, 102))})
     rig = PipelineWithFakeIo(world)
     frames = [frame_of(THEIRS, BROADCAST, n.to_bytes(2, "big")) for n in range(2500)]
     for at in range(0, len(frames), 500):
@@ -259,7 +259,7 @@ async def test_a_full_socket_stops_capture_when_the_pool_is_empty(rig: PipelineW
 
 @pytest.mark.anyio
 async def test_a_socket_that_fills_in_the_middle_of_leftover_work() -> None:
-    rig = PipelineWithFakeIo(World(201))
+    rig = PipelineWithFakeIo(DatapathHarness(201))
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(rig.egress.serve)
         rig.socket.full = True

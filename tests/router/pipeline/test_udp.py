@@ -10,7 +10,7 @@ import anyio
 import pytest
 
 from tests.native.io.batches import SleeveSocketPair, free_port, prepared, towards
-from tests.native.world import World, datagram, frame_of, record
+from tests.native.world import DatapathHarness, datagram, frame_of, record
 from weftnet.base.ip import Family
 from weftnet.native import lib
 from weftnet.native.datapath import Batch
@@ -29,7 +29,7 @@ def sleeve() -> Iterator[SleeveSocket]:
 
 def test_there_and_back(sleeve: SleeveSocket) -> None:
     as_stage: DatagramSocket = sleeve
-    world, other = towards(SleeveSocketPair(-1, -1, sleeve.port)), World(2, us=1)
+    world, other = towards(SleeveSocketPair(-1, -1, sleeve.port)), DatapathHarness(2, us=1)
     assert as_stage.send(world.datapath, prepared(world, frame_of(1, THEIRS)))
     batch = Batch()
     assert sleeve.receivers[Family.IPV4].receive(other.datapath, batch) == 1

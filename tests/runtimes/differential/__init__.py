@@ -1,1 +1,1 @@
-"""Random projects on one host with bridges, and on two hosts with our driver."""
+"""Tests that compare our driver on two hosts with a runtime's own bridges on one host."""

@@ -1,4 +1,7 @@
-"""The services on two hosts with our driver and on one with bridges, and how the two may differ."""
+"""The comparison of a project on our driver with the same project on the runtime's bridges.
+
+This module also defines which differences are permitted.
+"""
 
 from __future__ import annotations
 

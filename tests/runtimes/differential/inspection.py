@@ -1,4 +1,4 @@
-"""What other programs see: the output of ``inspect``, and where a published port arrives."""
+"""Helpers that collect the output of ``inspect``, and where a published port's packets arrive."""
 
 from __future__ import annotations
 

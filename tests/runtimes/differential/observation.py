@@ -1,7 +1,7 @@
-"""Connections, names and each container's layout, in terms that do not depend on addresses.
+"""Helpers that describe the containers' reachability, DNS names and interfaces for comparison.
 
-The probes are sockets in the containers' namespaces, all in flight at once, so that those without a
-response cost one timeout together.
+The descriptions do not depend on the actual addresses. The probes are sockets in the containers'
+namespaces. All probes run at once, so the probes without a response share one time-out.
 """
 
 from __future__ import annotations

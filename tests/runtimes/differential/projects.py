@@ -1,4 +1,4 @@
-"""Random Compose projects that share the names of services, aliases and networks."""
+"""A generator of random Compose projects whose services, aliases and networks share names."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One host's runtime with its services, and the same operations for Compose and podman."""
+"""Harness that runs a project's services on one host, with one interface for Compose and podman."""
 
 from __future__ import annotations
 

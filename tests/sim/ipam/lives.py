@@ -1,4 +1,7 @@
-"""Random events in simulated clusters of allocators, chosen by a plan and a seed."""
+"""Driver that applies random events to a simulated cluster of allocators.
+
+A plan lists the permitted kinds of events, and a seed chooses among them.
+"""
 
 from __future__ import annotations
 

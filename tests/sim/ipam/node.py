@@ -1,9 +1,9 @@
-"""A host of a simulated cluster: its disk, its containers and, while it runs, its allocator.
+"""A simulated host with a disk, containers, and a real allocator that exists while the node runs.
 
-The store survives crashes. As in a real node, inputs are handled, then the change is committed,
-then messages and results are released. A crash happens before or after a commit, so every message
-and result is based on stored state; a result may still be lost. Containers outlive the process of
-their node: an address that was promised to a client is in use until it is freed.
+The store survives crashes. Like a real node, the host first handles its inputs, then commits the
+change, and then releases messages and results. A crash happens before or after a commit, so every
+message and result is based on stored state; a result may still be lost. Containers outlive the
+process of their node: an address that was returned to a client is in use until it is freed.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Random work of operators on a simulated cluster: replaced machines, old disks, removed peers.
+"""Driver that performs random operator actions on a simulated cluster.
 
-Several hosts often do the same at once, because automation runs on all of them, and a message takes
-up to a tenth of a second. The others find a new host after some seconds. What counts are running
-containers: no two may have the same address, and none may lose its own.
+Operators replace machines, restore old disks and remove peers. Several hosts often do the same
+thing at once, because automation runs on all of them. A message takes up to a tenth of a second,
+and the existing hosts discover a new host after some seconds. The invariants concern running
+containers: no two may have the same address, and none may lose its address.
 """
 
 from __future__ import annotations

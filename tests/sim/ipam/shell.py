@@ -1,4 +1,4 @@
-"""An allocator on a host of the simulated mesh."""
+"""Adapter that runs a real allocator on a host of the simulated mesh."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.sim.ipam.shell import UNIVERSE, Shell
-from tests.sim.mesh.net import Net, SimulatedMeshHost, name_of
+from tests.sim.mesh.net import SimulatedMesh, SimulatedMeshHost, name_of
 from weftnet.base.names import PeerName
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, parse_address
@@ -43,16 +43,16 @@ class _Ear:
 
 
 @pytest.fixture
-def line() -> Iterator[tuple[Net, list[SimulatedMeshHost]]]:
+def line() -> Iterator[tuple[SimulatedMesh, list[SimulatedMeshHost]]]:
     """Connect three hosts in a line."""
-    net = Net()
+    net = SimulatedMesh()
     hosts = [net.add(number, discovery=False) for number in (1, 2, 3)]
     hosts[1].connect(1, 3)
     yield net, hosts
     assert [host.neighbours() for host in hosts] == [[2], [1, 3], [2]]  # it has stayed a line
 
 
-def _shells(net: Net, hosts: list[SimulatedMeshHost], **options: object) -> list[Shell]:
+def _shells(net: SimulatedMesh, hosts: list[SimulatedMeshHost], **options: object) -> list[Shell]:
     shells = [Shell(host, **options) for host in hosts]
     net.run_until(lambda: net.agree() and net.established(), 30.0)
     for shell in shells:
@@ -71,7 +71,7 @@ def _listen(shell: Shell, channel: str = CHANNEL) -> _Ear:
 
 
 def test_broadcast_is_relayed_as_own_state_under_its_source(
-    line: tuple[Net, list[SimulatedMeshHost]],
+    line: tuple[SimulatedMesh, list[SimulatedMeshHost]],
 ) -> None:
     net, hosts = line
     seeds = tuple(host.name for host in hosts)
@@ -108,7 +108,7 @@ def test_broadcast_is_relayed_as_own_state_under_its_source(
     assert [e[:2] for e in rings[0]] == [e[:2] for e in rings[1]]
 
 
-def test_an_election_over_two_hops(line: tuple[Net, list[SimulatedMeshHost]]) -> None:
+def test_an_election_over_two_hops(line: tuple[SimulatedMesh, list[SimulatedMeshHost]]) -> None:
     net, hosts = line
     shells = _shells(net, hosts)
     shells[0].allocator.allocate(1, "a", None, net.now)
@@ -121,7 +121,9 @@ def test_an_election_over_two_hops(line: tuple[Net, list[SimulatedMeshHost]]) ->
     assert len(rings[0].seeds) >= 2
 
 
-def test_unicasts_are_routed_over_two_hops(line: tuple[Net, list[SimulatedMeshHost]]) -> None:
+def test_unicasts_are_routed_over_two_hops(
+    line: tuple[SimulatedMesh, list[SimulatedMeshHost]],
+) -> None:
     net, hosts = line
     seeds = (hosts[0].name, hosts[2].name)
     one, _, three = _shells(net, hosts, mode=Mode.SEED, seeds=seeds)
@@ -134,7 +136,7 @@ def test_unicasts_are_routed_over_two_hops(line: tuple[Net, list[SimulatedMeshHo
 
 @pytest.mark.parametrize("stranger", [False, True])
 def test_duplicates_are_detected_across_a_peer_without_the_channel(
-    line: tuple[Net, list[SimulatedMeshHost]], stranger: bool
+    line: tuple[SimulatedMesh, list[SimulatedMeshHost]], stranger: bool
 ) -> None:
     """This works even if the node between them does not know the channel, as Weave Net's."""
     net, hosts = line
@@ -156,7 +158,7 @@ def test_duplicates_are_detected_across_a_peer_without_the_channel(
 
 
 def test_lists_stay_valid_while_they_are_announced(
-    line: tuple[Net, list[SimulatedMeshHost]],
+    line: tuple[SimulatedMesh, list[SimulatedMeshHost]],
 ) -> None:
     net, hosts = line
     shells = _shells(net, hosts)
@@ -172,7 +174,7 @@ def test_lists_stay_valid_while_they_are_announced(
 
 @pytest.mark.parametrize(("has_old", "few"), [(False, 16), (True, 16), (True, 1)])
 def test_each_peer_gets_a_donation_in_a_form_that_it_reads(
-    line: tuple[Net, list[SimulatedMeshHost]],
+    line: tuple[SimulatedMesh, list[SimulatedMeshHost]],
     monkeypatch: pytest.MonkeyPatch,
     has_old: bool,
     few: int,
@@ -214,7 +216,7 @@ def _count_rings(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
 
 def test_before_the_first_election_there_is_no_periodic_gossip(
-    line: tuple[Net, list[SimulatedMeshHost]], monkeypatch: pytest.MonkeyPatch
+    line: tuple[SimulatedMesh, list[SimulatedMeshHost]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     net, hosts = line
     one, two, _ = _shells(net, hosts)
@@ -232,7 +234,9 @@ def test_before_the_first_election_there_is_no_periodic_gossip(
 
 @pytest.mark.parametrize("middle", ["today's", "without digests", "without deltas"])
 def test_idle_nodes_compare_digests_and_repair_a_difference(
-    line: tuple[Net, list[SimulatedMeshHost]], monkeypatch: pytest.MonkeyPatch, middle: str
+    line: tuple[SimulatedMesh, list[SimulatedMeshHost]],
+    monkeypatch: pytest.MonkeyPatch,
+    middle: str,
 ) -> None:
     net, hosts = line
     for host in hosts:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.ipam.memory_store import MemoryStore
 from tests.sim.ipam.shell import Shell
-from tests.sim.mesh.net import Net
+from tests.sim.mesh.net import SimulatedMesh
 from tests.sim.mesh.thin import is_settled, start
 from weftnet.ipam.address import Cidr
 from weftnet.mesh import events
@@ -20,7 +20,7 @@ class _SimulatedThinMesh:
     """Hosts that keep their stores across restarts, and never release an address."""
 
     def __init__(self, seed: int) -> None:
-        self.net = Net(seed)
+        self.net = SimulatedMesh(seed)
         self._runs: list[Shell] = []
         self._stores: dict[int, MemoryStore] = {}
         self._requests = itertools.count(1)

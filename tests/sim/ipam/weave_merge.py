@@ -1,7 +1,7 @@
-"""A model of how Weave Net merges two rings, with its errors; only for tests.
+"""A model of how Weave Net merges two rings, including its bugs.
 
-:mod:`tests.sim.ipam.test_weave_model` compares it with recordings of Weave Net. The letters are the
-rows of docs/protocol/addresses.md#how-weave-net-merges.
+:mod:`tests.sim.ipam.test_weave_model` compares the model with recordings of Weave Net. The letters
+in the code refer to the rows of docs/protocol/addresses.md#how-weave-net-merges.
 """
 
 from __future__ import annotations

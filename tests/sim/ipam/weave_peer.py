@@ -1,12 +1,12 @@
-"""Nodes of Weave Net in a simulated cluster, as far as IPAM is concerned.
+"""A model of Weave Net's IPAM, for simulated clusters that mix its nodes with ours.
 
 The model follows docs/protocol/addresses.md#how-weave-net-merges and
 docs/protocol/addresses.md#donation.
 
-Unlike our nodes, it merges by Weave Net's table, saves at once and before it sends, and leaves lost
-ranges among its free addresses, so that its process ends at the next check (hazard H6). It
-allocates the lowest address, and asks a donor for each request that waits. It has no elections (it
-gets seeds), no claims and no names.
+Unlike our nodes, it merges by Weave Net's rules, and saves each change at once, before it sends. It
+keeps lost ranges among its free addresses, so that its process ends at the next check (hazard H6).
+It allocates the lowest address, and asks a donor once for each waiting request. It has no claims,
+no names and no elections; the test gives it the ring's seeds.
 """
 
 from __future__ import annotations

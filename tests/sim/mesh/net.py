@@ -1,10 +1,13 @@
-"""A network of mesh cores with a simulated clock, latency, partitions and restarts.
+"""A simulated network of real mesh cores, with a fake clock, latency, partitions and restarts.
 
-Host ``n`` has the address ``10.0.0.n``, listens on port 6783, and is called ``ce:…:n`` by default.
-With ``families`` it may have ``2001:db8::n``, and takes part in the channel WeftPeers. Without,
-it is a legacy peer to the others. It may also be on a private :class:`Lan`.
-Only the outcome of the overlay is simulated: each added connection sends heartbeats, the other end
-acknowledges the first one over TCP, and that establishes the connection.
+Host ``n`` has the address ``10.0.0.n``, listens on port 6783, and is called ``ce:…:n`` by
+default. A host with ``families`` may also have ``2001:db8::n``, and takes part in the channel
+WeftPeers. A host without ``families`` appears to the others as a legacy peer. A host may also be
+on a private :class:`Lan`.
+
+No frames are forwarded. The overlay is simulated only as far as the mesh sees it: each new
+connection sends heartbeats, and becomes established when the other end acknowledges the first
+heartbeat over TCP.
 """
 
 from __future__ import annotations
@@ -124,7 +127,7 @@ class SetChannel:
 class SimulatedMeshHost:
     """One router: a mesh core, and the work that its shell would do."""
 
-    def __init__(self, net: Net, number: int, core: MeshCore) -> None:
+    def __init__(self, net: SimulatedMesh, number: int, core: MeshCore) -> None:
         self.net = net
         self.number = number
         self.ip = ip_of(number)
@@ -259,7 +262,7 @@ class SimulatedMeshHost:
         return [event for event in self.log if isinstance(event, kind)]
 
 
-class Net:
+class SimulatedMesh:
     """The hosts, the messages between them, and the time."""
 
     def __init__(self, seed: int = 1) -> None:

@@ -1,11 +1,11 @@
-"""Simulated hosts with a NetworkCore each, and the work that its service would do."""
+"""Simulated hosts that each run a real NetworkCore, and do the work of its service."""
 
 from __future__ import annotations
 
 import math
 from ipaddress import IPv4Interface, IPv4Network
 
-from tests.sim.mesh.net import Net, name_of
+from tests.sim.mesh.net import SimulatedMesh, name_of
 from weftnet.base.ip import Family
 from weftnet.base.names import PeerName
 from weftnet.contract.networks import Endpoint, NamedNetwork, NetworkRequest
@@ -30,11 +30,11 @@ def endpoint(number: int) -> Endpoint:
     return Endpoint("weave", f"{number:08x}" * 8, f"web-{number}", (address,), ("web",))
 
 
-class Node:
+class SimulatedNetworksNode:
     """One run of a node. ``before`` is the run whose state file it has."""
 
     def __init__(
-        self, net: Net, number: int, *peers, before=None, space=SPACE, skew_s=0, **options
+        self, net: SimulatedMesh, number: int, *peers, before=None, space=SPACE, skew_s=0, **options
     ):
         self.net, self.name = net, name_of(number)
         self.host = net.add(number, families=[Family.IPV4], **options)
@@ -108,10 +108,12 @@ class Node:
             self.core.table.unsaved.clear()
 
 
-def start(net: Net, count: int, ring=(), *, connected: bool = True, **options) -> list[Node]:
+def start(
+    net: SimulatedMesh, count: int, ring=(), *, connected: bool = True, **options
+) -> list[SimulatedNetworksNode]:
     """Start hosts 1 to ``count``."""
     nodes = [
-        Node(net, number, *({1} - {number} if connected else ()), **options)
+        SimulatedNetworksNode(net, number, *({1} - {number} if connected else ()), **options)
         for number in range(1, count + 1)
     ]
     for node in nodes:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.sim.mesh.net import Net, SimulatedMeshHost
+from tests.sim.mesh.net import SimulatedMesh, SimulatedMeshHost
 from weftnet.base.names import PeerName
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason
@@ -27,7 +27,7 @@ EPOCH = 1_600_000_000.0
 class SimulatedNameService:
     """The names' service of a simulated host: the channel, and what its shell does."""
 
-    def __init__(self, net: Net, host: SimulatedMeshHost, *, ipv6: bool = False) -> None:
+    def __init__(self, net: SimulatedMesh, host: SimulatedMeshHost, *, ipv6: bool = False) -> None:
         self.net = net
         self.host = host
         self._announced = True
@@ -120,7 +120,7 @@ class WeaveNames:
         return None
 
 
-def mesh(net: Net, count: int) -> list[SimulatedNameService]:
+def mesh(net: SimulatedMesh, count: int) -> list[SimulatedNameService]:
     """Hosts in a line of targets, all of which find each other."""
     found = []
     for number in range(1, count + 1):
@@ -137,7 +137,7 @@ def agree(*hosts: SimulatedNameService, names: set[str]) -> bool:
     return all(each.known() == names for each in hosts)
 
 
-def within(net: Net, seconds: float, done: Callable[[], bool]) -> bool:
+def within(net: SimulatedMesh, seconds: float, done: Callable[[], bool]) -> bool:
     """Let time pass until ``done``, but no longer than that."""
     end = net.now + seconds
     while not done():
@@ -148,7 +148,7 @@ def within(net: Net, seconds: float, done: Callable[[], bool]) -> bool:
 
 
 def test_a_name_is_everywhere_at_once_and_goes_at_once() -> None:
-    net = Net(1)
+    net = SimulatedMesh(1)
     hosts = mesh(net, 5)
     hosts[0].add("web", "db")
     assert within(net, 0.5, lambda: agree(*hosts, names={"web", "db"}))
@@ -157,7 +157,7 @@ def test_a_name_is_everywhere_at_once_and_goes_at_once() -> None:
 
 
 def test_the_names_of_a_dead_host_go_after_a_minute() -> None:
-    net = Net(2)
+    net = SimulatedMesh(2)
     hosts = mesh(net, 4)
     hosts[3].add("lost")
     hosts[0].add("web")
@@ -169,7 +169,7 @@ def test_the_names_of_a_dead_host_go_after_a_minute() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_a_partition_heals_without_old_names(seed: int) -> None:
-    net, rng = Net(seed), random.Random(seed)
+    net, rng = SimulatedMesh(seed), random.Random(seed)
     hosts = mesh(net, 6)
     for number, host in enumerate(hosts):
         host.add(*(f"n{number}-{at}" for at in range(5)))
@@ -189,7 +189,7 @@ def test_a_partition_heals_without_old_names(seed: int) -> None:
 
 
 def test_names_stay_while_their_router_restarts() -> None:
-    net = Net(6)
+    net = SimulatedMesh(6)
     hosts = mesh(net, 3)
     hosts[2].add("web")
     net.run(1)
@@ -201,7 +201,7 @@ def test_names_stay_while_their_router_restarts() -> None:
 
 
 def test_after_a_restart_old_names_die_and_present_ones_stay() -> None:
-    net = Net(3)
+    net = SimulatedMesh(3)
     hosts = mesh(net, 3)
     hosts[2].add("gone", "stays")
     net.run(1)
@@ -215,7 +215,7 @@ def test_after_a_restart_old_names_die_and_present_ones_stay() -> None:
 
 
 def test_a_weave_net_router_behind_ours_knows_all_names_at_once() -> None:
-    net = Net(4)
+    net = SimulatedMesh(4)
     hosts = mesh(net, 4)
     for number, host in enumerate(hosts):
         host.add(f"n{number}")
@@ -235,7 +235,7 @@ def test_a_weave_net_router_behind_ours_knows_all_names_at_once() -> None:
 
 def test_ipv6_names_cross_routers_that_keep_none() -> None:
     """Hosts 2 and 3 do not have the channel. Periodic gossip would take up to 30 s."""
-    net = Net(7)
+    net = SimulatedMesh(7)
     line = [net.add(number, discovery=False) for number in (1, 2, 3)]
     first = SimulatedNameService(net, line[0], ipv6=True)
     first.add("web", "db")
@@ -264,7 +264,7 @@ def test_ipv6_names_cross_routers_that_keep_none() -> None:
 @pytest.mark.timeout(300)
 def test_the_table_follows_the_living_names_for_a_day() -> None:
     """A thousand names an hour come, and each goes after a quarter of an hour."""
-    net = Net(5)
+    net = SimulatedMesh(5)
     hosts = mesh(net, 3)
     living: deque[tuple[SimulatedNameService, str]] = deque()
     every_s, batch, life_s = 180, 50, 900

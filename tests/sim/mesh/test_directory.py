@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from tests.sim.mesh.net import Net, SimulatedMeshHost, name_of
+from tests.sim.mesh.net import SimulatedMesh, SimulatedMeshHost, name_of
 from weftnet.base.ip import Family
 from weftnet.contract.features import Feature
 from weftnet.contract.warnings import WarningCode
@@ -51,7 +51,7 @@ def received(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return counts
 
 
-def _line(net: Net, kinds: str) -> list[SimulatedMeshHost]:
+def _line(net: SimulatedMesh, kinds: str) -> list[SimulatedMeshHost]:
     """Connect new ("n") and old ("o") routers in a line."""
     hosts = [
         net.add(number, families=NEW if kind == "n" else (), discovery=False)
@@ -71,7 +71,7 @@ def _agree(hosts: Iterable[SimulatedMeshHost]) -> bool:
 
 
 def test_records_cross_legacy_peers_and_an_idle_network_sends_none(received: Counter[str]) -> None:
-    net = Net()
+    net = SimulatedMesh()
     hosts = _line(net, "nonoonn")
     assert net.run_until(lambda: _agree(hosts), 30) < 8
     hosts[0].mesh.describe(prefix="fd00:32::/56", mtu=1410)
@@ -85,7 +85,7 @@ def test_records_cross_legacy_peers_and_an_idle_network_sends_none(received: Cou
 
 
 def test_a_newcomer_behind_legacy_peers_gets_all_records() -> None:
-    net = Net()
+    net = SimulatedMesh()
     hosts = _line(net, "nnnnnooo")
     net.run(SETTLED_S)
     late = net.add(9, families=NEW, discovery=False)
@@ -95,7 +95,7 @@ def test_a_newcomer_behind_legacy_peers_gets_all_records() -> None:
 
 
 def test_a_record_goes_with_its_run() -> None:
-    net = Net()
+    net = SimulatedMesh()
     one, _, three = _line(net, "non")
     for mtu in range(1400, 1410):
         three.mesh.describe(mtu=mtu)
@@ -112,7 +112,7 @@ def test_a_record_goes_with_its_run() -> None:
 
 @pytest.mark.parametrize("parted_s", [10, 200])
 def test_a_change_during_a_partition_arrives_afterwards(parted_s: float) -> None:
-    net = Net()
+    net = SimulatedMesh()
     hosts = _line(net, "nnonn")
     net.run(SETTLED_S)
     net.part({1, 2}, {3, 4, 5})
@@ -123,7 +123,7 @@ def test_a_change_during_a_partition_arrives_afterwards(parted_s: float) -> None
 
 
 def test_features_are_listed_in_the_order_of_their_offers() -> None:
-    net = Net()
+    net = SimulatedMesh()
     one, two = (host.mesh for host in _line(net, "nn"))
     one.describe(features=())
     for feature in (Feature.PING, Feature.FLOODS, Feature.PING, Feature.JOIN):
@@ -135,7 +135,7 @@ def test_features_are_listed_in_the_order_of_their_offers() -> None:
     assert two.peer_infos()[one.options.name].features == ("WeftPing", "WeftJoin", "WeftFloods")
 
 
-def _lose_change(net: Net, host: SimulatedMeshHost, **fields: Any) -> None:
+def _lose_change(net: SimulatedMesh, host: SimulatedMeshHost, **fields: Any) -> None:
     """Change a record while its host is cut off, so briefly that no connection notices."""
     net.part(set(), {host.number})
     host.mesh.describe(**fields)
@@ -146,7 +146,7 @@ def _lose_change(net: Net, host: SimulatedMeshHost, **fields: Any) -> None:
 
 @pytest.mark.parametrize("kinds", ["nnnnnn", "nonoonn"])
 def test_periodic_digests_repair_lost_broadcasts_both_ways(kinds: str) -> None:
-    net = Net()
+    net = SimulatedMesh()
     hosts = _line(net, kinds)
     net.run(SETTLED_S)
     for host in (hosts[0], hosts[-1]):
@@ -156,7 +156,7 @@ def test_periodic_digests_repair_lost_broadcasts_both_ways(kinds: str) -> None:
 
 @pytest.mark.parametrize("kinds", ["nnnnnnnn", "nnonoonn"])
 def test_a_change_that_a_dead_relay_swallows_arrives_with_the_new_routes(kinds: str) -> None:
-    net = Net()
+    net = SimulatedMesh()
     hosts = _line(net, kinds)
     hosts[0].connect(len(hosts))
     net.run(SETTLED_S)
@@ -170,7 +170,7 @@ def test_a_change_that_a_dead_relay_swallows_arrives_with_the_new_routes(kinds: 
 
 
 def test_a_release_without_digests_gets_a_lost_change_and_no_digest(received: Counter[str]) -> None:
-    net = Net()
+    net = SimulatedMesh()
     hosts = _line(net, "nnn")
     for host in hosts[1:]:
         host.mesh.describe(digests=False)
@@ -182,7 +182,7 @@ def test_a_release_without_digests_gets_a_lost_change_and_no_digest(received: Co
 
 @pytest.mark.slow
 def test_a_dense_mesh_compares_with_few_and_repairs_all(received: Counter[str]) -> None:
-    net = Net()
+    net = SimulatedMesh()
     hosts = [net.add(number, families=NEW) for number in range(1, 21)]
     for host in hosts[1:]:
         host.connect(1)
@@ -197,7 +197,7 @@ def test_a_dense_mesh_compares_with_few_and_repairs_all(received: Counter[str]) 
 
 
 def test_the_departure_of_a_distant_legacy_peer_is_a_change() -> None:
-    net = Net()
+    net = SimulatedMesh()
     one, _, old = _line(net, "nno")
     net.run(SETTLED_S)
     one.log.clear()
@@ -208,7 +208,7 @@ def test_the_departure_of_a_distant_legacy_peer_is_a_change() -> None:
 
 
 def test_keys_of_a_later_release_are_passed_on() -> None:
-    net = Net()
+    net = SimulatedMesh()
     one, two = _line(net, "nn")
     net.run(SETTLED_S)
     later = {**msgspec.to_builtins(one.mesh.own_info(), builtin_types=[bytes]), "colour": [b"x"]}
@@ -251,7 +251,7 @@ def test_no_peer_makes_us_dial_our_own_host_or_link() -> None:
 
 
 def test_records_of_unknown_peers_are_bounded_and_do_not_count() -> None:
-    net = Net()
+    net = SimulatedMesh()
     one, two = _line(net, "nn")
     net.run(5)
     for number in range(100, 100 + 2 * EARLY_MAX):
@@ -261,7 +261,7 @@ def test_records_of_unknown_peers_are_bounded_and_do_not_count() -> None:
 
 
 def test_requests_of_one_peer_are_limited(received: Counter[str]) -> None:
-    net = Net()
+    net = SimulatedMesh()
     one, two = _line(net, "nn")
     net.run(SETTLED_S)
     received.clear()
@@ -274,7 +274,7 @@ def test_requests_of_one_peer_are_limited(received: Counter[str]) -> None:
 
 @pytest.mark.slow
 def test_a_thousand_records_come_in_one_response(received: Counter[str]) -> None:
-    net = Net()
+    net = SimulatedMesh()
     hub = net.add(1, families=NEW, discovery=False)
     gate = net.add(2, discovery=False)
     gate.connect(1)
@@ -310,7 +310,7 @@ def test_a_thousand_records_come_in_one_response(received: Counter[str]) -> None
 
 
 def test_hosts_name_the_peers_with_another_prefix_or_none() -> None:
-    net = Net()
+    net = SimulatedMesh()
     hosts = _line(net, "nnonn")
     net.run(5)
     assert not list(other_prefixes(hosts[0].mesh))

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from tests.sim.mesh.net import Net, SimulatedMeshHost, ip_of
+from tests.sim.mesh.net import SimulatedMesh, SimulatedMeshHost, ip_of
 from weftnet.base.ip import Family
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.membership.mesh_options import parse_subnets
@@ -38,9 +38,11 @@ def _dialled(host: SimulatedMeshHost) -> list[Family]:
     return [family_of(each.addr) for each in host.seen(events.Dial)]
 
 
-def _pair(seed: int = 1, **options: object) -> tuple[Net, SimulatedMeshHost, SimulatedMeshHost]:
+def _pair(
+    seed: int = 1, **options: object
+) -> tuple[SimulatedMesh, SimulatedMeshHost, SimulatedMeshHost]:
     """Return two hosts with both families; the name "one" has both addresses of the first."""
-    net = Net(seed)
+    net = SimulatedMesh(seed)
     net.names["one"] = (1,)
     return net, net.add(1, families=BOTH), net.add(2, families=BOTH, **options)
 
@@ -123,7 +125,7 @@ def test_the_other_family_is_taken_if_datagrams_do_not_pass(
 
 @pytest.mark.parametrize("seed", range(3))
 def test_discovered_peers_take_the_other_family_too(seed: int) -> None:
-    net = Net(seed)
+    net = SimulatedMesh(seed)
     net.without_datagrams = {V4}
     hosts = [net.add(number, families=BOTH) for number in range(1, 6)]
     for host in hosts[1:]:
@@ -150,9 +152,9 @@ def test_a_peer_that_refuses_is_not_dialled_in_a_tight_loop() -> None:
     assert len(_dialled(two)) < 2 * 120 / 3
 
 
-def _mixed(families: Iterable[tuple[Family, ...]]) -> tuple[Net, list[SimulatedMeshHost]]:
+def _mixed(families: Iterable[tuple[Family, ...]]) -> tuple[SimulatedMesh, list[SimulatedMeshHost]]:
     """Connect hosts to the first one, which has both families; () stands for a legacy peer."""
-    net = Net()
+    net = SimulatedMesh()
     hosts = [net.add(n, families=each) for n, each in enumerate((BOTH, *families), 1)]
     for host in hosts[1:]:
         _connect(host, 1, next(iter(host.ips)))
@@ -206,7 +208,7 @@ def test_remembered_ipv6_peers_are_dialled_after_a_restart() -> None:
 def test_a_router_without_the_feature_does_not_displace_its_ipv4_connection(
     monkeypatch: pytest.MonkeyPatch, we_dial: bool, password: bytes | None
 ) -> None:
-    net = Net()
+    net = SimulatedMesh()
     ours, weave = (net.add(number, families=BOTH, password=password) for number in (1, 2))
     make = weave.core.factory.make
 
@@ -228,7 +230,7 @@ def test_a_router_without_the_feature_does_not_displace_its_ipv4_connection(
 
 @pytest.mark.parametrize("olds", [(None, None), (b"old", None), (None, b"old"), (b"old", b"old")])
 def test_ipv6_connects_during_a_change_of_password(olds: tuple[bytes | None, ...]) -> None:
-    net = Net()
+    net = SimulatedMesh()
     one, two = (
         net.add(number, families=(V6,), password=b"new" if old else b"old", old_password=old)
         for number, old in enumerate(olds, 1)
@@ -240,7 +242,7 @@ def test_ipv6_connects_during_a_change_of_password(olds: tuple[bytes | None, ...
 
 @pytest.mark.parametrize(("subnet", "unencrypted"), [("2001:db8::/64", True), ("0.0.0.0/0", False)])
 def test_a_subnet_is_trusted_by_its_own_family(subnet: str, unencrypted: bool) -> None:
-    net = Net()
+    net = SimulatedMesh()
     options = {"password": b"secret", "trusted_subnets": parse_subnets(subnet)}
     one, two = (net.add(number, families=BOTH, **options) for number in (1, 2))
     _connect(two, 1, V6)
@@ -262,7 +264,7 @@ def test_a_host_with_only_ipv6_says_when_nothing_relays_to_ipv4() -> None:
 
 
 def test_an_ipv6_network_needs_no_relay_until_an_ipv4_peer_is_given() -> None:
-    net = Net()
+    net = SimulatedMesh()
     _, two = (net.add(number, families=(V6,)) for number in (1, 2))
     _connect(two, 1, V6)
     net.run(30)

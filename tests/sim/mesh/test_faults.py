@@ -6,14 +6,14 @@ from itertools import combinations
 
 import pytest
 
-from tests.sim.mesh.net import Net, name_of
+from tests.sim.mesh.net import SimulatedMesh, name_of
 from weftnet.mesh import events
 from weftnet.mesh.options import HANDSHAKES_MAX
 
 pytestmark = pytest.mark.sim
 
 
-def _mesh(net: Net, count: int, **options: bool) -> None:
+def _mesh(net: SimulatedMesh, count: int, **options: bool) -> None:
     for number in range(1, count + 1):
         host = net.add(number, **options)
         if number > 1:
@@ -21,14 +21,14 @@ def _mesh(net: Net, count: int, **options: bool) -> None:
     assert net.run_until(lambda: _full(net, count), 60, every_s=0.2) < 60
 
 
-def _full(net: Net, count: int) -> bool:
+def _full(net: SimulatedMesh, count: int) -> bool:
     wanted = {frozenset(pair) for pair in combinations(range(1, count + 1), 2)}
     return set(net.pairs()) == wanted and net.agree() and net.established()
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_partition_and_heal(seed: int) -> None:
-    net = Net(seed)
+    net = SimulatedMesh(seed)
     _mesh(net, 5)
     net.part({1, 2}, {3, 4, 5})
     net.run(120)
@@ -42,7 +42,7 @@ def test_partition_and_heal(seed: int) -> None:
 
 
 def test_partition_heals_without_help() -> None:
-    net = Net(21)
+    net = SimulatedMesh(21)
     _mesh(net, 5)
     net.part({1, 2}, {3, 4, 5})
     net.run(90)
@@ -52,7 +52,7 @@ def test_partition_heals_without_help() -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_restart_with_the_same_name(seed: int) -> None:
-    net = Net(seed)
+    net = SimulatedMesh(seed)
     _mesh(net, 4)
     old = net.hosts[2].core.options.uid
     again = net.add(2)
@@ -66,7 +66,7 @@ def test_restart_with_the_same_name(seed: int) -> None:
 
 
 def test_restart_that_nobody_noticed() -> None:
-    net = Net(31)
+    net = SimulatedMesh(31)
     _mesh(net, 3)
     again = net.add(2, unnoticed=True)
     again.connect(1)
@@ -75,7 +75,7 @@ def test_restart_that_nobody_noticed() -> None:
 
 def test_loss_of_the_middle_with_and_without_discovery() -> None:
     for discovery in (True, False):
-        net = Net(41)
+        net = SimulatedMesh(41)
         for number in (1, 2, 3):
             net.add(number, discovery=discovery)
         net.hosts[1].connect(2)
@@ -90,7 +90,7 @@ def test_loss_of_the_middle_with_and_without_discovery() -> None:
 
 
 def test_a_connection_flood_does_not_keep_peers_out() -> None:
-    net = Net(51)
+    net = SimulatedMesh(51)
     one, two = net.add(1), net.add(2)
     for port in range(1000):
         one.core.accepted(f"192.0.2.66:{1024 + port}", net.now)
@@ -109,7 +109,7 @@ def test_a_connection_flood_does_not_keep_peers_out() -> None:
 
 
 def test_noise_on_a_connection_ends_that_connection_only() -> None:
-    net = Net(61)
+    net = SimulatedMesh(61)
     _mesh(net, 3)
     one = net.hosts[1]
     (conn,) = [ident for ident, event in one.added.items() if event.peer == name_of(2)]
@@ -122,7 +122,7 @@ def test_noise_on_a_connection_ends_that_connection_only() -> None:
 
 
 def test_bad_overlay_control_and_unknown_tags_are_passed_over() -> None:
-    net = Net(71)
+    net = SimulatedMesh(71)
     _mesh(net, 2)
     one = net.hosts[1]
     (conn,) = one.added
@@ -139,7 +139,7 @@ def test_bad_overlay_control_and_unknown_tags_are_passed_over() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_any_order_of_faults_converges(seed: int) -> None:
-    net = Net(100 + seed)
+    net = SimulatedMesh(100 + seed)
     count = 8
     _mesh(net, count)
     for _ in range(12):
@@ -162,7 +162,7 @@ def test_any_order_of_faults_converges(seed: int) -> None:
 
 
 def test_many_peers_at_once_are_not_blamed() -> None:
-    net = Net(52)
+    net = SimulatedMesh(52)
     one = net.add(1)
     for host in range(200):
         one.core.accepted(f"192.0.2.{host}:1024", net.now)
@@ -172,7 +172,7 @@ def test_many_peers_at_once_are_not_blamed() -> None:
 
 
 def test_connections_beyond_the_limit_count_as_handshakes() -> None:
-    net = Net(53)
+    net = SimulatedMesh(53)
     full = net.add(1, conn_limit=1, handshakes_max=3, discovery=False)
     for number in range(2, 12):
         net.add(number, discovery=False).connect(1)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.mesh.net import Net, SimulatedMeshHost, ip_of
+from tests.sim.mesh.net import SimulatedMesh, SimulatedMeshHost, ip_of
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import POLICIES, ClosePolicy, CloseReason
 from weftnet.mesh.dialer import UNREACHABLE_AFTER_S, Dialer
@@ -18,12 +18,12 @@ def _knows(host: SimulatedMeshHost, *numbers: int) -> bool:
     return {int(name) & 0xFFFF for name in routes} == set(numbers)
 
 
-def _whole(net: Net) -> bool:
+def _whole(net: SimulatedMesh) -> bool:
     return all(_knows(host, *net.hosts) for host in net.alive())
 
 
 def test_a_newcomer_is_redirected_to_other_peers() -> None:
-    net = Net(1)
+    net = SimulatedMesh(1)
     full = net.add(1, conn_limit=1)
     net.add(2).connect(1)
     net.run(5)
@@ -41,7 +41,7 @@ def test_a_newcomer_is_redirected_to_other_peers() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_a_connection_is_evicted_when_all_peers_are_at_their_limit(seed: int) -> None:
-    net = Net(seed)
+    net = SimulatedMesh(seed)
     for number in range(1, 4):
         net.add(number, conn_limit=2).connect(*range(1, number))
     net.run(20)
@@ -55,7 +55,7 @@ def test_a_connection_is_evicted_when_all_peers_are_at_their_limit(seed: int) ->
         assert all(len(host.neighbours()) <= 2 for host in net.alive())
 
 
-def _triangle_and_tail(net: Net, *, configured: bool) -> SimulatedMeshHost:
+def _triangle_and_tail(net: SimulatedMesh, *, configured: bool) -> SimulatedMeshHost:
     """Connect 1, 2 and 3 to each other, and 4 to 2. Return 3, which is at its limit.
 
     With ``configured`` it has 4 as a configured peer, else it only discovers it. Its link to 2 is
@@ -79,7 +79,7 @@ def _triangle_and_tail(net: Net, *, configured: bool) -> SimulatedMeshHost:
 def test_a_full_node_discovers_no_targets(
     configured: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    net = Net(1)
+    net = SimulatedMesh(1)
     full = _triangle_and_tail(net, configured=configured)
     assert full.mesh.is_target(f"{ip_of(4)}:6783") is configured
     dials = full.dials
@@ -90,7 +90,7 @@ def test_a_full_node_discovers_no_targets(
 
 @pytest.mark.parametrize("configured", [False, True])
 def test_a_node_dials_again_when_it_is_below_its_limit(configured: bool) -> None:
-    net = Net(1)
+    net = SimulatedMesh(1)
     full = _triangle_and_tail(net, configured=configured)
     net.run(600)
     net.stop(net.hosts[1])
@@ -100,7 +100,7 @@ def test_a_node_dials_again_when_it_is_below_its_limit(configured: bool) -> None
 
 @pytest.mark.parametrize("configured", [False, True])
 def test_a_full_node_heals_a_partition(configured: bool) -> None:
-    net = Net(1)
+    net = SimulatedMesh(1)
     full = _triangle_and_tail(net, configured=configured)
     net.hosts[4].connect(replace=True)  # only the full node is left to dial
     net.part({1, 2, 3}, {4})
@@ -111,7 +111,7 @@ def test_a_full_node_heals_a_partition(configured: bool) -> None:
     assert len(full.neighbours()) == 2
 
 
-def _with_room_next_to_a_full_peer(net: Net) -> SimulatedMeshHost:
+def _with_room_next_to_a_full_peer(net: SimulatedMesh) -> SimulatedMeshHost:
     """Fill 1 by 2 and 3. Return 4, which is connected to 2 and has been refused by 1."""
     net.add(1, conn_limit=2, discovery=False)
     net.add(2, discovery=False).connect(1)
@@ -131,7 +131,7 @@ def test_a_full_peer_is_dialled_only_when_it_is_below_its_limit(
     notice: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(POLICIES, CloseReason.CONNECTION_LIMIT, ClosePolicy(notify=notice))
-    net = Net(1)
+    net = SimulatedMesh(1)
     host = _with_room_next_to_a_full_peer(net)
     before = host.dials, host.core.peers.ourself.version
     net.run(2 * UNREACHABLE_AFTER_S)
@@ -143,7 +143,7 @@ def test_a_full_peer_is_dialled_only_when_it_is_below_its_limit(
 
 
 def test_a_full_peer_is_dialled_when_no_other_route_leads_to_it() -> None:
-    net = Net(1)
+    net = SimulatedMesh(1)
     host = _with_room_next_to_a_full_peer(net)
     net.run(600)
     net.stop(net.hosts[2])
@@ -153,7 +153,7 @@ def test_a_full_peer_is_dialled_when_no_other_route_leads_to_it() -> None:
 
 @pytest.mark.slow
 def test_a_mesh_beyond_the_limit_becomes_idle() -> None:
-    net = Net(1)
+    net = SimulatedMesh(1)
     for number in range(1, 9):
         net.add(number, conn_limit=5).connect(*range(1, number))
         net.run(10)
@@ -168,7 +168,7 @@ def test_a_mesh_beyond_the_limit_becomes_idle() -> None:
 
 @pytest.mark.parametrize("discovery", [True, False])
 def test_a_full_node_warns_only_of_peers_that_are_not_in_the_mesh(discovery: bool) -> None:
-    net = Net(1)
+    net = SimulatedMesh(1)
     net.add(1, discovery=False)
     net.add(2, discovery=False).connect(1)
     net.hosts[1].connect(2)

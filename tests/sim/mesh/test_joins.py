@@ -7,7 +7,7 @@ from itertools import combinations, pairwise
 
 import pytest
 
-from tests.sim.mesh.net import Net, SetChannel, ip_of, name_of
+from tests.sim.mesh.net import SetChannel, SimulatedMesh, ip_of, name_of
 from weftnet.contract.overlays import MTU_ACK
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason, Closure
@@ -18,7 +18,7 @@ from weftnet.mesh.targets import TargetState
 pytestmark = pytest.mark.sim
 
 
-def _full(net: Net, count: int) -> bool:
+def _full(net: SimulatedMesh, count: int) -> bool:
     wanted = {frozenset(pair) for pair in combinations(range(1, count + 1), 2)}
     return set(net.pairs()) == wanted and net.agree() and net.established()
 
@@ -26,7 +26,7 @@ def _full(net: Net, count: int) -> bool:
 @pytest.mark.parametrize("password", [None, b"secret"])
 @pytest.mark.parametrize("seed", range(3))
 def test_one_target_each_becomes_a_full_mesh(seed: int, password: bytes | None) -> None:
-    net = Net(seed)
+    net = SimulatedMesh(seed)
     net.add(1, password=password)
     for number in range(2, 6):
         net.add(number, password=password).connect(1)
@@ -41,7 +41,7 @@ def test_one_target_each_becomes_a_full_mesh(seed: int, password: bytes | None) 
 
 @pytest.mark.slow
 def test_twelve_simultaneous_joins_converge() -> None:
-    net = Net(7)
+    net = SimulatedMesh(7)
     for number in range(1, 13):
         net.add(number)
     for number in range(1, 13):
@@ -56,7 +56,7 @@ def test_twelve_simultaneous_joins_converge() -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_crossing_dials_keep_one(seed: int) -> None:
-    net = Net(seed)
+    net = SimulatedMesh(seed)
     one, two = net.add(1), net.add(2)
     one.connect(2)
     two.connect(1)
@@ -74,7 +74,7 @@ def test_crossing_dials_keep_one(seed: int) -> None:
 
 
 def test_line_without_discovery_relays() -> None:
-    net = Net(3)
+    net = SimulatedMesh(3)
     channels: dict[int, SetChannel] = {}
     for number in range(1, 6):
         host = net.add(number, discovery=False)
@@ -106,7 +106,7 @@ def test_line_without_discovery_relays() -> None:
 
 
 def test_frames_go_only_where_both_ends_are_established() -> None:
-    net = Net(4)
+    net = SimulatedMesh(4)
     one, two = net.add(1), net.add(2)
     one.connect(2)
     net.run_until(lambda: bool(one.added and two.added), 5)
@@ -118,7 +118,7 @@ def test_frames_go_only_where_both_ends_are_established() -> None:
 
 
 def test_connection_limit() -> None:
-    net = Net(5)
+    net = SimulatedMesh(5)
     hub = net.add(1, conn_limit=2, discovery=False)
     for number in (2, 3, 4):
         net.add(number, discovery=False).connect(1)
@@ -140,7 +140,7 @@ def test_connection_limit() -> None:
 
 
 def test_forget_and_replace() -> None:
-    net = Net(6)
+    net = SimulatedMesh(6)
     one = net.add(1, discovery=False)
     for number in (2, 3, 4):
         net.add(number, discovery=False)
@@ -162,7 +162,7 @@ def test_forget_and_replace() -> None:
 
 
 def test_a_target_that_is_down_is_tried_every_few_seconds() -> None:
-    net = Net(8)
+    net = SimulatedMesh(8)
     one = net.add(1)
     one.connect(2)
     net.run(3600)
@@ -176,7 +176,7 @@ def test_a_target_that_is_down_is_tried_every_few_seconds() -> None:
 
 
 def test_other_password_is_refused_without_a_storm() -> None:
-    net = Net(9)
+    net = SimulatedMesh(9)
     net.add(1, password=b"right")
     other = net.add(2, password=b"wrong")
     plain = net.add(3)
@@ -197,7 +197,7 @@ def test_other_password_is_refused_without_a_storm() -> None:
 def test_trust_needs_both_ends() -> None:
     subnet = (ipaddress.ip_network("10.0.0.0/24"),)
     for first, second, sealed in (((), (), True), (subnet, (), True), (subnet, subnet, False)):
-        net = Net(10)
+        net = SimulatedMesh(10)
         one = net.add(1, password=b"x", trusted_subnets=first)
         two = net.add(2, password=b"x", trusted_subnets=second)
         one.connect(2)
@@ -209,7 +209,7 @@ def test_trust_needs_both_ends() -> None:
 
 
 def test_connecting_to_oneself_is_tried_once() -> None:
-    net = Net(11)
+    net = SimulatedMesh(11)
     one = net.add(1)
     one.connect(1)
     net.run(600)
@@ -222,7 +222,7 @@ def test_connecting_to_oneself_is_tried_once() -> None:
 
 
 def test_two_routers_of_one_name() -> None:
-    net = Net(12)
+    net = SimulatedMesh(12)
     one = net.add(1)
     duplicate = net.add(2, name=name_of(1))
     duplicate.connect(1)
@@ -237,7 +237,7 @@ def test_two_routers_of_one_name() -> None:
 
 
 def test_discovered_address_must_lead_to_a_known_peer() -> None:
-    net = Net(13)
+    net = SimulatedMesh(13)
     one, two = net.add(1), net.add(2)
     net.add(3)
     two.connect(3)
@@ -252,7 +252,7 @@ def test_discovered_address_must_lead_to_a_known_peer() -> None:
 
 
 def test_short_id_collision_settles_on_the_lower_name() -> None:
-    net = Net(14)
+    net = SimulatedMesh(14)
     hosts = [net.add(number, short_id=77) for number in (1, 2, 3)]
     for host in hosts[1:]:
         host.connect(1)
@@ -264,7 +264,7 @@ def test_short_id_collision_settles_on_the_lower_name() -> None:
 
 
 def test_heartbeats_fill_only_the_pauses_between_messages(monkeypatch: pytest.MonkeyPatch) -> None:
-    net = Net(15)
+    net = SimulatedMesh(15)
     one, _ = net.add(1, discovery=False), net.add(2, discovery=False)
     one.connect(2)
     net.run(7)
@@ -288,7 +288,7 @@ def test_heartbeats_fill_only_the_pauses_between_messages(monkeypatch: pytest.Mo
 
 
 def test_silence_is_noticed_and_heartbeats_prevent_it() -> None:
-    net = Net(15)
+    net = SimulatedMesh(15)
     one, two = net.add(1, discovery=False), net.add(2, discovery=False)
     one.connect(2)
     net.run(600)
@@ -302,7 +302,7 @@ def test_silence_is_noticed_and_heartbeats_prevent_it() -> None:
 
 def test_a_connection_that_the_peer_has_timed_out_counts_as_aborted() -> None:
     """Both ends keep its datagram side, also the one whose control has hung."""
-    net = Net(15)
+    net = SimulatedMesh(15)
     one, two = net.add(1, discovery=False), net.add(2, discovery=False)
     one.connect(2)
     net.run(5)

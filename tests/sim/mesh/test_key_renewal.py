@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.mesh.net import Net, SimulatedMeshHost
+from tests.sim.mesh.net import SimulatedMesh, SimulatedMeshHost
 from weftnet.contract.features import Feature
 from weftnet.crypto.renewal import EXPIRED, INTERVAL_S, LIFETIME_S, Renewal
 from weftnet.mesh import events
@@ -12,8 +12,10 @@ from weftnet.mesh import events
 RENEWS = ((Feature.KEY_RENEWAL, "true"),)
 
 
-def connected(*features: tuple[tuple[str, str], ...]) -> tuple[Net, list[SimulatedMeshHost]]:
-    net = Net()
+def connected(
+    *features: tuple[tuple[str, str], ...],
+) -> tuple[SimulatedMesh, list[SimulatedMeshHost]]:
+    net = SimulatedMesh()
     hosts = [net.add(n, password=b"x", features=each) for n, each in enumerate(features, 1)]
     hosts[0].connect(2)
     net.run(5)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.mesh.net import Net, ip_of, name_of
+from tests.sim.mesh.net import SimulatedMesh, ip_of, name_of
 from weftnet.mesh.interface import target_statuses
 
 pytestmark = pytest.mark.sim
 
 
-def _mesh(net: Net, count: int) -> None:
+def _mesh(net: SimulatedMesh, count: int) -> None:
     """Connect all hosts through host 1, which then stops permanently."""
     for number in range(1, count + 1):
         host = net.add(number)
@@ -22,7 +22,7 @@ def _mesh(net: Net, count: int) -> None:
 
 
 def test_a_restarted_node_dials_its_stored_neighbours() -> None:
-    net = Net(1)
+    net = SimulatedMesh(1)
     _mesh(net, 4)
     before = net.hosts[4].core.address_cache.addrs
     assert set(before) == {name_of(1), name_of(2), name_of(3)}
@@ -34,7 +34,7 @@ def test_a_restarted_node_dials_its_stored_neighbours() -> None:
 
 
 def test_a_host_that_was_set_up_anew_for_another_network_stays_there() -> None:
-    net = Net(2)
+    net = SimulatedMesh(2)
     _mesh(net, 3)
     before = net.hosts[3].core.address_cache.addrs
     net.add(5)
@@ -51,7 +51,7 @@ def test_a_host_that_was_set_up_anew_for_another_network_stays_there() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [200, 2])
 def test_partitions_rejoin_without_their_common_configured_peer(limit: int) -> None:
-    net = Net(3)
+    net = SimulatedMesh(3)
     for number in range(1, 8):
         host = net.add(number, conn_limit=limit)
         if number > 1:
@@ -73,7 +73,7 @@ def test_partitions_rejoin_without_their_common_configured_peer(limit: int) -> N
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_discovered_addresses_are_cached(seed: int) -> None:
-    net = Net(seed)
+    net = SimulatedMesh(seed)
     for number in range(1, 8):
         host = net.add(number, conn_limit=2)
         if number > 1:
@@ -87,7 +87,7 @@ def test_discovered_addresses_are_cached(seed: int) -> None:
 
 @pytest.mark.slow
 def test_a_removed_peer_is_dialled_for_a_day_and_not_shown() -> None:
-    net = Net(4)
+    net = SimulatedMesh(4)
     _mesh(net, 3)
     two = net.hosts[2]
     two.core.forget([ip_of(1)], net.now)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.mesh.net import Net
+from tests.sim.mesh.net import SimulatedMesh
 from weftnet.mesh import events
 
 pytestmark = pytest.mark.sim
 
 
 def test_a_peer_that_moved_is_found_by_its_name() -> None:
-    net = Net(1)
+    net = SimulatedMesh(1)
     net.names["hub"] = (1,)
     hub, spoke = net.add(1), net.add(2)
     spoke.connect_to("hub")
@@ -31,7 +31,7 @@ def test_a_peer_that_moved_is_found_by_its_name() -> None:
 
 @pytest.mark.parametrize("living", [1, 2, 3])
 def test_every_address_of_a_name_counts(living: int) -> None:
-    net = Net(2)
+    net = SimulatedMesh(2)
     net.names["hub"] = (1, 2, 3)
     net.add(living)
     spoke = net.add(9)
@@ -42,7 +42,7 @@ def test_every_address_of_a_name_counts(living: int) -> None:
 
 
 def test_an_unresolved_name_is_looked_up_again() -> None:
-    net = Net(3)
+    net = SimulatedMesh(3)
     hub, spoke = net.add(1), net.add(2)
     spoke.connect_to("hub")
     net.run(120)
@@ -60,7 +60,7 @@ def test_an_unresolved_name_is_looked_up_again() -> None:
 
 
 def test_a_name_that_was_forgotten_is_not_looked_up() -> None:
-    net = Net(4)
+    net = SimulatedMesh(4)
     spoke = net.add(1)
     spoke.connect_to("hub")
     net.run(20)

@@ -11,8 +11,8 @@ from contextlib import suppress
 
 import pytest
 
-from tests.sim.mesh.net import Net, name_of
-from tests.sim.mesh.networks import Node, agree, endpoint, ring_of, start
+from tests.sim.mesh.net import SimulatedMesh, name_of
+from tests.sim.mesh.networks import SimulatedNetworksNode, agree, endpoint, ring_of, start
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
 from weftnet.mesh.gossip import table
@@ -21,7 +21,7 @@ from weftnet.mesh.topology.departures import LEAVE_S
 
 
 def test_nothing_is_sent_without_records_or_changes(received):
-    net = Net()
+    net = SimulatedMesh()
     nodes = start(net, 5)
     net.run(60)
     assert not received
@@ -35,7 +35,7 @@ def test_nothing_is_sent_without_records_or_changes(received):
 
 @pytest.mark.slow
 def test_the_start_of_a_container_sends_only_its_endpoint(received):
-    net = Net()
+    net = SimulatedMesh()
     nodes = start(net, 4)
     nodes[0].core.set_endpoints(map(endpoint, range(1000)))
     net.run(10)
@@ -47,14 +47,14 @@ def test_the_start_of_a_container_sends_only_its_endpoint(received):
 
 
 def test_records_cross_legacy_peers_and_come_from_a_host_that_is_down():
-    net = Net()
+    net = SimulatedMesh()
     first, second = start(net, 2, discovery=False)
     made = second.acquire("front")
     net.run(1)
     net.stop(second.host)
     net.add(3, discovery=False).connect(1)
     net.add(4, families=[Family.IPV4], discovery=False).connect(3)
-    late = Node(net, 5, 4, discovery=False)
+    late = SimulatedNetworksNode(net, 5, 4, discovery=False)
     net.run(20)
     assert late.core.get("front").hosts == made.hosts
     late.acquire("back")
@@ -63,11 +63,11 @@ def test_records_cross_legacy_peers_and_come_from_a_host_that_is_down():
     assert f"{name_of(3)}(host3), {name_of(4)}(host4);" in first.warnings()
 
 
-def test_a_newcomer_catches_up_and_waits_only_once_for_an_old_router():
-    net = Net()
+def test_a_newcomer_catches_up_and_waits_only_once_for_an_earlier_release():
+    net = SimulatedMesh()
     start(net, 2)[1].acquire("front", "10.40.0.0/24")
     net.run(5)
-    late = Node(net, 3, 1)
+    late = SimulatedNetworksNode(net, 3, 1)
     peers = late.core.replication
     net.run_until(lambda: late.host.mesh.connection_count, 5)
     peers.catch_up()
@@ -82,13 +82,13 @@ def test_a_newcomer_catches_up_and_waits_only_once_for_an_old_router():
 
 
 def test_endpoints_survive_a_restart_and_stay_with_a_direct_path():
-    net = Net()
+    net = SimulatedMesh()
     plain, with_path, timed_out, owner = start(net, 4)
     owner.core.set_endpoints(map(endpoint, (1, 2)))
     net.run(1)
     net.stop(owner.host)
     net.run(3)
-    owner = Node(net, 4, 1, skew_s=-500)
+    owner = SimulatedNetworksNode(net, 4, 1, skew_s=-500)
     owner.core.set_endpoints([endpoint(1)])
     assert net.run_until(lambda: endpoint(1) not in plain.core.endpoints[owner.name], 20) == 20
     assert plain.core.endpoints[owner.name] == (endpoint(1),)
@@ -106,7 +106,7 @@ def test_endpoints_survive_a_restart_and_stay_with_a_direct_path():
 
 @pytest.mark.parametrize("how", ["forget", "nickname", "ring"])
 def test_removal_reaches_a_host_that_was_down_and_the_owner_can_return(how):
-    net = Net()
+    net = SimulatedMesh()
     ring = ring_of({"10.32.0.0": 1, "10.40.0.0": 3}) if how == "ring" else ()
     first, second, owner = start(net, 3, ring)
     owner.acquire("front")
@@ -123,17 +123,17 @@ def test_removal_reaches_a_host_that_was_down_and_the_owner_can_return(how):
         first.core.remove_peer("host3")
     else:
         first.core.set_ring(ring[:1])
-    second = Node(net, 2, 1, before=second)
+    second = SimulatedNetworksNode(net, 2, 1, before=second)
     assert second.core.get("front")
     net.run(5)
     assert agree([first, second])
-    owner = Node(net, 3, 1, before=owner)
+    owner = SimulatedNetworksNode(net, 3, 1, before=owner)
     net.run(5)
     assert second.core.get("front").hosts == {owner.name}
 
 
 def test_a_host_that_leaves_withdraws_its_networks_but_isolates_them():
-    net = Net()
+    net = SimulatedMesh()
     first, second = start(net, 2)
     second.acquire("front")
     for is_leaving in (False, True, False):
@@ -144,7 +144,7 @@ def test_a_host_that_leaves_withdraws_its_networks_but_isolates_them():
 
 
 def test_endpoints_over_the_limit_displace_no_network_and_no_other_host(monkeypatch, received):
-    net = Net()
+    net = SimulatedMesh()
     first, second, greedy = start(net, 3)
     greedy.core.set_endpoints(map(endpoint, range(100)))
     monkeypatch.setattr(table, "ORIGIN_BYTES_MAX", 3000)
@@ -159,7 +159,7 @@ def test_endpoints_over_the_limit_displace_no_network_and_no_other_host(monkeypa
     assert len(received) < 60, "a repair that cannot succeed backs off"
 
 
-def report_silence(net: Net) -> None:
+def report_silence(net: SimulatedMesh) -> None:
     """Withdraw the connections that cross a partition, as the routers' echoes do."""
     for host in net.alive():
         for conn, link in list(host.links.items()):
@@ -170,7 +170,7 @@ def report_silence(net: Net) -> None:
 @pytest.mark.parametrize("seed", range(12))
 def test_random_histories_keep_names_apart_and_converge(seed, monkeypatch):
     monkeypatch.setattr(table, "TOMBSTONES_MAX", 4 if seed % 2 else 1000)
-    net, rng = Net(seed), random.Random(seed)
+    net, rng = SimulatedMesh(seed), random.Random(seed)
     firsts = {f"10.40.0.{32 * index}": index % 4 + 1 for index in range(8)}
     ring = ring_of(firsts)
     nodes = start(net, 4, ring)
@@ -196,7 +196,9 @@ def test_random_histories_keep_names_apart_and_converge(seed, monkeypatch):
                 net.heal()
             case 2:
                 before, skew_s = rng.choice((node, node, None)), rng.randint(-900, 900)
-                nodes[number - 1] = Node(net, number, 1, 2, before=before, skew_s=skew_s)
+                nodes[number - 1] = SimulatedNetworksNode(
+                    net, number, 1, 2, before=before, skew_s=skew_s
+                )
                 nodes[number - 1].core.set_ring(ring)
             case 3:
                 node.drop(name)

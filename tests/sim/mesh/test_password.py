@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.mesh.net import Net
+from tests.sim.mesh.net import SimulatedMesh
 from weftnet.contract.features import Feature
 
 pytestmark = pytest.mark.sim
@@ -13,7 +13,7 @@ OLD, NEW = b"correct horse", b"battery staple"
 
 
 def test_a_password_rotation_disconnects_no_peer() -> None:
-    net = Net(1)
+    net = SimulatedMesh(1)
     for number in range(1, 5):
         net.add(number, password=OLD).connect(*range(1, number))
     assert net.run_until(net.agree, 60) < 60
@@ -27,7 +27,7 @@ def test_a_password_rotation_disconnects_no_peer() -> None:
 
 @pytest.mark.slow
 def test_nodes_reconnect_soon_after_a_password_mismatch_is_fixed() -> None:
-    net = Net(2)
+    net = SimulatedMesh(2)
     net.add(1, password=OLD)
     net.add(2, password=NEW).connect(1)
     net.run(3600)
@@ -38,7 +38,7 @@ def test_nodes_reconnect_soon_after_a_password_mismatch_is_fixed() -> None:
 
 @pytest.mark.parametrize("proves", [True, False], ids=["today's", "an earlier release"])
 def test_running_nodes_change_the_password_and_evict_the_one_without_it(proves: bool) -> None:
-    net, features = Net(3), ((Feature.KEY_RENEWAL, "true"),)
+    net, features = SimulatedMesh(3), ((Feature.KEY_RENEWAL, "true"),)
     for number in (1, 2, 3):
         net.add(number, password=OLD, features=features).connect(*range(1, number))
     net.add(4, password=NEW, old_password=OLD, features=features * proves).connect(1)

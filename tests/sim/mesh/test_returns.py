@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.mesh.net import Net, ip_of, name_of
+from tests.sim.mesh.net import SimulatedMesh, ip_of, name_of
 from weftnet.mesh import events
 
 pytestmark = pytest.mark.sim
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.sim
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_peer_that_lost_its_connection_is_admitted_at_once(seed: int) -> None:
-    net = Net(seed)
+    net = SimulatedMesh(seed)
     centre, site = net.add(1), net.add(2)
     site.connect(1)
     net.run(100)
@@ -29,7 +29,7 @@ def test_a_peer_that_lost_its_connection_is_admitted_at_once(seed: int) -> None:
 
 
 def test_a_host_that_lost_power_is_admitted_at_once() -> None:
-    net = Net(5)
+    net = SimulatedMesh(5)
     centre = net.add(1)
     net.add(2).connect(1)
     net.run(100)
@@ -44,7 +44,7 @@ def test_a_host_that_lost_power_is_admitted_at_once() -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_router_with_a_duplicate_name_does_not_replace_the_connection(seed: int) -> None:
-    net = Net(seed)
+    net = SimulatedMesh(seed)
     centre, site = net.add(1), net.add(2)
     site.connect(1)
     net.run(10)
@@ -65,7 +65,7 @@ def test_a_router_with_a_duplicate_name_does_not_replace_the_connection(seed: in
 
 
 def test_two_addresses_of_one_peer_leave_its_connection_alone() -> None:
-    net = Net(6)
+    net = SimulatedMesh(6)
     centre, site = net.add(1), net.add(2)
     net.by_ip[ip_of(9)] = centre
     site.connect(1)
@@ -78,7 +78,7 @@ def test_two_addresses_of_one_peer_leave_its_connection_alone() -> None:
 
 @pytest.mark.parametrize("after_s", [0.0, 1.0], ids=["before the dial", "during the probe"])
 def test_the_last_bytes_of_a_dead_process_are_no_second_router(after_s: float) -> None:
-    net = Net()
+    net = SimulatedMesh()
     one, dead = net.add(1), net.add(2)
     dead.connect(1)
     net.run(10)

@@ -7,13 +7,13 @@ from itertools import permutations
 import pytest
 
 from tests.sim.mesh import thin
-from tests.sim.mesh.net import Items, Net, SetChannel, SimulatedMeshHost, name_of
+from tests.sim.mesh.net import Items, SetChannel, SimulatedMesh, SimulatedMeshHost, name_of
 from weftnet.base.ip import Family
 from weftnet.mesh import events
 
 
-def ring(size: int, old: tuple[int, ...] = ()) -> Net:
-    net = Net()
+def ring(size: int, old: tuple[int, ...] = ()) -> SimulatedMesh:
+    net = SimulatedMesh()
     for number in range(1, size + 1):
         net.add(number, discovery=False, families=() if number in old else [Family.IPV4])
     for number, host in net.hosts.items():
@@ -29,7 +29,7 @@ def judge(host: SimulatedMeshHost, number: int, *, silent: bool = True, held: bo
     host.net.run(0.5)
 
 
-def listen(net: Net) -> dict[SimulatedMeshHost, SetChannel]:
+def listen(net: SimulatedMesh) -> dict[SimulatedMeshHost, SetChannel]:
     channels = {host: SetChannel() for host in net.alive()}
     for host, channel in channels.items():
         host.core.gossip.register("test", channel)
@@ -73,7 +73,7 @@ def test_a_hold_down_ends_with_the_last_other_route() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("hung", [(), (1,), (2,)])
 def test_all_gossip_arrives_once_while_a_relay_hangs(hung: tuple[int, ...]) -> None:
-    net = Net(sum(hung))
+    net = SimulatedMesh(sum(hung))
     thin.grow(net, range(1, 17))
     for number in hung:
         net.hosts[number].alive = False

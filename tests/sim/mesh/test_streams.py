@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.sim.mesh.net import Net, SimulatedConnection, SimulatedMeshHost
+from tests.sim.mesh.net import SimulatedConnection, SimulatedMesh, SimulatedMeshHost
 from weftnet.base.ip import Family
 from weftnet.contract.features import Feature
 from weftnet.contract.overlays import (
@@ -28,7 +28,7 @@ from weftnet.mesh.endpoints import family_of
 STEP_S = 0.25
 
 
-class StreamNet(Net):
+class StreamNet(SimulatedMesh):
     """Hosts from 1 on, which all dial the first. ``blocks`` says which pairs have no UDP."""
 
     def __init__(self, count: int, blocks: Callable[[set[int]], bool], **options: Any) -> None:

@@ -11,7 +11,7 @@ import math
 import msgspec
 import pytest
 
-from tests.sim.mesh.net import Net, name_of
+from tests.sim.mesh.net import SimulatedMesh, name_of
 from weftnet.base.ip import Family
 from weftnet.base.names import PeerName
 from weftnet.mesh import events
@@ -45,7 +45,7 @@ CODEC = Codec(msgspec.json.encode, decode_note, durable_kinds=frozenset({PINNED}
 class Notes:
     """A simulated host that shares notes. In a node, a task with a Trigger would call ``poll``."""
 
-    def __init__(self, net: Net, number: int, *peers: int, **options) -> None:
+    def __init__(self, net: SimulatedMesh, number: int, *peers: int, **options) -> None:
         self.net = net
         self.host = net.add(number, families=[Family.IPV4], **options)
         self.over_limit: list[PeerName] = []
@@ -93,7 +93,7 @@ class Notes:
 
 
 def test_a_new_table_is_replicated_across_a_peer_that_lacks_its_channel():
-    net = Net()
+    net = SimulatedMesh()
     first = Notes(net, 1, discovery=False)
     first.write(greeting="hello", farewell="bye")
     net.add(2, families=[Family.IPV4], discovery=False).connect(1)
@@ -107,7 +107,7 @@ def test_a_new_table_is_replicated_across_a_peer_that_lacks_its_channel():
     assert third.read(1) == {"greeting": "good morning"}
 
 
-def start(net: Net, count: int, **options) -> list[Notes]:
+def start(net: SimulatedMesh, count: int, **options) -> list[Notes]:
     """Start the hosts 1 to ``count``, and let them connect."""
     hosts = [Notes(net, number, *({1} - {number}), **options) for number in range(1, count + 1)]
     net.run(5)
@@ -116,7 +116,7 @@ def start(net: Net, count: int, **options) -> list[Notes]:
 
 def test_a_change_sends_one_record_and_a_new_host_gets_each_record_once(received, monkeypatch):
     monkeypatch.setattr(replication, "PART_BYTES", 20_000)
-    net = Net()
+    net = SimulatedMesh()
     hosts = start(net, 4)
     notes = {f"note{number}": "x" * 100 for number in range(1000)}
     hosts[0].write(**notes)
@@ -134,7 +134,7 @@ def test_a_change_sends_one_record_and_a_new_host_gets_each_record_once(received
 
 @pytest.mark.slow
 def test_a_thin_mesh_repairs_a_lost_broadcast():
-    net = Net()
+    net = SimulatedMesh()
     hosts = start(net, 20, full_mesh_limit=8)
     assert hosts[7].host.mesh.is_thin
     hosts[7].write(PINNED, note="text")
@@ -144,7 +144,7 @@ def test_a_thin_mesh_repairs_a_lost_broadcast():
 
 
 def test_a_lost_deletion_of_the_last_record_is_repaired():
-    net = Net()
+    net = SimulatedMesh()
     hosts = start(net, 4)
     hosts[0].write(PINNED, note="text")
     net.run(10)
@@ -156,7 +156,7 @@ def test_a_lost_deletion_of_the_last_record_is_repaired():
 
 
 def test_only_durable_records_are_stored_and_outlast_their_origin():
-    net = Net()
+    net = SimulatedMesh()
     first, second = start(net, 2)
     second.write(PLAIN, plain="a")
     second.write(PINNED, pinned="b")
@@ -170,7 +170,7 @@ def test_only_durable_records_are_stored_and_outlast_their_origin():
 
 
 def test_a_record_of_an_unknown_kind_is_kept_and_a_damaged_one_is_dropped():
-    net = Net()
+    net = SimulatedMesh()
     first, _ = start(net, 2)
     of_later_release = Record(name_of(2), 99, "later", 1, b"any format")
     damaged = Record(name_of(2), PLAIN, "damaged", 1, b"no JSON")
@@ -181,7 +181,7 @@ def test_a_record_of_an_unknown_kind_is_kept_and_a_damaged_one_is_dropped():
 
 def test_records_over_the_limit_are_left_out_and_reported_once(monkeypatch):
     monkeypatch.setattr(table, "ORIGIN_BYTES_MAX", 3000)
-    net = Net()
+    net = SimulatedMesh()
     first, second = start(net, 2)
     second.write(**{f"note{number}": "text" for number in range(100)})
     second.write(PINNED, pinned="has a limit of its own")

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from tests.sim.mesh.net import Items, Net, SetChannel, ip_of, name_of
+from tests.sim.mesh.net import Items, SetChannel, SimulatedMesh, ip_of, name_of
 from tests.sim.mesh.thin import activity, grow, in_order, is_settled, ring_links, start
 from weftnet.base.ip import Family
 from weftnet.mesh import events
@@ -25,27 +25,27 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 SIZE = 20
 
 
-def _thin(size: int = SIZE, **options: object) -> Net:
-    net = Net()
+def _thin(size: int = SIZE, **options: object) -> SimulatedMesh:
+    net = SimulatedMesh()
     grow(net, range(1, size + 1), **options)
     return net
 
 
-def _numbers(net: Net) -> list[int]:
+def _numbers(net: SimulatedMesh) -> list[int]:
     return [host.number for host in net.alive()]
 
 
-def _versions(net: Net) -> list[int]:
+def _versions(net: SimulatedMesh) -> list[int]:
     return [version for _, version in activity(net)]
 
 
-def _is_thin(net: Net) -> bool:
+def _is_thin(net: SimulatedMesh) -> bool:
     """Return whether the hosts agree, and have no connections but their successors' and seed's."""
     rings, links = ring_links(_numbers(net)), set(net.pairs())
     return rings <= links and all(1 in link for link in links - rings) and is_settled(net)
 
 
-def _assert_quiet(net: Net, seconds: float) -> None:
+def _assert_quiet(net: SimulatedMesh, seconds: float) -> None:
     before = activity(net)
     net.run(seconds)
     assert activity(net) == before
@@ -53,7 +53,7 @@ def _assert_quiet(net: Net, seconds: float) -> None:
         assert (host.mesh.targets(), host.mesh.unreachable_peers()) == ([], [])
 
 
-def _assert_orders_are_closed(net: Net, undialable: set[int]) -> None:
+def _assert_orders_are_closed(net: SimulatedMesh, undialable: set[int]) -> None:
     """Check that in each order every host has a neighbour, the next dialable host at the latest."""
     for order in range(4):
         ring = in_order(net.hosts, order)
@@ -166,7 +166,7 @@ def test_a_host_that_knows_all_addresses_dials_only_a_few(source: str) -> None:
 
 
 def test_many_dead_addresses_delay_a_start_only_by_seconds() -> None:
-    net = Net()
+    net = SimulatedMesh()
     net.undialable = set(range(2, 101))
     for number in net.undialable:
         start(net, number)
@@ -176,7 +176,7 @@ def test_many_dead_addresses_delay_a_start_only_by_seconds() -> None:
 
 
 def test_a_seed_at_its_connection_limit_drops_below_it_again() -> None:
-    net = Net()
+    net = SimulatedMesh()
     start(net, 1, conn_limit=14)
     for number in range(2, 25):
         start(net, number, 1)
@@ -225,7 +225,7 @@ def test_a_peer_that_is_not_thin_is_a_neighbour_of_all(options: dict[str, object
 
 @pytest.mark.parametrize("dialable", [12, 3])
 def test_peers_behind_nat_are_passed_over(dialable: int) -> None:
-    net = Net()
+    net = SimulatedMesh()
     net.undialable = set(range(dialable + 1, 19))
     grow(net, range(1, 19))
     net.run(60)
@@ -257,7 +257,7 @@ def test_an_address_that_leads_to_another_peer_is_passed_over() -> None:
 @pytest.mark.parametrize("mixed", [False, True])
 def test_ipv6(mixed: bool) -> None:
     """With ``mixed``, a third of the hosts has only IPv4, and a third only IPv6."""
-    net = Net()
+    net = SimulatedMesh()
     kinds = [list(Family), [Family.IPV4], [Family.IPV6]] if mixed else [[Family.IPV6]]
     for number in range(1, 19):
         families = kinds[(number - 1) % len(kinds)]

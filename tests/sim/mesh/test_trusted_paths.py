@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.sim.mesh.net import PORT, Lan, Net, SimulatedMeshHost, ip_of, name_of
+from tests.sim.mesh.net import PORT, Lan, SimulatedMesh, SimulatedMeshHost, ip_of, name_of
 from weftnet.base.ip import Family, pack
 from weftnet.contract.features import Feature
 from weftnet.control.membership.mesh_options import parse_subnets
@@ -26,15 +26,20 @@ def private(number: int) -> str:
     return f"192.168.0.{number}"
 
 
-def _net(seed: int, *sites: tuple[int, ...]) -> Net:
+def _net(seed: int, *sites: tuple[int, ...]) -> SimulatedMesh:
     """Return a network with a LAN for each site; the addresses of each LAN count from 1."""
-    net = Net(seed)
+    net = SimulatedMesh(seed)
     net.lans = [Lan({private(n): host for n, host in enumerate(site, 1)}) for site in sites]
     return net
 
 
 def _start(
-    net: Net, number: int, subnets: str = SUBNET, *, is_earlier: bool = False, **options: Any
+    net: SimulatedMesh,
+    number: int,
+    subnets: str = SUBNET,
+    *,
+    is_earlier: bool = False,
+    **options: Any,
 ) -> SimulatedMeshHost:
     """Start a node as control does; ``is_earlier``: one of a release without the feature."""
     features = (Feature.TRUSTED,) if subnets and not is_earlier else ()
@@ -53,7 +58,7 @@ def _start(
     return host
 
 
-def _pair(seed: int = 1) -> tuple[Net, SimulatedMeshHost, SimulatedMeshHost]:
+def _pair(seed: int = 1) -> tuple[SimulatedMesh, SimulatedMeshHost, SimulatedMeshHost]:
     """Return two hosts that have met by their public addresses, and moved to their LAN."""
     net = _net(seed, (1, 2))
     one, two = _start(net, 1), _start(net, 2)
@@ -85,11 +90,11 @@ def _reasons(host: SimulatedMeshHost) -> list[str]:
     return [each.not_trusted for each in host.mesh.connections()]
 
 
-def _added(net: Net) -> int:
+def _added(net: SimulatedMesh) -> int:
     return sum(len(host.seen(events.ConnectionAdded)) for host in net.alive())
 
 
-def _assert_calm(net: Net, dials_max: int = 0) -> None:
+def _assert_calm(net: SimulatedMesh, dials_max: int = 0) -> None:
     """Check that for an hour no connection changes, few addresses are dialled, and none warns."""
     added, dials = _added(net), sum(host.dials for host in net.alive())
     net.run(HOUR_S)
@@ -304,7 +309,7 @@ def test_all_targets_of_a_neighbour_are_reached_until_it_is_lost(seed: int) -> N
 
 @seeds
 def test_a_floating_address_of_a_peer_that_has_dialled_in(seed: int) -> None:
-    net, floating = Net(seed), "203.0.113.7"
+    net, floating = SimulatedMesh(seed), "203.0.113.7"
     one, two, three = (_start(net, number, "") for number in (1, 2, 3))
     net.by_ip[floating] = one
     one.connect(2)

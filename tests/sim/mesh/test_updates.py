@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.mesh import thin
-from tests.sim.mesh.net import Net, SimulatedConnection, SimulatedMeshHost
+from tests.sim.mesh.net import SimulatedConnection, SimulatedMesh, SimulatedMeshHost
 from weftnet.base.ip import Family
 from weftnet.mesh.gossip.topology_gossip import BACKUP_DELAY_S
 from weftnet.mesh.topology import peers
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 SIZE = 16
 
 
-class StallingNet(Net):
+class StallingNet(SimulatedMesh):
     """A full mesh in which what host 1 sends to the ``stalled`` hosts is lost without notice."""
 
     def __init__(self, **options: object) -> None:

@@ -1,4 +1,4 @@
-"""Thin meshes of simulated hosts, and what their connections have to be."""
+"""Helpers that build thin meshes of simulated hosts, and compute their expected connections."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ import itertools
 from collections.abc import Iterable
 from typing import Any
 
-from tests.sim.mesh.net import Net, SimulatedMeshHost, name_of
+from tests.sim.mesh.net import SimulatedMesh, SimulatedMeshHost, name_of
 from weftnet.base.ip import Family
 
 #: A limit with which few hosts make a thin mesh.
 LIMIT = 8
 
 
-def start(net: Net, number: int, *peers: int, **options: Any) -> SimulatedMeshHost:
+def start(net: SimulatedMesh, number: int, *peers: int, **options: Any) -> SimulatedMeshHost:
     """Start a router of this release, and give it ``peers``."""
     host = net.add(number, **{"families": [Family.IPV4], "full_mesh_limit": LIMIT, **options})
     host.connect(*peers)
     return host
 
 
-def grow(net: Net, numbers: Iterable[int], seed: int = 1, **options: Any) -> None:
+def grow(net: SimulatedMesh, numbers: Iterable[int], seed: int = 1, **options: Any) -> None:
     """Start routers that are all given the same peer, ten in a second, and let the mesh settle."""
     for number in numbers:
         start(net, number, *{seed} - {number}, **options)
@@ -43,11 +43,11 @@ def ring_links(numbers: Iterable[int]) -> set[frozenset[int]]:
     return {frozenset(pair) for ring in rings for pair in itertools.pairwise([*ring, ring[0]])}
 
 
-def is_settled(net: Net) -> bool:
+def is_settled(net: SimulatedMesh) -> bool:
     """Return whether all hosts have the same topology, in which frames pass every connection."""
     return net.established() and net.agree()
 
 
-def activity(net: Net) -> list[tuple[int, int]]:
+def activity(net: SimulatedMesh) -> list[tuple[int, int]]:
     """Return values that change when any host dials, or gains or loses a connection."""
     return [(host.dials, host.core.peers.ourself.version) for host in net.alive()]

@@ -1,7 +1,8 @@
-"""Networks of whole data paths in one process, with real tables and pipelines.
+"""Harness that connects real data paths, with their tables and pipelines, in one process.
 
-A :class:`Mesh` is a graph of :class:`Node`. Frames that are fed to a node's port travel until
-nothing moves any more. Routes come from :mod:`weftnet.mesh.topology.routes`, as in real nodes.
+An :class:`InProcessRouterMesh` is a graph of :class:`RouterWithFakePort`. When a test feeds a frame
+to a port, the mesh forwards until no frame is in flight. Routes come from
+:mod:`weftnet.mesh.topology.routes`, as in real nodes.
 """
 
 from __future__ import annotations
@@ -58,10 +59,10 @@ class Hop:
     frame: bytes
 
 
-class Node:
+class RouterWithFakePort:
     """One router without a kernel."""
 
-    def __init__(self, mesh: Mesh, number: int, *, offloads: bool) -> None:
+    def __init__(self, mesh: InProcessRouterMesh, number: int, *, offloads: bool) -> None:
         self.number = number
         self.name = name_of(number)
         self.datapath = Datapath()
@@ -115,19 +116,21 @@ class Node:
         return {mac: number_of(names[index]) for mac, index, _ in entries}
 
 
-class Mesh:
+class InProcessRouterMesh:
     """Nodes, and the connections between them."""
 
     def __init__(
         self, count: int, edges: Iterable[tuple[int, int]], *, offloads: bool = True
     ) -> None:
         self.edges = {(min(edge), max(edge)) for edge in edges}
-        self.nodes = [Node(self, number, offloads=offloads) for number in range(count)]
+        self.nodes = [
+            RouterWithFakePort(self, number, offloads=offloads) for number in range(count)
+        ]
         #: Everything that was on any wire, in order.
         self.hops: list[Hop] = []
         #: What becomes of a datagram: delivered as often as its result says, None for "held back".
         self.fate: Callable[[], int | None] = lambda: 1
-        self._held: list[tuple[Node, Arrival]] = []
+        self._held: list[tuple[RouterWithFakePort, Arrival]] = []
         graph = self.graph()
         for node in self.nodes:
             apply(node.table, self.snapshot(node, graph), 0.0)
@@ -140,7 +143,7 @@ class Mesh:
         links += [Link(names[b], names[a]) for a, b in self.edges]
         return Graph.established(names, links)
 
-    def snapshot(self, node: Node, graph: Graph, seq: int = 1) -> Snapshot:
+    def snapshot(self, node: RouterWithFakePort, graph: Graph, seq: int = 1) -> Snapshot:
         """Return the snapshot that control would send to the node."""
         ourself = PeerName(node.name)
         parents = broadcast_parents(graph, ourself)
@@ -194,7 +197,7 @@ class Mesh:
                 if a < 0 or {a, b} == {node.number, number_of(name)}:
                     node.datapath.set_mtu(neighbour.forwarder, mtu, stack_frag=stack_frag)
 
-    def forward(self, node: Node, message: Message) -> None:
+    def forward(self, node: RouterWithFakePort, message: Message) -> None:
         """Note the records of a message, and pass its datagrams to the neighbour."""
         name = node.table.neighbour_of_forwarder(message.forwarder)
         assert name is not None

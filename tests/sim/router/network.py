@@ -1,7 +1,7 @@
-"""Frames through real data paths, whose routes come from simulated controls.
+"""Harness that sends frames through real data paths, with routes from the simulated mesh.
 
-Each router applies its control's updates late, and each link has a delay, so no two routers change
-their routes at the same time.
+Each router applies its control's updates after a delay, and each link has a delay too. No two
+routers therefore change their routes at the same time.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from tests.native.batch_content import injects_of, messages_of, put_captured, put_datagram
 from tests.native.world import BROADCAST, frame_of
 from tests.router.fakes import apply, new_table
-from tests.sim.mesh.net import PORT, Net, ip_of
+from tests.sim.mesh.net import PORT, SimulatedMesh, ip_of
 from tests.sim.mesh.thin import start
 from weftnet.contract.features import Feature
 from weftnet.contract.ipc import PathAddress, PathVerdicts, Snapshot
@@ -33,10 +33,12 @@ _INTERVAL_S = 0.05
 _NOW_S = 5000
 
 
-class Router:
+class RouterOfSimulatedHost:
     """The router of one host, which outlives its controls."""
 
-    def __init__(self, net: Net, responds: Callable[[Router, bytes], bool]) -> None:
+    def __init__(
+        self, net: SimulatedMesh, responds: Callable[[RouterOfSimulatedHost, bytes], bool]
+    ) -> None:
         self.datapath = Datapath()
         self._responds = partial(responds, self)
         self.table = new_table(self.datapath, self._responds)
@@ -79,12 +81,12 @@ class Router:
             self.table.swap(self.table.plan_expiry(self._net.now))
 
 
-class Network:
+class RoutersOnSimulatedMesh:
     """Hosts with a control and a router each. Host ``n`` has the container ``n``."""
 
     def __init__(self, seed: int, **options: Any) -> None:
-        self.net = Net(seed)
-        self.routers: dict[int, Router] = {}
+        self.net = SimulatedMesh(seed)
+        self.routers: dict[int, RouterOfSimulatedHost] = {}
         self.keepers: dict[int, PathKeeper] = {}
         self._options = options
         self._batch = Batch()
@@ -94,7 +96,9 @@ class Network:
     def start(self, number: int, *peers: int) -> None:
         """Start a control, and a router unless the host has one."""
         net = self.net
-        router = self.routers[number] = self.routers.get(number) or Router(net, self._responds)
+        router = self.routers[number] = self.routers.get(number) or RouterOfSimulatedHost(
+            net, self._responds
+        )
         options = {
             "features": ((Feature.OVERLAP, "true"), (Feature.ECHO, "true")),
             "first_conn": next(self._numbers) << 16,
@@ -120,7 +124,7 @@ class Network:
             host.mesh.describe()
         check()
 
-    def _responds(self, router: Router, name: bytes) -> bool:
+    def _responds(self, router: RouterOfSimulatedHost, name: bytes) -> bool:
         other = self.routers.get(name[-1])
         return other is not None and other.table.neighbour(router.table.name) is not None
 
@@ -173,7 +177,7 @@ class Network:
         ]
         assert not wrong, (len(wrong), wrong[:4], wrong[-1])
 
-    def _handle(self, links: MeshLinks, router: Router, event: events.Event) -> None:
+    def _handle(self, links: MeshLinks, router: RouterOfSimulatedHost, event: events.Event) -> None:
         match event:
             case events.ConnectionAdded():
                 links.added(event)
@@ -187,7 +191,7 @@ class Network:
                 return
         self.net.later(0, self._publish, links, router)
 
-    def _publish(self, links: MeshLinks, router: Router) -> None:
+    def _publish(self, links: MeshLinks, router: RouterOfSimulatedHost) -> None:
         self.net.later(router.lag_s, router.update, links.take_snapshot())
 
     def _send(self, number: int, *frames: bytes) -> None:

@@ -15,7 +15,7 @@ from tests.native.encapsulation.frames import cut_again, plain
 from tests.native.flows import Segment
 from tests.native.world import BROADCAST, frame_of, mac_of
 from tests.router.fakes import apply
-from tests.sim.router.mesh import MTU, Hop, Mesh, full, line, random_graph, ring
+from tests.sim.router.mesh import MTU, Hop, InProcessRouterMesh, full, line, random_graph, ring
 from weftnet.contract.ipc import Delta
 
 pytestmark = pytest.mark.sim
@@ -30,13 +30,13 @@ def home(mac: int) -> int:
     return mac // 100
 
 
-def everywhere_but(mesh: Mesh, number: int, frame: bytes) -> dict[int, Tally[bytes]]:
+def everywhere_but(mesh: InProcessRouterMesh, number: int, frame: bytes) -> dict[int, Tally[bytes]]:
     return {
         node.number: Tally([frame]) if node.number != number else Tally() for node in mesh.nodes
     }
 
 
-def introduce(mesh: Mesh, *macs: int) -> None:
+def introduce(mesh: InProcessRouterMesh, *macs: int) -> None:
     """Let each container send a broadcast, so that all nodes learn where it is."""
     for mac in macs:
         mesh.send(home(mac), frame_of(mac, BROADCAST, b"hello"))
@@ -44,7 +44,7 @@ def introduce(mesh: Mesh, *macs: int) -> None:
     mesh.take_hops()
 
 
-def assert_quiet(mesh: Mesh) -> None:
+def assert_quiet(mesh: InProcessRouterMesh) -> None:
     """Check that nothing was dropped, and that all batches are free again."""
     for node in mesh.nodes:
         assert node.drops() == {}
@@ -57,7 +57,7 @@ def assert_quiet(mesh: Mesh) -> None:
 
 @pytest.mark.parametrize("offloads", [False, True])
 def test_two_nodes_talk(offloads: bool) -> None:
-    mesh = Mesh(2, [(0, 1)], offloads=offloads)
+    mesh = InProcessRouterMesh(2, [(0, 1)], offloads=offloads)
     request = frame_of(A, BROADCAST, ARP_REQUEST, ethertype=0x0806)
     mesh.send(0, request)
     assert mesh.arrivals() == {0: Tally(), 1: Tally([request])}
@@ -76,7 +76,7 @@ def test_two_nodes_talk(offloads: bool) -> None:
 @pytest.mark.parametrize("tcp", [True, False], ids=["tcp", "udp"])
 @pytest.mark.parametrize("mtu", [1280, 1438, 8938, 60_000])
 def test_super_frames_arrive_byte_for_byte(mtu: int, tcp: bool, version: int) -> None:
-    mesh = Mesh(2, [(0, 1)])
+    mesh = InProcessRouterMesh(2, [(0, 1)])
     mesh.set_mtu(mtu)
     introduce(mesh, A, B)
     headers = 60 if version == 6 else 40
@@ -111,7 +111,7 @@ def test_super_frames_arrive_byte_for_byte(mtu: int, tcp: bool, version: int) ->
 
 
 def test_the_worked_packet_walk() -> None:
-    mesh = Mesh(3, line(3))
+    mesh = InProcessRouterMesh(3, line(3))
     a, b, c = mesh.nodes
     request = frame_of(A, BROADCAST, ARP_REQUEST, ethertype=0x0806)
     mesh.send(0, request)
@@ -159,7 +159,7 @@ def distance(edges: Iterable[tuple[int, int]], start: int) -> dict[int, int]:
 
 
 def check_everything(count: int, edges: list[tuple[int, int]]) -> None:
-    mesh = Mesh(count, edges)
+    mesh = InProcessRouterMesh(count, edges)
     macs = [100 * number + 1 for number in range(count)]
     for mac in macs:
         hello = frame_of(mac, BROADCAST, b"hello %d" % mac)
@@ -201,7 +201,7 @@ def test_every_frame_arrives_once_in_any_graph(count: int, extra: int, seed: int
 
 def test_everything_at_once() -> None:
     """All containers send to all others at the same time, with broadcasts between the frames."""
-    mesh = Mesh(5, ring(5), offloads=False)
+    mesh = InProcessRouterMesh(5, ring(5), offloads=False)
     macs = [100 * number + n for number in range(5) for n in (1, 2)]
     introduce(mesh, *macs)
     wanted: dict[int, Tally[bytes]] = {number: Tally() for number in range(5)}
@@ -235,7 +235,7 @@ def ip4_between(src: int, dst: int, size: int, *, df: bool) -> bytes:
 
 @pytest.mark.parametrize("narrow", [0, 1, 2, 3])
 def test_the_router_at_the_bottleneck_sends_the_icmp_error(narrow: int) -> None:
-    mesh = Mesh(5, line(5))
+    mesh = InProcessRouterMesh(5, line(5))
     mesh.set_mtu(9000)
     mesh.set_mtu(1300, narrow, narrow + 1)
     e = 401
@@ -263,7 +263,7 @@ def test_the_router_at_the_bottleneck_sends_the_icmp_error(narrow: int) -> None:
 
 
 def test_ip6_too_big_across_a_relay() -> None:
-    mesh = Mesh(3, line(3))
+    mesh = InProcessRouterMesh(3, line(3))
     mesh.set_mtu(9000)
     mesh.set_mtu(1400, 1, 2)
     introduce(mesh, A, C)
@@ -278,7 +278,7 @@ def test_ip6_too_big_across_a_relay() -> None:
 
 @pytest.mark.parametrize("narrow", [0, 1])
 def test_what_may_be_fragmented_is_where_it_gets_narrow(narrow: int) -> None:
-    mesh = Mesh(3, line(3))
+    mesh = InProcessRouterMesh(3, line(3))
     mesh.set_mtu(9000)
     mesh.set_mtu(1300, narrow, narrow + 1)
     introduce(mesh, A, C)
@@ -295,7 +295,7 @@ def test_what_may_be_fragmented_is_where_it_gets_narrow(narrow: int) -> None:
 
 
 def test_fragments_are_fragmented_again() -> None:
-    mesh = Mesh(3, line(3))
+    mesh = InProcessRouterMesh(3, line(3))
     mesh.set_mtu(1400, 0, 1)
     mesh.set_mtu(700, 1, 2)
     introduce(mesh, A, C)
@@ -308,7 +308,7 @@ def test_fragments_are_fragmented_again() -> None:
 
 
 def test_frames_are_rerouted_around_a_lost_link() -> None:
-    mesh = Mesh(5, ring(5))
+    mesh = InProcessRouterMesh(5, ring(5))
     introduce(mesh, A, 401)
     frame = frame_of(A, 401, b"1")
     mesh.send(0, frame)
@@ -325,7 +325,7 @@ def test_frames_are_rerouted_around_a_lost_link() -> None:
 
 
 def test_a_partition_is_counted_and_healed() -> None:
-    mesh = Mesh(4, line(4))
+    mesh = InProcessRouterMesh(4, line(4))
     introduce(mesh, A, 301)
     mesh.set_edges([(0, 1), (2, 3)])
     frame, shout = frame_of(A, 301, b"1"), frame_of(A, BROADCAST, b"2")
@@ -344,7 +344,7 @@ def test_a_partition_is_counted_and_healed() -> None:
 @pytest.mark.parametrize("seed", range(8))
 def test_bad_wires_lose_and_repeat_frames_but_change_none(seed: int) -> None:
     rng = random.Random(seed)
-    mesh = Mesh(5, random_graph(5, 3, seed))
+    mesh = InProcessRouterMesh(5, random_graph(5, 3, seed))
     macs = [100 * number + 1 for number in range(5)]
     introduce(mesh, *macs)
     mesh.fate = lambda: rng.choice([0, 1, 1, 1, 1, 1, 2, None])
@@ -387,9 +387,9 @@ def test_a_flood_does_not_loop_while_views_differ() -> None:
     """Each node of the circle 1, 2, 3 believes that the next is its child in the tree of node 0."""
     edges = [(0, 1), (0, 2), (0, 3), (1, 2), (2, 3), (1, 3)]
     views = {1: [(0, 1), (1, 2)], 2: [(0, 1), (1, 2), (2, 3)], 3: [(0, 2), (2, 3), (1, 3)]}
-    mesh = Mesh(4, edges)
+    mesh = InProcessRouterMesh(4, edges)
     for number, view in views.items():
-        other = Mesh(4, view)
+        other = InProcessRouterMesh(4, view)
         routes = other.snapshot(other.nodes[number], other.graph()).broadcast
         apply(mesh.nodes[number].table, Delta(2, broadcast=routes), 0.0)
     mesh.send(0, frame_of(A, BROADCAST, b"hello"))

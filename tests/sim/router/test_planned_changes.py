@@ -7,14 +7,14 @@ from collections.abc import Sequence
 import pytest
 
 from tests.sim.mesh.net import name_of
-from tests.sim.router.network import Network
+from tests.sim.router.network import RoutersOnSimulatedMesh
 from weftnet.router.held_routes import RETENTION_S
 
 pytestmark = [pytest.mark.parametrize("seed", [10]), pytest.mark.slow]
 
 
-def mesh_of(count: int, seed: int, limit: int = 4) -> Network:
-    network = Network(seed, full_mesh_limit=limit)
+def mesh_of(count: int, seed: int, limit: int = 4) -> RoutersOnSimulatedMesh:
+    network = RoutersOnSimulatedMesh(seed, full_mesh_limit=limit)
     for number in range(1, count + 1):
         network.start(number, *{1} - {number})
         network.net.run(0.3)
@@ -22,8 +22,8 @@ def mesh_of(count: int, seed: int, limit: int = 4) -> Network:
     return network
 
 
-def chain_of(count: int, seed: int, *, closed: bool) -> Network:
-    network = Network(seed, discovery=False)
+def chain_of(count: int, seed: int, *, closed: bool) -> RoutersOnSimulatedMesh:
+    network = RoutersOnSimulatedMesh(seed, discovery=False)
     for number in range(1, count + 1):
         network.start(number, *[number % count + 1] * (closed or number < count))
     network.net.run(30)

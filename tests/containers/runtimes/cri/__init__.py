@@ -1,1 +1,1 @@
-"""Pods of a runtime that speaks the CRI, and runtimes that misbehave."""
+"""Tests of the CRI client, with runtimes that work and runtimes that misbehave."""
