@@ -1,4 +1,8 @@
-"""The IP addresses of network interfaces, and the marks of the IPv6 addresses that a node adds."""
+"""This module lists the IP addresses of interfaces, and marks the addresses that a node adds.
+
+A *mark* is a special route metric on an address. It records why the node added the address, so that
+the node recognises its own addresses after a restart.
+"""
 
 from __future__ import annotations
 
@@ -23,25 +27,27 @@ _IP: Final = [each.af for each in Family]
 
 
 class Mark(enum.IntEnum):
-    """The reason for an IPv6 address on a bridge, as the address's metric.
+    """The reason why a bridge has an IPv6 address. The value is stored as the address's metric.
 
-    IPv6 addresses have no labels, and kernels before 5.18 do not keep IFA_PROTO. The usual metric
-    is 256, so another network of the host with the same prefix takes precedence.
+    The metric is used because IPv6 addresses have no labels, and kernels before 5.18 do not keep
+    IFA_PROTO. All marks are above the default metric of 256. So if the host has another network
+    with the same prefix, the route of that network takes precedence.
     """
 
     MAPPED = 257
     FIXED = 258
     GATEWAY = 259
-    #: The host's address in a named network, or its gateway. IPv4 addresses have this mark too.
+    #: The host's address or gateway address in a named network. IPv4 addresses get this mark too.
     NETWORK = 260
 
 
-#: The attribute by which a message is recognised without decoding it; a host may have hundreds.
+#: The encoded attribute for ``Mark.NETWORK``. A host may have hundreds of such addresses, so
+#: callers search a message for these bytes instead of decoding it.
 NETWORK_MARK: Final = attribute(uapi.IFA_RT_PRIORITY, int(Mark.NETWORK))
 
 
 class LinkAddress(msgspec.Struct, frozen=True):
-    """An address of the link ``index``. ``flags`` has the lower eight of the bits ``IFA_F_*``."""
+    """An address of the link ``index``. ``flags`` holds the lower eight ``IFA_F_*`` bits."""
 
     index: int
     address: Interface
@@ -53,16 +59,16 @@ class LinkAddress(msgspec.Struct, frozen=True):
 
 
 def add_marked(index: int, address: IPv6Interface, mark: Mark) -> Request:
-    """Request an address with a mark for a link; if the link has the address, it gets the mark."""
+    """Request that a link has an address with this mark. An existing address just gets the mark."""
     plain = req.add_address(index, address)
     body = plain.body + attribute(uapi.IFA_RT_PRIORITY, int(mark))
     return Request(plain.kind, body, plain.what, REPLACE)
 
 
 def addresses_of(names: Iterable[str]) -> dict[str, list[Address]]:
-    """Return the addresses of the interfaces that exist, by their names. This blocks.
+    """Return the addresses of the named interfaces, by interface name. This call blocks.
 
-    IPv4 comes first, and link-local addresses of IPv6 are left out.
+    Missing interfaces and IPv6 link-local addresses are left out. IPv4 addresses come first.
 
     Raises:
         NetlinkError: the kernel refused.
@@ -77,7 +83,7 @@ def addresses_of(names: Iterable[str]) -> dict[str, list[Address]]:
 
 
 def host_addresses() -> set[str]:
-    """Return the addresses of all interfaces. Blocks, and raises as :func:`addresses_of`."""
+    """Return the addresses of all interfaces. This call blocks, and may raise NetlinkError."""
     with RouteSocket() as host:
         return {str(each.address.ip) for each in list_addresses(host)}
 
@@ -85,9 +91,10 @@ def host_addresses() -> set[str]:
 def list_addresses(
     host: RouteSocket, index: int = 0, *, netnsid: int | None = None, in_networks: bool = False
 ) -> list[LinkAddress]:
-    """List the IP addresses of a link, or of all links; here or in the namespace ``netnsid``.
+    """List the IP addresses of the link ``index``, or of all links if ``index`` is 0.
 
-    The host's addresses in named networks are left out, unless ``in_networks`` is set.
+    ``netnsid`` selects another network namespace. The host's addresses in named networks are left
+    out, unless ``in_networks`` is set.
 
     Raises:
         NetlinkError: the kernel refused.

@@ -1,4 +1,7 @@
-"""The identifier of this host's current boot. Containers of an earlier boot are gone."""
+"""This module reads the ID of the host's current boot, which shows whether the host has rebooted.
+
+Containers that were recorded under another boot ID no longer run.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The capabilities of this process."""
+"""This module reads the effective capabilities of this process; see capabilities(7)."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ _BITS: Final = {
 
 
 def effective() -> int:
-    """Return the effective set as a mask."""
+    """Return the effective capability set as a bit mask."""
     status = Path("/proc/self/status").read_bytes()
     return int(status.partition(b"\nCapEff:")[2].split()[0], 16)
 
 
 def lacking(*names: str) -> list[str]:
-    """Return those of the capabilities that are not effective; the names have no ``CAP_``."""
+    """Return the named capabilities that this process lacks. Names omit the prefix ``CAP_``."""
     mask = effective()
     return [name for name in names if not mask >> _BITS[name] & 1]

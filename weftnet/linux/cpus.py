@@ -1,4 +1,4 @@
-"""The number of CPUs that this process can keep busy, by its affinity and its cgroups' quotas.
+"""This module counts the CPUs that this process can use, given its affinity and cgroup quotas.
 
 Ref: Documentation/admin-guide/cgroup-v2.rst (``cpu.max``), Documentation/scheduler/sched-bwc.rst,
 proc_pid_mountinfo(5).
@@ -14,15 +14,15 @@ from pathlib import Path
 
 
 def usable_cpus(process: Path = Path("/proc/self")) -> int:
-    """Return the CPUs of the affinity mask, or the lowest quota, rounded up, if that is less."""
+    """Return the number of CPUs in the affinity mask, capped by the lowest quota (rounded up)."""
     groups = _cgroups(process, _text(process / "cgroup"))
     quotas = (quota for group in groups if (quota := _quota(group)))
     return min([len(os.sched_getaffinity(0)), *quotas])
 
 
-@lru_cache(maxsize=1)  # the host has several mounts for each container
+@lru_cache(maxsize=1)  # Cached, because mountinfo has several lines for each container.
 def _cgroups(process: Path, membership: str) -> list[Path]:
-    """List the directories of the process's cgroup for the CPU, and of the visible ones above."""
+    """List the directory of the process's CPU cgroup, and those of its visible ancestors."""
     groups, found = {}, list[Path]()
     for line in membership.splitlines():
         _, controllers, path = line.split(":", 2)
@@ -41,7 +41,7 @@ def _cgroups(process: Path, membership: str) -> list[Path]:
 
 
 def _quota(group: Path) -> int:
-    """Return the quota of one cgroup in CPUs, rounded up; 0 if it has none."""
+    """Return the quota of one cgroup in CPUs, rounded up, or 0 if the cgroup has no quota."""
     limits = _text(group / "cpu.max") or " ".join(
         _text(group / f"cpu.cfs_{name}_us") for name in ("quota", "period")
     )

@@ -1,4 +1,4 @@
-"""Names of the devices that this router or Weave Net creates on a host, and their indices."""
+"""This module names the devices that Weftnet and Weave Net create, and looks up their indices."""
 
 from __future__ import annotations
 
@@ -9,24 +9,27 @@ from typing import Final
 
 from weftnet.linux import uapi
 
+#: The router's port on the bridge.
 PORT: Final = "vethwe-bridge"
-#: The other end of the port when the router captures packets, as Weave Net's does too.
+#: The veth peer of ``PORT``, if the router captures with a packet socket as Weave Net does.
 PACKET_END: Final = "vethwe-pcap"
-#: The fast path's VXLAN device; its UDP port is filled in.
+#: The fast path's VXLAN device. The placeholder is its UDP port.
 VXLAN: Final = "vethwe-vx{}"
-#: The device with which control tests the kernel, by the node's port.
+#: The temporary device with which the control process tests whether the kernel supports the fast
+#: path. The placeholder is the node's port number.
 VXLAN_PROBE: Final = "vethwe-vt{}"
-#: The TAP with further queues of the port, on a busy router with several workers.
+#: The TAP that provides additional queues when a busy router runs several workers.
 TAP_QUEUES: Final = "vethwe-queues"
 #: Weave Net's Open vSwitch datapath.
 FAST_DATAPATH: Final = "datapath"
-#: Prefix in a device's alias. The device's usual name follows, so that a renamed device is found.
+#: The prefix of a device's alias, which is followed by the device's original name. The alias lets
+#: the router find a device that somebody has renamed.
 USUAL_NAME: Final = "weft:"
 _IFREQ_LEN: Final = 40
 
 
 def index_of(link: str) -> int:
-    """Return the index of the link with this name, 0 if there is none."""
+    """Return the index of the link with this name, or 0 if there is no such link."""
     try:
         return socket.if_nametoindex(link)
     except OSError:
@@ -36,7 +39,8 @@ def index_of(link: str) -> int:
 def is_missing(link: str) -> bool:
     """Return whether the kernel confirms that no link has this name.
 
-    ``if_nametoindex`` fails without an errno, also when the process is out of descriptors.
+    ``if_nametoindex`` cannot confirm that. It reports no errno, and it also fails when the process
+    has run out of file descriptors.
     """
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:

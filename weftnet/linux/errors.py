@@ -1,6 +1,7 @@
-"""Errors of attaching a container, one class for each reason that callers handle differently.
+"""This module defines the errors that can occur when a container is attached.
 
-Any other error from the kernel is a plain :class:`weftnet.base.errors.NetlinkError`.
+Each cause that callers handle differently has its own class. Any other error from the kernel is a
+plain :class:`weftnet.base.errors.NetlinkError`.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Final
 
 from weftnet.base.errors import ConfigError, PlatformError
 
-#: The reason for EAGAIN from clone(2), whose own text does not name the cause.
+#: The message for EAGAIN from clone(2). The standard text of EAGAIN does not name the cause.
 NO_TASK: Final = "the host can start no further process or thread; see pids.max and TasksMax="
 _SHORTAGES: Final = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
 
@@ -21,16 +22,16 @@ def lacks_resources(error: BaseException) -> bool:
 
 
 class NetnsError(ConfigError):
-    """A path or name that does not lead to a network namespace that a container could have."""
+    """A path or name does not refer to a network namespace that a container could have."""
 
 
 class NetnsGoneError(PlatformError):
-    """A missing network namespace, or a missing process whose namespace was asked for."""
+    """The network namespace, or the process whose namespace was requested, does not exist."""
 
 
 class BridgeMissingError(PlatformError):
-    """A bridge that does not exist."""
+    """The bridge does not exist."""
 
 
 class InterfaceExistsError(PlatformError):
-    """An existing interface of the wanted name that was not created for this container."""
+    """An interface with the requested name exists, but was not created for this container."""

@@ -1,6 +1,7 @@
-"""The tc filters of the flow cache. They outlive a killed router, though they then do nothing.
+"""This module identifies and removes the tc filters of the flow cache.
 
-Calls block, and raise NetlinkError if the kernel refuses.
+The filters stay attached if the router is killed, but then have no effect. All calls block, and
+raise NetlinkError if the kernel refuses.
 """
 
 from __future__ import annotations
@@ -11,18 +12,19 @@ from typing import Final
 from weftnet.linux import tc
 from weftnet.linux.rtnetlink import RouteSocket
 
-#: Keeps the handles apart from those of the guards, which are the UDP port alone.
+#: A filter's handle is this bit plus the router's VXLAN port. The bit distinguishes these filters
+#: from those in ``guards.py``, whose handle is the port alone.
 _HANDLE: Final = 1 << 16
 _UDP_PORT: Final = _HANDLE - 1
 
 
 def filters_of(index: int, name: str, udp_port: int) -> list[tc.Hook]:
-    """Return a device's filters for ingress and egress, of the router with this VXLAN port."""
+    """Return the ingress and egress filter on a device for the router with this VXLAN port."""
     return [tc.Hook(index, name, side, _HANDLE | udp_port) for side in tc.Side]
 
 
 def remove_filters(is_left: Callable[[int, int], bool], keep_qdisc_of: Container[int] = ()) -> None:
-    """Remove the filters for whose device index and VXLAN port ``is_left`` holds."""
+    """Remove each flow cache filter for which ``is_left(device index, VXLAN port)`` is true."""
     with RouteSocket() as netlink:
         for index, kind in tc.qdiscs(netlink).items():
             for side in tc.Side if kind == tc.CLSACT else ():

@@ -1,9 +1,10 @@
-"""Gratuitous ARP and unsolicited neighbour advertisements: an address has a new MAC address.
+"""This module announces that an IP address has a new MAC address.
 
-An announcement is sent as soon as the interface has the address, and repeated after 100 ms and
-after 1 s: the bridge's port may not forward yet, and a router on another host may still be learning
-(docs/protocol/attachments.md#attaching-a-container). One thread sends the repeats, so that no
-caller waits for them.
+It sends gratuitous ARP for IPv4, and unsolicited neighbour advertisements for IPv6. The first
+announcement is sent as soon as the interface has the address. It is repeated after 100 ms and after
+1 s, because the bridge port may not forward yet, and a router on another host may still be learning
+(docs/protocol/attachments.md#attaching-a-container). A background thread sends the repeats, so that
+no caller waits for them.
 
     Ethernet  ff:ff:ff:ff:ff:ff | own MAC | 0x0806
     ARP       0x0001 0x0800 6 4 0x0001 | own MAC | address | 00:00:00:00:00:00 | address
@@ -35,7 +36,8 @@ from weftnet.linux import uapi
 
 #: Pauses between the announcements of one address.
 GAPS_S: Final = (0.1, 0.9)
-#: Limit of waiting repeats. Each holds a file descriptor; beyond the limit there are no repeats.
+#: Maximum number of announcements that wait for a repeat, since each holds a file descriptor.
+#: Further announcements are sent only once.
 _WAITING_MAX: Final = 512
 _HEAD: Final = struct.Struct("!HHBBH")
 #: Version, payload length, next header, hop limit.
@@ -43,7 +45,7 @@ _IPV6_HEAD: Final = struct.Struct("!IHBB")
 _ALL_NODES: Final = IPv6Address("ff02::1").packed
 _ADVERTISEMENT: Final = 136
 _OVERRIDE: Final = b"\x20\0\0\0"
-#: The option "target link-layer address", 8 bytes long.
+#: Type and length (in units of 8 bytes) of the option "target link-layer address".
 _TARGET_MAC: Final = b"\2\1"
 
 
@@ -69,7 +71,7 @@ def gratuitous_arp(mac: Mac, address: IPv4Address) -> bytes:
 
 
 def announcing_socket(ifname: str) -> socket.socket:
-    """Open a socket that sends frames through ``ifname``; call this inside its namespace.
+    """Open a socket that sends frames through ``ifname``. Call this in the interface's namespace.
 
     Raises:
         NetlinkError: the socket cannot be opened or bound to the interface.
@@ -103,11 +105,11 @@ class _Waiting:
             try:
                 self.sock.send(frame)
             except OSError:
-                break  # the other frames would fail, too
+                break  # The remaining frames would fail too.
 
 
 def _start(work: Callable[[], None], name: str) -> bool:
-    """Start a thread; return False if the host can start none."""
+    """Start a thread, and return False if the host cannot start any more threads."""
     try:
         threading.Thread(target=work, name=name, daemon=True).start()
     except RuntimeError:
@@ -116,9 +118,10 @@ def _start(work: Callable[[], None], name: str) -> bool:
 
 
 class ArpAnnouncer:
-    """The sender of announcements and their repeats; its threads end when it is idle.
+    """Sends announcements and their repeats. Its threads end when there is nothing to do.
 
-    While the host can start no thread, there are no repeats, and callers wait for sockets to close.
+    One thread sends the repeats, and another closes the sockets. If the host cannot start a thread,
+    announcements are not repeated, and the caller has to wait while the socket is closed.
     """
 
     def __init__(self) -> None:
@@ -130,7 +133,7 @@ class ArpAnnouncer:
         self._repeating = self._closing = False
 
     def announce(self, key: str, sock: socket.socket, frames: Iterable[bytes]) -> None:
-        """Send ``frames`` now and again after each pause. The announcer closes ``sock``."""
+        """Send ``frames`` now and after each pause in ``GAPS_S``, and then close ``sock``."""
         waiting = _Waiting(0.0, next(self._numbers), key, sock, list(frames), GAPS_S)
         waiting.send()
         with self._condition:
@@ -142,7 +145,7 @@ class ArpAnnouncer:
                     self.close()
 
     def cancel(self, key: str) -> None:
-        """Cancel the repeats under ``key`` and soon close their sockets, which hold a namespace."""
+        """Cancel the repeats for ``key``. Their sockets, which pin a namespace, are closed soon."""
         self._stop(lambda waiting: waiting.key == key)
 
     def close(self) -> None:
@@ -161,7 +164,7 @@ class ArpAnnouncer:
                 self._again_or_close(each)
 
     def _again_or_close(self, each: _Waiting) -> None:
-        """Schedule the next repeat of ``each``, or have its socket closed. Needs the lock."""
+        """Schedule the next repeat of ``each``, or close its socket. The caller holds the lock."""
         if each.gaps_s and not each.over:
             each.when, each.gaps_s = time.monotonic() + each.gaps_s[0], each.gaps_s[1:]
             heapq.heappush(self._waiting, each)

@@ -1,7 +1,10 @@
-"""Egress filters on underlay interfaces, which drop cleartext VXLAN to neighbours that use ESP.
+"""This module manages the tc filters that keep VXLAN from leaving the host unencrypted.
 
-They exist only while they are needed, since a clsact qdisc excludes the ingress qdisc that traffic
-shaping begins with. The program is "guard" in native/bpf/fast.bpf.c.
+A *guard* is an egress filter on an underlay interface. It drops unencrypted VXLAN datagrams to
+neighbours that use ESP. Its BPF program is "guard" in native/bpf/fast.bpf.c.
+
+Guards are attached only while they are needed. They require a clsact qdisc, and an interface with
+that qdisc cannot get the ingress qdisc that traffic shaping tools add first.
 """
 
 from __future__ import annotations
@@ -21,17 +24,17 @@ _ADDRESS: Final = struct.Struct("=B3xI")
 
 
 class Guards:
-    """The guards of the router with this VXLAN port. Methods raise NetlinkError."""
+    """The guards of the router with this VXLAN port. All methods may raise NetlinkError."""
 
     def __init__(self, udp_port: int) -> None:
         self._port = udp_port
         #: Indices of the interfaces that are guarded.
         self.interfaces: frozenset[int] = frozenset()
         self._third_party_qdiscs: set[int] = set()
-        self._may_exist = True  # an earlier router may have left some
+        self._may_exist = True  # An earlier router process may have left guards behind.
 
     def attach(self, program: int) -> None:
-        """Guard each interface with an IPv4 address, unless its qdisc is of another kind."""
+        """Attach a guard to each interface with an IPv4 address, unless it has an ingress qdisc."""
         self._may_exist = True
         request = Request(
             uapi.RTM_GETADDR, _ADDRESS.pack(socket.AF_INET, 0), "addresses", uapi.NLM_F_DUMP
@@ -43,7 +46,7 @@ class Guards:
             )
 
     def can_guard(self, index: int) -> bool:
-        """Return whether an interface is guarded; without any guard yet, whether it could be."""
+        """Return whether an interface has a guard or, if none exists yet, whether it could."""
         if self.interfaces:
             return index in self.interfaces
         with RouteSocket() as netlink:
@@ -64,7 +67,7 @@ class Guards:
         return True
 
     def remove(self) -> None:
-        """Remove all guards, also those that a killed router has left."""
+        """Remove all guards, including those that a killed router has left behind."""
         if not self._may_exist:
             return
         self.interfaces = frozenset()
@@ -75,5 +78,6 @@ class Guards:
         self._may_exist = False
 
     def _hook(self, index: int) -> tc.Hook:
-        # the port as handle: another router of this host may have a guard here, too
+        # The handle is the UDP port, because another router on this host may also have a guard on
+        # this interface.
         return tc.Hook(index, f"interface {index}", tc.Side.EGRESS, self._port)

@@ -1,12 +1,13 @@
-"""Names of a container's interfaces: valid names, the host end's name, and the host end's alias.
+"""This module validates and builds the names and aliases of containers' interfaces.
 
-The name of a veth pair's host end has room for 7 characters after its prefix. They come from a hash
-of container id and interface name. So the names differ for several networks of one container, and
-for containers whose ids begin alike. The whole container id is stored in the alias of the host end:
+The *host end* is the end of a container's veth pair that is a port of the bridge. Its name has room
+for 7 characters after the prefix, which are taken from a hash of the container id and the interface
+name. So the names differ between the interfaces of one container, and between containers whose ids
+begin with the same characters. The alias of the host end stores the whole container id:
 
     <container id> SP <interface> [SP <label>]          at most 254 bytes
 
-Source of truth: docs/reference/host.md#names, docs/protocol/cni.md#environment.
+Ref: docs/reference/host.md#names, docs/protocol/cni.md#environment.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ CONTAINER_ID_LEN_MAX: Final = 200
 IFNAME_LEN_MAX: Final = 15
 #: Name of the interface in a container that was attached by hand.
 DEFAULT_IFNAME: Final = "ethwe"
-#: The bridge, and the network, that Docker adds to a container whose networks have no gateway.
+#: The name of the bridge and network that Docker adds to a container if none of the container's
+#: networks has a gateway.
 GATEWAY_BRIDGE: Final = "docker_gwbridge"
 #: The kernel has 256 bytes for an alias, and needs two of them for termination.
 _ALIAS_LEN_MAX: Final = 254
@@ -69,9 +71,9 @@ def check_ifname(text: str) -> str:
 
 
 def host_ifname(container: str, ifname: str, *, legacy: bool = False) -> str:
-    """Return the name of a container's host end.
+    """Return the name of the host end of a container's interface.
 
-    ``legacy``: name it as Weave Net does, by the first 7 characters of the container id.
+    With ``legacy``, return Weave Net's name, which uses the first 7 characters of the container id.
     """
     if legacy:
         return HOST_PREFIX + container[:_SUFFIX_LEN]
@@ -80,7 +82,7 @@ def host_ifname(container: str, ifname: str, *, legacy: bool = False) -> str:
 
 
 class Alias(msgspec.Struct, frozen=True):
-    """The content of a host end's alias; ``label`` is for people, for example a pod's name."""
+    """The content of a host end's alias. ``label`` is text for humans, such as a pod's name."""
 
     container: str
     ifname: str
@@ -91,12 +93,12 @@ class Alias(msgspec.Struct, frozen=True):
         return text.encode()[:_ALIAS_LEN_MAX].decode(errors="ignore")
 
     def names(self, container: str, ifname: str) -> bool:
-        """Return whether the alias, whatever its label, names this interface of this container."""
+        """Return whether the alias names this interface of this container, ignoring the label."""
         return (self.container, self.ifname) == (container, ifname)
 
     @classmethod
     def parse(cls, text: str | None) -> Self | None:
-        """Parse the text of an interface's alias; return None if this program did not write it."""
+        """Parse the alias of an interface. Return None if the alias does not have our format."""
         container, _, rest = (text or "").partition(" ")
         ifname, _, label = rest.partition(" ")
         try:

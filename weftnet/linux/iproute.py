@@ -1,6 +1,7 @@
-"""Link operations through pyroute2's IPRoute. All calls block; use a worker thread.
+"""This module wraps pyroute2's IPRoute for rare link operations.
 
-A node imports this module only when it needs it: see :mod:`weftnet.linux.netlink`.
+All calls block, so use a worker thread. A node imports this module only when it needs it, because
+pyroute2 is slow to load; see :mod:`weftnet.linux.netlink`.
 """
 
 from __future__ import annotations
@@ -23,15 +24,13 @@ _DUMP_S: Final = 30.0
 
 
 class _Routing(IPRoute):  # type: ignore[misc]
-    """An IPRoute that repeats a dump which a change has interrupted, such as a container's start.
-
-    Ref: NLM_F_DUMP_INTR, in Linux's Documentation/userspace-api/netlink/intro.rst.
-    """
+    """An IPRoute that repeats a dump if a change, such as a container's start, interrupts it."""
 
     def _dump(self, method: str, **filters: object) -> list[Any]:
         deadline = time.monotonic() + _DUMP_S
         while time.monotonic() < deadline:
-            # the rest of an interrupted dump would keep its socket busy
+            # Use a new socket for each attempt. The unread rest of an interrupted dump would keep
+            # the old socket busy.
             with suppress(NetlinkDumpInterrupted), IPRoute() as own:
                 return list(getattr(own, method)(**filters))
         raise OSError(errno.EAGAIN, "the kernel's list keeps changing")
@@ -66,7 +65,7 @@ def map_refusals(operation: str, subject: str) -> Iterator[None]:
 
 
 def find_link(ip: Any, name: str) -> Any | None:
-    """Return the link with this name, None if there is none."""
+    """Return the link with this name, or None if there is no such link."""
     try:
         found = ip.link("get", ifname=name)
     except KernelRefusal as err:
@@ -77,7 +76,7 @@ def find_link(ip: Any, name: str) -> Any | None:
 
 
 def remove_link(ip: Any, link: Any) -> None:
-    """Remove a link; an Open vSwitch datapath needs generic netlink."""
+    """Remove a link. An Open vSwitch datapath is removed through generic netlink."""
     if kind_of(link) == openvswitch.KIND:
         openvswitch.remove_datapath(link.get_attr("IFLA_IFNAME"))
     else:
@@ -85,6 +84,6 @@ def remove_link(ip: Any, link: Any) -> None:
 
 
 def kind_of(link: Any) -> str:
-    """Return the kind of a link, such as ``bridge``, ``veth`` or ``tun``; "" for a plain device."""
+    """Return the kind of a link, such as ``bridge`` or ``veth``, or "" for a plain device."""
     info = link.get_attr("IFLA_LINKINFO")
     return str(info.get_attr("IFLA_INFO_KIND") or "") if info is not None else ""

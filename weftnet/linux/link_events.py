@@ -1,4 +1,4 @@
-"""The kernel's notifications about changes of links and their addresses."""
+"""This module receives and decodes rtnetlink notifications about links and their addresses."""
 
 from __future__ import annotations
 
@@ -46,16 +46,16 @@ class LinkEvents(EventSocket):
         super().__init__(socket.NETLINK_ROUTE, link_groups(ipv6=ipv6))
 
     def read(self) -> list[bytes] | None:
-        """Return the notifications that have arrived, for :func:`changes`, without waiting.
+        """Return the queued datagrams for :func:`changes`, without waiting.
 
-        None means that some were lost.
+        Return None if the queue has overflowed, so that notifications were lost.
         """
         found, lost = self.take()
         return None if lost else found
 
 
 def changes(datagrams: Iterable[bytes]) -> Iterator[LinkChange]:
-    """Yield the changes of links in notifications from :meth:`LinkEvents.read`."""
+    """Yield the link changes in the datagrams that :meth:`LinkEvents.read` has returned."""
     for datagram in datagrams:
         for kind, _, _, message in split(datagram):
             if kind in (uapi.RTM_NEWLINK, uapi.RTM_DELLINK):
@@ -63,13 +63,16 @@ def changes(datagrams: Iterable[bytes]) -> Iterator[LinkChange]:
 
 
 def is_deletion(message: bytes) -> bool:
-    """Return whether a link has left this namespace; a bridge reports a lost port alike."""
+    """Return whether a message reports that a link was deleted or has left this namespace.
+
+    A bridge also sends RTM_DELLINK when it only loses a port, but with the family AF_BRIDGE.
+    """
     kind, family = _TYPE_AND_FAMILY.unpack_from(message)
     return bool(kind == uapi.RTM_DELLINK and family != socket.AF_BRIDGE)
 
 
 def read_change(message: bytes) -> LinkChange:
-    """Decode the netlink message of one link, either a notification or an entry of a list."""
+    """Decode a netlink message about one link, either a notification or an entry of a dump."""
     kind, _ = _TYPE_AND_FAMILY.unpack_from(message)
     link, gone = read_link(message), is_deletion(message)
     master = 0 if kind == uapi.RTM_DELLINK and not gone else link.bridge

@@ -1,8 +1,10 @@
-"""Netlink requests about links, addresses and routes, for :mod:`weftnet.linux.rtnetlink`.
+"""This module builds rtnetlink requests about links, addresses and routes. Sans-IO.
 
-They are packed here, since pyroute2 takes longer to encode most of them than the kernel to respond.
+The functions only return encoded requests, and a ``RouteSocket`` of :mod:`weftnet.linux.rtnetlink`
+sends them. We encode the requests ourselves, because pyroute2 takes longer to encode most of them
+than the kernel takes to respond.
 
-Source of truth: Linux include/uapi/linux/rtnetlink.h, if_link.h, if_addr.h, veth.h.
+Ref: Linux include/uapi/linux/rtnetlink.h, if_link.h, if_addr.h, veth.h.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ _ADDRESS: Final = struct.Struct("=BBBxI")
 #: rtmsg: family, prefix length, table, protocol, scope, type.
 _ROUTE: Final = struct.Struct("=BB2xBBBB4x")
 
-#: Values of attributes by their types; those that are None are left out.
+#: Attribute values by attribute type. An attribute whose value is None is not sent.
 _Values = dict[int, bytes | str | int | None]
 
 
@@ -73,7 +75,7 @@ class PortOption(enum.IntEnum):
     NEIGH_VLAN_SUPPRESS = uapi.IFLA_BRPORT_NEIGH_VLAN_SUPPRESS
 
 
-#: The formats of the bridge's options that are wider than one byte.
+#: The struct formats of the bridge options that are wider than one byte.
 _WIDE: Final = {
     BridgeOption.FORWARD_DELAY: "=I",
     BridgeOption.STP_STATE: "=I",
@@ -129,7 +131,7 @@ def get_link(name: str) -> Request:
 
 
 def get_link_of(index: int, *, netnsid: int | None = None) -> Request:
-    """Request a link by its index, in this namespace or in the one with the ID ``netnsid``."""
+    """Request a link by its index. ``netnsid`` selects another network namespace."""
     body = _link(
         {uapi.IFLA_EXT_MASK: uapi.RTEXT_FILTER_SKIP_STATS, uapi.IFLA_TARGET_NETNSID: netnsid}, index
     )
@@ -137,7 +139,10 @@ def get_link_of(index: int, *, netnsid: int | None = None) -> Request:
 
 
 def list_links(*, master: int | None = None, kind: str | None = "veth") -> Request:
-    """Request the links of a kind, or of all kinds; with ``master`` only that bridge's ports."""
+    """Request a dump of the links of one kind, or of all links if ``kind`` is None.
+
+    With ``master``, the dump contains only the ports of that bridge.
+    """
     info = None if kind is None else attribute(uapi.IFLA_INFO_KIND, kind)
     body = _link(
         {
@@ -160,7 +165,7 @@ def _port(options: Mapping[PortOption, int | None]) -> bytes:
 
 
 def make_bridge(name: str) -> Request:
-    """Request a bridge without multicast snooping; it is down."""
+    """Request a new bridge without multicast snooping. The bridge is created in the state down."""
     info = _bridge(BridgeOption.MCAST_SNOOPING, 0)
     return Request(
         uapi.RTM_NEWLINK, _link({uapi.IFLA_IFNAME: name, uapi.IFLA_LINKINFO: info}), name, rt.MAKE
@@ -168,14 +173,14 @@ def make_bridge(name: str) -> Request:
 
 
 def set_bridge(index: int, name: str, option: BridgeOption, *values: int) -> Request:
-    """Request another value for an option of a bridge."""
+    """Request a new value for an option of a bridge."""
     return Request(
         uapi.RTM_NEWLINK, _link({uapi.IFLA_LINKINFO: _bridge(option, *values)}, index), name
     )
 
 
 def set_port(index: int, name: str, options: Mapping[PortOption, int | None]) -> Request:
-    """Request other values for options of a bridge port; FLUSH takes None."""
+    """Request new values for options of a bridge port. The value for FLUSH is None."""
     return Request(uapi.RTM_NEWLINK, _link({uapi.IFLA_LINKINFO: _port(options)}, index), name)
 
 
@@ -230,7 +235,7 @@ def make_veth_pair(name: str, other: str, *, mtu: int | None = None) -> Request:
 
 
 def make_vxlan(name: str, udp_port: int) -> Request:
-    """Request a VXLAN device for all network identifiers, which learns nothing; it is down."""
+    """Request a new VXLAN device that accepts all VNIs and does not learn. It is created down."""
     options: _Values = {
         uapi.IFLA_VXLAN_COLLECT_METADATA: b"\1",
         uapi.IFLA_VXLAN_LEARNING: b"\0",
@@ -245,14 +250,14 @@ def make_vxlan(name: str, udp_port: int) -> Request:
 
 
 def finish_host_end(index: int, name: str, alias: str, *, hairpin: bool) -> Request:
-    """Request alias, hairpin mode and state "up" for a host end that is already on its bridge."""
+    """Request that a container's port on the bridge gets its alias and hairpin mode, and is up."""
     info = _port({PortOption.MODE: hairpin})
     body = _link({uapi.IFLA_IFALIAS: alias, uapi.IFLA_LINKINFO: info}, index, up=True)
     return Request(uapi.RTM_NEWLINK, body, name)
 
 
 def join(index: int, name: str, bridge: int) -> Request:
-    """Request that a link becomes a port of a bridge; ``bridge`` 0 takes it off its bridge."""
+    """Request that a link becomes a port of a bridge, or leaves its bridge if ``bridge`` is 0."""
     return Request(uapi.RTM_NEWLINK, _link({uapi.IFLA_MASTER: bridge}, index), name)
 
 
@@ -262,27 +267,27 @@ def set_up(index: int, name: str) -> Request:
 
 
 def set_down(index: int, name: str) -> Request:
-    """Request the state "down" for a link, which deletes its routes."""
+    """Request the state "down" for a link. The kernel then deletes the link's routes."""
     return Request(uapi.RTM_NEWLINK, _link({}, index, up=False), name)
 
 
 def set_mtu(index: int, name: str, mtu: int) -> Request:
-    """Request another MTU for a link."""
+    """Request a new MTU for a link."""
     return Request(uapi.RTM_NEWLINK, _link({uapi.IFLA_MTU: mtu}, index), name)
 
 
 def set_mac(index: int, name: str, mac: str) -> Request:
-    """Request another MAC address for a link."""
+    """Request a new MAC address for a link."""
     return Request(uapi.RTM_NEWLINK, _link({uapi.IFLA_ADDRESS: _octets(mac)}, index), name)
 
 
 def set_alias(index: int, name: str, alias: str) -> Request:
-    """Request another alias for a link."""
+    """Request a new alias for a link."""
     return Request(uapi.RTM_NEWLINK, _link({uapi.IFLA_IFALIAS: alias}, index), name)
 
 
 def set_altname(index: int, altname: str, *, add: bool) -> Request:
-    """Request the addition or the deletion of an alternative name, which Linux 5.5 has added."""
+    """Request the addition or the deletion of a link's alternative name (since Linux 5.5)."""
     body = _link(
         {uapi.IFLA_PROP_LIST | uapi.NLA_F_NESTED: attribute(uapi.IFLA_ALT_IFNAME, altname)}, index
     )
@@ -290,13 +295,16 @@ def set_altname(index: int, altname: str, *, add: bool) -> Request:
 
 
 def rename(index: int, name: str) -> list[Request]:
-    """Request a new name for a link; it goes down meanwhile, since older kernels insist on that."""
+    """Request a new name for a link. The link is set down meanwhile, as older kernels require."""
     named = Request(uapi.RTM_NEWLINK, _link({uapi.IFLA_IFNAME: name}, index), name)
     return [set_down(index, name), named, set_up(index, name)]
 
 
 def move(index: int, name: str, netns_fd: int) -> Request:
-    """Request that a link goes to another namespace; ``%d`` in its new name is a free number."""
+    """Request that a link moves to another namespace and gets ``name`` there.
+
+    The kernel replaces ``%d`` in the name with a free number.
+    """
     return Request(
         uapi.RTM_NEWLINK,
         _link({uapi.IFLA_NET_NS_FD: netns_fd, uapi.IFLA_IFNAME: name}, index),
@@ -317,10 +325,10 @@ def _address(index: int, address: Interface, flags: int = 0) -> bytes:
 def add_address(
     index: int, address: Interface, label: str | None = None, *, has_route: bool = True
 ) -> Request:
-    """Request another address for a link, and with ``has_route`` the route to its subnet.
+    """Request an additional address for a link and, with ``has_route``, the route to its subnet.
 
-    An IPv6 address is valid at once, without duplicate address detection, since no two peers
-    allocate the same address.
+    An IPv6 address skips duplicate address detection and is valid at once. This is safe because no
+    two peers allocate the same address.
     """
     flags = uapi.IFA_F_NODAD if address.version == 6 else 0
     body = _address(index, address, flags)
@@ -332,7 +340,7 @@ def add_address(
 
 
 def replace_address(index: int, address: Interface, protocol: int = 0) -> Request:
-    """Request an IPv4 address with an IFA_PROTO for a link, which may have the address already."""
+    """Request that a link has an IPv4 address with this IFA_PROTO. The address may exist."""
     body = _address(index, address) + _pack(
         {uapi.IFA_PROTO: bytes([protocol]) if protocol else None}
     )
@@ -345,7 +353,7 @@ def delete_address(index: int, address: Interface) -> Request:
 
 
 def list_addresses(index: int, *, netnsid: int | None = None) -> Request:
-    """Request the addresses of a link, here or in the namespace with the ID ``netnsid``."""
+    """Request a dump of a link's addresses. ``netnsid`` selects another network namespace."""
     body = _ADDRESS.pack(socket.AF_UNSPEC, 0, 0, index) + _pack({uapi.IFA_TARGET_NETNSID: netnsid})
     return Request(uapi.RTM_GETADDR, body, f"addresses of device {index}", uapi.NLM_F_DUMP)
 
@@ -353,7 +361,8 @@ def list_addresses(index: int, *, netnsid: int | None = None) -> Request:
 def add_route(index: int, route: Route, *, on_link: bool = False) -> Request:
     """Request a new route in the main table.
 
-    ``on_link``: the destination is on the link itself, not behind a gateway.
+    ``on_link`` means that the destination is on the link itself, not behind a gateway. The route's
+    protocol is RTPROT_BOOT, which ``ip route add`` and Weave Net also use.
     """
     to, gateway = route.destination, route.gateway
     scope = uapi.RT_SCOPE_LINK if on_link or gateway is None else uapi.RT_SCOPE_UNIVERSE
@@ -370,15 +379,17 @@ def add_route(index: int, route: Route, *, on_link: bool = False) -> Request:
         uapi.RTA_DST: to.network_address.packed if to.prefixlen else None,
         uapi.RTA_GATEWAY: None if gateway is None else gateway.packed,
     }
-    # each link needs its own route to a gateway, even if another link of the container has one
+    # Each link needs its own route to a gateway, even if another link of the container already has
+    # such a route.
     flags = rt.APPEND if on_link else rt.MAKE
     return Request(uapi.RTM_NEWROUTE, head + _pack(values), f"route {to}", flags)
 
 
 def add_ipv6_multicast_route(index: int) -> Request:
-    """Request that IPv6 groups beyond the link are reached through this link, not another one.
+    """Request a route that sends IPv6 multicast through this link rather than another link.
 
-    The kernel gives every link such a route in the table "local", with the metric 256.
+    The kernel gives every link a multicast route with the metric 256 in the table "local". This
+    route has the metric 255, so it takes precedence.
     """
     to = MULTICAST6
     head = _ROUTE.pack(
@@ -400,7 +411,7 @@ def add_ipv6_multicast_route(index: int) -> Request:
 def add_routes(index: int, routes: Iterable[Route], networks: Collection[Network]) -> list[Request]:
     """Request new routes through a link that has addresses in ``networks``.
 
-    A gateway outside of these networks gets a route of its own first.
+    If a gateway is outside of these networks, an on-link route to that gateway is requested first.
     """
     made: list[Request] = []
     reachable: set[Address] = set()
@@ -418,7 +429,7 @@ def add_routes(index: int, routes: Iterable[Route], networks: Collection[Network
 
 
 def get_nsid(netns_fd: int) -> Request:
-    """Request the ID (nsid) of another namespace in this one; it is -1 if there is none."""
+    """Request the ID (nsid) that this namespace uses for another one. The kernel's "none" is -1."""
     return Request(
         uapi.RTM_GETNSID, bytes(4) + attribute(uapi.NETNSA_FD, netns_fd), "the namespace's ID"
     )

@@ -1,13 +1,13 @@
-"""The properties of a network interface, read from the kernel's messages about it.
+"""This module looks up network interfaces, and decodes the kernel's messages about them.
 
 Responses, dump entries and notifications have the same form::
 
     nlmsghdr (16 bytes), ifinfomsg: family u8, -, type u16, index i32, flags u32, change u32
 
-Attributes follow. The settings of a bridge port are in IFLA_LINKINFO, or in IFLA_PROTINFO if the
-message is from the bridge.
+Attributes follow these headers. The settings of a bridge port are in IFLA_LINKINFO, or in
+IFLA_PROTINFO if the bridge has sent the message.
 
-Source of truth: Linux include/uapi/linux/if_link.h, rtnetlink.h.
+Ref: Linux include/uapi/linux/if_link.h, rtnetlink.h.
 """
 
 from __future__ import annotations
@@ -30,11 +30,13 @@ _ATTRIBUTES_AT: Final = 32
 
 
 class Link(msgspec.Struct, frozen=True):
-    """A network interface. A missing index is 0, a missing text "".
+    """A network interface. If the kernel omits an attribute, an index is 0 and a text is "".
 
-    ``peer_index`` is the index of the veth peer in the peer's namespace; ``peer_nsid`` is the ID of
-    that namespace, None for this one. ``bridge`` is the index of the bridge. ``hairpin`` and
-    ``forwards`` describe the link as a port of its bridge. ``qdisc`` is the kind of its root qdisc.
+    - ``bridge`` is the index of the bridge that the link is a port of.
+    - ``hairpin`` and ``forwards`` describe the link as a port of that bridge.
+    - ``peer_index`` is the index of the veth peer in the peer's own namespace.
+    - ``peer_nsid`` is the ID of the peer's namespace, or None if the peer is in this namespace.
+    - ``qdisc`` is the kind of the link's root qdisc.
     """
 
     index: int
@@ -55,9 +57,10 @@ class Link(msgspec.Struct, frozen=True):
 
 
 class Device(Link, frozen=True, kw_only=True):
-    """A link with all its options, as a bridge and as a bridge port. Decoding those takes longer.
+    """A link with all its bridge options and bridge port options, which take longer to decode.
 
-    The keys are ``BridgeOption`` and ``PortOption``. An option that the kernel lacks is missing.
+    The dictionaries have ``BridgeOption`` and ``PortOption`` as keys. They omit the options that
+    this kernel lacks.
     """
 
     has_carrier: bool
@@ -66,7 +69,7 @@ class Device(Link, frozen=True, kw_only=True):
 
 
 def read_device(message: bytes) -> Device:
-    """Decode the response to a request for a link, with its options."""
+    """Decode a message about a link, including its bridge options and bridge port options."""
     info = read_attributes(read_attributes(message[_ATTRIBUTES_AT:]).get(uapi.IFLA_LINKINFO, b""))
 
     def options(kind: int, data: int) -> dict[int, int]:
@@ -117,7 +120,7 @@ def read_link(message: bytes) -> Link:
 
 
 def find_link(netlink: RouteSocket, name: str) -> Link | None:
-    """Find a link by its name; return None if there is none.
+    """Return the link with this name, or None if there is no such link.
 
     Raises:
         NetlinkError: the kernel refused.
@@ -127,9 +130,9 @@ def find_link(netlink: RouteSocket, name: str) -> Link | None:
 
 
 def find_link_of(netlink: RouteSocket, index: int, *, netnsid: int | None = None) -> Link | None:
-    """Find a link by its index, here or in the namespace with the ID ``netnsid``.
+    """Return the link with this index, or None if there is no such link.
 
-    Returns None if there is none.
+    ``netnsid`` selects another network namespace.
 
     Raises:
         NetlinkError: the kernel refused.
@@ -140,18 +143,18 @@ def find_link_of(netlink: RouteSocket, index: int, *, netnsid: int | None = None
 
 
 def find_device(netlink: RouteSocket, name: str) -> Device | None:
-    """Find a link as :func:`find_link` does, and read its options too."""
+    """Return the link with this name together with its options, or None if it does not exist."""
     found = netlink.listed(req.get_link(name), read_device, errno.ENODEV)
     return found[0] if found else None
 
 
 def all_links(netlink: RouteSocket) -> list[Link]:
-    """List the links of every kind. Raises as :func:`find_link`."""
+    """List the links of every kind. This call may raise NetlinkError."""
     return netlink.listed(req.list_links(kind=None), read_link)
 
 
 def nsid_of(netlink: RouteSocket, netns_fd: int) -> int:
-    """Return the ID that another namespace has here, or -1. Raises as :func:`find_link`."""
+    """Return the ID that this namespace uses for another one, or -1. May raise NetlinkError."""
     (message,) = netlink.one(req.get_nsid(netns_fd)).found
     value = read_attributes(message[HEADER.size + 4 :])[uapi.NETNSA_NSID]
     return int.from_bytes(value, sys.byteorder, signed=True)

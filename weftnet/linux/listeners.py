@@ -1,4 +1,4 @@
-"""Checks for other programs that listen on a port or capture on an interface."""
+"""This module detects other programs that listen on a port or capture on an interface."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def is_port_taken(address: tuple[str, int]) -> bool:
 
 
 def udp_listeners(port: int) -> dict[int, str]:
-    """Return the addresses of this namespace's UDP sockets on a port, by their inodes."""
+    """Return the local address of each UDP socket on ``port`` in this namespace, by inode."""
     found = {}
     for name in ("udp", "udp6"):
         with suppress(FileNotFoundError):
@@ -40,7 +40,7 @@ def udp_listeners(port: int) -> dict[int, str]:
 
 
 def is_held_by(inode: int, programs: Collection[str], proc: str) -> bool:
-    """Return whether a process of one of these programs has a socket. This blocks."""
+    """Return whether one of ``programs`` has the socket with this inode open. This call blocks."""
     for process in Path(proc).glob("[0-9]*"):
         with suppress(OSError):
             if (process / "comm").read_text(errors="replace").strip() in programs:

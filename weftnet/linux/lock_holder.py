@@ -1,4 +1,4 @@
-"""The process that holds a POSIX record lock on a file."""
+"""This module finds the process that holds a POSIX record lock on a file."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 _PROC: Final = Path("/proc")
-#: State of a thread that waits for a disk; no signal ends such a thread.
+#: The state of a thread that waits for a disk. No signal can end such a thread.
 _UNINTERRUPTIBLE: Final = "D"
 #: struct flock of Linux: type, whence (short), start, len (off_t), pid (int), native alignment.
 _FLOCK: Final = struct.Struct("@hhqqi")
@@ -23,7 +23,7 @@ _POSIX_LOCK: Final = re.compile(r"(?m)^\d+: POSIX +ADVISORY +WRITE +(\d+) ")
 def lock_holder(fd: int) -> int | None:
     """Return the pid of the process that prevents a write lock on the whole file.
 
-    None: no process does. 0: the process is in another pid namespace.
+    The result is None if no process does, and 0 if the process is in another pid namespace.
     """
     query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
     kind, _, _, _, pid = _FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_GETLK, query))
@@ -31,9 +31,10 @@ def lock_holder(fd: int) -> int | None:
 
 
 def holder_of(path: Path) -> int | None:
-    """Return the pid that :func:`lock_holder` finds for a file; None if it cannot be read.
+    """Return the result of :func:`lock_holder` for a path, or None if the file cannot be opened.
 
-    This closes a descriptor of the file, which drops all locks that the calling process has on it.
+    This function opens and closes the file. By POSIX rules, that releases all locks that the
+    calling process has on the file.
     """
     with suppress(OSError), path.open("rb") as file:
         return lock_holder(file.fileno())
@@ -41,10 +42,10 @@ def holder_of(path: Path) -> int | None:
 
 
 def removed_lock_holder(path: Path) -> int | None:
-    """Return the pid of the process that holds a lock on a file which was removed from ``path``.
+    """Return the pid of the process that still locks a file which was removed from ``path``.
 
-    Only processes of this network namespace count. Another namespace may have a node of its own,
-    whose lock has the same path in its own mounts.
+    Only processes in this network namespace are considered. Another namespace may run its own node,
+    whose lock file has the same path in another mount namespace.
     """
     target = f"{os.path.realpath(path)} (deleted)"
     try:
@@ -53,7 +54,7 @@ def removed_lock_holder(path: Path) -> int | None:
     except OSError:
         return None
     for pid in pids:
-        with suppress(OSError):  # the process has ended, or belongs to another user
+        with suppress(OSError):  # The process has ended, or belongs to another user.
             if (_PROC / pid / "ns/net").readlink() == own and target in _open_files(pid):
                 return int(pid)
     return None
@@ -61,14 +62,14 @@ def removed_lock_holder(path: Path) -> int | None:
 
 def _open_files(pid: str) -> Iterator[str]:
     for descriptor in (_PROC / pid / "fd").iterdir():
-        with suppress(FileNotFoundError):  # it has just been closed
+        with suppress(FileNotFoundError):  # The descriptor has just been closed.
             yield str(descriptor.readlink())
 
 
 def in_use_message(path: Path) -> str:
-    """Return a message that a file is locked, with the process that holds the lock and a remedy.
+    """Return a message that a file is locked, which names the locking process and a remedy.
 
-    This drops the calling process's locks on the file, as :func:`holder_of` does.
+    Like :func:`holder_of`, this function releases the calling process's locks on the file.
     """
     by, remedy = "", "is another node running with it?"
     if (pid := holder_of(path)) is not None:
@@ -87,9 +88,9 @@ class _Thread(NamedTuple):
 
 
 def _threads(pid: int) -> list[_Thread]:
-    """List the threads of a process; a killed process has only those that cannot end yet."""
+    """List the threads of a process. After a kill, only threads that cannot end yet are left."""
     found = []
-    with suppress(OSError):  # the process may end at this moment
+    with suppress(OSError):  # The process may end at any moment.
         for task in sorted((_PROC / str(pid) / "task").iterdir()):
             name, _, rest = (task / "stat").read_text().partition("(")[2].rpartition(")")
             found.append(_Thread(name, waits=rest.split()[0] == _UNINTERRUPTIBLE))

@@ -1,16 +1,17 @@
-"""The netlink codec and socket, for all protocols: routing, netfilter, XFRM and sock_diag.
+"""This module is the netlink codec and socket for rtnetlink, netfilter, XFRM and sock_diag.
 
-A datagram holds messages, aligned to 4 bytes and in host byte order::
+A datagram holds messages, which are aligned to 4 bytes and use the host's byte order::
 
     0        4      6       8          12        16
     | length | type | flags | sequence | port ID | header of the protocol | attributes ...
     attribute: length u16, type u16, value
 
-pyroute2 costs a process 8 MB and a fifth of a second, and its sockets take milliseconds to open. So
-it is imported only for rare work, such as the take-over from Weave Net and ``weft reset``
-(:mod:`weftnet.linux.iproute`). What runs at each start or for each container uses this socket.
+We do not use pyroute2 for everything, because importing it costs a process 8 MB and 0.2 s, and its
+sockets take milliseconds to open. It is imported only for rare work, such as the take-over from
+Weave Net and ``weft reset`` (:mod:`weftnet.linux.iproute`). Code that runs at every start or for
+every container uses this module.
 
-Source of truth: Linux include/uapi/linux/netlink.h.
+Ref: Linux include/uapi/linux/netlink.h.
 """
 
 from __future__ import annotations
@@ -30,14 +31,16 @@ from weftnet.linux.socket_filter import Instruction
 _Buffer = TypeVar("_Buffer", bytes, memoryview)
 
 HEADER: Final = struct.Struct("=IHHII")
-#: Length of a message up to the end of its error code.
+#: Length of an NLMSG_ERROR message up to the end of its error code.
 STATUS_LEN: Final = HEADER.size + 4
 RECEIVE_LEN: Final = 1 << 17
-#: The kernel responds during the send call, and is slow only while another process holds RTNL.
+#: Time-out for a response. The kernel normally responds during the send call, and is slow only
+#: while another process holds the RTNL lock.
 TIMEOUT_S: Final = 30
 
 _ATTRIBUTE: Final = struct.Struct("=HH")
-#: The cause of EMSGSIZE. An old nft stays at the default size; others go up to the maximum.
+#: The message for EMSGSIZE. It names two sysctls, because an old nft keeps the default buffer size,
+#: while other senders raise the size up to the maximum.
 SMALL_BUFFER: Final = (
     "the transaction exceeds the socket's buffer, which root of a user namespace cannot force; "
     "outside of this container, raise the sysctls net.core.wmem_default and net.core.wmem_max"
@@ -50,7 +53,7 @@ def group_mask(group: int) -> int:
 
 
 def split(datagram: _Buffer) -> Iterator[tuple[int, int, int, _Buffer]]:
-    """Yield type, flags, sequence number and all bytes of each whole message in a datagram."""
+    """Yield the type, flags, sequence number and bytes of each complete message in a datagram."""
     offset = 0
     while offset + HEADER.size <= len(datagram):
         length, kind, flags, sequence, _ = HEADER.unpack_from(datagram, offset)
@@ -61,7 +64,7 @@ def split(datagram: _Buffer) -> Iterator[tuple[int, int, int, _Buffer]]:
 
 
 def attribute(kind: int, value: bytes | bytearray | str | int) -> bytes:
-    """Encode an attribute with its padding; a number takes 32 bits."""
+    """Encode an attribute with its padding. An int takes 32 bits, and a str gets a final NUL."""
     if isinstance(value, int):
         value = struct.pack("=i", value)
     elif isinstance(value, str):
@@ -70,12 +73,12 @@ def attribute(kind: int, value: bytes | bytearray | str | int) -> bytes:
 
 
 def read_attributes(data: bytes) -> dict[int, bytes]:
-    """Return the values of all attributes by their types; ignore a truncated one at the end."""
+    """Return the value of each attribute by its type. A truncated last attribute is ignored."""
     return dict(each_attribute(data))
 
 
 def each_attribute(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yield type and value of the attributes of a list, in which types repeat."""
+    """Yield the type and value of each attribute. Use this for lists, in which types repeat."""
     start = 0
     while start + _ATTRIBUTE.size <= len(data):
         length, kind = _ATTRIBUTE.unpack_from(data, start)
@@ -91,18 +94,18 @@ def text_of(value: bytes) -> str:
 
 
 def number_of(value: bytes | None) -> int:
-    """Decode an unsigned attribute of any width; a missing one is 0."""
+    """Decode an unsigned attribute of any width. Return 0 if the attribute is missing."""
     return 0 if value is None else int.from_bytes(value, sys.byteorder)
 
 
 def read_status(kind: int, flags: int, message: bytes) -> tuple[int, str]:
-    """Decode an ERROR or DONE message: errno, and the kernel's explanation or ""."""
+    """Return the errno and the kernel's explanation (or "") in an NLMSG_ERROR or NLMSG_DONE."""
     if len(message) < STATUS_LEN:
         return 0, ""
     (code,) = struct.unpack_from("=i", message, HEADER.size)
     reason = ""
     if kind == uapi.NLMSG_ERROR and flags & uapi.NLM_F_ACK_TLVS:
-        extended = message[STATUS_LEN + HEADER.size :]  # after the header of the request
+        extended = message[STATUS_LEN + HEADER.size :]  # Skip the echoed request header.
         reason = text_of(read_attributes(extended).get(uapi.NLMSGERR_ATTR_MSG, b""))
     return -code, reason
 
@@ -114,7 +117,7 @@ class NetlinkSocket:
     socket filter ``program`` rejects.
 
     Raises:
-        OSError: the kernel lacks the protocol, or this process the privilege.
+        OSError: the kernel lacks the protocol, or this process lacks the privilege.
     """
 
     def __init__(
@@ -133,7 +136,7 @@ class NetlinkSocket:
             if buffer_bytes:
                 try:
                     self._socket.setsockopt(socket.SOL_SOCKET, uapi.SO_RCVBUFFORCE, buffer_bytes)
-                except OSError:  # without the privilege the size is limited by net.core.rmem_max
+                except OSError:  # Without CAP_NET_ADMIN, net.core.rmem_max limits the size.
                     self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer_bytes)
             if program:
                 socket_filter.attach(self._socket, program)
@@ -162,13 +165,13 @@ class NetlinkSocket:
     ) -> bytes:
         """Send a request and return the first ``length`` bytes of the response, with its header.
 
-        A request without a response of its own needs the flag ACK.
+        If the kernel sends no response to this kind of request, set NLM_F_ACK in ``flags``.
 
         Raises:
             OSError: the kernel refused.
         """
         sequence = self._send(kind, flags, body)
-        while True:  # notifications may arrive first
+        while True:  # Notifications may arrive before the response.
             response = self._socket.recv(length)
             _, kind, flags, responds_to, _ = HEADER.unpack_from(response)
             if responds_to == sequence:
@@ -178,16 +181,18 @@ class NetlinkSocket:
         return response
 
     def transact(self, requests: Sequence[tuple[int, int, bytes]]) -> None:
-        """Send requests of type, flags and body in one datagram; wait for those with the flag ACK.
+        """Send several requests in one datagram, and wait for all that have the flag NLM_F_ACK.
+
+        Each request is a tuple of type, flags and body.
 
         Raises:
-            OSError: the kernel refused one of them.
+            OSError: the kernel refused one of the requests.
         """
         datagram = b"".join(self._encode(*request) for request in requests)
         if len(datagram) > RECEIVE_LEN:
             try:
                 self._socket.setsockopt(socket.SOL_SOCKET, uapi.SO_SNDBUFFORCE, len(datagram))
-            except PermissionError:  # the size is then limited by net.core.wmem_max
+            except PermissionError:  # Without CAP_NET_ADMIN, net.core.wmem_max limits the size.
                 self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, len(datagram))
         try:
             self._socket.send(datagram)
@@ -203,7 +208,9 @@ class NetlinkSocket:
                 awaited -= kind == uapi.NLMSG_ERROR
 
     def dump(self, kind: int) -> list[bytearray]:
-        """List all objects of a kind, without message headers, in buffers that can be wiped.
+        """Return the messages of a dump without their headers.
+
+        The messages are mutable, so that the caller can wipe keys from them.
 
         Raises:
             OSError: the socket failed.
@@ -229,7 +236,8 @@ class NetlinkSocket:
     ) -> Iterator[bytes]:
         """Yield the messages of a dump as they arrive, with their headers.
 
-        ``select`` returns the parts of a datagram that are read, among them the end of the dump.
+        ``select`` takes a datagram and returns the parts of it to decode. It must keep the message
+        that ends the dump.
 
         Raises:
             OSError: the kernel refused.
@@ -249,15 +257,16 @@ class NetlinkSocket:
         try:
             self._socket.send(message)
         finally:
-            message[:] = bytes(len(message))  # it may contain a key
+            message[:] = bytes(len(message))  # The message may contain a key.
         return self._sequence
 
     def _encode(self, kind: int, flags: int, body: bytes | bytearray) -> bytearray:
         """Encode a request with the next sequence number."""
-        self._sequence = self._sequence % 0x7FFFFFFF + 1  # never 0, which notifications have
+        # Skip 0, which is the sequence number of notifications.
+        self._sequence = self._sequence % 0x7FFFFFFF + 1
         length = HEADER.size + len(body)
         message = bytearray((length + 3) & ~3)
-        # XFRM copies the port ID into the notifications that the request causes
+        # Set the port ID, because XFRM copies it into the notifications that the request causes.
         HEADER.pack_into(
             message, 0, length, kind, uapi.NLM_F_REQUEST | flags, self._sequence, self.port_id
         )

@@ -1,13 +1,15 @@
-"""Network namespaces: opened by path, process, name or descriptor, checked, compared and entered.
+"""This module opens and checks network namespaces, and runs functions inside them.
 
-A new thread enters the namespace, runs one function there and ends. It never returns into the
-host's namespace. So nothing has to be restored, and no failure can leave a shared thread in the
-wrong namespace. Sockets opened inside stay in that namespace; any thread may use them afterwards.
+For each call, a new thread enters the namespace, runs one function there and ends. The thread never
+returns to the host's namespace. So nothing has to be restored, and no failure can leave a shared
+thread in the wrong namespace. A socket that was opened inside stays in that namespace, and any
+thread may use it afterwards.
 
-The path may be chosen by a user who is not root. So it is first opened with O_PATH, which has no
-effect on devices and pipes, and then for reading only if it is on nsfs.
+An unprivileged user may have chosen the path of a namespace. So the path is first opened with
+O_PATH, which has no side effect on devices and pipes. It is opened for reading only if it turns out
+to be on nsfs.
 
-Source of truth: docs/operate/security.md, docs/protocol/cni.md#environment.
+Ref: docs/operate/security.md, docs/protocol/cni.md#environment.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class NetnsId(msgspec.Struct, frozen=True):
-    """The identity of a namespace. The kernel reuses the number of a namespace that is gone."""
+    """The identity of a namespace. The kernel reuses the inode number of a deleted namespace."""
 
     device: int
     inode: int
@@ -50,7 +52,7 @@ class NetnsId(msgspec.Struct, frozen=True):
 
 
 class Netns:
-    """An open namespace. ``path`` is the path that it was opened by, for messages and records."""
+    """An open namespace. ``path`` is the path it was opened by, for use in messages and records."""
 
     def __init__(self, fd: int, path: str, ident: NetnsId) -> None:
         self._fd = fd
@@ -61,7 +63,8 @@ class Netns:
     def open(cls, path: str, *, at: str | None = None) -> Self:
         """Open the namespace at ``path``.
 
-        ``at`` is where this process sees that path, if it sees the host's files elsewhere.
+        If this process sees the host's files under another directory, pass the local path as
+        ``at``. The namespace still reports ``path`` as its name.
 
         Raises:
             NetnsGoneError: the path does not exist.
@@ -79,14 +82,17 @@ class Netns:
 
     @classmethod
     def named(cls, name: str) -> Self:
-        """Open the namespace with this name in ``ip netns``; raises what :meth:`open` raises."""
+        """Open a namespace by its name in ``ip netns``. The errors are those of :meth:`open`."""
         if "/" in name or name in ("", ".", ".."):
             raise NetnsError(f'"{name}" is not a valid name of a network namespace')
         return cls.open(str(NAMED / name))
 
     @classmethod
     def from_fd(cls, fd: int, path: str = "") -> Self:
-        """Open the namespace of a descriptor, which the caller keeps; raises as :meth:`open`."""
+        """Open the namespace that a descriptor refers to. The caller still has to close ``fd``.
+
+        The errors are those of :meth:`open`.
+        """
         return cls._from_probe(fd, path or f"descriptor {fd}")
 
     @classmethod
@@ -114,7 +120,7 @@ class Netns:
             raise NetnsError(f"{self.path} is the host's own network namespace")
 
     def run(self, function: Callable[[], T]) -> T:
-        """Run ``function`` in a thread inside the namespace; return or raise what it does.
+        """Run ``function`` in a new thread inside the namespace, and pass on its result or error.
 
         Raises:
             PlatformError: no thread can be started, or it cannot enter the namespace.
@@ -156,7 +162,7 @@ class _NamespaceThread(threading.Thread, Generic[T]):
         self._error: BaseException | None = None
 
     def run(self) -> None:
-        """Enter the namespace and call the function; runs in the new thread."""
+        """Enter the namespace and call the function. This method runs in the new thread."""
         try:
             if _libc.setns(self._netns_fd, uapi.CLONE_NEWNET) != 0:
                 number = ctypes.get_errno()
@@ -166,7 +172,7 @@ class _NamespaceThread(threading.Thread, Generic[T]):
             self._error = err
 
     def result(self) -> T:
-        """Return or raise what the function did; call this after the thread has ended."""
+        """Return the function's result or raise its error. Call this after the thread has ended."""
         if self._error is not None:
             error, self._error = self._error, None
             raise error

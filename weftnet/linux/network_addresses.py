@@ -1,10 +1,13 @@
-"""The netlink calls for a bridge's addresses in named networks, which have ``Mark.NETWORK``.
+"""This module manages the addresses that the host's bridge has in named networks.
 
-An address without a subnet (/32, /128) is an anycast gateway. It has host scope in IPv4 and is
-deprecated in IPv6, so that the kernel never selects it as a source.
+These addresses are *marked*: their metric is ``Mark.NETWORK`` of :mod:`weftnet.linux.addresses`.
 
-IPv6 selects the source with the longest matching prefix, which may be a named network's address
-for a destination next to that network. An address label on each subnet takes precedence over that.
+A marked address without a subnet (/32 or /128) is an anycast gateway. It has host scope in IPv4 and
+is deprecated in IPv6, so that the kernel never selects it as a source address.
+
+IPv6 selects the source address that shares the longest prefix with the destination. For a
+destination just outside of a named network, that could be the address in that network. To prevent
+this, each subnet gets an address label, since labels take precedence over the prefix length.
 
 Every function blocks, and raises NetlinkError if the kernel refuses.
 
@@ -32,17 +35,17 @@ from weftnet.linux.netlink import HEADER, attribute, read_attributes
 from weftnet.linux.rtnetlink import MAKE, Request, RouteSocket
 from weftnet.linux.settings import sysctl
 
-#: Family, prefix length, flags, scope, interface index.
+#: ifaddrmsg: family, prefix length, flags, scope, interface index.
 _ADDRESS: Final = struct.Struct("=BBBBI")
 _DEPRECATED: Final = attribute(uapi.IFA_CACHEINFO, struct.pack("=II8x", 0, 0xFFFFFFFF))
-#: Errors for an address that is gone, maybe with its link or with all of IPv6.
+#: The errors which mean that an address is already gone, possibly with its link or with IPv6.
 _GONE: Final = (errno.EADDRNOTAVAIL, errno.ENODEV, errno.ENXIO, errno.EOPNOTSUPP)
 
-#: Family, prefix length, interface index.
+#: ifaddrlblmsg: family, prefix length, interface index.
 _LABEL: Final = struct.Struct("=BxBxI4x")
 _OUR_LABEL: Final = attribute(uapi.IFAL_LABEL, 6783)
 
-#: Family, interface index, flags.
+#: ndmsg: family, interface index, flags.
 _NEIGHBOUR: Final = struct.Struct("=B3xI2xBx")
 
 
@@ -52,7 +55,7 @@ def is_anycast(address: Interface) -> bool:
 
 
 def read(bridge: str) -> set[Interface]:
-    """Return the marked addresses of a bridge; a missing bridge has none."""
+    """Return the marked addresses of a bridge, or an empty set if the bridge does not exist."""
     if not (index := index_of(bridge)):
         return set()
     with RouteSocket() as host:
@@ -61,10 +64,11 @@ def read(bridge: str) -> set[Interface]:
 
 
 def add(bridge: str, addresses: Iterable[Interface]) -> list[Interface]:
-    """Add marked addresses to a bridge; return those that it did not have."""
+    """Add marked addresses to a bridge, and return the addresses that are new."""
     if not (index := index_of(bridge)):
         raise BridgeMissingError("find", bridge, "no such bridge; is the router running?")
-    # else the first address of a subnet, which may be an exposed one, takes the others with it
+    # Without this setting, deleting the first address of a subnet would also delete all other
+    # addresses in that subnet. The first address may be one from ``weft expose``.
     sysctl.ensure(sysctl.NET / "ipv4" / "conf" / bridge / "promote_secondaries", "1")
     added = []
     with RouteSocket() as host:
@@ -90,7 +94,7 @@ def remove(bridge: str, addresses: Iterable[Interface]) -> None:
 
 
 def remove_stale_labels() -> None:
-    """Remove the address labels of deleted bridges, which the kernel keeps."""
+    """Remove our address labels of deleted bridges. The kernel does not remove them itself."""
     request = Request(
         uapi.RTM_GETADDRLABEL, _LABEL.pack(socket.AF_INET6, 0, 0), "address labels", uapi.NLM_F_DUMP
     )
@@ -110,7 +114,7 @@ def forget_neighbour(bridge: str, address: Address) -> None:
 
 
 def resolve(bridge: str, address: Address) -> Mac | None:
-    """Return a neighbour's MAC address; if that is not known yet, have the kernel solicit it."""
+    """Return a neighbour's MAC address, or None while the kernel is still soliciting it."""
     with RouteSocket() as host:
         host.one(_neighbour(uapi.RTM_NEWNEIGH, bridge, address, uapi.NTF_USE, uapi.NLM_F_CREATE))
         (message,) = host.listed(_neighbour(uapi.RTM_GETNEIGH, bridge, address), bytes)
@@ -134,7 +138,7 @@ def _addition(index: int, address: Interface) -> Request:
     return Request(uapi.RTM_NEWADDR, body, str(address), MAKE)
 
 
-@lru_cache(maxsize=4096)  # each new container causes a listing
+@lru_cache(maxsize=4096)  # Cached, because the addresses are listed for each new container.
 def _address_in(body: bytes) -> Interface:
     packed = read_attributes(body[_ADDRESS.size :])[uapi.IFA_ADDRESS]
     return ip_interface((packed, _ADDRESS.unpack_from(body)[1]))

@@ -1,4 +1,4 @@
-"""The limit of open files of the control process, and its division among all that take files."""
+"""This module raises the control process's limit of open files, and divides it among subsystems."""
 
 from __future__ import annotations
 
@@ -6,38 +6,42 @@ import resource
 from pathlib import Path
 from typing import Final, NamedTuple
 
-#: Enough for any node. Some programs that we start close every possible descriptor one by one.
+#: The soft limit to aim for, which is enough for any node. It is not higher, because some programs
+#: that we start close every possible descriptor one by one.
 _WANTED: Final = 65536
-#: A process with no more free descriptors than these cannot serve a request.
+#: A process that has this number of free descriptors, or fewer, cannot serve a request.
 _SPARE: Final = 2
-#: What to do when a part of the budget is too small.
+#: The advice to the user when a subsystem has used up its share of the budget.
 REMEDY: Final = "raise the hard limit of open files (ulimit -Hn, LimitNOFILE), and restart the node"
 
 
 class Budget(NamedTuple):
-    """The number of files that each part of control may hold; together less than the limit.
+    """The number of files that each subsystem of the control process may keep open.
 
-    What is left is the reserve for the node's own work: listening sockets, the state, netlink,
-    programs that it runs, and requests to runtimes.
+    The sum is less than the limit. The remainder is a reserve for the node's own work: listening
+    sockets, the state file, netlink, child processes, and requests to container runtimes.
     """
 
     #: DNS queries that wait for a resolver, and DNS clients over TCP.
     dns: int
-    #: Connections to peers, inbound ones that are not admitted yet, and dials in progress.
+    #: Established peer connections, inbound connections in their handshake, and dials in progress.
     peers: int
     handshakes: int
     dials: int
-    #: Connections to the API: of root and the node's own user, and of all others.
+    #: API connections from root and the node's own user, and API connections from all other users.
     api_root: int
     api_others: int
     #: Connections to ``--status-addr`` and ``--metrics-addr``.
     monitoring: int
-    #: Files that are held for attached containers, and for the runtimes' calls about them.
+    #: Files for attached containers, and for the requests of runtimes about those containers.
     attachments: int
 
     @classmethod
     def of(cls, files: int) -> Budget:
-        """Divide a limit. Parts that strangers can fill have a ceiling, which bounds memory too."""
+        """Divide a limit of open files into shares.
+
+        The shares that untrusted clients can fill have a fixed maximum, which also bounds memory.
+        """
         unit = max(files // 64, 1)
         parts = cls(
             dns=min(files // 4, 4096),
@@ -54,7 +58,7 @@ class Budget(NamedTuple):
 
 
 def raise_limit() -> None:
-    """Raise the soft limit, which login shells keep at 1024 for the sake of select(2)."""
+    """Raise the soft limit of open files, which login shells keep at 1024 for select(2)."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, _WANTED)), hard))
 
@@ -65,12 +69,12 @@ def limit() -> int:
 
 
 def budget() -> Budget:
-    """Return the division of this process's limit."""
+    """Return the budget for this process's current limit."""
     return Budget.of(limit())
 
 
 def is_exhausted(pid: int) -> bool:
-    """Return whether a process can open no further file; False if that cannot be read."""
+    """Return whether a process has run out of descriptors, or False if that cannot be read."""
     try:
         limit, _ = resource.prlimit(pid, resource.RLIMIT_NOFILE)
         used = [int(each.name) for each in Path(f"/proc/{pid}/fd").iterdir()]

@@ -1,4 +1,6 @@
-"""Open vSwitch datapaths, which Weave Net uses. Only generic netlink creates and removes them.
+"""This module creates and removes the Open vSwitch datapath that Weave Net uses.
+
+Rtnetlink cannot do that, so the requests use generic netlink.
 
 Ref: linux/openvswitch.h, linux/genetlink.h.
 """
@@ -16,7 +18,7 @@ from weftnet.linux.rtnetlink import Request, RouteSocket
 
 #: The kind of a datapath's own device.
 KIND: Final = "openvswitch"
-#: OVS_DP_F_UNALIGNED and OVS_DP_F_VPORT_PIDS, which Weave Net asks for.
+#: The features that Weave Net requests for its datapath.
 _WEAVES_FEATURES: Final = uapi.OVS_DP_F_UNALIGNED | uapi.OVS_DP_F_VPORT_PIDS
 #: genlmsghdr: command and version.
 _HEAD: Final = struct.Struct("=BB2x")
@@ -27,7 +29,7 @@ def make_datapath(name: str) -> None:
     """Create a datapath without ports and flows.
 
     Raises:
-        NetlinkError: the kernel refused; ENOENT: it has no Open vSwitch.
+        NetlinkError: the kernel refused. ENOENT means that the kernel has no Open vSwitch.
     """
     _request(
         uapi.OVS_DP_CMD_NEW,
@@ -40,8 +42,8 @@ def make_datapath(name: str) -> None:
 def remove_datapath(name: str) -> None:
     """Remove a datapath with its flows and its VXLAN ports.
 
-    It is identified by name, since an index would also match the datapath of which a device is a
-    port.
+    The request identifies the datapath by name. An interface index would be ambiguous, because it
+    also matches a datapath that merely has this interface as a port.
 
     Raises:
         NetlinkError: the kernel refused.

@@ -1,10 +1,10 @@
-"""Routes in any table, and the rules that select tables, reconciled with a desired set.
+"""This module reconciles routes and routing rules with a desired set, in any routing table.
 
-The node's entries have a protocol number of their own, so it finds them again without a record and
-leaves all others alone. Routes in attached containers are marked by a metric instead. Calls block,
-and raise NetlinkError.
+An *entry* is a route or a rule. The node's entries have their own protocol number, so the node
+finds them again without storing anything, and leaves all other entries alone. Routes inside
+attached containers are marked by a metric instead. All calls block, and may raise NetlinkError.
 
-Source of truth: Linux include/uapi/linux/rtnetlink.h, fib_rules.h.
+Ref: Linux include/uapi/linux/rtnetlink.h, fib_rules.h.
 """
 
 from __future__ import annotations
@@ -30,23 +30,24 @@ from weftnet.linux.rtnetlink import Request, RouteSocket
 MAIN: Final = uapi.RT_TABLE_MAIN
 #: The table "default", which IPv4 consults after the main table.
 DEFAULT_TABLE: Final = uapi.RT_TABLE_DEFAULT
-#: Not assigned in iproute2's rt_protos.
+#: The protocol number of the node's routes and rules. It is unassigned in iproute2's rt_protos.
 PROTOCOL: Final = 119
 #: The protocol of routes that are added with ``ip route``, and by Docker.
 BOOT: Final = uapi.RTPROT_BOOT
-#: The mark of the node's routes in attached containers. It is high, so that such a route does not
-#: hinder one that the user or the runtime adds later.
+#: The metric that marks the node's routes in attached containers. It is high, so that such a route
+#: does not override or block a route that the user or the runtime adds later.
 METRIC: Final = 6783
-#: rtmsg: family, prefix lengths of destination and source, protocol, scope, type. A rule's header
-#: has its action in the place of the type.
+#: rtmsg: family, prefix lengths of destination and source, protocol, scope, type. The header of a
+#: rule (fib_rule_hdr) has the rule's action in place of the type.
 _HEAD: Final = struct.Struct("=BBB2xBBB4x")
 _RANGE: Final = struct.Struct("=HH")
 
 
 class TableRoute(msgspec.Struct, frozen=True):
-    """A route through the link ``index``; with 0, the lookup goes on with the next rule.
+    """A route through the link ``index``, or a "throw" route if ``index`` is 0.
 
-    The kernel turns the ``metric`` 0 into 1024 for IPv6, so give another one there.
+    After a throw route, the lookup continues with the next rule. For IPv6, always set a ``metric``,
+    because the kernel replaces 0 with 1024.
     """
 
     destination: Network
@@ -59,7 +60,7 @@ class TableRoute(msgspec.Struct, frozen=True):
 
     @property
     def slot(self) -> tuple[Network, int, int]:
-        """What two routes have in common if the kernel ranks them alike."""
+        """The destination, table and metric. Routes with the same slot have equal precedence."""
         return self.destination, self.table, self.metric
 
     def request(self, *, add: bool) -> Request:
@@ -87,7 +88,11 @@ class TableRoute(msgspec.Struct, frozen=True):
 
 
 class Rule(msgspec.Struct, frozen=True):
-    """A rule that selects a table. ``ports`` are IP protocol, first and last source port."""
+    """A routing rule that selects a table.
+
+    ``ports`` holds the IP protocol, and the first and the last source port to match. With
+    ``skips_default``, the rule ignores the table's default route.
+    """
 
     family: Family
     priority: int
@@ -123,17 +128,17 @@ Entry = TableRoute | Rule
 def marked_route(
     destination: Network, index: int, gateway: Address | None, source: Address | None
 ) -> TableRoute:
-    """Return a route for an attached container."""
+    """Return a route for an attached container, marked with ``METRIC``."""
     return TableRoute(destination, index, gateway, MAIN, METRIC, source, BOOT)
 
 
 def table_routes(netlink: RouteSocket, family: Family, *, table: int = MAIN) -> list[TableRoute]:
-    """List the routes of a table, or with 0 of all tables."""
+    """List the routes of one table, or of all tables if ``table`` is 0."""
     return [_table_route(each) for each in list_routes(netlink, family, table=table)]
 
 
 def list_entries(netlink: RouteSocket) -> tuple[list[Entry], list[TableRoute]]:
-    """Return the entries with the node's protocol, and all other routes."""
+    """Return the node's own routes and rules, and a second list with all other routes."""
     ours: list[Entry] = []
     others = []
     for family in Family:
@@ -146,11 +151,12 @@ def list_entries(netlink: RouteSocket) -> tuple[list[Entry], list[TableRoute]]:
 
 
 def change(netlink: RouteSocket, present: Collection[Entry], desired: Iterable[Entry]) -> None:
-    """Add the missing entries in order, and delete those that are not desired."""
+    """Add the missing entries in the given order, and delete the entries that are not desired."""
     wanted, known = dict.fromkeys(desired), set(present)
     stale = [each for each in present if each not in wanted]
     missing = [each for each in wanted if each not in known]
-    # IPv6 would merge an old and a new next hop into one multipath route, or refuse the new one
+    # Delete a route before adding its replacement. Otherwise IPv6 would merge the old and the new
+    # next hop into one multipath route, or refuse the new route.
     replaced = {each.slot for each in missing if isinstance(each, TableRoute)}
     early = [each for each in stale if isinstance(each, TableRoute) and each.slot in replaced]
     late = [each for each in stale if each not in early]
@@ -160,7 +166,7 @@ def change(netlink: RouteSocket, present: Collection[Entry], desired: Iterable[E
 
 
 def replace_next_hops(netns: Netns, hops: Mapping[Address | None, Address]) -> None:
-    """Change next hops in all tables of a namespace, also in those of a VPN client."""
+    """Replace next hops in all tables of a namespace, including the tables of a VPN client."""
     with netns.run(RouteSocket) as inside:
         found = (each for family in Family for each in table_routes(inside, family, table=0))
         stale = [each for each in found if each.gateway in hops]
@@ -168,7 +174,10 @@ def replace_next_hops(netns: Netns, hops: Mapping[Address | None, Address]) -> N
 
 
 def own_routes(netlink: RouteSocket, family: Family, index: int) -> set[TableRoute]:
-    """Return the node's routes through a link. The kernel filters, since a host may have many."""
+    """Return the node's routes through a link.
+
+    The kernel filters the dump by protocol, because a host may have very many routes.
+    """
     found = list_routes(netlink, family, table=0, protocol=PROTOCOL)
     routes = map(_table_route, found)
     return {one for one in routes if (one.protocol, one.index) == (PROTOCOL, index)}
@@ -179,7 +188,7 @@ def _list_rules(netlink: RouteSocket, family: Family) -> list[bytes]:
         uapi.RTM_GETRULE, _HEAD.pack(family.af, 0, 0, 0, 0, 0), "routing rules", uapi.NLM_F_DUMP
     )
     found = netlink.listed(request, bytes, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)
-    # a kernel without IPv6 responds with the rules of all families
+    # A kernel without IPv6 responds with the rules of all families.
     return [each[HEADER.size :] for each in found if each[HEADER.size] == family.af]
 
 

@@ -1,4 +1,7 @@
-"""Route lookups, as by ``ip route get``, which do not block; and lists of routes."""
+"""This module looks up the route to an address, as ``ip route get`` does, and lists routes.
+
+A lookup does not block, so the event loop may call it. Listing the routes blocks.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +19,17 @@ from weftnet.linux import uapi
 from weftnet.linux.netlink import HEADER, attribute, group_mask, number_of, read_attributes
 from weftnet.linux.rtnetlink import Request, RouteSocket
 
-#: The netlink groups with changes of the host's IPv4 and IPv6 addresses.
+#: The rtnetlink groups that report changes of the host's IPv4 and IPv6 addresses.
 ADDRESS_GROUP: Final = uapi.RTMGRP_IPV4_IFADDR | uapi.RTMGRP_IPV6_IFADDR
-#: Those with changes of routes and rules of both families.
+#: The rtnetlink groups that report changes of IPv4 and IPv6 routes and routing rules.
 ROUTE_AND_RULE_GROUPS: Final = (
     uapi.RTMGRP_IPV4_ROUTE
     | uapi.RTMGRP_IPV4_RULE
     | uapi.RTMGRP_IPV6_ROUTE
     | group_mask(uapi.RTNLGRP_IPV6_RULE)
 )
-#: All groups besides addresses whose events may change a lookup: also links and next hops.
+#: The groups for links, routes, rules and next hops. Together with ``ADDRESS_GROUP``, they report
+#: every event that may change the result of a lookup.
 ROUTING_GROUPS: Final = uapi.RTMGRP_LINK | ROUTE_AND_RULE_GROUPS | group_mask(uapi.RTNLGRP_NEXTHOP)
 #: rtmsg: family, prefix lengths of destination and source, table, protocol, type.
 _HEAD: Final = struct.Struct("=BBBxBBxB4x")
@@ -34,7 +38,7 @@ _NEXT_HOP: Final = struct.Struct("=H2xi")
 
 
 class Path(msgspec.Struct, frozen=True):
-    """The source address, interface and gateway of packets; ``local``: they are for this host."""
+    """The result of a route lookup. ``local`` is true if the target is an address of this host."""
 
     source: str
     interface: int
@@ -43,13 +47,14 @@ class Path(msgspec.Struct, frozen=True):
 
 
 def route(target: str, source: str = "") -> Path:
-    """Return the path to an address, from ``source`` or from the address that the kernel chooses.
+    """Look up the path to ``target``. If ``source`` is "", the kernel chooses the source address.
 
     Raises:
-        NetlinkError: there is no route, or the host lacks ``source``.
+        NetlinkError: there is no route, or ``source`` is not an address of this host.
     """
     family = Family.of(target)
-    if source and family is Family.IPV6 and not is_local(source):  # the kernel checks only IPv4
+    # The kernel checks the source address only for IPv4.
+    if source and family is Family.IPV6 and not is_local(source):
         raise NetlinkError("find", f"a route from {source}", "no such address", errno.EADDRNOTAVAIL)
     body = _HEAD.pack(family.af, family.bits, family.bits if source else 0, 0, 0, 0)
     body += attribute(uapi.RTA_DST, pack(target))
@@ -67,9 +72,9 @@ def route(target: str, source: str = "") -> Path:
 
 
 def table_to(target: str) -> int:
-    """Return the table in which the kernel finds the route to an address. Raises NetlinkError."""
+    """Return the table that has the route to ``target``. May raise NetlinkError."""
     family = Family.of(target)
-    # Without this flag, IPv4 names the main table for every route.
+    # Without RTM_F_LOOKUP_TABLE, IPv4 reports the main table for every route.
     body = _HEAD.pack(family.af, family.bits, 0, 0, 0, 0)[:-4]
     body += struct.pack("=I", uapi.RTM_F_LOOKUP_TABLE)
     body += attribute(uapi.RTA_DST, pack(target))
@@ -79,7 +84,7 @@ def table_to(target: str) -> int:
 
 
 def find_route(target: str, source: str = "") -> Path | None:
-    """Return the path as :func:`route` does; None if there is none."""
+    """Look up a path as :func:`route` does, but return None instead of raising an error."""
     try:
         return route(target, source)
     except NetlinkError:
@@ -87,7 +92,7 @@ def find_route(target: str, source: str = "") -> Path | None:
 
 
 def is_local(address: str) -> bool:
-    """Return whether an address is one of this host's."""
+    """Return whether an address belongs to this host."""
     path = find_route(address)
     return path is not None and path.local
 
@@ -95,8 +100,8 @@ def is_local(address: str) -> bool:
 class KernelRoute(msgspec.Struct, frozen=True):
     """A route as the kernel lists it. ``kind`` is its ``RTN_*`` type.
 
-    ``interfaces`` has the index of each next hop's link: several for a multipath route, and none
-    for a route such as a blackhole.
+    ``interfaces`` holds the link index of each next hop. A multipath route has several next hops,
+    and a route such as a blackhole has none.
     """
 
     destination: Network
@@ -117,16 +122,17 @@ def list_routes(
     table: int = uapi.RT_TABLE_MAIN,
     protocol: int = 0,
 ) -> list[KernelRoute]:
-    """List the routes with this link, table and protocol; 0 stands for any. This blocks.
+    """List the routes with this link, table and protocol, where 0 matches any. This call blocks.
 
     Raises:
         NetlinkError: the kernel refused.
     """
     body = _HEAD.pack(family.af, 0, 0, table, protocol, 0)
     body += attribute(uapi.RTA_OIF, index) if index else b""
-    absent = (errno.ENOENT, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)  # the table, or the family
+    # These errors mean that the table or the address family does not exist.
+    absent = (errno.ENOENT, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)
     found = netlink.one(Request(uapi.RTM_GETROUTE, body, "routes", uapi.NLM_F_DUMP), *absent).found
-    # a kernel without IPv6 responds with the routes of all other families
+    # A kernel without IPv6 responds with the routes of all other families.
     return [_read(family, each) for each in found if each[HEADER.size] == family.af]
 
 

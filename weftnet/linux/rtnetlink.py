@@ -1,9 +1,10 @@
-"""Netlink requests in batches: many requests in one system call, each with its own response.
+"""This module sends netlink requests, singly or in batches, and collects their responses.
 
-The kernel executes the requests of a batch in order and continues after one that failed. If a
-request must only happen after another has succeeded, put the two into separate batches.
+A batch is many requests in one system call, and each request gets its own response. The kernel
+executes the requests in order, and continues after a request has failed. So if a request must only
+happen after another has succeeded, put the two into separate batches.
 
-Source of truth: Linux include/uapi/linux/rtnetlink.h, netlink.h.
+Ref: Linux include/uapi/linux/rtnetlink.h, netlink.h.
 """
 
 from __future__ import annotations
@@ -34,16 +35,16 @@ _LISTS: Final = (
     uapi.RTM_GETTFILTER,
 )
 
-#: Flags of a request that creates an object.
+#: Flags of a request that creates an object, and fails if the object exists.
 MAKE: Final = uapi.NLM_F_CREATE | uapi.NLM_F_EXCL
-#: NLM_F_CREATE and NLM_F_REPLACE: create an object, or change the one that exists.
+#: Flags of a request that creates an object, or changes the existing object.
 REPLACE: Final = uapi.NLM_F_CREATE | uapi.NLM_F_REPLACE
-#: NLM_F_CREATE and NLM_F_APPEND: add a route after those to the same destination.
+#: Flags of a request that adds a route after the existing routes to the same destination.
 APPEND: Final = uapi.NLM_F_CREATE | uapi.NLM_F_APPEND
 
 
 class Request(msgspec.Struct):
-    """A netlink request. ``body`` is a message without header.
+    """A netlink request. ``kind`` is the message type, and ``body`` the message without its header.
 
     ``what`` names the object of the request in error messages.
     """
@@ -55,13 +56,13 @@ class Request(msgspec.Struct):
 
 
 class Response(msgspec.Struct):
-    """The result of a request: ``errno`` is 0 for success; ``found`` has undecoded messages."""
+    """The result of a request. ``errno`` is 0 on success, and ``found`` has the raw messages."""
 
     request: Request
     errno: int = 0
     reason: str = ""
     found: list[bytes] = msgspec.field(default_factory=list)
-    #: The list changed during the dump, so ``found`` may lack entries, or repeat some.
+    #: True if the objects changed during the dump, so that ``found`` may lack or repeat entries.
     is_interrupted: bool = False
 
     def error(self) -> NetlinkError:
@@ -80,7 +81,7 @@ class Response(msgspec.Struct):
 
 
 class RouteSocket(nl.NetlinkSocket):
-    """A socket for requests in the calling thread's namespace; any thread may use it afterwards.
+    """A socket for requests to the namespace of the thread that opens it. Any thread may use it.
 
     Raises:
         NetlinkError: the socket cannot be opened.
@@ -113,7 +114,7 @@ class RouteSocket(nl.NetlinkSocket):
     def one(self, request: Request, *tolerated: int) -> Response:
         """Execute one request, which may be a dump, and return the response.
 
-        A dump is repeated if a change has interrupted it, such as a container's start.
+        If a change, such as the start of a container, interrupts a dump, the dump is repeated.
 
         Raises:
             NetlinkError: the kernel refused, with an error that is not in ``tolerated``.
@@ -128,7 +129,7 @@ class RouteSocket(nl.NetlinkSocket):
         return response
 
     def listed(self, request: Request, read: Callable[[bytes], T], *tolerated: int) -> list[T]:
-        """Execute a request and return what ``read`` makes of each undecoded message.
+        """Execute a request, and return the messages of the response as decoded by ``read``.
 
         Raises:
             NetlinkError: the kernel refused, with an error that is not in ``tolerated``.
@@ -139,7 +140,7 @@ class RouteSocket(nl.NetlinkSocket):
         responses: dict[int, Response] = {}
         octets = bytearray()
         for request in requests:
-            # a dump ends with DONE; there is no separate acknowledgement
+            # A dump ends with NLMSG_DONE, and gets no separate acknowledgement.
             is_dump = request.flags & uapi.NLM_F_DUMP == uapi.NLM_F_DUMP and request.kind in _LISTS
             flags = request.flags if is_dump else request.flags | uapi.NLM_F_ACK
             octets += self._encode(request.kind, flags, request.body)
@@ -158,7 +159,7 @@ class RouteSocket(nl.NetlinkSocket):
         for kind, flags, sequence, message in nl.split(datagram):
             response = responses.get(sequence)
             if response is None:
-                continue  # the response to an earlier request that timed out
+                continue  # This is a late response to an earlier request that timed out.
             response.is_interrupted |= bool(flags & uapi.NLM_F_DUMP_INTR)
             if kind in (uapi.NLMSG_ERROR, uapi.NLMSG_DONE):
                 response.errno, response.reason = nl.read_status(kind, flags, message)

@@ -1,6 +1,6 @@
-"""Socket filters: classic BPF programs that drop unwanted packets in the kernel.
+"""This module assembles socket filters: classic BPF programs that drop packets in the kernel.
 
-Source of truth: Linux Documentation/networking/filter.rst.
+Ref: Linux Documentation/networking/filter.rst.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ _WHOLE: Final = 0xFFFFFFFF
 #: Offset at which a load reads the packet's metadata, as an unsigned number.
 _METADATA: Final = uapi.SKF_AD_OFF & 0xFFFFFFFF
 
-#: Operation code, numbers of instructions to skip if true and if false, and operand.
+#: An instruction: opcode, instructions to skip if true, instructions to skip if false, operand.
 Instruction = tuple[int, int, int, int]
 
 ACCEPT: Final[Instruction] = (_RETURN, 0, 0, _WHOLE)
 DROP: Final[Instruction] = (_RETURN, 0, 0, 0)
-#: Load 1 if the frame has a VLAN tag, else 0. The kernel keeps the tag apart from the frame.
+#: Load 1 if the frame has a VLAN tag, otherwise 0. The kernel stores the tag outside the frame.
 LOAD_IS_TAGGED: Final[Instruction] = (_LOAD_WORD, 0, 0, _METADATA + uapi.SKF_AD_VLAN_TAG_PRESENT)
-#: Load the number of the frame's VLAN.
+#: Load the frame's VLAN ID.
 LOAD_VLAN: Final[tuple[Instruction, ...]] = (
     (_LOAD_WORD, 0, 0, _METADATA + uapi.SKF_AD_VLAN_TAG),
     (_AND, 0, 0, 0xFFF),
 )
-#: Load the two bytes after the header of an IPv4 packet, whatever its options.
+#: Load the first two bytes after the IPv4 header, including any IP options.
 LOAD_HALF_AFTER_IPV4: Final[tuple[Instruction, ...]] = (
     (_LOAD_IPV4_HEADER_LEN, 0, 0, 0),
     (_LOAD_HALF_INDEXED, 0, 0, 0),
@@ -62,7 +62,8 @@ def load_word(offset: int) -> Instruction:
 def skip(value: int, *, equal: int = 0, other: int = 0) -> Instruction:
     """Return the instruction that compares the loaded value with ``value`` and then jumps.
 
-    It skips ``equal`` instructions if both are the same, and ``other`` instructions if not.
+    The filter skips ``equal`` instructions if the values are equal, and ``other`` instructions if
+    they differ.
     """
     return (_JUMP_EQUAL, equal, other, value)
 

@@ -1,7 +1,10 @@
-"""The node's BPF programs on tc hooks: filters of the clsact qdisc, with a priority of their own.
+"""This module attaches the node's BPF programs to interfaces, as tc filters of the clsact qdisc.
 
-Calls block only while another program holds the RTNL lock. Each raises
-NetlinkError if the kernel refuses. Ref: linux/pkt_sched.h, linux/pkt_cls.h.
+The node's filters have their own priorities, by which they are told apart from the filters of other
+programs. A call blocks only while another program holds the RTNL lock, and raises NetlinkError if
+the kernel refuses.
+
+Ref: linux/pkt_sched.h, linux/pkt_cls.h.
 """
 
 from __future__ import annotations
@@ -23,28 +26,28 @@ from weftnet.linux.rtnetlink import Request, RouteSocket
 CLSACT: Final = "clsact"
 #: The kinds of qdiscs that have an ingress side.
 INGRESS_KINDS: Final = (CLSACT, "ingress")
-#: The root qdiscs that queue nothing; a device that was never up has the second.
+#: The root qdiscs that do not queue packets. A device that has never been up has "noop".
 NO_QUEUE: Final = ("noqueue", "noop")
 _PRIORITY: Final = 0x7766
 _LAST_PRIORITY: Final = _PRIORITY + 1
 _NAME: Final = "weft"
-#: The kinds of the notifications of GROUP.
+#: The message types of the notifications in the group RTMGRP_TC.
 EVENTS: Final = frozenset(range(uapi.RTM_NEWQDISC, uapi.RTM_DELTFILTER + 1))
 #: tcmsg: interface, handle, parent, and a filter's priority and protocol.
 _HEAD: Final = struct.Struct("=4xiIII")
-#: Handle and parent of a clsact or ingress qdisc; an interface has one of the two at most.
+#: The handle and the parent of a clsact or ingress qdisc. An interface can have only one of them.
 _QDISC, _QDISC_PARENT = uapi.TC_H_CLSACT & uapi.TC_H_MAJ_MASK, uapi.TC_H_CLSACT
 
 
 class Side(enum.IntEnum):
-    """The two sides of a clsact qdisc, by their handles."""
+    """The two directions of a clsact qdisc. Each value is the parent handle of its filters."""
 
     INGRESS = _QDISC | uapi.TC_H_MIN_INGRESS
     EGRESS = _QDISC | uapi.TC_H_MIN_EGRESS
 
 
 class Filter(msgspec.Struct, frozen=True):
-    """A filter. Those with lower ``priority`` numbers run first."""
+    """A tc filter. Filters with a lower ``priority`` number run first."""
 
     kind: str
     priority: int
@@ -52,7 +55,7 @@ class Filter(msgspec.Struct, frozen=True):
 
 
 class QdiscChange(msgspec.Struct, frozen=True):
-    """A qdisc of one of the ``INGRESS_KINDS`` that an interface has got, or lost."""
+    """The addition or the removal of a clsact or ingress qdisc on an interface."""
 
     index: int
     kind: str
@@ -60,13 +63,16 @@ class QdiscChange(msgspec.Struct, frozen=True):
 
 
 class Hook(msgspec.Struct, frozen=True):
-    """The attachment point of a program of the node; ``name`` is the interface's, for messages."""
+    """The place where one of the node's programs is attached: an interface and a direction.
+
+    ``name`` is the name of the interface, and is only used in error messages.
+    """
 
     index: int
     name: str
     side: Side
     handle: int = 1
-    #: The program runs after the node's others.
+    #: Whether this program runs after the node's other programs on the same side.
     is_last: bool = False
 
     def filters(self, netlink: RouteSocket) -> list[Filter]:
@@ -81,24 +87,26 @@ class Hook(msgspec.Struct, frozen=True):
         return Filter("bpf", self._priority, self.handle) in self.filters(netlink)
 
     def ahead(self, netlink: RouteSocket) -> Filter | None:
-        """Return the first filter of another program that runs before the node's."""
+        """Return the first filter of another program that runs before the node's, or None."""
         return next((each for each in self.filters(netlink) if each.priority < _PRIORITY), None)
 
     def other(self, netlink: RouteSocket) -> Filter | None:
-        """Return the first filter of another program, whatever its priority."""
+        """Return the first filter of another program, whatever its priority, or None."""
         ours = (_PRIORITY, _LAST_PRIORITY)
         return next((each for each in self.filters(netlink) if each.priority not in ours), None)
 
     def attach(self, netlink: RouteSocket, program: int, *, has_clsact: bool = False) -> bool:
-        """Attach a program in place of an earlier one; return whether the qdisc was created.
+        """Attach a program, replacing an earlier one. Return whether this call created the qdisc.
 
-        A caller that knows the interface's qdisc saves a list of all qdiscs by ``has_clsact``.
+        If the caller knows that the interface has a clsact qdisc, ``has_clsact`` saves a dump of
+        all qdiscs.
 
         Raises:
-            NetlinkError: with EEXIST if an ingress qdisc keeps the egress side from existing.
+            NetlinkError: the kernel refused. EEXIST means that the interface has an ingress qdisc,
+                which has no egress side.
         """
         made = not netlink.one(add_clsact(self.index, self.name), errno.EEXIST).errno
-        # an ingress qdisc would take the filter, and run it for the wrong direction
+        # An ingress qdisc would accept an egress filter, and run it in the wrong direction.
         may_be_ingress = self.side is Side.EGRESS and not (made or has_clsact)
         if may_be_ingress and qdiscs(netlink).get(self.index) != CLSACT:
             reason = "it has an ingress qdisc; replace it with clsact"
@@ -113,7 +121,7 @@ class Hook(msgspec.Struct, frozen=True):
         return made
 
     def detach(self, netlink: RouteSocket, *, keep_qdisc: bool = False) -> None:
-        """Remove the program if it is there, and the qdisc if no other filter needs it."""
+        """Remove the program if it is attached, and remove the qdisc if it has no other filters."""
         if not self.is_attached(netlink):
             return
         gone = (errno.ENOENT, errno.EINVAL, errno.ENODEV)
@@ -134,7 +142,7 @@ class Hook(msgspec.Struct, frozen=True):
 
 
 def add_clsact(index: int, name: str) -> Request:
-    """Request a clsact qdisc. An interface that is up drops what it should send meanwhile."""
+    """Request a clsact qdisc. While it is being added, the interface drops outgoing packets."""
     return _clsact(uapi.RTM_NEWQDISC, index, name, rt.MAKE)
 
 
@@ -151,13 +159,13 @@ def qdiscs(netlink: RouteSocket) -> dict[int, str]:
 
 
 def interface_of(message: bytes) -> int | None:
-    """Return the interface of one of the ``EVENTS``; None for a block that several may share."""
+    """Return the interface index in a tc notification, or None if it is about a shared block."""
     index: int = _HEAD.unpack_from(message, HEADER.size)[0]
     return index if index > 0 else None
 
 
 def read_qdisc_change(kind: int, message: bytes) -> QdiscChange | None:
-    """Decode one of the ``EVENTS``; return None unless it is about a clsact or ingress qdisc."""
+    """Decode a tc notification. Return None unless it is about a clsact or ingress qdisc."""
     index, _, parent, _ = _HEAD.unpack_from(message, HEADER.size)
     if kind not in (uapi.RTM_NEWQDISC, uapi.RTM_DELQDISC) or parent != _QDISC_PARENT:
         return None

@@ -1,8 +1,9 @@
-"""Abort of another program's TCP connection, as by ``ss --kill``.
+"""This module aborts a TCP connection of another program, as ``ss --kill`` does.
 
-The program gets ECONNABORTED, and its peer a reset. The kernel needs CONFIG_INET_DIAG_DESTROY.
+The program gets ECONNABORTED, and its peer gets a reset. The kernel must have been built
+with CONFIG_INET_DIAG_DESTROY.
 
-Source of truth: Linux include/uapi/linux/inet_diag.h; net/ipv4/inet_diag.c.
+Ref: Linux include/uapi/linux/inet_diag.h; net/ipv4/inet_diag.c.
 """
 
 from __future__ import annotations
@@ -15,16 +16,16 @@ from weftnet.base.ip import Family
 from weftnet.linux import uapi
 from weftnet.linux.netlink import HEADER, NetlinkSocket
 
-#: A request up to the socket's ID: family, protocol, and all states.
+#: inet_diag_req_v2, up to the socket's ID: family, protocol, and the mask of states.
 _REQUEST: Final = struct.Struct("!BB2xi")
-#: A socket's ID: ports, addresses, any interface, and a cookie.
+#: inet_diag_sockid: ports, addresses, interface (0 for any), and cookie.
 _ID: Final = struct.Struct("!HH16s16s4xq")
 _FOUND: Final = struct.Struct(f"=BB2x{_ID.size}s")
 _ANY: Final = -1
 
 
 def abort(kernel: NetlinkSocket, own: bytes, own_port: int, peer: bytes, peer_port: int) -> None:
-    """Abort the socket with these packed addresses, in the namespace of ``kernel``.
+    """Abort the socket with these packed addresses and ports, in the namespace of ``kernel``.
 
     Raises:
         OSError: there is no such socket, or the kernel cannot abort it.
@@ -33,8 +34,9 @@ def abort(kernel: NetlinkSocket, own: bytes, own_port: int, peer: bytes, peer_po
     request = _REQUEST.pack(Family.of(own).af, socket.IPPROTO_TCP, _ANY) + wanted
     response = kernel.request(uapi.SOCK_DIAG_BY_FAMILY, request, length=1024)
     family, state, found = _FOUND.unpack_from(response, HEADER.size)
-    # Without such a connection the lookup finds the listener. The cookie in the found ID keeps the
-    # second lookup from doing so.
+    # If the connection does not exist, the lookup returns the listening socket, which must stay
+    # open. The ID in the response includes the socket's cookie, so the request to destroy the
+    # socket cannot hit the listener if the connection ends in between.
     if state != uapi.TCP_LISTEN:
         request = _REQUEST.pack(family, socket.IPPROTO_TCP, _ANY) + found
         kernel.request(uapi.SOCK_DESTROY, request, uapi.NLM_F_ACK, length=1024)

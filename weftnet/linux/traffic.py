@@ -1,4 +1,4 @@
-"""The byte counters of network interfaces."""
+"""This module reads the byte counters of network interfaces."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _RECEIVED: Final = struct.Struct("=16xQ")
 
 
 def received_bytes(netlink: RouteSocket, index: int) -> int:
-    """Return the bytes that one interface has received, 0 if it is gone. Raises NetlinkError."""
+    """Return the bytes received by an interface, or 0 if it is gone. May raise NetlinkError."""
     request = Request(uapi.RTM_GETSTATS, _STATS.pack(index, _ONLY_LINK_64), f"device {index}")
     for message in netlink.one(request, errno.ENODEV).found:
         counters = read_attributes(message[HEADER.size + _STATS.size :])[uapi.IFLA_STATS_LINK_64]
@@ -29,7 +29,7 @@ def received_bytes(netlink: RouteSocket, index: int) -> int:
 
 
 def read_bytes() -> dict[str, tuple[int, int]]:
-    """Return the bytes that each interface of this network namespace has sent and received."""
+    """Return the bytes sent and the bytes received by each interface of this namespace."""
     try:
         return parse(_COUNTERS.read_text("utf-8", "replace"))
     except OSError:
@@ -39,7 +39,8 @@ def read_bytes() -> dict[str, tuple[int, int]]:
 def parse(text: str) -> dict[str, tuple[int, int]]:
     """Parse the text of ``/proc/net/dev``, whose first two lines are headers."""
     found = {}
-    for line in filter(None, text.split("\n")[2:]):  # splitlines() would also split some names
+    # splitlines() would also split at some characters that interface names may contain.
+    for line in filter(None, text.split("\n")[2:]):
         name, _, figures = line.rpartition(":")
         columns = figures.split()
         found[name.strip()] = int(columns[8]), int(columns[0])

@@ -1,6 +1,10 @@
-"""The addresses at which other hosts are likely to reach this one, and the routes to theirs.
+"""This module ranks the host's underlay addresses, and detects routes that lead into the overlay.
 
-Source of truth: Linux include/uapi/linux/if_addr.h, rtnetlink.h.
+The control process offers the best addresses to its peers, so that they can dial this node. An
+address is *fit* for that if it is global and stable. An address that already has connections is
+also fit, unless it is a temporary IPv6 address.
+
+Ref: Linux include/uapi/linux/if_addr.h, rtnetlink.h.
 """
 
 from __future__ import annotations
@@ -20,27 +24,32 @@ from weftnet.linux.links import Link, find_link_of, read_link
 from weftnet.linux.routes import route
 from weftnet.linux.rtnetlink import RouteSocket
 
-#: Most addresses of one family.
+#: Maximum number of addresses of one family that :func:`underlay_addresses` returns.
 ADDRESSES_MAX: Final = 2
-#: IFA_F_TEMPORARY (for IPv4: SECONDARY), DADFAILED, DEPRECATED and TENTATIVE.
+#: The flags of addresses that may not last. For IPv4, IFA_F_TEMPORARY means IFA_F_SECONDARY.
 _UNSTABLE: Final = (
     uapi.IFA_F_TEMPORARY | uapi.IFA_F_DADFAILED | uapi.IFA_F_DEPRECATED | uapi.IFA_F_TENTATIVE
 )
 _LAST_RANK: Final = 4
-#: Kinds of interfaces that mostly have the addresses of containers' gateways, or of Services.
+#: Kinds of interfaces whose addresses are usually gateways for containers, or belong to Services.
 _INWARD: Final = ("bridge", "dummy")
-#: Kinds of bridge ports that lead to guests, or to the overlay.
+#: Kinds of bridge ports that lead to containers, virtual machines or the overlay, but not to a LAN.
 _VIRTUAL: Final = ("veth", "tun", "vxlan")
-#: Addresses for documentation, whose route is the default one.
+#: Addresses from the documentation ranges. Looking them up finds the default route.
 _ELSEWHERE: Final = ("203.0.113.255", "2001:db8:ffff::ffff")
 
 
 def underlay_addresses(in_use: Collection[str]) -> list[str]:
-    """Return this host's best addresses of each family, IPv4 first. This blocks.
+    """Return this host's best addresses of each family, IPv4 first. This call blocks.
 
-    ``in_use`` are addresses by which it has connections; they come first. A family without one gets
-    addresses from the interfaces of these, else from those with a default route, else from any that
-    is no bridge. Temporary and link-local addresses are never returned.
+    ``in_use`` holds the local addresses of existing connections, and these are the best. If a
+    family has no such address, the first of these groups that is not empty is used:
+
+    - the addresses of interfaces that have an address in ``in_use``;
+    - the addresses of interfaces that have a default route;
+    - the addresses of any other interface that is up, except for bridges and dummy devices.
+
+    Temporary and link-local addresses are never returned.
 
     Raises:
         NetlinkError: the kernel refused.
@@ -60,10 +69,11 @@ def underlay_addresses(in_use: Collection[str]) -> list[str]:
 
 
 def fit_addresses(in_use: Collection[str], bridge: str) -> list[str]:
-    """Return all addresses at which other hosts may reach this one. This blocks.
+    """Return all addresses at which other hosts may reach this host. This call blocks.
 
-    One of each interface and family comes first, by their ranks. A bridge counts if it has a NIC,
-    unless it is the overlay's ``bridge``.
+    The list begins with one address for each interface and family, the best interface first. The
+    addresses of a bridge are included if the bridge has a NIC as a port, unless it is the overlay's
+    own ``bridge``.
 
     Raises:
         NetlinkError: the kernel refused.
@@ -84,7 +94,7 @@ def fit_addresses(in_use: Collection[str], bridge: str) -> list[str]:
 def _ranked(
     netlink: RouteSocket, in_use: Collection[str]
 ) -> tuple[list[LinkAddress], dict[int, int | None]]:
-    """Return the fit addresses, and the rank of each one's interface."""
+    """Return the fit addresses, and the rank of each interface that has such an address."""
     found = list_addresses(netlink, in_networks=True)
     fit = [each for each in found if _is_fit(each, in_use)]
     used = {each.index for each in found if str(each.address.ip) in in_use}
@@ -105,7 +115,7 @@ def _is_fit(found: LinkAddress, in_use: Collection[str]) -> bool:
 def _rank(
     netlink: RouteSocket, index: int, used: Collection[int], uplinks: Collection[int]
 ) -> int | None:
-    """Return how likely other hosts reach an interface, 1 for most; None if they do not."""
+    """Rank an interface by how likely other hosts can reach it: 1 is best, and None is never."""
     if index in used:
         return 1
     if index in uplinks:
@@ -124,13 +134,15 @@ def _uplinks() -> set[int]:
 
 
 def is_recursive(bridge: str, addr: str, source: str = "") -> bool:
-    """Return whether datagrams to a peer's address would leave by the overlay's own bridge.
+    """Return whether datagrams to a peer's address would be routed into the overlay's own bridge.
 
-    That is no fault if the bridge is also the host's uplink: it has the default route and a NIC.
+    The result is False if the bridge is also the host's uplink, that is, if it has the default
+    route and a NIC as a port.
     """
     if not addr or not (index := index_of(bridge)):
         return False
-    # behind NAT, the source that a peers file names is not the host's
+    # Fall back to a lookup without a source: behind NAT, the source address in a peers file is not
+    # an address of this host.
     if (_interface_to(addr, source) or _interface_to(addr)) != index:
         return False
     if index not in map(_interface_to, _ELSEWHERE):

@@ -1,8 +1,9 @@
-"""Unix sockets that a daemon listens on.
+"""This module creates the Unix sockets that a daemon listens on, and removes their files.
 
-A socket file whose process has died refuses connections; such a file is removed. A socket that
-accepts a connection belongs to a running process; that is an error. When the daemon stops, it
-removes the socket file only if the file is still its own.
+If a socket file already exists, the module tries to connect to it. A refused connection means that
+the owner has died, so the file is removed. An accepted connection means that the owner still runs,
+which is an error. When the daemon stops, it removes the socket file only if no other process has
+replaced the file.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Final
 
 from weftnet.base.errors import ConfigError, OptionError
 
-_PATH_LEN_MAX: Final = 107  # sun_path without its final zero
+_PATH_LEN_MAX: Final = 107  # The size of sun_path without its final NUL.
 _TIED: Final = re.compile("/proc/[0-9]+/fd/[0-9]+")
 
 
@@ -30,16 +31,18 @@ class UnixListener:
         self._identity = self._identify()
 
     def tie_to_process(self) -> None:
-        """Replace the file by a link to it in /proc, which dangles once this process is dead.
+        """Replace the socket file with a symbolic link that dangles once this process has died.
 
-        A client then has to be in this PID namespace, with the right to trace this process.
+        The link points to a descriptor of the socket file under /proc. To connect, a client must
+        then be in this PID namespace, and have the right to trace this process.
 
         Raises:
             ConfigError: the link cannot be created.
         """
         link = self.path.with_name(f".{self.path.name}")
         try:
-            file = os.open(self.path, os.O_PATH)  # stays open: it becomes the file's only name
+            # This descriptor stays open, because it becomes the only way to reach the socket file.
+            file = os.open(self.path, os.O_PATH)
             link.unlink(missing_ok=True)
             link.symlink_to(f"/proc/{os.getpid()}/fd/{file}")
             link.replace(self.path)
@@ -52,23 +55,26 @@ class UnixListener:
 
         This does not close the socket.
         """
-        with suppress(OSError):  # the next start removes a stale file
+        with suppress(OSError):  # If the file stays, the next start removes it.
             if self._identify() == self._identity:
                 self.path.unlink()
 
     def _identify(self) -> tuple[int, int, int]:
         entry = self.path.lstat()
-        return entry.st_dev, entry.st_ino, entry.st_ctime_ns  # inode numbers are reused
+        # Include the ctime, because the kernel reuses inode numbers.
+        return entry.st_dev, entry.st_ino, entry.st_ctime_ns
 
 
 def listen_unix(
     path: Path, mode: int, option: str, owner: str, group: int | None = None
 ) -> UnixListener:
-    """Listen on a Unix socket at ``path``, whose file gets the mode ``mode`` and the ``group``.
+    """Listen on a Unix socket at ``path``, and give the socket file this ``mode`` and ``group``.
 
-    Missing directories are created with mode 0755. Two arguments are only for error messages:
-    ``option`` is the command-line option that the path comes from, and ``owner`` the program that
-    probably listens there if the path is taken. The socket is non-blocking; the caller closes it.
+    Missing directories are created with mode 0755. The socket is non-blocking, and the caller has
+    to close it.
+
+    Two arguments are only for error messages. ``option`` is the command-line option that the path
+    comes from. ``owner`` is the program that probably listens on the path if it is in use.
 
     Raises:
         ConfigError: the path is too long, in use by a running process, or a file of another kind,
@@ -84,8 +90,8 @@ def listen_unix(
         sock.bind(str(path))
         if group is not None:
             os.chown(path, -1, group)
-        path.chmod(mode)  # before listen(): until then nobody can connect
-        sock.listen(socket.SOMAXCONN)  # all containers of a host may start at the same time
+        path.chmod(mode)  # Set the mode before listen(), while nobody can connect yet.
+        sock.listen(socket.SOMAXCONN)  # All containers of a host may start at the same time.
         return UnixListener(sock, path)
     except OSError as err:
         sock.close()
@@ -116,7 +122,7 @@ def _remove_stale(path: Path, option: str, owner: str) -> None:
 
 
 def is_listening(path: Path) -> bool:
-    """Return whether a process listens on the socket at ``path``. Raises OSError."""
+    """Return whether a process listens on the socket at ``path``. May raise OSError."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as probe:
         probe.setblocking(False)
         try:
@@ -124,5 +130,5 @@ def is_listening(path: Path) -> bool:
         except (ConnectionRefusedError, FileNotFoundError):
             return False
         except BlockingIOError:
-            pass  # its backlog is full, so its process is alive
+            pass  # The backlog is full, so the listener is alive.
     return True

@@ -1,13 +1,18 @@
-"""IPsec in the kernel: associations and policies of ESP in transport mode, over raw netlink.
+"""This module configures the kernel's IPsec (XFRM) to encrypt VXLAN with ESP in transport mode.
 
-Weave Net's fast datapath encrypts VXLAN like this. Each direction between two neighbours has an
-association. A policy makes the kernel encrypt UDP to the neighbour's VXLAN port with the outgoing
-association, or drop it. Another drops UDP from the neighbour to our VXLAN port unless the incoming
-association has decrypted it. That association also sets a bit of the mark, which the fast path's
-programs check, in case the policy has been removed.
+Weave Net's fast datapath encrypts VXLAN in the same way. Each direction between two neighbours has
+a security association and a policy:
 
-Keys are wiped from this module's buffers once the kernel has them. Calls do not block, so the main
-loop may make them.
+- The outbound policy matches UDP to the neighbour's VXLAN port. The kernel encrypts such a datagram
+  with the outbound association, or drops it if there is no association.
+- The inbound policy matches UDP from the neighbour to our VXLAN port. The kernel drops such a
+  datagram unless the inbound association has decrypted it.
+
+The inbound association also sets a bit in the packet mark. The fast path's BPF programs check this
+bit, in case another program has removed the policy.
+
+Keys are wiped from this module's buffers once the kernel has them. No call blocks, so the event
+loop may call the module directly.
 
 Ref: linux/xfrm.h, linux/rtnetlink.h; docs/protocol/sleeve.md#esp.
 """
@@ -36,9 +41,10 @@ from weftnet.linux.netlink import (
     read_attributes,
 )
 
-#: The bit of the mark for ESP, as in Weave Net and native/src/fast_path/fast_maps.h.
+#: The bit of the packet mark that means "decrypted by ESP". Weave Net and
+#: native/src/fast_path/fast_maps.h use the same bit.
 MARK: Final = 0x20000
-#: In a policy for incoming datagrams: any association of this router.
+#: The SPI with which an inbound policy accepts any association of this router.
 ANY_SPI: Final = 0
 IPSEC_GROUPS: Final = group_mask(uapi.XFRMNLGRP_SA) | group_mask(uapi.XFRMNLGRP_POLICY)
 _ESP, _UDP = socket.IPPROTO_ESP, socket.IPPROTO_UDP
@@ -53,19 +59,19 @@ _SA_ID_AT, _SA_SOURCE_AT, _SA_REQID_AT, _SA_MODE_AT = 56, 80, 208, 214
 _TMPL_REQID_AT: Final = 44
 _POLICY_DIRECTION_AT, _POLICY_LEN = 160, 168
 _SELECTOR_PROTOCOL_AT, _SELECTOR_LEN = 44, 56
-#: Request ID of this node's associations; its low half is filled with the UDP port.
+#: The request ID (reqid) of this node's associations. Its lower 16 bits are set to the UDP port.
 _REQID: Final = 0x7765_0000
 
 
 class Direction(msgspec.Struct, frozen=True):
-    """One direction between two hosts, by IPv4 addresses in dotted form."""
+    """One direction between two hosts. Both fields are IPv4 addresses in dotted form."""
 
     source: str
     target: str
 
 
 class Association(msgspec.Struct, frozen=True):
-    """A security association in the kernel; ``transport``: it is ESP in transport mode."""
+    """A security association in the kernel. ``transport`` is true for ESP in transport mode."""
 
     direction: Direction
     reqid: int
@@ -74,7 +80,7 @@ class Association(msgspec.Struct, frozen=True):
 
 
 class Policy(msgspec.Struct, frozen=True):
-    """A kernel policy that requires IPsec; ``mark`` is the value and mask that it selects."""
+    """A kernel policy that requires IPsec. ``mark`` is the packet mark and mask to match."""
 
     direction: Direction
     protocol: int
@@ -111,13 +117,14 @@ class Ipsec:
     def events_fd(self) -> int:
         """The descriptor that becomes readable when associations or policies have changed.
 
-        Call :meth:`changed` then.
+        When it is readable, call :meth:`changed`.
         """
         return self._events.fileno()
 
     def changed(self) -> bool:
         """Return whether another program changed associations or policies since the last call."""
-        headers, lost = self._events.take(HEADER.size)  # no more: a key may follow
+        # Read only the headers, because the rest of a notification may contain a key.
+        headers, lost = self._events.take(HEADER.size)
         own = self._netlink.port_id
         return lost or any(
             len(each) < HEADER.size or HEADER.unpack(each)[4] != own for each in headers
@@ -126,11 +133,11 @@ class Ipsec:
     # --- associations and policies ---------------------------------------------------------------
 
     def add(self, direction: Direction, spi: int, key: bytearray, *, inbound: bool) -> None:
-        """Add an association, and wipe ``key`` (32 bytes and 4 of salt).
+        """Add an association, and wipe ``key``, which holds 32 bytes of key and 4 bytes of salt.
 
         Raises:
-            NetlinkError: the kernel refused; EEXIST: the receiver has another association with
-                this SPI.
+            NetlinkError: the kernel refused. EEXIST means that the receiving host already has an
+                association with this SPI.
         """
         algorithm = struct.pack("=64sII", _ALGORITHM, len(key) * 8, _ICV_BITS)
         aead = bytearray(algorithm) + key
@@ -170,7 +177,7 @@ class Ipsec:
             body[:] = bytes(len(body))
 
     def require(self, direction: Direction, spi: int, *, inbound: bool) -> None:
-        """Make the kernel drop VXLAN datagrams that cannot use, or did not use, an association.
+        """Add the policy that drops VXLAN datagrams in this direction unless they use ESP.
 
         Raises:
             NetlinkError: the kernel refused.
@@ -208,7 +215,7 @@ class Ipsec:
             )
 
     def allow(self, direction: Direction, *, inbound: bool) -> None:
-        """Remove the policy that :meth:`require` added: VXLAN datagrams may pass unencrypted."""
+        """Remove the policy that :meth:`require` added, so that VXLAN may pass unencrypted."""
         with suppress(NetlinkError):
             ident = self._policy_id(direction, inbound=inbound)
             self._request("remove policy", direction, uapi.XFRM_MSG_DELPOLICY, 0, ident)
@@ -258,21 +265,21 @@ class Ipsec:
         return found
 
     def remove_policies(self, chosen: Callable[[Policy], bool]) -> int:
-        """Remove some policies, of any program; return their number. Raises NetlinkError."""
+        """Remove the chosen policies of any program, and count them. May raise NetlinkError."""
         idents = [ident for policy, ident in self.policies().items() if chosen(policy)]
         for ident in idents:
             self._request("remove policy", None, uapi.XFRM_MSG_DELPOLICY, 0, ident)
         return len(idents)
 
     def remove_associations(self, chosen: Callable[[Association], bool]) -> int:
-        """Remove some associations, of any program; return their number. Raises NetlinkError."""
+        """Remove the chosen associations of any program, and count them. May raise NetlinkError."""
         idents = [_sa_id(each.direction, each.spi) for each in self._associations() if chosen(each)]
         for ident in idents:
             self._request("remove association", None, uapi.XFRM_MSG_DELSA, 0, ident)
         return len(idents)
 
     def own_associations(self) -> list[Association]:
-        """List the associations of routers with this UDP port. Raises NetlinkError."""
+        """List the associations of routers with this UDP port. May raise NetlinkError."""
         return [each for each in self._associations() if each.reqid == self._reqid]
 
     def _associations(self) -> list[Association]:
@@ -299,14 +306,16 @@ class Ipsec:
     def _request(
         self, what: str, direction: Direction | None, kind: int, flags: int, body: bytes | bytearray
     ) -> None:
-        try:  # read only the status: an error repeats the request with its key
+        # Read only the status, because an error message echoes the request, including its key.
+        try:
             self._netlink.request(kind, body, uapi.NLM_F_ACK | flags, length=STATUS_LEN)
         except OSError as err:
             raise _refusal(what, direction, err.errno or 0) from err
 
     def _has(self, kind: int, body: bytes) -> bool:
         try:
-            self._netlink.request(kind, body, length=STATUS_LEN)  # no more: a key may follow
+            # Read only the status, because the rest of the response may contain a key.
+            self._netlink.request(kind, body, length=STATUS_LEN)
         except OSError:
             return False
         return True
@@ -354,7 +363,10 @@ def _sa_id(direction: Direction, spi: int) -> bytes:
 
 
 def _selector(direction: Direction, port: int, *, inbound: bool) -> bytes:
-    """Select UDP to a port; inbound at any address, since a VXLAN device listens on all."""
+    """Return the selector for UDP datagrams to ``port`` in this direction.
+
+    An inbound selector matches any local address, because a VXLAN device listens on all of them.
+    """
     return (
         (bytes(16) if inbound else _address(direction.target))
         + _address(direction.source)

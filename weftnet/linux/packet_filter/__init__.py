@@ -1,1 +1,1 @@
-"""The packet filter: nftables, iptables and connection tracking."""
+"""This package reads and changes the packet filter: nftables, iptables and connection tracking."""

@@ -1,16 +1,20 @@
-"""Lookup of conntrack entries, and deletion of stale ones.
+"""This module looks up conntrack entries, and deletes stale ones.
 
-When a node stops, the entries of its data path are deleted. The kernel makes the NAT decision for
-the first datagram of a flow, and keeps it while the flow is active. A stale decision, for example
-because the host moved to another network, would isolate a restarted node from its peers.
+For example, a node that stops deletes the entries of its data path. The kernel makes the NAT
+decision for the first datagram of a flow, and keeps the decision while the flow is active. If
+the host has moved to another network, such a stale decision would isolate a restarted node from
+its peers.
 
-For each dump the kernel walks its whole hash table, which takes milliseconds even when empty. To
-list an entry costs it about seven times as much as to skip one, but a filter (CTA_FILTER) names
-only one address in one direction. So a large table is dumped with a few filters, and otherwise
-once and whole. In both cases C code selects the entries, so a kernel may ignore the filter, as
-those before 5.8 do. IPv6 addresses are never filtered: most kernels invert that comparison.
+For each dump, the kernel walks its whole hash table, which takes milliseconds even if the table is
+empty. Listing an entry costs the kernel about seven times as much as skipping one. But a filter
+(CTA_FILTER) can name only one address in one direction. So if the table is large and a few filters
+suffice, this module requests one filtered dump for each. Otherwise it dumps the whole table once.
 
-Source of truth: docs/operate/service.md#start-and-stop; linux/netfilter/nfnetlink_conntrack.h.
+In both cases, C code (``DumpSearch``) selects the wanted entries from the dump. So it does no harm
+that kernels before 5.8 ignore the filter. IPv6 addresses are never filtered in the kernel, because
+most kernels invert that comparison.
+
+Ref: docs/operate/service.md#start-and-stop; linux/netfilter/nfnetlink_conntrack.h.
 """
 
 from __future__ import annotations
@@ -37,13 +41,16 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _COUNT: Final = Path("/proc/sys/net/netfilter/nf_conntrack_count")
-#: Filtered dumps are faster than a whole one up to this number, with so many entries for each.
+#: Maximum number of filtered dumps that can be faster than one whole dump, and the number of
+#: entries that the table must have to justify each additional dump.
 _DUMPS_MAX, _ENTRIES_PER_DUMP = 4, 5000
-#: Offsets of a message's nfgenmsg, which has the family, and of its attributes.
+#: Offsets in a message: the address family in its nfgenmsg, and the first attribute.
 _FAMILY_AT, _ATTRIBUTES_AT = 16, 20
-#: For a search that may ignore entries with any usual mark.
+#: A search never ignores the entries with its mark. Entries normally do not have this mark, so a
+#: search with it may ignore any entry.
 _NO_MARK: Final = 0xFFFFFFFF
-#: The source address in a tuple of each family, after the headers of its part and its attribute.
+#: For each family, a pattern that captures the source address of a tuple. The address follows the
+#: attribute headers of CTA_TUPLE_IP and of the address itself.
 _SOURCES: Final = [
     re.compile(
         re.escape(nested(uapi.CTA_TUPLE_IP, each * 2)[:8]) + b"(.{%d})" % len(each[4:]), re.DOTALL
@@ -55,9 +62,9 @@ _Attributes = dict[int, bytes]
 
 
 def delete_flows(*ports: int, is_destination: Callable[[str], bool] = lambda _: True) -> int:
-    """Delete the entries of UDP flows to ``ports`` in this network namespace; return their number.
+    """Delete the entries of UDP flows to ``ports`` in this network namespace, and count them.
 
-    Blocks; errors are only logged.
+    This call blocks. Errors are logged and not raised.
     """
     packed = {port.to_bytes(2, "big") for port in ports}
 
@@ -84,9 +91,9 @@ def delete_flows(*ports: int, is_destination: Callable[[str], bool] = lambda _: 
 
 
 def delete_translated_flows(addresses: Iterable[str], port: int) -> int:
-    """Delete the entries of flows to a port of these addresses that DNAT has sent elsewhere.
+    """Delete the entries of flows to ``port`` of these addresses that DNAT has sent elsewhere.
 
-    Blocks; errors are only logged.
+    Return the number of deleted entries. This call blocks. Errors are logged and not raised.
     """
     packed = set(map(pack, addresses))
 
@@ -102,19 +109,21 @@ def delete_translated_flows(addresses: Iterable[str], port: int) -> int:
 
 
 def delete_address_flows(addresses: Iterable[str]) -> int:
-    """Delete the entries of all flows from and to these addresses; return their number.
+    """Delete the entries of all flows from and to these addresses, and count them.
 
-    The next owner of an address must not inherit the connections of the previous one, since
-    established connections bypass the filter rules. Blocks; errors are only logged.
+    The next owner of an address must not inherit the connections of the previous owner,
+    because established connections bypass the filter rules. This call blocks. Errors are
+    logged and not raised.
     """
     packed = set(map(pack, addresses))
     return _delete(packed, dumps_for(packed))
 
 
 def translated_source(source: tuple[Address, int], target: tuple[Address, int]) -> Address | None:
-    """Return the source address with which a UDP flow leaves the host; None without an entry.
+    """Return the source address that a UDP flow has after NAT, or None if the flow has no entry.
 
-    The kernel keeps an entry only once a packet has passed all hooks. Blocks; raises OSError.
+    The kernel keeps an entry only after a packet has passed all hooks. This call blocks, and may
+    raise OSError.
     """
     of_source, of_target = ADDRESS_ATTRIBUTES[Family.of(source[0])]
     addresses = (attribute(of_source, source[0].packed), attribute(of_target, target[0].packed))
@@ -138,7 +147,7 @@ def translated_source(source: tuple[Address, int], target: tuple[Address, int]) 
 
 
 def flow_addresses() -> set[bytes]:
-    """Return the packed addresses of all flows' clients and servers. Blocks; raises OSError."""
+    """Return the packed client and server addresses of all flows. Blocks, and may raise OSError."""
     found: set[bytes] = set()
     only_end = search_for(())
 
@@ -152,7 +161,9 @@ def flow_addresses() -> set[bytes]:
 
 
 def flow_ends(clients: Collection[bytes], servers: Iterable[bytes]) -> set[tuple[bytes, bytes]]:
-    """Return client and server of at least the flows between these packed addresses. Blocks.
+    """Return the client and the server of each flow between these packed addresses.
+
+    The result may include other flows too. This call blocks.
 
     Raises:
         OSError: the kernel refused.
@@ -167,10 +178,13 @@ def flow_ends(clients: Collection[bytes], servers: Iterable[bytes]) -> set[tuple
 
 
 def dumps_for(addresses: Collection[bytes]) -> list[bytes]:
-    """Return the requests that list at least the flows whose client or server is one of these."""
+    """Return dump requests that together list all flows from or to these packed addresses.
+
+    The dumps may list other flows too.
+    """
     ipv4 = [each for each in addresses if len(each) == 4]
     dumps = [
-        # behind a Service only the reply has the server's address
+        # If the server is behind a Service, only the reply tuple has its address.
         _filter(
             Family.IPV4,
             direction,
@@ -184,7 +198,10 @@ def dumps_for(addresses: Collection[bytes]) -> list[bytes]:
 
 
 def search_for(keys: Iterable[bytes], mark: int = 0) -> DumpSearch:
-    """Return a search; commands that only import this module do not load the C library."""
+    """Return a search of conntrack dumps for ``keys``.
+
+    The C library is imported here, so that commands which only import this module do not load it.
+    """
     from weftnet.native.conntrack import DumpSearch
 
     return DumpSearch(keys, mark)
@@ -214,7 +231,7 @@ def _filter(family: Family, direction: int, part: bytes, fields: int) -> bytes:
 
 
 def _cheapest(dumps: list[bytes]) -> list[bytes]:
-    """Return these requests, or one for the whole table if that takes less time."""
+    """Return these dump requests, or a single request for the whole table if that is faster."""
     try:
         affordable = min(1 + int(_COUNT.read_bytes()) // _ENTRIES_PER_DUMP, _DUMPS_MAX)
     except OSError:
@@ -231,7 +248,7 @@ def _delete(
     dumps: Iterable[bytes],
     is_wanted: Callable[[_Attributes], bool] = lambda _: True,
 ) -> int:
-    """Delete the wanted entries among those that a search for ``keys`` finds in these dumps."""
+    """Search the dumps for ``keys``, delete the matches that ``is_wanted``, and count them."""
     count, search = 0, search_for(keys)
     try:
         with (
@@ -241,7 +258,7 @@ def _delete(
             for dump in dumps:
                 for message in reader.stream(GET_ENTRY, dump, search.select):
                     if is_wanted(entry := read_attributes(message[_ATTRIBUTES_AT:])):
-                        with suppress(FileNotFoundError):  # it has expired since it was listed
+                        with suppress(FileNotFoundError):  # The entry may have just expired.
                             body = identify(message[_FAMILY_AT], entry)
                             writer.request(DELETE_ENTRY, body, uapi.NLM_F_ACK, length=1024)
                             count += 1

@@ -1,7 +1,7 @@
-"""The message types of ctnetlink, the netlink protocol of connection tracking (conntrack).
+"""This module defines the message types of ctnetlink, the netlink protocol of conntrack.
 
-Both the router and the control process use them. They are apart from ``conntrack.py``, because that
-module loads a C library which the router does not need.
+Both the router and the control process use them. They are not in ``conntrack.py``, because that
+module depends on ``weftnet.native.conntrack``, which the router must not have to load.
 
 Ref: linux/netfilter/nfnetlink_conntrack.h.
 """

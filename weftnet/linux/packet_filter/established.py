@@ -1,14 +1,17 @@
-"""The conntrack entries of established flows of which conntrack sees only some packets.
+"""This module reads and adjusts the conntrack entries of flows that the flow cache forwards.
 
-A TCP entry tracks the window, and calls packets outside of it INVALID. So it is made liberal, as
-the kernel's own flow tables do. Such an entry stops following the sequence numbers, and two of its
-flags go stale: one makes a later RST invalid, the other shortens the timeout to that for
-unacknowledged data. Both are cleared.
+Conntrack sees only some packets of such a flow. A TCP entry tracks the window, and would classify
+the packets after a gap as INVALID. So this module makes the entry liberal
+(IP_CT_TCP_FLAG_BE_LIBERAL), as the kernel's own flowtables do.
 
-A key has both addresses in 16 bytes each (IPv4 as ::ffff:a.b.c.d), both ports, the EtherType, and
-the protocol in two bytes, in network order.
+A liberal entry no longer follows the sequence numbers, so two of its flags become stale, and this
+module clears them. IP_CT_TCP_FLAG_MAXACK_SET would make a later RST invalid.
+IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED would shorten the entry's timeout.
 
-Source of truth: Linux net/netfilter/nf_conntrack_proto_tcp.c, nfnetlink_conntrack.h.
+A *key* identifies one direction of a flow. It holds both addresses in 16 bytes each (IPv4 as
+::ffff:a.b.c.d), both ports, the EtherType, and the IP protocol in two bytes, all in network order.
+
+Ref: Linux net/netfilter/nf_conntrack_proto_tcp.c, nfnetlink_conntrack.h.
 """
 
 from __future__ import annotations
@@ -31,7 +34,8 @@ _KEY: Final = struct.Struct("!16s16s2s2sHxc")
 _MAPPED: Final = bytes(10) + b"\xff\xff"
 _FAMILIES: Final = {each.ethertype: each for each in Family}
 _NFGENMSG_LEN: Final = 4
-#: CTA_HELP, counters, and adjustments of sequence numbers: the kernel has to see each packet.
+#: If an entry has a helper, counters or sequence number adjustments, conntrack has to see every
+#: packet of the flow.
 _PER_PACKET: Final = frozenset(
     {uapi.CTA_HELP, uapi.CTA_COUNTERS_ORIG, uapi.CTA_SEQ_ADJ_ORIG, uapi.CTA_SEQ_ADJ_REPLY}
 )
@@ -44,14 +48,14 @@ _CHANGED_FLAGS: Final = (
 
 
 class TcpState(enum.IntEnum):
-    """Those of conntrack's states that depend on sequence numbers."""
+    """The TCP states of conntrack that depend on sequence numbers."""
 
     ESTABLISHED = uapi.TCP_CONNTRACK_ESTABLISHED
     CLOSE = uapi.TCP_CONNTRACK_CLOSE
 
 
 def is_tcp(key: bytes) -> bool:
-    """Return whether a flow is one of TCP."""
+    """Return whether a key belongs to a TCP flow."""
     return key[-1] == socket.IPPROTO_TCP
 
 
@@ -66,9 +70,10 @@ def ports_of(key: bytes) -> tuple[bytes, ...]:
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A flow: the keys of both directions before NAT, and its remaining time.
+    """A conntrack entry: the keys of both directions before NAT, and the remaining timeout.
 
-    ``flags`` are TCP's, of each direction. A flow of UDP has none, and counts as established.
+    ``flags`` holds one byte of conntrack's TCP flags for each direction. A UDP flow has no flags,
+    and its ``state`` is ESTABLISHED.
     """
 
     original: bytes
@@ -84,17 +89,17 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class EstablishedFlows(NetlinkSocket):
-    """A socket for single entries of conntrack.
+    """A socket that reads and changes single conntrack entries.
 
     Raises:
-        OSError: from each method if the kernel refuses; with ENOENT if there is no such entry.
+        OSError: the kernel refused the request of a method. ENOENT means that the entry is missing.
     """
 
     def __init__(self) -> None:
         super().__init__(uapi.NETLINK_NETFILTER)
 
     def find(self, key: bytes) -> Entry | None:
-        """Return the entry for either direction's key; None if its flow must not be cached."""
+        """Return the entry for a key of either direction, or None if it must not be cached."""
         response = self.request(GET_ENTRY, _select(key))
         found = read_attributes(response[HEADER.size + _NFGENMSG_LEN :])
         status = _number(found[uapi.CTA_STATUS]) & (uapi.IPS_SEEN_REPLY | uapi.IPS_FIXED_TIMEOUT)
@@ -120,9 +125,10 @@ class EstablishedFlows(NetlinkSocket):
         )
 
     def loosen(self, entry: Entry, wanted: Entry) -> None:
-        """Let a TCP entry accept packets after a gap, with the state and timeout of ``wanted``.
+        """Make a TCP entry liberal, and give it the state and the timeout of ``wanted``.
 
-        Only what differs is written, since a packet may have changed the rest meanwhile.
+        Only the fields that differ from ``entry`` are written, because a packet may have changed
+        the other fields meanwhile.
         """
         if wanted == entry and all(
             each & _CHANGED_FLAGS == uapi.IP_CT_TCP_FLAG_BE_LIBERAL for each in entry.flags
@@ -145,7 +151,7 @@ class EstablishedFlows(NetlinkSocket):
 
 
 def tcp_timeout_s(name: str) -> int:
-    """Return one of the host's timeouts, such as "established"."""
+    """Return the conntrack timeout of a TCP state, such as "established", in seconds."""
     return int(sysctl.read(_SETTINGS / f"nf_conntrack_tcp_timeout_{name}") or 0)
 
 

@@ -1,6 +1,7 @@
-"""The headers of an IPv4 or IPv6 packet, up to its transport header. Sans-IO.
+"""This module decodes the headers of an IPv4 or IPv6 packet, up to its transport header. Sans-IO.
 
-Extension headers are skipped as nftables does, so the protocol is the one that rules have seen.
+It skips the same extension headers as nftables, so it reports the protocol that the rules matched.
+
 Ref: RFC 791 §3.1; RFC 8200 §3, §4.
 """
 
@@ -18,7 +19,8 @@ from weftnet.base.ip import unpack
 _IPV4: Final = struct.Struct("!BxH2xHxB2x4s4s")
 #: Payload length, next header, source, destination.
 _IPV6: Final = struct.Struct("!4xHBx16s16s")
-#: Next header, length in units of 8 bytes after the first; in a fragment header, offset and flags.
+#: An extension header: next header, length in units of 8 bytes beyond the first 8, and (only in a
+#: fragment header) the offset and flags.
 _EXTENSION: Final = struct.Struct("!BBH4x")
 _SKIPPED: Final = (
     socket.IPPROTO_HOPOPTS,
@@ -29,10 +31,10 @@ _SKIPPED: Final = (
 
 
 class IpHeader(msgspec.Struct, frozen=True):
-    """The ends of a packet, and where its transport header starts and the packet ends.
+    """The addresses and the protocol of a packet, and the position of its transport part.
 
-    Both offsets may lie beyond the bytes that were given. Only the ``is_first`` fragment has a
-    transport header.
+    ``start`` is the offset of the transport header, and ``end`` the length of the packet. Both may
+    lie beyond the decoded bytes. A fragment has a transport header only if ``is_first`` is true.
     """
 
     source: str
@@ -45,7 +47,7 @@ class IpHeader(msgspec.Struct, frozen=True):
 
 
 def decode_header(data: bytes) -> IpHeader | None:
-    """Decode the start of a packet; return None if it has no whole IP header."""
+    """Decode the start of a packet. Return None if ``data`` has no complete IP header."""
     version = data[0] >> 4 if data else 0
     if version == 4 and len(data) >= _IPV4.size:
         first, length, fragment, protocol, source, destination = _IPV4.unpack_from(data)

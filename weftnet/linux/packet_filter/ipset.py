@@ -1,6 +1,8 @@
-"""Lookups in ipsets by netlink, which need no ``ipset`` command and no listing of a long ban list.
+"""This module tests through netlink whether an ipset contains an address.
 
-Source of truth: Linux include/uapi/linux/netfilter/ipset/ip_set.h.
+It needs no ``ipset`` command, and it never lists a set, which may be a very long ban list.
+
+Ref: Linux include/uapi/linux/netfilter/ipset/ip_set.h.
 """
 
 from __future__ import annotations
@@ -24,10 +26,10 @@ _ADDRESS: Final = {
 
 
 def find_addresses(name: str, addresses: Iterable[bytes]) -> set[bytes]:
-    """Return those of the packed addresses that an ipset matches. Blocks.
+    """Return the packed addresses among ``addresses`` that the ipset matches. This call blocks.
 
     Raises:
-        OSError: the kernel refused, as it does if the set's elements are more than addresses.
+        OSError: the kernel refused, for example because the set's elements are not plain addresses.
     """
     head = bytes([socket.AF_INET, 0, 0, 0])
     head += attribute(uapi.IPSET_ATTR_PROTOCOL, _OLDEST_PROTOCOL) + attribute(

@@ -1,4 +1,4 @@
-"""Calls of iptables and ebtables, legacy or on nf_tables, and a parser for their listings."""
+"""This module runs iptables and ebtables, legacy or on nf_tables, and splits their listings."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ from weftnet.linux.packet_filter import nft
 _LEGACY_NAMES: Final = Path("/proc/thread-self/net")
 _MODULES: Final = Path("/sys/module")
 _EBTABLES_MODULE: Final = "ebtable_"
-#: Family → the command for it.
+#: The command for each nftables family.
 TOOLS: Final = {"ip": "iptables", "ip6": "ip6tables", "bridge": "ebtables"}
-#: Options that make iptables wait for others that change the same rules. ebtables would need a file
-#: for that which services usually cannot write; the kernel refuses most changes of an old state.
+#: These options make iptables wait up to 5 s for other programs that change the same rules.
+#: ebtables runs without them, because it would need a lock file that services usually cannot write.
+#: The kernel refuses most ebtables changes that are based on an outdated table.
 _WAIT: Final = ("-w", "5")
 _WORD: Final = re.compile(r'"((?:[^"\\]|\\.)*)"|(\S+)')
 _ESCAPED: Final = re.compile(r"\\(.)")
@@ -25,15 +26,15 @@ _LINE: Final = re.compile(r'(?:[^\n"]+|(?<= )"(?:[^"\\]|\\.){0,256}"(?!\S)|")+')
 
 
 def split_lines(text: str) -> list[str]:
-    """Split a listing into its rules, whose comments may have line breaks."""
+    """Split a listing into its rules. A line break inside a rule's comment does not split it."""
     return _LINE.findall(text)
 
 
 def split_words(line: str) -> list[str]:
     r"""Split a line of ``iptables -S`` or ``ebtables -L`` into words.
 
-    In double quotes ``\"``, ``\'`` and ``\\`` each stand for one character. shlex would not do: it
-    leaves the backslash before ``'``.
+    Inside double quotes, ``\"``, ``\'`` and ``\\`` each mean one character. shlex cannot be used,
+    because it keeps the backslash before ``'``.
     """
     return [
         _ESCAPED.sub(r"\1", quoted) if quoted else plain for quoted, plain in _WORD.findall(line)
@@ -43,7 +44,8 @@ def split_words(line: str) -> list[str]:
 def legacy_tables(family: str = "ip", names: Path = _LEGACY_NAMES) -> frozenset[str]:
     """Return the names of the legacy tables that exist in this network namespace.
 
-    For ebtables the kernel only shows which tables exist in some namespace.
+    For ebtables, the kernel only shows which table modules are loaded. So the result may include
+    tables that exist only in another namespace.
     """
     if family == "bridge":
         found = _MODULES.glob(f"{_EBTABLES_MODULE}*")
@@ -60,7 +62,7 @@ def legacy_in_use(family: str = "ip") -> bool:
 
 
 async def find_iptables(kind: str, family: str = "ip") -> str | None:
-    """Return the name of an installed iptables of this kind, None if there is none.
+    """Return the name of an installed iptables command of this kind, or None if there is none.
 
     ``kind`` is ``nf_tables`` or ``legacy``.
     """
@@ -78,7 +80,8 @@ async def run_iptables(tool: str, *words: str) -> str:
     """Run iptables or ebtables with these arguments and return its output.
 
     Raises:
-        NftError: iptables refused, as iptables-nft does if nft made rules that it cannot express.
+        NftError: the command failed. For example, iptables-nft fails if a table contains rules from
+            nft that iptables cannot express.
     """
     wait = () if tool.startswith(TOOLS["bridge"]) else _WAIT
     status, stdout, stderr = await nft.run_tool((tool, *wait, *words))

@@ -1,8 +1,8 @@
-"""Transactions and listings through the command ``nft``, which no other module starts.
+"""This module changes and lists nftables through the ``nft`` command. No other module runs it.
 
-Listings are compared by a *fingerprint*: the listing without handles and counters, as the installed
-version of nft prints it. A fingerprint is taken after each of our own transactions, so the program
-need not know how a version of nft prints a rule.
+To detect changes by other programs, callers compare *fingerprints*. A fingerprint is a listing
+without handles and counters, as the installed version of nft prints it. A caller takes a
+fingerprint after each of its own transactions, so it need not know how nft prints a rule.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from weftnet.linux.packet_filter.nft_chains import KernelRule, dump_chains, dump
 from weftnet.linux.packet_filter.nft_parts import Part
 
 OLDEST: Final = (1, 0, 2)
-#: Since this version, the user data of named sets crashes older ones.
+#: Since this version, nft stores user data in named sets that crashes older versions of nft.
 _NEW_SETS: Final = (1, 1, 2)
 _TIMEOUT_S: Final = 20.0
-#: How often missing parts of the kernel are probed again.
+#: Interval between two checks whether missing parts of nftables have become available.
 _PROBE_S: Final = 60.0
 _STDERR_LEN_MAX: Final = 400
 _VOLATILE: Final = frozenset({"handle", "packets", "bytes", "count", "index", "position"})
@@ -54,12 +54,12 @@ _SIGNALS: Final = {each.value: each.name for each in signal.Signals}
 _T = TypeVar("_T")
 #: A command or expression in the JSON form of libnftables.
 Command = dict[str, Any]
-#: Objects in a listing of nft; each is a dictionary with one key, the object's kind.
+#: The objects in a listing of nft. Each is a dictionary whose only key is the object's kind.
 Listing = list[dict[str, Any]]
 
 
 class MissingPartsError(NftError):
-    """A transaction that needs ``parts`` of nftables which the kernel lacks."""
+    """A transaction failed because the kernel lacks these ``parts`` of nftables."""
 
     def __init__(self, parts: frozenset[Part]) -> None:
         super().__init__("change", "nftables", nft_parts.describe(parts), errno.EOPNOTSUPP)
@@ -83,8 +83,8 @@ async def run_tool(
 
 
 def _run(argv: Sequence[str], content: str) -> tuple[int, str, str]:
-    # subprocess uses vfork, in this thread. uvloop uses fork, which copies the page tables of the
-    # whole process and blocks the event loop meanwhile.
+    # Use subprocess, which calls vfork in this thread. uvloop would call fork, which copies the
+    # page tables of the whole process and blocks the event loop meanwhile.
     try:
         done = subprocess.run(
             argv,
@@ -118,7 +118,7 @@ def have_nft() -> bool:
 
 
 async def version() -> tuple[int, ...]:
-    """Return the version of nft; () if nft does not run or does not name it."""
+    """Return the version of nft, or () if nft does not run or prints no version."""
     with suppress(NftError):
         _, stdout, _ = await run_tool((_NAME, "--version"))
         if found := re.search(r" v(\d+(?:\.\d+)+)", stdout):
@@ -127,7 +127,7 @@ async def version() -> tuple[int, ...]:
 
 
 def version_problem(installed: tuple[int, ...]) -> str:
-    """Return why a result of :func:`version` is not supported, or ""."""
+    """Return a message that says why this version of nft is not supported, or "" if it is."""
     if not installed or installed >= OLDEST:
         return ""
     return f"{_named(installed)} is too old: Weftnet needs {_named(OLDEST)} or newer"
@@ -140,7 +140,7 @@ def _named(release: tuple[int, ...]) -> str:
 async def transact(
     commands: Sequence[Command], *, check: bool = False, netns: Netns | None = None
 ) -> None:
-    """Execute all commands in one transaction, or none of them; in ``netns`` if it is given.
+    """Execute all commands in one atomic transaction, in ``netns`` if that is given.
 
     With ``check``, the kernel processes the transaction without committing it.
 
@@ -161,9 +161,10 @@ async def transact(
 
 
 async def find_missing(parts: Set[Part]) -> frozenset[Part]:
-    """Return those of ``parts`` that the kernel lacks; it loads the modules that it finds.
+    """Probe ``parts``, and return those that the kernel lacks.
 
-    Of a missing family, only the family itself is named.
+    Probing makes the kernel load the modules that are installed. If a whole table family is
+    missing, the result has only that family, and not the parts that are probed in its tables.
 
     Raises:
         NftError: nft cannot be run.
@@ -171,7 +172,7 @@ async def find_missing(parts: Set[Part]) -> frozenset[Part]:
     if len(parts) > 1 and not await _lacks(*parts):
         return frozenset()
     missing: set[Part] = set()
-    for part in Part:  # families come first
+    for part in Part:  # The enumeration lists the families first.
         if part in parts and part.table not in missing and await _lacks(part):
             missing.add(part)
     return frozenset(missing)
@@ -188,17 +189,19 @@ def _may_lack_part(stderr: str) -> bool:
 
 
 class MissingParts:
-    """The optional parts of nftables that one owner of tables has to do without."""
+    """The optional parts of nftables that the kernel lacks, as found by one owner of tables."""
 
     def __init__(self) -> None:
         self.parts: frozenset[Part] = frozenset()
         self._due_s = 0.0
 
     async def attempt(self, change: Callable[[], Awaitable[None]], optional: Set[Part]) -> None:
-        """Repeat a change, which leaves out what needs :attr:`parts`, while it finds more of them.
+        """Run ``change``, and repeat it each time that it finds another optional part missing.
+
+        ``change`` has to read :attr:`parts`, and leave out the rules that need those parts.
 
         Raises:
-            NftError: it failed for another reason than a missing part among ``optional``.
+            NftError: the change failed, and not because a part in ``optional`` is missing.
         """
         self.parts &= frozenset(optional)
         while True:
@@ -211,7 +214,10 @@ class MissingParts:
                 self._due_s = time.monotonic() + _PROBE_S
 
     async def have_appeared(self, *, at_once: bool = False) -> bool:
-        """Probe the missing parts, by default once a minute; return whether some are there now."""
+        """Probe the missing parts again, and return whether the set of missing parts has changed.
+
+        Unless ``at_once`` is set, the parts are probed at most once a minute.
+        """
         if not self.parts or not (at_once or time.monotonic() >= self._due_s):
             return False
         before, self._due_s = self.parts, time.monotonic() + _PROBE_S
@@ -246,17 +252,17 @@ async def list_chains(of_type: str = "") -> Listing:
 
 
 async def list_rules(family: str, table: str, chain: str = "") -> list[KernelRule]:
-    """List the rules of a table or chain as the kernel has them. Raises as :func:`list_chains`."""
+    """List the rules of a table or chain through netlink. May raise NftError."""
     return await _ask_kernel(dump_rules, family, table, chain)
 
 
 async def is_owned(family: str, table: str) -> bool:
-    """Return whether only one program can change a table. Raises as :func:`list_chains`."""
+    """Return whether a table has an owner, which alone can change it. May raise NftError."""
     return await _ask_kernel(has_owner, family, table)
 
 
 async def is_dormant(family: str, table: str) -> bool:
-    """Return whether a table is switched off. Raises as :func:`list_chains`."""
+    """Return whether a table is dormant, so that no packet enters it. May raise NftError."""
     return await _ask_kernel(nft_chains.is_dormant, family, table)
 
 
@@ -279,7 +285,8 @@ async def list_chain(family: str, table: str, name: str) -> Listing:
 
 
 async def _list(kind: str, *options: str, **where: str) -> Listing | None:
-    # as arguments, names would be parsed: a chain may be called "drop", or "a;flush ruleset"
+    # Pass the names as JSON, because nft would parse them in its arguments. A chain may be called
+    # "drop", or even "a;flush ruleset".
     status, stdout, stderr = await _execute([{"list": {kind: where}}], *options)
     if status == 0:
         return await run_in_thread(parse_listing, stdout)
@@ -292,10 +299,11 @@ async def _list(kind: str, *options: str, **where: str) -> Listing | None:
 
 
 def parse_listing(text: str) -> Listing:
-    """Parse the tables, chains, sets and rules in nft's output. Pure.
+    """Parse the tables, chains, sets and rules in the JSON output of nft. Sans-IO.
 
-    Each has its names, and each statement of a rule is a dictionary with one key. What is inside a
-    statement or an element differs between versions, so callers must match it against patterns.
+    Each returned object has the keys that name it, and each statement of a rule is a dictionary
+    with one key. The inside of a statement or an element differs between versions of nft, so
+    callers must match it against patterns.
 
     Raises:
         NftError: the text is not a listing.
@@ -312,7 +320,7 @@ def _parse_object(listed: Any) -> dict[str, Any] | None:
         case {"rule": {"family": str(), "table": str(), "chain": str(), "handle": int()}}:
             rule = listed["rule"]
             found = rule.get("expr", [])
-            # nft lists a statement without a JSON form as a string
+            # If a statement has no JSON form, nft lists it as a string.
             statements = [
                 each if isinstance(each, dict) and len(each) == 1 else {"unknown": each}
                 for each in (found if isinstance(found, list) else [found])
@@ -328,15 +336,15 @@ def _parse_object(listed: Any) -> dict[str, Any] | None:
 
 
 def fingerprint(listing: Listing | None) -> str | None:
-    """Return a text that changes only when the content of a listing does; None for no listing.
+    """Return a text that changes only when the content of a listing changes, or None for None.
 
-    Handles, counters, the order of a set's elements, and elements that time out do not count.
+    The text ignores handles, counters, the order of a set's elements, and elements that time out.
     """
     return None if listing is None else json.dumps(_plain(listing), sort_keys=True)
 
 
 def comments(listing: Listing | None) -> list[tuple[str, str]]:
-    """Return chain and comment of every rule, in the order of the rules."""
+    """Return the chain and the comment of every rule, in the order of the rules."""
     return [
         (rule["chain"], rule.get("comment", ""))
         for each in listing or ()
@@ -350,21 +358,25 @@ def wanted_comments(commands: Sequence[Command]) -> list[tuple[str, str]]:
 
 
 def holds(listing: Listing | None, commands: Sequence[Command]) -> bool:
-    """Return whether a listing has just the chains, sets and rules that these commands add.
+    """Return whether a listing has exactly the chains, sets and rules that these commands add.
 
-    Rules are compared by their comments, and a set's elements only by whether there are any: nft
-    normalises both in its output.
+    nft normalises rules and elements in its output, so they cannot be compared directly. Rules are
+    compared by their comments. For a set, only the presence of elements is compared.
     """
     added = [each["add"] for each in commands if "add" in each]
-    by_chain = partial(sorted, key=itemgetter(0))  # a chain that was added later is listed last
+    # nft lists the chains in the order of their creation, so compare them by name.
+    by_chain = partial(sorted, key=itemgetter(0))
     same_rules = by_chain(comments(listing)) == by_chain(wanted_comments(commands))
     wanted, found = _parts(added), _parts(listing or [])
-    # rules may fill a set
+    # A set that was added empty may have elements now, because rules can add them.
     return same_rules and wanted <= found and all(kind == "filled" for kind, _ in found - wanted)
 
 
 def _parts(listing: Listing) -> set[tuple[str, str]]:
-    """Return kind and name of each table, chain and set; "filled" for a set with elements."""
+    """Return the kind and name of each table, chain and set.
+
+    A set that has elements appears a second time, with the kind "filled".
+    """
     found: set[tuple[str, str]] = set()
     for each in listing:
         for kind, part in each.items():
@@ -420,7 +432,7 @@ def _denial(operation: str, subject: str) -> NftError:
 
 
 async def _failure(operation: str, subject: str, status: int, stderr: str) -> NftError:
-    """Build an exception of one line, from nft's first error and what its version explains."""
+    """Build a one-line exception from nft's first error, with hints about nft's version."""
     if _DENIED in stderr:
         return _denial(operation, subject)
     if os.strerror(errno.EMSGSIZE) in stderr and in_user_namespace():

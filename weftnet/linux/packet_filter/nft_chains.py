@@ -1,8 +1,9 @@
-"""Tables, chains and rules of nftables by netlink, for what nft does not list reliably.
+"""This module reads nftables tables, chains and rules through netlink, where nft is unreliable.
 
-``nft -j list chains`` aborts if the name of any chain is not UTF-8, which would hide all others.
+For example, ``nft -j list chains`` aborts if the name of any chain is not UTF-8. One such chain
+would hide all other chains.
 
-Source of truth: Linux include/uapi/linux/netfilter/nf_tables.h.
+Ref: Linux include/uapi/linux/netfilter/nf_tables.h.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ from weftnet.linux.packet_filter.nft_events import FAMILIES, request_generation
 _GET_TABLE: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETTABLE
 _GET_CHAINS: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETCHAIN
 _GET_RULES: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETRULE
-#: Expressions at which the evaluation of a rule never stops. nft always lists "objref".
+#: The expressions that test no condition. "objref" may test one, but nft always shows that
+#: expression in its listing, so callers know about it already.
 _UNCONDITIONAL: Final = ("comment", "counter", "immediate", "log", "objref", "reject", "target")
 _ATTRIBUTES_AT: Final = HEADER.size + 4
 _FAMILY_NAMES: Final = {number: name for name, number in FAMILIES.items()}
@@ -42,7 +44,7 @@ _DUMPS_MAX: Final = 3
 
 
 def dump_chains(of_type: str) -> list[dict[str, str]]:
-    """List the chains of all families but arp, with the keys of nft's JSON. Blocks.
+    """List the chains of all families except arp, with the keys of nft's JSON. This call blocks.
 
     With ``of_type``, only base chains of that type are listed.
 
@@ -51,9 +53,9 @@ def dump_chains(of_type: str) -> list[dict[str, str]]:
     """
     wanted = of_type.encode()
     with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
-        for _ in range(_DUMPS_MAX):  # a dump skips chains if others are deleted meanwhile
+        for _ in range(_DUMPS_MAX):  # A dump may skip chains if others are deleted meanwhile.
             generation = request_generation(kernel)
-            # the search spares the decoding of kube-proxy's thousands of chains
+            # Search the raw bytes first, to avoid decoding kube-proxy's thousands of chains.
             messages = [each for each in kernel.stream(_GET_CHAINS, bytes(4)) if wanted in each]
             if request_generation(kernel) == generation:
                 break
@@ -95,11 +97,11 @@ class KernelRule(msgspec.Struct, frozen=True, gc=False):
         return all(name in _UNCONDITIONAL for name, _ in self._decode())
 
     def iptables_comment(self) -> str:
-        """Return the text of iptables' extension "comment", or ""."""
+        """Return the text of the rule's iptables match "comment", or "" if it has none."""
         return next((text_of(info) for name, info in self._decode() if name == "comment"), "")
 
     def _decode(self) -> Iterator[tuple[str, bytes]]:
-        """Yield the name of each expression; for a match of iptables, its own name and data."""
+        """Yield the name of each expression with b"", or an iptables match's name and data."""
         for _, each in each_attribute(self.expressions):
             found = read_attributes(each)
             if (name := text_of(found[uapi.NFTA_EXPR_NAME])) == "match":
@@ -110,7 +112,7 @@ class KernelRule(msgspec.Struct, frozen=True, gc=False):
 
 
 def dump_rules(family: str, table: str, chain: str = "") -> list[KernelRule]:
-    """List the rules of a table, or of one chain, in their order. Blocks; raises OSError."""
+    """List the rules of a table, or of one chain, in their order. Blocks, and may raise OSError."""
     request = _address(family, table) + (attribute(uapi.NFTA_RULE_CHAIN, chain) if chain else b"")
     with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
         rules = (
@@ -127,7 +129,7 @@ def dump_rules(family: str, table: str, chain: str = "") -> list[KernelRule]:
 
 
 def has_chain(family: str, table: str, chain: str) -> bool:
-    """Return whether a chain exists. Blocks; raises OSError."""
+    """Return whether a chain exists. This call blocks, and may raise OSError."""
     with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
         try:
             kernel.request(
@@ -139,7 +141,7 @@ def has_chain(family: str, table: str, chain: str) -> bool:
 
 
 def has_owner(family: str, table: str) -> bool:
-    """Return whether only one program can change a table. Blocks; raises OSError."""
+    """Return whether a table has the flag "owner". This call blocks, and may raise OSError."""
     return bool(
         int.from_bytes(_read_table(family, table).get(uapi.NFTA_TABLE_FLAGS, b""))
         & uapi.NFT_TABLE_F_OWNER
@@ -147,7 +149,7 @@ def has_owner(family: str, table: str) -> bool:
 
 
 def is_dormant(family: str, table: str) -> bool:
-    """Return whether a table's chains are taken off their hooks. Blocks; raises OSError."""
+    """Return whether a table's chains are off their hooks. Blocks, and may raise OSError."""
     return bool(
         int.from_bytes(_read_table(family, table).get(uapi.NFTA_TABLE_FLAGS, b""))
         & uapi.NFT_TABLE_F_DORMANT
@@ -155,9 +157,10 @@ def is_dormant(family: str, table: str) -> bool:
 
 
 def read_handles(family: str, table: str, chains: Iterable[str] = ("",)) -> list[int]:
-    """List the handles of a table and its rules, or those in ``chains``; none if it is missing.
+    """List the handle of a table, followed by the handles of its rules.
 
-    Blocks; raises OSError.
+    ``chains`` limits the rules to those chains. The list is empty if the table does not exist. This
+    call blocks, and may raise OSError.
     """
     if not (found := _read_table(family, table)):
         return []

@@ -1,9 +1,9 @@
-"""The named counters of an nftables table, by netlink.
+"""This module reads the named counters of an nftables table through netlink.
 
-``nft list counters`` reads every element of every set of the host first, which takes seconds in a
-large cluster.
+``nft list counters`` would first read every element of every set on the host, which takes seconds
+in a large cluster.
 
-Source of truth: Linux include/uapi/linux/netfilter/nf_tables.h.
+Ref: Linux include/uapi/linux/netfilter/nf_tables.h.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _ATTRIBUTES_AT: Final = HEADER.size + 4
 
 
 async def read_counters(family: str, table: str) -> dict[str, int]:
-    """Return the packets that each counter of a table has counted; {} without the table.
+    """Return the packet count of each named counter in a table, or {} if the table is missing.
 
     Raises:
         NftError: the kernel has no nftables, or this process lacks the privilege.
@@ -34,7 +34,7 @@ async def read_counters(family: str, table: str) -> dict[str, int]:
 
 
 def list_counters(family: str, table: str) -> dict[str, int]:
-    """Return what :func:`read_counters` does. Blocks, and raises OSError."""
+    """Read the counters as :func:`read_counters` does, but blocking. May raise OSError."""
     request = bytes((FAMILIES[family], 0, 0, 0)) + attribute(uapi.NFTA_OBJ_TABLE, table)
     with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
         messages = list(

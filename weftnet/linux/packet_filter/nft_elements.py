@@ -1,12 +1,12 @@
-"""Changes of the elements of nftables sets by netlink: an encoder without I/O, and a socket.
+"""This module reads and changes the elements of nftables sets through netlink.
 
 ``nft`` reads all tables, chains and sets of the host before each transaction, which takes ten
-milliseconds and more. Elements change with every pod of a cluster, so they are written directly.
-A transaction is one datagram::
+milliseconds or more. Elements change with every pod of a cluster, so they are written directly. The
+encoder is Sans-IO. A transaction is one datagram::
 
     BATCH_BEGIN | DELSETELEM or NEWSETELEM: table, set, elements: (key: value)... | ... | BATCH_END
 
-Source of truth: Linux include/uapi/linux/netfilter/nf_tables.h and nfnetlink.h.
+Ref: Linux include/uapi/linux/netfilter/nf_tables.h and nfnetlink.h.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from weftnet.linux import uapi
 from weftnet.linux.netlink import HEADER, NetlinkSocket, attribute, each_attribute, read_attributes
 from weftnet.linux.packet_filter.nft_events import FAMILIES, request_generation
 
-#: Most elements of one transaction, so that it fits the default send buffer of a socket.
+#: Maximum number of elements in one transaction, so that it fits a socket's default send buffer.
 ELEMENTS_MAX: Final = 1000
 
 _INTERVAL_END: Final = uapi.NFT_SET_ELEM_INTERVAL_END.to_bytes(4)
@@ -30,10 +30,11 @@ _GENERIC: Final = struct.Struct("!BBH")
 
 
 class Interval(msgspec.Struct, frozen=True, order=True):
-    """The keys from ``first`` to ``last``, which must not be the greatest of all.
+    """The keys from ``first`` to ``last``, inclusive. ``last`` must not be the highest key.
 
-    For the kernel it is one element if keys have several fields. Otherwise it is two, of which the
-    second has the key after the last, and a flag.
+    If the key is a concatenation of fields, the kernel stores the interval as one
+    element. Otherwise it stores two elements: ``first``, and the key after ``last``
+    with the flag NFT_SET_ELEM_INTERVAL_END.
     """
 
     first: bytes
@@ -45,7 +46,7 @@ Key = bytes | Interval
 
 
 class ElementChange(msgspec.Struct, frozen=True):
-    """The keys to delete from a set, and those to add, in the kernel's form."""
+    """The keys to delete from a set and the keys to add to it, in the kernel's encoding."""
 
     family: str
     table: str
@@ -57,7 +58,7 @@ class ElementChange(msgspec.Struct, frozen=True):
 
 
 def encode(changes: Iterable[ElementChange]) -> Iterator[tuple[int, int, bytes]]:
-    """Yield type, flags and body of a message for each kind of change of each set."""
+    """Yield the type, flags and body of the messages that flush, delete and add elements."""
     for change in changes:
         head = _head(change.family, change.table, change.name)
         if change.flushes:
@@ -76,7 +77,7 @@ def encode(changes: Iterable[ElementChange]) -> Iterator[tuple[int, int, bytes]]
 
 
 def read_keys(family: str, table: str, name: str) -> list[Key]:
-    """List the keys of a set. Blocks.
+    """List the keys of a set. This call blocks.
 
     Raises:
         OSError: the kernel refused, or has no such set.
@@ -85,16 +86,19 @@ def read_keys(family: str, table: str, name: str) -> list[Key]:
     for key, is_start, last in sorted(_read_elements(_head(family, table, name))):
         if is_start:
             found.append(Interval(key, last, is_concatenated=True) if last else key)
-        elif found and isinstance(first := found[-1], bytes):  # nft also writes an end at 0
+        elif found and isinstance(first := found[-1], bytes):
+            # nft also writes an interval end at key 0, which has no start and is skipped here.
             found[-1] = Interval(first, _shifted(key, -1))
     return found
 
 
 def find_keys(family: str, table: str, name: str, keys: Iterable[bytes]) -> set[bytes]:
-    """Return those of ``keys`` that a set or one of its intervals has, however large it is. Blocks.
+    """Return the keys among ``keys`` that a set contains, directly or in an interval.
+
+    Each key is looked up singly, so the size of the set does not matter. This call blocks.
 
     Raises:
-        OSError: the kernel refused, as it does if the set has keys of another length.
+        OSError: the kernel refused, for example because the set's keys have another length.
     """
     head, found = _head(family, table, name), set[bytes]()
     with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
@@ -157,7 +161,7 @@ def _nest(content: bytes, kind: int = uapi.NFTA_LIST_ELEM) -> bytes:
 class ElementWriter(NetlinkSocket):
     """A socket for transactions that change only elements.
 
-    Keep it open: closing it waits until the kernel has freed the deleted elements.
+    Keep the socket open, because closing it blocks until the kernel has freed deleted elements.
 
     Raises:
         OSError: the kernel has no nftables, or this process lacks the privilege.
@@ -167,7 +171,9 @@ class ElementWriter(NetlinkSocket):
         super().__init__(uapi.NETLINK_NETFILTER)
 
     def write(self, changes: Iterable[ElementChange]) -> tuple[int, int]:
-        """Make all changes or none; return the generations before and after. Blocks.
+        """Apply the changes atomically, and return the ruleset's generation before and after.
+
+        This call blocks.
 
         Raises:
             OSError: the kernel refused.
@@ -175,7 +181,8 @@ class ElementWriter(NetlinkSocket):
         *messages, (kind, flags, body) = encode(changes)
         messages.append((kind, flags | uapi.NLM_F_ACK, body))
         batch = _GENERIC.pack(0, 0, uapi.NFNL_SUBSYS_NFTABLES)
-        before = request_generation(self)  # which also skips the responses to a refused batch
+        # This request also discards any responses that are left from a refused batch.
+        before = request_generation(self)
         self.transact(
             [(uapi.NFNL_MSG_BATCH_BEGIN, 0, batch), *messages, (uapi.NFNL_MSG_BATCH_END, 0, batch)]
         )

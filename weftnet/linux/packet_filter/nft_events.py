@@ -1,11 +1,15 @@
-"""Netlink notifications about changed nftables tables: a decoder without I/O, and a socket.
+"""This module receives and decodes the netlink notifications about changes of nftables.
 
-Only table and chain of each message matter here. After the netlink header comes::
+The decoder is Sans-IO, and reads only the table and the chain of each message. After the netlink
+header comes::
 
     | family u8 | version u8 | generation u16, big-endian | attributes ...
 
-Attribute 1 is the table's name; in messages about rules, 2 is the chain's. The message type is
-``10 << 8 | message``. Ref: linux/netfilter/nf_tables.h.
+Every kind of message has the table's name in the attribute with the number of NFTA_TABLE_NAME. A
+message about a rule also has NFTA_RULE_CHAIN. The *generation* is a counter that the kernel
+increments with each transaction.
+
+Ref: linux/netfilter/nf_tables.h.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from weftnet.linux import uapi
 from weftnet.linux.event_socket import EventSocket
 from weftnet.linux.netlink import HEADER, NetlinkSocket, group_mask, read_attributes, split, text_of
 
-#: The numbers of the families, by their names in nft.
+#: The kernel's number for each family name of nft.
 FAMILIES: Final = {
     "inet": uapi.NFPROTO_INET,
     "ip": uapi.NFPROTO_IPV4,
@@ -30,16 +34,16 @@ FAMILIES: Final = {
 }
 _GENERIC_LEN: Final = 4
 _ATTRIBUTES_AT: Final = HEADER.size + _GENERIC_LEN
-#: Enough for a burst, for example when another program loads a big rule set.
+#: The size of the receive buffer. It holds a burst, as when another program loads a big ruleset.
 _BUFFER_LEN: Final = 1 << 20
 
 
 class TableChange(msgspec.Struct, frozen=True):
-    """A change of a table or of something in it.
+    """A change of a table, or of an object in a table.
 
-    ``message`` is a message number of nf_tables; ``family`` is one of the numbers in
-    FAMILIES. ``chain`` is the chain of a changed rule, "" for other changes. All changes of a
-    transaction have the same ``generation``, the lower 16 bits of :func:`read_generation` after it.
+    ``message`` is an ``NFT_MSG_*`` number, and ``family`` is a value of ``FAMILIES``. ``chain`` is
+    the chain of a changed rule, or "" for other changes. All changes of one transaction have the
+    same ``generation``: the lower 16 bits of :func:`read_generation` after that transaction.
     """
 
     message: int
@@ -87,7 +91,7 @@ def read_generation() -> int:
 
 
 def request_generation(kernel: NetlinkSocket) -> int:
-    """Return the generation, from a socket that is open already. Raises OSError."""
+    """Return the generation of the ruleset, using an open socket. May raise OSError."""
     response = kernel.request(
         uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETGEN, bytes(_GENERIC_LEN)
     )
@@ -110,6 +114,6 @@ class NftEvents(EventSocket):
         )
 
     async def wait(self) -> tuple[list[TableChange], bool]:
-        """Wait for changes; return them, and True if some were lost."""
+        """Wait for changes. Return them, and whether notifications were lost."""
         found, lost = await self.receive()
         return [change for datagram in found for change in decode_changes(datagram)], lost

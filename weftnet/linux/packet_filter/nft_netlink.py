@@ -1,9 +1,10 @@
-"""Netlink messages of nftables, for what the command ``nft`` cannot express.
+"""This module builds nftables transactions as netlink messages, for what ``nft`` cannot express.
 
-That is a table with the flag "owner" (Linux 5.12), which no other program can change and which the
-kernel deletes when its socket is closed, and the targets of iptables.
+There are two such things. The first is a table with the flag "owner" (since Linux 5.12). No other
+program can change such a table, and the kernel deletes it when the owner's socket is closed. The
+second is a rule with an iptables target.
 
-Source of truth: Linux include/uapi/linux/netfilter/nf_tables.h, nfnetlink.h.
+Ref: Linux include/uapi/linux/netfilter/nf_tables.h, nfnetlink.h.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from weftnet.base.ip import Family
 from weftnet.linux import uapi
 from weftnet.linux.netlink import NetlinkSocket, attribute
 
-#: Type, flags and attributes of a message, without the attribute for the table.
+#: The ``NFT_MSG_*`` type, flags and attributes of a message. :func:`change_table` adds the table.
 Message = tuple[int, int, bytes]
 
 #: Data types of set keys. The kernel only stores these numbers; ``nft`` needs them to print a set.
@@ -25,9 +26,9 @@ Message = tuple[int, int, bytes]
 TYPE_INTEGER, TYPE_IPADDR, TYPE_IP6ADDR, TYPE_ETHERTYPE, TYPE_INET_SERVICE = 4, 7, 8, 10, 13
 #: The width of each field's type in the data type of a concatenation.
 TYPE_BITS: Final = 6
-#: The type of an address as a set's key, by which nft lists it, and its length.
+#: The data type and the length of a set key that is an address.
 ADDRESS_KEY: Final = {Family.IPV4: (TYPE_IPADDR, 4), Family.IPV6: (TYPE_IP6ADDR, 16)}
-#: The elements in one message; an attribute holds 64 KiB.
+#: Maximum number of elements in one message, since an attribute holds at most 64 KiB.
 _ELEMENTS_MAX: Final = 1024
 #: nfgenmsg: family, version, resource.
 _GENERIC: Final = struct.Struct("!BxH")
@@ -36,7 +37,7 @@ _GENERIC: Final = struct.Struct("!BxH")
 def owned_table(
     table: str, messages: Iterable[Message], family: Family = Family.IPV4
 ) -> NetlinkSocket:
-    """Add a table to this thread's namespace; it lasts until the returned socket is closed.
+    """Add a table to this thread's namespace. The table exists until the returned socket closes.
 
     Raises:
         OSError: the kernel refused, or the table exists.
@@ -66,7 +67,8 @@ def change_table(
         (uapi.NFNL_SUBSYS_NFTABLES << 8 | kind, flags, head + body)
         for kind, flags, body in messages
     ]
-    # errors are reported unasked, and hundreds of acknowledgements would overflow the socket
+    # Request an acknowledgement only for the last message. The kernel reports errors anyway, and
+    # hundreds of acknowledgements would overflow the socket.
     requests[-1:] = [(kind, flags | uapi.NLM_F_ACK, body) for kind, flags, body in requests[-1:]]
     kernel.transact(
         [(uapi.NFNL_MSG_BATCH_BEGIN, 0, batch), *requests, (uapi.NFNL_MSG_BATCH_END, 0, batch)]
@@ -111,7 +113,7 @@ def add_elements(set_name: str, keys: Sequence[bytes]) -> Iterator[Message]:
 
 
 def element_list(keys: Iterable[bytes]) -> bytes:
-    """Return the attribute with these keys of a set."""
+    """Return the attribute that lists these keys as elements of a set."""
     return nested(
         uapi.NFTA_SET_ELEM_LIST_ELEMENTS,
         *(nested(uapi.NFTA_LIST_ELEM, data(uapi.NFTA_SET_ELEM_KEY, key)) for key in keys),
@@ -157,7 +159,7 @@ def load(header: int, offset: int, length: int, register: int = uapi.NFT_REG_1) 
 
 
 def compare(operator: int, value: bytes) -> bytes:
-    """Return the expression that compares register 1."""
+    """Return the expression that compares register 1 with ``value``."""
     return expression(
         "cmp",
         number(uapi.NFTA_CMP_SREG, uapi.NFT_REG_1),
@@ -167,24 +169,24 @@ def compare(operator: int, value: bytes) -> bytes:
 
 
 def match(header: int, offset: int, operator: int, value: bytes) -> bytes:
-    """Return the expressions that compare a field of the packet."""
+    """Return the expressions that compare a field of the packet with ``value``."""
     return load(header, offset, len(value)) + compare(operator, value)
 
 
 def expression(name: str, *attributes: bytes, kind: int = uapi.NFTA_LIST_ELEM) -> bytes:
-    """Return an expression, as an element of a list or as the attribute ``kind``."""
+    """Return an expression, wrapped in an attribute of the type ``kind``."""
     return nested(
         kind, attribute(uapi.NFTA_EXPR_NAME, name), nested(uapi.NFTA_EXPR_DATA, *attributes)
     )
 
 
 def data(kind: int, value: bytes) -> bytes:
-    """Return an attribute with a constant."""
+    """Return an attribute that holds constant data (NFTA_DATA_VALUE)."""
     return nested(kind, attribute(uapi.NFTA_DATA_VALUE, value))
 
 
 def nested(kind: int, *attributes: bytes) -> bytes:
-    """Return an attribute that holds others."""
+    """Return an attribute that contains other attributes."""
     return attribute(kind | uapi.NLA_F_NESTED, b"".join(attributes))
 
 

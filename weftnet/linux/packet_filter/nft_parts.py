@@ -1,6 +1,7 @@
-"""The parts of nftables that a kernel may be built without, and who needs them. Without I/O.
+"""This module lists the optional parts of nftables, and finds the rules that need them. Sans-IO.
 
-The kernel refuses a whole transaction for one missing part, and does not say which.
+A *part* is a table family or an expression that a kernel may be built without. If one part is
+missing, the kernel refuses the whole transaction, and does not say which part it lacks.
 :func:`weftnet.linux.packet_filter.nft.find_missing` finds that out with :func:`probe`.
 
 Ref: Linux net/netfilter/Kconfig, and netfilter/Kconfig in net/ipv4, net/ipv6 and net/bridge.
@@ -27,10 +28,11 @@ _HAS_SOCKET: Final = {"match": {"op": "==", "left": {"socket": {"key": "transpar
 
 
 class Part(Enum):
-    """A part of nftables, with the kernel's option for it.
+    """A part of nftables, with the kernel's configuration ``option`` for it.
 
-    Tables of ``family`` need it, and for "" those of every family. With ``keys``, only the rules
-    that have one of these expressions do, as ``sample`` has.
+    The part is needed by tables of ``family``, or by tables of every family if that is "". If the
+    part has ``keys``, it is needed only by rules that contain one of these expressions. ``sample``
+    is an example of such an expression.
     """
 
     IPV4 = "CONFIG_NF_TABLES_IPV4", "ip"
@@ -57,7 +59,7 @@ class Part(Enum):
 
     @property
     def table(self) -> Part:
-        """The part for the table in which this one is probed."""
+        """The part for the family of the table in which this part is probed."""
         return next(each for each in Part if each.family == (self.family or "ip"))
 
 
@@ -65,7 +67,7 @@ FIB: Final = {Family.IPV4: Part.FIB_IPV4, Family.IPV6: Part.FIB_IPV6}
 
 
 def describe(missing: Set[Part]) -> str:
-    """Return the sentence that names some missing parts."""
+    """Return a sentence that names the kernel options of the missing parts."""
     return f"the kernel lacks {', '.join(each.option for each in Part if each in missing)}"
 
 
@@ -75,7 +77,7 @@ def needed(commands: Iterable[_Command]) -> set[Part]:
 
 
 def without(commands: list[_Command], missing: Collection[Part]) -> list[_Command]:
-    """Return a transaction without the tables and rules that need one of these parts."""
+    """Return a transaction without the tables and rules that need one of the missing parts."""
     return [each for each in commands if not any(_needs(each, missing))] if missing else commands
 
 
@@ -90,12 +92,14 @@ def _needs(command: _Command, among: Iterable[Part]) -> Iterator[Part]:
 
 
 def probe(part: Part) -> list[_Command]:
-    """Return a transaction for ``nft --check`` that needs only a part and its table."""
+    """Return a transaction for ``nft --check`` that needs only this part and its table family."""
     where = {"family": part.table.family, "table": _TABLE}
     table = {"add": {"table": {"family": part.table.family, "name": _TABLE}}}
-    if part.sample is None:  # older kernels take a table of any family, but no base chain in it
+    # Probe a family with a base chain. Older kernels accept a table of any family, and only refuse
+    # a base chain in it.
+    if part.sample is None:
         hook = {"name": "hooked", "type": "filter", "hook": "input", "prio": 0}
         return [table, {"add": {"chain": where | hook}}]
-    # without a hook, since the removal of one drops the packets in all netfilter queues
+    # Use a chain without a hook, because removing a hook drops the packets in all netfilter queues.
     rule = {"chain": "plain", "expr": [part.sample]}
     return [table, {"add": {"chain": where | {"name": "plain"}}}, {"add": {"rule": where | rule}}]

@@ -1,4 +1,8 @@
-"""Transactions whose generations are recorded, so that a watcher can ignore its own changes."""
+"""This module records our own nftables transactions, so that a watcher can ignore their events.
+
+The kernel increments the ruleset's *generation* with each transaction of any program, and each
+notification includes the generation.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +15,17 @@ from typing import Final
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft_events import read_generation
 
-#: Notifications have only 16 bits of a generation.
+#: The number of distinct generations in notifications, which include only the lower 16 bits.
 GENERATIONS: Final = 1 << 16
 _KEPT: Final = 256
-#: Notifications are read at once; after this time the same 16 bits may stand for a later change.
+#: How long a transaction is remembered. Its notifications are read at once, and after this time the
+#: same 16 bits may belong to a later change.
 _KEPT_S: Final = 60.0
 
 
 @dataclass(slots=True)
 class _Transaction:
-    """A transaction with one of the ``count`` generations from ``first`` on."""
+    """A transaction whose generation is one of the ``count`` values that begin at ``first``."""
 
     first: int
     count: int
@@ -32,7 +37,7 @@ class _Transaction:
 
 
 class OwnChanges:
-    """The latest transactions of one owner of tables; ``in`` takes the generation of a change."""
+    """The latest transactions of one owner of tables. Test a change with ``generation in own``."""
 
     def __init__(self) -> None:
         self._transactions: deque[_Transaction] = deque(maxlen=_KEPT)
@@ -45,8 +50,9 @@ class OwnChanges:
     def claim(self, generation: int) -> bool:
         """Return whether a change of the owner's tables comes from one of these transactions.
 
-        If other programs made changes during a transaction, its generation is not known. The first
-        of these that has changed the owner's tables is taken for it, so a second one is external.
+        If other programs made changes during our transaction, only a range of generations is known
+        for it. The first generation in that range that changes the owner's tables is assumed to be
+        ours. Any further generation in the range then counts as another program's change.
         """
         for each in reversed(self._transactions):
             if each.may_have(generation):
@@ -75,5 +81,5 @@ class OwnChanges:
 def _generation() -> int | None:
     try:
         return read_generation()
-    except OSError:  # nft reports the cause more clearly
+    except OSError:  # The transaction itself will fail, with a clearer message from nft.
         return None

@@ -1,12 +1,14 @@
-"""The kernel's packet log (NFLOG): a decoder without I/O, and a socket for one group.
+"""This module receives and decodes the packets that nftables rules log through NFLOG.
 
-After the netlink header comes::
+The decoder is Sans-IO. After the netlink header comes::
 
     | family u8 | version u8 | group u16, big-endian | attributes ...
 
-Attribute 9 is the packet, 10 the rule's prefix. 4 and 5 are the interfaces by which it came and
-goes. For a bridge, 6 and 7 are the ports; without br_netfilter in the kernel, 4 and 5 are. The
-message type is ``4 << 8 | message``.
+NFULA_PAYLOAD is the packet, and NFULA_PREFIX is the rule's log prefix. NFULA_IFINDEX_INDEV and
+NFULA_IFINDEX_OUTDEV are the input and output interfaces. For a bridged packet, the bridge ports are
+in NFULA_IFINDEX_PHYSINDEV and NFULA_IFINDEX_PHYSOUTDEV. A kernel without br_netfilter reports the
+ports as the input and output interfaces instead.
+
 Ref: linux/netfilter/nfnetlink_log.h.
 """
 
@@ -25,7 +27,8 @@ from weftnet.linux.netlink import HEADER, attribute, read_attributes, split, tex
 from weftnet.linux.packet_filter.ip_header import decode_header
 
 _ATTRIBUTES_AT: Final = HEADER.size + 4
-#: Bytes of each packet to copy: the ports fit in, also behind usual options and extension headers.
+#: Number of bytes to copy from each packet. This is enough to include the port numbers, even after
+#: the usual IP options and extension headers.
 _COPY_LEN: Final = 256
 _PROTOCOLS: Final = {
     socket.IPPROTO_ICMP: "ICMP",
@@ -38,9 +41,10 @@ _WITH_PORTS: Final = ("TCP", "UDP", "SCTP")
 
 
 class LoggedPacket(msgspec.Struct, frozen=True):
-    """An IP packet that a rule has logged; ports are 0 for protocols without them.
+    """An IP packet that a rule has logged. The port numbers are 0 if the protocol has no ports.
 
-    ``in_index`` and ``out_index`` are its interfaces, of a bridge the ports; 0 if it has none.
+    ``in_index`` and ``out_index`` are the input and output interface, or 0 if there is none. For a
+    bridged packet, they are the bridge ports.
     """
 
     prefix: str
@@ -94,7 +98,8 @@ class NflogSocket(EventSocket):
             self._configure(group, uapi.NFULA_CFG_CMD, bytes([uapi.NFULNL_CFG_CMD_BIND]))
             mode = struct.pack(">IBB", _COPY_LEN, uapi.NFULNL_COPY_PACKET, 0)
             self._configure(group, uapi.NFULA_CFG_MODE, mode)
-            self._configure(group, uapi.NFULA_CFG_QTHRESH, struct.pack(">I", 1))  # no batching
+            # Have each packet delivered at once, instead of in batches.
+            self._configure(group, uapi.NFULA_CFG_QTHRESH, struct.pack(">I", 1))
         except BaseException:
             self.close()
             raise
@@ -105,5 +110,6 @@ class NflogSocket(EventSocket):
 
     async def wait(self) -> list[LoggedPacket]:
         """Wait for packets; return those that have arrived."""
-        found, _ = await self.receive()  # the rules' counters include packets that were lost here
+        # Ignore an overflow. The rules' counters still include the packets that were lost here.
+        found, _ = await self.receive()
         return [packet for datagram in found for packet in decode_packets(datagram)]

@@ -1,11 +1,12 @@
-"""The kernel's packet queue (NFQUEUE), which holds packets until this process gives a verdict.
+"""This module reads an NFQUEUE, in which the kernel holds packets until we give a verdict.
 
 After the netlink header comes::
 
     | family u8 | version u8 | queue u16, big-endian | attributes ...
 
-Attribute 1 has the packet's ID and its hook, 10 the packet. The message type is
-``3 << 8 | message``. Ref: linux/netfilter/nfnetlink_queue.h, xt_NFQUEUE.h.
+NFQA_PACKET_HDR holds the packet's ID and its hook, and NFQA_PAYLOAD holds the packet.
+
+Ref: linux/netfilter/nfnetlink_queue.h, xt_NFQUEUE.h.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ _PACKET: Final = uapi.NFNL_SUBSYS_QUEUE << 8 | uapi.NFQNL_MSG_PACKET
 _VERDICT: Final = uapi.NFNL_SUBSYS_QUEUE << 8 | uapi.NFQNL_MSG_VERDICT
 _CONFIG: Final = uapi.NFNL_SUBSYS_QUEUE << 8 | uapi.NFQNL_MSG_CONFIG
 _ATTRIBUTES_AT: Final = HEADER.size + 4
-#: ID, EtherType, hook.
+#: nfqnl_msg_packet_hdr: packet ID, EtherType (skipped), hook.
 _ID_AND_HOOK: Final = struct.Struct("!I2xB")
-#: GSO packets are not segmented for the queue.
+#: The flags of the queue: deliver GSO packets whole, without segmenting them.
 _FLAGS: Final = uapi.NFQA_CFG_F_GSO
 #: The revision of the target NFQUEUE whose data is a struct xt_NFQ_info_v3.
 _TARGET_REVISION: Final = 3
@@ -35,7 +36,7 @@ _VERDICTS_PER_DATAGRAM: Final = 1024
 
 
 class QueuedPacket(msgspec.Struct, frozen=True):
-    """A packet that waits, from its network header on; ``is_local`` if this host sends it."""
+    """A queued packet, from its network header on. ``is_local`` is true if this host sends it."""
 
     id: int
     is_local: bool
@@ -43,7 +44,7 @@ class QueuedPacket(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """Whether a packet passes or is dropped; a ``replacement`` passes in its place."""
+    """The verdict on a queued packet. A ``replacement`` is sent instead of the original packet."""
 
     id: int
     passes: bool = True
@@ -51,14 +52,14 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 def queue_statement(queue: int) -> bytes:
-    """Return the nftables expression that queues a packet, or drops it if nobody reads."""
+    """Return the nftables expression that queues a packet, or drops it if the queue is unread."""
     return expression(
         "queue", number(uapi.NFTA_QUEUE_NUM, queue, 2), number(uapi.NFTA_QUEUE_TOTAL, 1, 2)
     )
 
 
 def queue_target(queue: int) -> bytes:
-    """Return the same as a target of iptables, for kernels without ``nft_queue``."""
+    """Return the iptables target that queues a packet, for kernels without ``nft_queue``."""
     info = struct.pack("=HH4x", queue, 1)
     return expression(
         "target",
@@ -80,9 +81,9 @@ def decode_queued(data: bytes) -> Iterator[QueuedPacket]:
 
 
 class NfqueueSocket(EventSocket):
-    """A socket for one queue. The kernel drops the packets that still wait when it is closed.
+    """A socket for one queue. When the socket is closed, the kernel drops the queued packets.
 
-    Packets beyond ``packets_max`` or ``buffer_bytes`` are dropped.
+    The kernel also drops the packets that exceed ``packets_max`` or ``buffer_bytes``.
 
     Raises:
         OSError: the kernel has no packet queue, or another program reads this one.
@@ -112,7 +113,7 @@ class NfqueueSocket(EventSocket):
         return [packet for datagram in datagrams for packet in decode_queued(datagram)]
 
     def decide(self, decided: Sequence[Verdict]) -> None:
-        """Let packets pass or drop them, in this order."""
+        """Send these verdicts to the kernel, in the given order."""
         verdicts = []
         for each in decided:
             code = uapi.NF_ACCEPT if each.passes else uapi.NF_DROP

@@ -1,4 +1,8 @@
-"""Redirection of a port to a server of this process, by nftables."""
+"""This module uses nftables to redirect a port to a server in this process.
+
+:func:`redirect_output` uses DNAT for the packets that a namespace sends. :class:`RewriteTables`
+rewrites the port of the packets that the host receives.
+"""
 
 from __future__ import annotations
 
@@ -35,21 +39,25 @@ from weftnet.linux.packet_filter.nft_netlink import (
 
 #: :func:`redirect_output` leaves the packets of sockets with this mark alone.
 EXEMPT_MARK: Final = 0x77650035
-#: What such a socket sends to this port is translated to the redirected port.
+#: A socket with ``EXEMPT_MARK`` can send to this port to reach the original, redirected port.
 ALIAS_PORT: Final = 65053
-#: Before the published ports of runtimes (-100) and of the node: the first translation wins.
+#: The priority of our NAT chains. The first translation wins, so they run before the chains that
+#: publish ports for runtimes (-100) and for the node.
 _BEFORE_DNAT: Final = -102
 _BEFORE_CONNTRACK, _AFTER_FILTERS = -500, 10_000
-#: Offsets of source and destination.
+#: Offsets of the source and the destination address in the IP header.
 _SOURCE: Final = {Family.IPV4: 12, Family.IPV6: 8}
 _DESTINATION: Final = {Family.IPV4: 16, Family.IPV6: 24}
 _SOURCE_PORT, _DESTINATION_PORT = 0, 2
-#: The protocols, each with the offset of its checksum.
+#: The redirected protocols, each with the offset of the checksum in its header.
 _CHECKSUM: Final[dict[int, int]] = {socket.IPPROTO_UDP: 6, socket.IPPROTO_TCP: 16}
 
 
 class Redirect(msgspec.Struct, frozen=True):
-    """Packets for ``port`` of ``addresses`` go to ``target``, with its ``ports`` of UDP and TCP."""
+    """A redirection of ``port`` on ``addresses`` to a server at the address ``target``.
+
+    ``ports`` holds the server's UDP port and its TCP port.
+    """
 
     addresses: tuple[str, ...]
     port: int
@@ -58,10 +66,11 @@ class Redirect(msgspec.Struct, frozen=True):
 
 
 def redirect_output(table: str, wanted: Redirect) -> NetlinkSocket:
-    """Redirect the own packets of this thread's namespace, until the returned socket is closed.
+    """Redirect the packets that this thread's namespace sends, until the returned socket closes.
 
-    A conntrack entry outlives its socket, and applies to the next socket with the same addresses
-    and ports, marked or not. So an exempt socket needs a source address of its own, or ALIAS_PORT.
+    A conntrack entry outlives its socket. It then applies to the next socket with the same
+    addresses and ports, whether that socket has ``EXEMPT_MARK`` or not. So an exempt socket must
+    either use its own source address, or send to ``ALIAS_PORT``.
 
     Raises:
         OSError: the kernel refused, or the table exists.
@@ -94,9 +103,10 @@ def redirect_output(table: str, wanted: Redirect) -> NetlinkSocket:
 
 
 class RewriteTables:
-    """The host's tables of one name, for servers that listen on another port. Methods block.
+    """The host's IPv4 and IPv6 tables that redirect a port to servers on other ports.
 
-    They lack the flag "owner", with which a saved ruleset would not load while they exist.
+    The tables do not have the flag "owner", because a saved ruleset that includes owned tables
+    would not load while they exist. All methods block.
     """
 
     def __init__(self, name: str) -> None:
@@ -104,7 +114,7 @@ class RewriteTables:
         self._applied: dict[Family, tuple[list[Redirect], list[int]]] = {}
 
     def apply(self, redirects: Sequence[Redirect]) -> bool:
-        """Update or repair the tables; return whether they have changed. Raises OSError."""
+        """Update or repair the tables, and return whether they have changed. May raise OSError."""
         changed = False
         for family in Family:
             wanted = [each for each in redirects if Family.of(each.target) is family]
@@ -122,23 +132,26 @@ class RewriteTables:
         return changed
 
     def delete(self) -> None:
-        """Delete the tables if possible, also those of a killed process or a saved ruleset."""
+        """Try to delete the tables, including those left by a killed process or a saved ruleset."""
         with suppress(OSError):
             self.apply(())
 
 
 def _port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Message]:
-    """Yield a table that redirects to servers which listen on the same address, or on all.
+    """Yield the content of a table that redirects a port without changing the address.
 
-    The port is rewritten without state: after all filters on input, and before conntrack on output.
-    So firewalls see the original port, and no conntrack entry has the server's. A translation of
-    the port to itself pre-empts the DNAT of a runtime that publishes it on all addresses.
+    Each server must listen on the redirected address, or on all addresses. The port is rewritten
+    statelessly: on input after all filters, and on output before conntrack. So firewalls see the
+    original port, and no conntrack entry contains the server's port.
+
+    The chains "keep_in" and "keep_out" translate the port to itself. This pre-empts the DNAT of a
+    runtime that publishes the same port on all addresses.
     """
     yield base_chain("keep_in", "nat", uapi.NF_INET_PRE_ROUTING, _BEFORE_DNAT)
     yield base_chain("keep_out", "nat", uapi.NF_INET_LOCAL_OUT, _BEFORE_DNAT)
     yield base_chain("input", "filter", uapi.NF_INET_LOCAL_IN, _AFTER_FILTERS)
     yield base_chain("output", "filter", uapi.NF_INET_LOCAL_OUT, _BEFORE_CONNTRACK)
-    # every packet of the host passes these chains, so one rule ends them for other ports
+    # Every packet of the host passes these chains, so the first rule accepts all other ports.
     asked = {each.port for each in redirects}
     hidden = {port for one in redirects if one.target not in one.addresses for port in one.ports}
     yield _accept_others("keep_in", _DESTINATION_PORT, asked)
@@ -153,7 +166,8 @@ def _port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Me
             for offsets in (_DESTINATION, _SOURCE)
         )
         for protocol, port in zip(_CHECKSUM, each.ports, strict=True):
-            if each.target not in each.addresses:  # the server would be open on the uplink too
+            # A server that listens on all addresses would otherwise be reachable from the uplink.
+            if each.target not in each.addresses:
                 yield rule(
                     "input", _port_is(protocol, _DESTINATION_PORT, port), verdict(uapi.NF_DROP)
                 )
@@ -162,7 +176,8 @@ def _port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Me
             yield rule("keep_in", query, _dnat(family, each.port))
             yield rule("keep_out", query, _dnat(family, each.port))
             checksum = _CHECKSUM[protocol]
-            if protocol == socket.IPPROTO_UDP:  # a checksum of 0 means none, and has to stay 0
+            # A UDP checksum of 0 means "no checksum", and must stay 0.
+            if protocol == socket.IPPROTO_UDP:
                 has_none = match(
                     uapi.NFT_PAYLOAD_TRANSPORT_HEADER, checksum, uapi.NFT_CMP_EQ, bytes(2)
                 )
@@ -210,7 +225,10 @@ def _dnat(family: Family, port: int, address_register: bytes = b"") -> bytes:
 
 
 def _set_port(offset: int, port: int, checksum: int) -> bytes:
-    """Return the expressions that write a port, update the checksum at an offset, and accept."""
+    """Return the expressions that write the port at ``offset`` and accept the packet.
+
+    ``checksum`` is the offset of the checksum to update, or 0 to update no checksum.
+    """
     field = (
         number(uapi.NFTA_PAYLOAD_SREG, uapi.NFT_REG_1)
         + number(uapi.NFTA_PAYLOAD_BASE, uapi.NFT_PAYLOAD_TRANSPORT_HEADER)

@@ -1,20 +1,22 @@
-"""The conntrack mark of revoked flows, whose packets the node's packet filter rejects.
+"""This module revokes established flows with a conntrack mark, which the node's rules reject.
 
-Deleting an entry does not end a connection: if the server sends next, conntrack picks that up as a
-new connection in the opposite direction, which may be allowed. So the entry stays, with a mark. The
-mark is a whole value, not a bit, since every bit is in use by some other program.
+Deleting a conntrack entry would not end a connection. If the server sent the next packet, conntrack
+would track it as a new connection in the opposite direction, which the policy may allow. So the
+entry stays, and gets the mark. The mark is a whole 32-bit value and not a single bit, because every
+bit is already used by some other program.
 
-Packets renew an entry even if they are rejected. Without a handshake, a flow in the opposite
-direction between the same ports could then never begin, so such entries get a fixed timeout.
+Even rejected packets renew an entry. For a protocol without a handshake, such as UDP, a flow in
+the opposite direction between the same ports could then never begin. So such entries also get a
+fixed timeout.
 
-A table may have millions of entries. C code selects those of the given addresses, and skips those
-that differ from a passing flow only in the client's port. Each family has fixed offsets, since a
-message begins with the tuples::
+The conntrack table may have millions of entries. C code selects the entries with the given
+addresses. It also skips the entries that differ from an allowed flow only in the client's port. A
+message begins with the two tuples, so their fields have fixed offsets in each family::
 
     0         20                                            20 + length
     | headers | length | 8 | source | 4 | destination | ... | the reply's tuple, likewise | ...
 
-Source of truth: Linux net/netfilter/nf_conntrack_netlink.c, ctnetlink_fill_info().
+Ref: Linux net/netfilter/nf_conntrack_netlink.c, ctnetlink_fill_info().
 """
 
 from __future__ import annotations
@@ -37,13 +39,15 @@ from weftnet.linux.packet_filter.ctnetlink import GET_ENTRY, UPDATE_ENTRY
 
 #: "weft" in ASCII.
 MARK: Final = 0x77656674
-#: How long a revoked flow without a handshake stays blocked; conntrack's timeout for UDP streams.
+#: How long a revoked flow without a handshake is blocked. This is conntrack's UDP stream timeout.
 BLOCKED_S: Final = 120
 
 _FAMILY_AT, _HEAD_LEN = 16, 20
 _WITH_HANDSHAKE: Final = (socket.IPPROTO_TCP, socket.IPPROTO_SCTP)
 _MARKED: Final = attribute(uapi.CTA_MARK, MARK.to_bytes(4, "big"))
-#: Of a tuple with its header: length and source; source, protocol and source port; both ends.
+#: For each family, three layouts that read parts of a tuple. The first reads the tuple's length and
+#: source address. The second reads source address, protocol and source port. The third begins after
+#: the tuple's attribute header, and reads both addresses and both ports.
 _FIELDS: Final[dict[int, tuple[struct.Struct, ...]]] = {
     family.af: tuple(
         map(struct.Struct, (f"=H10x{n}s", f"!12x{n}s{n + 12}xB7xH", f"!8x{n}s4x{n}s16xH6xH"))
@@ -54,9 +58,10 @@ _FIELDS: Final[dict[int, tuple[struct.Struct, ...]]] = {
 
 #: A TCP socket: its own packed address and port, then those of its peer.
 Endpoints = tuple[bytes, int, bytes, int]
-#: Says whether a flow is to be revoked, None to leave it as it is. The arguments are the packed
-#: addresses of client and server, the IP protocol, and the server's port if the protocol has ports.
-#: They are as the filter rules see them: after DNAT, and before SNAT.
+#: A function that returns True to revoke a flow, False to restore it, or None to leave it alone.
+#: Its arguments are the packed addresses of client and server, the IP protocol, and the server's
+#: port if the protocol has ports. The values are those that filter rules see: after DNAT, and
+#: before SNAT.
 Judge = Callable[[bytes, bytes, int, int], bool | None]
 
 
@@ -73,10 +78,10 @@ def mark_flows(
     on_tcp_revoked: Callable[[Endpoints], None],
     checkpoint: Callable[[], None],
 ) -> Changes:
-    """Set or clear the mark of each flow from or to these addresses, as ``judge`` says. Blocks.
+    """Set or clear the mark of each flow from or to these addresses, as ``judge`` decides.
 
-    ``on_tcp_revoked`` is called with each of the two sockets of a newly revoked TCP connection.
-    ``checkpoint`` is called every few hundred flows.
+    ``on_tcp_revoked`` is called for each of the two sockets of a newly revoked TCP connection.
+    ``checkpoint`` is called every few hundred flows. This call blocks.
 
     Raises:
         NetlinkError: the kernel refused.
@@ -119,17 +124,20 @@ def mark_flows(
 def _update(
     kernel: NetlinkSocket, family: int, entry: dict[int, bytes], protocol: int, *, revoke: bool
 ) -> bool:
-    """Set or clear the mark of an entry; return whether that changed it."""
+    """Set or clear the mark of an entry, and return whether the entry has changed."""
     status = int.from_bytes(entry[uapi.CTA_STATUS], "big")
-    # the rules let a helper's expected connection pass as related, whatever its port
+    # Skip a connection that a conntrack helper expected. The rules accept it as "related", whatever
+    # its port.
     if status & uapi.IPS_EXPECTED or revoke == (
         int.from_bytes(entry.get(uapi.CTA_MARK, b""), "big") == MARK
     ):
         return False
     numbers = {uapi.CTA_MARK: MARK if revoke else 0}
-    # a flow that was revoked before has a fixed timeout, which the kernel refuses to change
+    # A flow that was revoked before already has a fixed timeout, which the kernel refuses
+    # to change.
     if revoke and protocol not in _WITH_HANDSHAKE and not status & uapi.IPS_FIXED_TIMEOUT:
-        # the kernel refuses to clear two bits that a packet may have set since the dump
+        # Set SEEN_REPLY and ASSURED too. A packet may have set them since the dump, and the kernel
+        # refuses to clear them.
         numbers |= {
             uapi.CTA_TIMEOUT: BLOCKED_S,
             uapi.CTA_STATUS: status
@@ -142,7 +150,8 @@ def _update(
     try:
         kernel.request(UPDATE_ENTRY, body, uapi.NLM_F_ACK, length=1024)
     except OSError as err:
-        if err.errno not in (errno.ENOENT, errno.EBUSY):  # it has expired, or is being deleted
+        # These errors mean that the entry has expired, or is being deleted.
+        if err.errno not in (errno.ENOENT, errno.EBUSY):
             raise
         return False
     return True

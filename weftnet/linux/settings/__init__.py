@@ -1,1 +1,1 @@
-"""Kernel settings of network interfaces."""
+"""This package reads and writes the kernel's settings for interfaces, mostly sysctls."""

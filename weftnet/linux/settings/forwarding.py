@@ -1,10 +1,11 @@
-"""The kernel settings by which a host forwards packets, in the calling thread's network namespace.
+"""This module switches on IP forwarding in the calling thread's network namespace.
 
-A host that forwards IPv6 ignores router advertisements and drops the default routes that it has
-from them, except on interfaces whose ``accept_ra`` is 2. So that setting is raised first, on
-uplinks only: on a bridge of containers it would let any of them give the host a route.
+A host that forwards IPv6 ignores router advertisements, and drops the default routes that it has
+learnt from them. The exception is an interface whose ``accept_ra`` is 2. So this module first sets
+``accept_ra`` to 2, but only on uplinks. On a bridge of containers, that value would let any
+container give the host a route.
 
-Source of truth: Linux Documentation/networking/ip-sysctl.rst.
+Ref: Linux Documentation/networking/ip-sysctl.rst.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from weftnet.linux import uapi
 from weftnet.linux.settings.ipv6 import setting_name
 from weftnet.linux.settings.sysctl import NET, read
 
-#: The setting that makes the whole host forward.
+#: The sysctl that switches on forwarding for the whole host.
 FORWARDING: Final = {
     Family.IPV4: "net.ipv4.ip_forward",
     Family.IPV6: "net.ipv6.conf.all.forwarding",
@@ -28,16 +29,17 @@ _SEPARATORS: Final = str.maketrans("./", "/.")
 
 
 def path_of(setting: str, settings: Path = NET) -> Path:
-    """Return the file of a setting whose name begins with ``net.``."""
+    """Return the path of a sysctl whose name begins with ``net.``."""
     return settings / setting.removeprefix("net.").translate(_SEPARATORS)
 
 
 def forwarding_changes(
     family: Family, bridge: str, settings: Path = NET, proc: Path = PROC
 ) -> dict[str, str]:
-    """Return the settings and values that switch forwarding on, in the order to write them.
+    """Return the sysctls and values that switch forwarding on, in the order to write them.
 
-    There are none if it is on, or if the kernel lacks the family. ``bridge`` is never an uplink.
+    The result is empty if forwarding is already on, or if the kernel lacks the family. ``bridge``
+    is never treated as an uplink.
     """
     if read(path_of(FORWARDING[family], settings)) != "0":
         return {}
@@ -48,7 +50,7 @@ def forwarding_changes(
 
 
 def enable_forwarding(family: Family, bridge: str) -> list[str]:
-    """Make the host forward a family, and keep its routes; describe each change.
+    """Switch on forwarding for a family without losing routes, and describe each change.
 
     Raises:
         OSError: a setting cannot be written; forwarding is then still off.
@@ -60,9 +62,10 @@ def enable_forwarding(family: Family, bridge: str) -> list[str]:
 
 
 def enable_if_safe(family: Family, bridge: str) -> list[str]:
-    """Do as :func:`enable_forwarding`, unless the host may be waiting for its first advertisement.
+    """Call :func:`enable_forwarding`, unless the host may await its first router advertisement.
 
-    That is a host without a default route and without a global IPv6 address: its uplink is unknown.
+    That is the case if the host has neither a default route nor a global IPv6 address. Its uplink
+    is then unknown, so ``accept_ra`` cannot be raised there.
     """
     if family is Family.IPV6 and forwarding_changes(family, bridge) and not uplinks():
         configured = {name for *_, scope, _, name in _rows(PROC / "if_inet6") if scope == "00"}
@@ -90,13 +93,13 @@ def ipv4_uplinks(proc: Path = PROC) -> Iterator[str]:
 
 
 def _rows(table: Path) -> Iterator[list[str]]:
-    # as bytes, since an interface's name may have characters at which a str is split
+    # Split bytes, because an interface name may contain characters that str treats as white space.
     for line in (read(table) or "").encode().splitlines():
         yield [column.decode() for column in line.split()]
 
 
 def _ipv6_uplinks(proc: Path) -> Iterator[str]:
-    """Yield the interfaces of default routes, and of routes from advertisements."""
+    """Yield the interfaces that have an IPv6 default route or a route from an advertisement."""
     for row in _rows(proc / "ipv6_route"):
         _, length, *_, flags, name = row
         if name != "lo" and (length == "00" or int(flags, 16) & uapi.RTF_ADDRCONF):

@@ -1,9 +1,11 @@
-"""Settings of an interface under /proc/sys/net, in the calling thread's network namespace.
+"""This module writes the sysctls of containers' interfaces, in the calling thread's namespace.
 
-The settings have two purposes (docs/reference/host.md#bridge-settings): neighbours quickly notice
-that an address has moved to another MAC, and no router advertisement of one container reaches
-another or the host (CVE-2020-11091). The container's own /proc is not needed: the host's shows the
-namespace that the thread has entered.
+The settings have two purposes (docs/reference/host.md#bridge-settings). First, neighbours should
+quickly notice that an address has moved to another MAC address. Second, neither the host nor other
+containers may accept the router advertisements of a container (CVE-2020-11091).
+
+The container's own /proc is not needed, because the host's /proc/sys/net shows whichever namespace
+the thread has entered.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from typing import Final
 from weftnet.base.errors import NetlinkError
 from weftnet.linux.settings.sysctl import NET, read
 
-#: Settings by which an address that has moved to another MAC address is quickly noticed.
+#: The settings with which an interface quickly notices that a neighbour has a new MAC address.
 NEIGHBOUR_TIMING: Final = (
     ("base_reachable_time_ms", "5000"),
     ("delay_first_probe_time", "2"),
@@ -26,7 +28,7 @@ NEIGHBOUR_TIMING: Final = (
 
 
 def guard_host_end(ifname: str) -> None:
-    """Make the kernel ignore router advertisements on a container's host end.
+    """Make the kernel ignore router advertisements on the host's end of a container's veth pair.
 
     Raises:
         NetlinkError: the setting cannot be written.
@@ -37,7 +39,8 @@ def guard_host_end(ifname: str) -> None:
 def disable_ipv6(ifname: str) -> None:
     """Keep a bridge port from getting a link-local address and routes, which it never uses.
 
-    They would lengthen each list of the host's addresses and routes, and wake all who watch these.
+    They would lengthen every dump of the host's addresses and routes. They would also wake every
+    program that watches addresses or routes.
 
     Raises:
         NetlinkError: the setting cannot be written.
@@ -46,11 +49,13 @@ def disable_ipv6(ifname: str) -> None:
 
 
 def guard_container_end(ifname: str, *, quiet: bool = False) -> None:
-    """Write the settings of the container's end.
+    """Write the settings of the container's end of a veth pair.
 
-    It ignores router advertisements, announces its IPv6 addresses, and revalidates its neighbours'
-    MAC addresses quickly. Its link-local address is made from its MAC address, as port security
-    expects. A ``quiet`` one announces nothing when it comes up; see :func:`announce_changes`.
+    The interface then ignores router advertisements, announces its IPv6 addresses, and quickly
+    revalidates the MAC addresses of its neighbours. Its link-local address is derived from its MAC
+    address, as port security expects.
+
+    With ``quiet``, the interface announces nothing when it comes up; see :func:`announce_changes`.
 
     Raises:
         NetlinkError: a setting cannot be written.
@@ -74,9 +79,10 @@ def announce_changes(ifname: str) -> None:
 
 
 def enable_ipv6(ifname: str) -> None:
-    """Let a container's end have IPv6 addresses, and keep them while it is down, as IPv4 does.
+    """Enable IPv6 on a container's interface, and let it keep its addresses while it is down.
 
-    Runtimes turn IPv6 off in containers whose first network has none, also on loopback.
+    If a container's first network has no IPv6, runtimes disable IPv6 in the whole container. So
+    this function enables it on the loopback interface too.
 
     Raises:
         NetlinkError: a setting cannot be written.
@@ -87,7 +93,7 @@ def enable_ipv6(ifname: str) -> None:
 
 
 def set_all(ifname: str, settings: Iterable[str]) -> None:
-    """Write an interface's settings, each as ``net.ipv4.conf.IFNAME.forwarding=1``.
+    """Write sysctls of an interface, each given as in ``net.ipv4.conf.IFNAME.forwarding=1``.
 
     Raises:
         NetlinkError: a setting has another form, or cannot be written.
@@ -99,7 +105,7 @@ def set_all(ifname: str, settings: Iterable[str]) -> None:
 
 
 def guard_problems(ifname: str) -> list[str]:
-    """List the settings of a container's end that have a wrong value, each as a phrase."""
+    """Return a phrase for each setting of a container's interface that has a wrong value."""
     wanted = [(NET / "ipv6/conf" / ifname / "accept_ra", "0")]
     wanted += [(NET / "ipv4/neigh" / ifname / key, value) for key, value in NEIGHBOUR_TIMING]
     return [
@@ -112,12 +118,13 @@ def guard_problems(ifname: str) -> list[str]:
 def _set(path: Path, value: str) -> None:
     """Write a setting, unless the kernel lacks it.
 
-    Raw file descriptors are faster than file objects, and an attachment makes a dozen such writes.
+    This function uses a raw descriptor, which is faster than a file object. Attaching a container
+    takes a dozen such writes.
     """
     try:
         fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
     except FileNotFoundError:
-        return  # IPv6 is off, or this kernel lacks the setting
+        return  # IPv6 is off, or this kernel lacks the setting.
     except OSError as err:
         raise _refusal(path, err) from err
     try:

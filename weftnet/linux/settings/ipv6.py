@@ -1,4 +1,4 @@
-"""Whether the kernel, and an interface, have IPv6."""
+"""This module checks whether the kernel and an interface support IPv6."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from weftnet.linux.settings.sysctl import NET, read
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """The reason why an interface can have no IPv6 address, and the remedy."""
+    """The reason why an interface cannot have an IPv6 address, and the remedy."""
 
     detail: str
     remedy: str
@@ -21,12 +21,15 @@ class Problem(msgspec.Struct, frozen=True):
 
 
 def kernel_families(settings: Path = NET) -> tuple[Family, ...]:
-    """Return the families of the kernel, which lacks IPv6 after a boot with ``ipv6.disable=1``."""
+    """Return the kernel's IP families. IPv6 is missing after a boot with ``ipv6.disable=1``."""
     return tuple(Family) if (settings / "ipv6/conf").is_dir() else (Family.IPV4,)
 
 
 def ipv6_problem(interface: str, settings: Path = NET) -> Problem | None:
-    """Return what keeps IPv6 from an interface, or from a new one if that does not exist yet."""
+    """Return the reason why an interface cannot have IPv6, or None if it can.
+
+    If the interface does not exist yet, the defaults for new interfaces are checked.
+    """
     if Family.IPV6 not in kernel_families(settings):
         return Problem("this host's kernel has no IPv6", "boot it without ipv6.disable=1")
     for name in (interface, "default"):
@@ -44,5 +47,8 @@ def ipv6_problem(interface: str, settings: Path = NET) -> Problem | None:
 
 
 def setting_name(family: Family, interface: str, key: str) -> str:
-    """Return the name of an interface's setting for sysctl(8), where a slash stands for a dot."""
+    """Return the sysctl(8) name of an interface's setting.
+
+    In such a name, each dot of the interface's name is written as a slash.
+    """
     return f"net.ipv{family.version}.conf.{interface.replace('.', '/')}.{key}"

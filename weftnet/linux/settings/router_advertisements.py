@@ -1,8 +1,8 @@
-"""Kernel settings that make a host ignore router advertisements and redirects of containers.
+"""This module makes the host ignore router advertisements and redirects from containers.
 
 Any container can send IPv6 router advertisements and redirects to the whole network
-(CVE-2020-11091). The node's packet filter drops them before they reach the host; these settings
-protect the host without the filter, too.
+(CVE-2020-11091). The node's packet filter drops them before they reach the host. These sysctls
+protect the host even if the packet filter is missing.
 """
 
 from __future__ import annotations
@@ -22,17 +22,19 @@ _SETTINGS: Final = ("accept_ra", "accept_redirects")
 def refuse_advertisements(link: Link) -> list[str]:
     """Make the kernel ignore router advertisements and redirects on a link.
 
-    Returns the settings that were wrong while the link was up. Addresses and routes that the kernel
-    has accepted by then are removed.
+    If the link is up, return a phrase for each IPv6 setting that had to be corrected. If
+    such a link accepted advertisements until now, also remove the addresses and routes that
+    came from them.
 
     Raises:
         NetlinkError: the kernel refused.
     """
     name = link.name
-    if not name.isascii():  # the name in /proc need not be UTF-8
+    if not name.isascii():  # The real name may not be UTF-8, and was then decoded with losses.
         with suppress(OSError):
             name = socket.if_indextoname(link.index)
-    # for IPv4 the interface's own setting decides only on a host that forwards, as this one must
+    # For IPv4, the interface's setting alone is enough only if the host forwards, which a node's
+    # host must do anyway.
     sysctl.ensure(sysctl.NET / "ipv4/conf" / name / "accept_redirects", "0")
     ipv6 = sysctl.NET / "ipv6/conf" / name
     changed = [key for key in _SETTINGS if sysctl.ensure(ipv6 / key, "0")]
@@ -58,7 +60,7 @@ def _undo_advertisements(ip: Any, index: int, name: str) -> None:
             flags & (uapi.IFA_F_TEMPORARY | uapi.IFA_F_MANAGETEMPADDR)
             and not flags & uapi.IFA_F_PERMANENT
         ):
-            with suppress(KernelRefusal):  # the address may have expired by now
+            with suppress(KernelRefusal):  # The address may have expired by now.
                 ip.addr("del", index=index, address=str(address.ip), prefixlen=each["prefixlen"])
         else:
             kept.add(address.network)

@@ -1,8 +1,8 @@
-"""Settings of the router's port on the bridge, without which some kinds of frames do not pass.
+"""This module lists the bridge port settings that the router's port needs to pass all frames.
 
 The kernel sends a link event for each change of these settings, whether the change comes from
-``bridge link``, ``ip link`` or sysfs. Hairpin mode is not among them: control switches it off and
-logs that, as Weave Net did.
+``bridge link``, ``ip link`` or sysfs. Hairpin mode is not listed here. The control process switches
+it off and logs a warning, as Weave Net did.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ _STATE: Final = PortSetting(PortOption.STATE, uapi.BR_STATE_FORWARDING, "state 3
 
 
 def settings_to_change(port: Device, *, spanning_tree: bool) -> list[PortSetting]:
-    """List the settings that keep frames from passing ``port``.
+    """List the settings of ``port`` that have to be corrected, each with its wanted value.
 
-    ``spanning_tree``: the bridge runs the spanning tree protocol, so the kernel decides about the
-    state of its ports. The kernel also decides about a port without carrier.
+    The port's state is not checked if the kernel controls it. That is the case if the bridge runs
+    the spanning tree protocol (``spanning_tree``), or if the port has no carrier.
     """
     if not (found := port.port_options):
         return []
-    # the value is None where this kernel lacks the setting
+    # The value is None if this kernel lacks the setting.
     wrong = [each for each in _WANTED if found.get(each.attribute) not in (None, each.value)]
     state_is_ours = port.has_carrier and not spanning_tree
     if state_is_ours and found.get(_STATE.attribute) != _STATE.value:

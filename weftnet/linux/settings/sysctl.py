@@ -1,4 +1,4 @@
-"""Kernel settings under /proc/sys/net, in the calling thread's network namespace."""
+"""This module reads and writes sysctls under /proc/sys/net, in the calling thread's namespace."""
 
 from __future__ import annotations
 
@@ -11,15 +11,17 @@ from weftnet.base.log import kv
 
 log = logging.getLogger(__name__)
 
-#: A container without privileges has a read-only /proc/sys, and gets a writable one elsewhere.
-#: Any mount of it shows the network namespace of the thread that opens a file.
+#: The directory of the network sysctls. In an unprivileged container /proc/sys is read-only, so
+#: WEFT_SYSCTL_ROOT can name a writable mount elsewhere. Every mount shows the network namespace of
+#: the thread that opens a file.
 NET: Final = Path(os.environ.get("WEFT_SYSCTL_ROOT") or "/proc/sys", "net")
 
 
 def read(path: Path) -> str | None:
     """Read a setting; return None if the kernel lacks it."""
     try:
-        return path.read_text("utf-8", "replace").strip()  # some files name interfaces
+        # Some files contain interface names, which may not be UTF-8.
+        return path.read_text("utf-8", "replace").strip()
     except OSError:
         return None
 

@@ -1,9 +1,10 @@
-"""The decoder of nftables' rules, from the expressions in netlink messages. Sans-IO.
+"""This module decodes the expressions of an nftables rule into the model of ``rules.py``. Sans-IO.
 
-An expression that is not listed here counts as per-packet. Only the latest load is followed to its
-comparison, so a concatenation is an unknown condition.
+An expression that is not listed here makes its rule a per-packet rule (see ``__init__.py``). The
+decoder tracks only the most recently loaded register. So it treats a comparison with a
+concatenation of fields as an unknown condition.
 
-Source of truth: Linux include/uapi/linux/netfilter/nf_tables.h.
+Ref: Linux include/uapi/linux/netfilter/nf_tables.h.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _ANY_PAYLOAD: Final = {
     (uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2): Field.DESTINATION_PORT,
     (uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 13, 1): Field.TCP_FLAGS,
 }
-#: Family → header, offset and length → the field.
+#: For each family, the field that a load of (header, offset, length) reads.
 _PAYLOAD: Final = {
     Family.IPV4: _ANY_PAYLOAD
     | {
@@ -40,7 +41,7 @@ _ANY_CONSTANT: Final = {
     uapi.NFT_PAYLOAD_LL_HEADER: frozenset(range(18)),
     uapi.NFT_PAYLOAD_TRANSPORT_HEADER: frozenset(range(4)),
 }
-#: Family → header → its bytes that are the same in all packets of a flow.
+#: For each family and header, the offsets of the bytes that are the same in all packets of a flow.
 _CONSTANT: Final = {
     Family.IPV4: _ANY_CONSTANT
     | {uapi.NFT_PAYLOAD_NETWORK_HEADER: frozenset({0, 1, 6, 7, 8, 9, *range(12, 20)})},
@@ -66,7 +67,7 @@ _CT_VARYING: Final = {
     uapi.NFT_CT_BYTES: "ct bytes",
     uapi.NFT_CT_AVGPKT: "ct avgpkt",
 }
-#: Type of a named object → the expression that it stands for.
+#: The name of the equivalent expression for each type of named object.
 _OBJECTS: Final = {
     uapi.NFT_OBJECT_COUNTER: "counter",
     uapi.NFT_OBJECT_QUOTA: "quota",
@@ -98,7 +99,7 @@ _VERDICT_REGISTER: Final = uapi.NFT_REG_VERDICT.to_bytes(4)
 
 
 class Sets(Protocol):
-    """The sets of a rule's table, by their names."""
+    """Access to the sets in a rule's table, by set name."""
 
     def definition(self, name: str) -> Attributes:
         """Return the attributes of a set."""
@@ -116,12 +117,12 @@ class _Load(msgspec.Struct, frozen=True):
 
 
 def number(attributes: Attributes, kind: int) -> int:
-    """Return a big-endian attribute, 0 if it is missing."""
+    """Return the value of a big-endian attribute, or 0 if the attribute is missing."""
     return int.from_bytes(attributes.get(kind, b""), "big", signed=True)
 
 
 def decode_rule(expressions: bytes, traffic: Traffic, sets: Sets) -> list[Rule]:
-    """Decode a list of expressions. A verdict map makes one rule for each of its verdicts."""
+    """Decode the expressions of one rule. A verdict map yields one ``Rule`` for each verdict."""
     decoder = _Decoder(RuleBuilder(traffic), sets)
     for _, expression in each_attribute(expressions):
         decoder.add(*_split(expression))
@@ -182,12 +183,13 @@ class _Decoder:
             self.rule.vary(name)
         elif name not in _INERT:
             self.rule.need_all(name)
-            accepting = self.rule.branch()  # as a queue's program may
+            # The unknown statement may accept the packet, as the reader of a queue can.
+            accepting = self.rule.branch()
             accepting.require_unknown()
             accepting.finish(Verdict.ACCEPT)
 
     def _loaded(self, register: bytes | None, field: Field | None, varying: str = "") -> None:
-        """Note a load into ``register``, or a store if that is None."""
+        """Record a load into ``register``. If ``register`` is None, the expression is a store."""
         self._load = _Load(register, field) if register and field else None
         if register is None:
             self.rule.modifies = True
@@ -231,8 +233,8 @@ class _Decoder:
         operation = number(attributes, uapi.NFTA_EXTHDR_OP)
         tests_presence = number(attributes, uapi.NFTA_EXTHDR_FLAGS) & uapi.NFT_EXTHDR_F_PRESENT
         if operation == uapi.NFT_EXTHDR_OP_IPV6 and not tests_presence:
-            self.rule.exclude()  # packets with an extension header are not cached
-        maximum_segment_size = b"\x02"  # only in SYN
+            self.rule.exclude()  # Packets with an extension header are not cached.
+        maximum_segment_size = b"\x02"  # This TCP option occurs only in SYN segments.
         varies = (
             operation == uapi.NFT_EXTHDR_OP_TCPOPT
             and attributes[uapi.NFTA_EXTHDR_TYPE] != maximum_segment_size
@@ -286,12 +288,14 @@ class _Decoder:
             self._add_by_name(each)
         flags = number(definition, uapi.NFTA_SET_FLAGS)
         is_verdict_map = attributes.get(uapi.NFTA_LOOKUP_DREG) == _VERDICT_REGISTER
-        # packets and timeouts change a set without a notification
+        # Packets and timeouts change such a set without a notification, so its elements
+        # are unknown.
         if flags & (uapi.NFT_SET_TIMEOUT | uapi.NFT_SET_EVAL) or (
             self._load and self._load.register != register
         ):
             self._load = None
-        if self._load is None and not is_verdict_map:  # such sets can be huge
+        # Do not read the elements, since such a set can be huge.
+        if self._load is None and not is_verdict_map:
             self.rule.require_unknown()
             return
         elements = _Elements(
@@ -328,7 +332,7 @@ class _Decoder:
 
     def objref(self, attributes: Attributes) -> None:
         kind = number(attributes, uapi.NFTA_OBJREF_IMM_TYPE)
-        if uapi.NFTA_OBJREF_SET_NAME in attributes:  # a map of objects
+        if uapi.NFTA_OBJREF_SET_NAME in attributes:  # The object is chosen by a map.
             self.rule.require_unknown()
             definition = self._sets.definition(text_of(attributes[uapi.NFTA_OBJREF_SET_NAME]))
             kind = number(definition, uapi.NFTA_SET_OBJ_TYPE)
@@ -361,7 +365,7 @@ class _Elements:
 
     def __init__(self, elements: Iterable[Attributes], *, intervals: bool) -> None:
         self._intervals = intervals
-        #: Key → data; None at the end of an interval.
+        #: The data for each key. None marks the end of an interval.
         self._data: dict[bytes, bytes | None] = {}
         self._default: bytes | None = None
         self.stateful: set[str] = set()
@@ -374,7 +378,7 @@ class _Elements:
             if flags & uapi.NFT_SET_ELEM_CATCHALL:
                 self._default = each.get(uapi.NFTA_SET_ELEM_DATA, b"")
             elif flags & uapi.NFT_SET_ELEM_INTERVAL_END:
-                self._data.setdefault(key, None)  # the next interval may start here
+                self._data.setdefault(key, None)  # The next interval may start at the same key.
             else:
                 self._data[key] = each.get(uapi.NFTA_SET_ELEM_DATA, b"")
         self.stateful -= _INERT | _PER_FLOW
@@ -384,7 +388,7 @@ class _Elements:
         return sorted({each for each in (*self._data.values(), self._default) if each is not None})
 
     def find(self, key: bytes) -> bytes | None:
-        """Return the data for a key, which is empty in a plain set; None if it is no member."""
+        """Return the data for a key (b"" in a plain set), or None if the set lacks the key."""
         if self._intervals:
             key = max((start for start in self._data if start <= key), default=b"")
         found = self._data.get(key)

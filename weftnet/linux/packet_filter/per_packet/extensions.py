@@ -1,8 +1,13 @@
-"""Matches and targets of iptables, ip6tables and ebtables, legacy or within nftables. Sans-IO.
+"""This module decodes the matches and targets of iptables, ip6tables and ebtables. Sans-IO.
 
-An extension that is not listed here counts as per-packet.
+These extensions occur in legacy tables, and also inside nftables rules. The result is added to
+the model of ``rules.py``. An extension that is not listed here makes its rule a per-packet rule
+(see ``__init__.py``).
 
-Source of truth: Linux include/uapi/linux/netfilter/xt_*.h, netfilter_bridge/ebt_ip.h, ebt_ip6.h.
+The flags of the udp match have the same values as XT_TCP_INV_*, and the flags of ebtables' ip6
+match have the same values as EBT_IP_*.
+
+Ref: Linux include/uapi/linux/netfilter/xt_*.h, netfilter_bridge/ebt_ip.h, ebt_ip6.h.
 """
 
 from __future__ import annotations
@@ -16,24 +21,26 @@ from typing import Final
 from weftnet.linux import uapi
 from weftnet.linux.packet_filter.per_packet.rules import UNTRACKED, Field, RuleBuilder, Verdict
 
-#: Matches with the same result for all packets of a flow, or one that changes slowly.
+#: Matches whose result is the same for all packets of a flow, or changes only slowly.
 _PER_FLOW: Final = frozenset(
     """802_3 addrtype ah among arp cgroup cluster connlabel connlimit connmark dccp devgroup dscp
     esp eui64 helper hl icmp icmp6 ipcomp iprange ipv6header ipvs mac mark mark_m mh osf owner
     physdev policy realm rpfilter sctp set socket stp tcpmss time tos ttl
     vlan""".split()  # noqa: SIM905 - a list takes 37 lines
 )
-#: Matches that need an extension header of IPv6, even if inverted. Such packets are not cached.
+#: Matches that apply only to packets with an IPv6 extension header, even if the match is inverted.
+#: Such packets are not cached.
 _EXTENSION_HEADERS: Final = frozenset({"dst", "frag", "hbh", "rt", "srh"})
-#: Matches that keep accounts which other rules read.
+#: Matches that count packets in state which other rules read.
 _ACCOUNTING: Final = frozenset({"nfacct", "quota", "recent"})
 _LOGGING: Final = frozenset({"AUDIT", "LOG", "NFLOG", "TRACE", "log", "nflog"})
-#: Targets whose effect the cache repeats, or which need only some packets of a flow.
+#: Targets that modify a packet. The flow cache either repeats their effect, or they need to see
+#: only some packets of a flow.
 _MODIFYING: Final = frozenset(
     """CHECKSUM CLASSIFY CONNMARK CONNSECMARK CT DNPT DSCP HL HMARK IDLETIMER LED MARK NOTRACK
     SECMARK SET SNPT TCPMSS TOS TTL""".split()  # noqa: SIM905
 )
-#: Likewise, but they may also accept the packet.
+#: Targets that are like those in ``_MODIFYING``, but may also accept the packet.
 _MODIFYING_LAST: Final = frozenset({"TPROXY", "arpreply", "dnat", "mark", "redirect", "snat"})
 
 _CONNTRACK_FLAGS_AT: Final = 146
@@ -145,7 +152,8 @@ def _conntrack(rule: RuleBuilder, revision: int, data: bytes) -> None:
 
 
 def _packet_type(rule: RuleBuilder, _: int, data: bytes) -> None:
-    # ebtables has another layout, but the type is not known at the link layer anyway
+    # The match of ebtables has another layout. That does no harm, because the packet type is
+    # unknown at the link layer anyway.
     kind, inverted = struct.unpack("=ii", data[:8].ljust(8, b"\0"))
     rule.require(Field.PACKET_TYPE, lambda value: (value[0] == kind) != bool(inverted))
 

@@ -1,9 +1,10 @@
-"""The search of legacy iptables, ip6tables and ebtables for per-packet rules. Blocking.
+"""This module searches legacy iptables, ip6tables and ebtables for per-packet rules.
 
-They have no notifications, so they are polled. A table's size costs one system call, and shows
-nearly every change. Its entries are compared too, in at most a hundredth of the time.
+``__init__.py`` defines such rules. Legacy tables send no notifications, so they are polled. Each
+poll reads a table's size, which costs one system call and reveals nearly every change. The entries
+are compared too, but so rarely that this takes at most 1% of the time. All calls block.
 
-Source of truth: Linux include/uapi/linux/netfilter_ipv4/ip_tables.h, netfilter_bridge/ebtables.h.
+Ref: Linux include/uapi/linux/netfilter_ipv4/ip_tables.h, netfilter_bridge/ebtables.h.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from weftnet.linux.packet_filter.per_packet.rules import Traffic
 
 #: ipt_get_entries: name, size.
 _IP_ENTRIES: Final = struct.Struct("@32sI0Q")
-#: ebt_replace: name, mask of hooks, number and size of entries, where to write them.
+#: ebt_replace: name, mask of hooks, number and size of entries, and the buffer for the entries.
 _BRIDGE_INFO: Final = struct.Struct("@32sIII0P" + f"{struct.calcsize('@6PIP')}xP")
 _LEVELS: Final = {socket.AF_INET: socket.IPPROTO_IP, socket.AF_INET6: socket.IPPROTO_IPV6}
 _PAUSE_FACTOR: Final = 100
@@ -40,7 +41,7 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 @dataclass(slots=True)
 class _Table:
-    """The result for a table, what it was made from, and when the entries are compared next."""
+    """The last search of a table: its input, its result, and when to compare the entries again."""
 
     info: bytes = b""
     digest: int = 0
@@ -56,14 +57,14 @@ class LegacyTables:
         self._tables: dict[tuple[str, str], _Table] = {}
 
     def find(self) -> str:
-        """Describe a per-packet rule; return "" if there is none.
+        """Return the description of a per-packet rule, or "" if there is none.
 
         Raises:
             OSError: the kernel refused.
         """
         ip = self._traffic.family.nft
         for family in (ip, "bridge"):
-            # only those that exist: the kernel would create any other that is asked for
+            # Read only existing tables, because the kernel creates any table that is requested.
             for name in sorted(legacy_tables(family)):
                 if (family, name) != (ip, "nat") and (reason := self._find_in(family, name)):
                     return reason
@@ -77,9 +78,10 @@ class LegacyTables:
                 try:
                     self._update(kernel, family, name, table)
                     break
-                except FileNotFoundError:  # ebtables has it only in another namespace
+                except FileNotFoundError:  # This ebtables table exists only in another namespace.
                     return ""
-                except OSError as err:  # these two mean that the size has just changed
+                except OSError as err:
+                    # EAGAIN and EINVAL mean that the table's size has just changed.
                     if err.errno not in (errno.EAGAIN, errno.EINVAL) or not attempt:
                         raise
         return table.reason
@@ -106,7 +108,7 @@ class LegacyTables:
 
 
 def table_size(family: str, name: str) -> bytes:
-    """Return a value that changes with the size of an existing table; b"" if it cannot be read."""
+    """Return bytes that change with the size of an existing table, or b"" after an error."""
     af = socket.AF_INET6 if family == "ip6" else socket.AF_INET
     try:
         with socket.socket(af, socket.SOCK_DGRAM) as kernel:
@@ -134,13 +136,16 @@ def _bridge_entries(kernel: socket.socket, info: bytes) -> bytes:
     name, hooks, count, size, _ = _BRIDGE_INFO.unpack(info)
     entries = ctypes.create_string_buffer(size)
     request = bytearray(_BRIDGE_INFO.pack(name, hooks, count, size, ctypes.addressof(entries)))
-    # the kernel wants the length of both, but reads only the request
+    # The kernel expects the sum of both lengths, although it reads only the request.
     _get(kernel, uapi.EBT_SO_GET_ENTRIES, request, len(request) + size)
     return entries.raw
 
 
 def _get(kernel: socket.socket, option: int, buffer: bytearray, length: int = 0) -> bytearray:
-    """Call getsockopt with input in the buffer, which Python's own cannot; return the buffer."""
+    """Call getsockopt with input data in ``buffer``, and return the buffer with the result.
+
+    Python's own getsockopt cannot pass input data.
+    """
     size = ctypes.c_uint(length or len(buffer))
     start = ctypes.byref(ctypes.c_char.from_buffer(buffer))
     if _libc.getsockopt(kernel.fileno(), _LEVELS[kernel.family], option, start, ctypes.byref(size)):

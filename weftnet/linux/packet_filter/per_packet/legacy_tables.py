@@ -1,8 +1,9 @@
-"""Decoders of the tables of legacy iptables, ip6tables and ebtables. Sans-IO.
+"""This module decodes the binary tables of legacy iptables, ip6tables and ebtables. Sans-IO.
 
-The kernel returns a table as one block of entries, and a jump is an offset in it.
+It then searches them for per-packet rules (see ``__init__.py``). The kernel returns a table as one
+block of entries, and the target of a jump is an offset in that block.
 
-Source of truth: Linux include/uapi/linux/netfilter_ipv4/ip_tables.h, netfilter_ipv6/ip6_tables.h,
+Ref: Linux include/uapi/linux/netfilter_ipv4/ip_tables.h, netfilter_ipv6/ip6_tables.h,
 netfilter_bridge/ebtables.h.
 """
 
@@ -41,10 +42,11 @@ IP_INFO: Final = struct.Struct("=32sI5I5III")
 
 
 class _Layout(NamedTuple):
-    """An ipt_entry or an ip6t_entry, which ends with its counters.
+    """The layout of an ipt_entry or an ip6t_entry. Both structs end with their counters.
 
-    ``entry`` has the address masks, the interfaces and their masks, protocol, flags and inversions.
-    ``offsets`` has those of its target and of the next entry. The others are flags.
+    ``entry`` reads the address masks, the interfaces and their masks, the protocol, the flags and
+    the inversions. ``offsets`` reads the offsets of the entry's target and of the next entry.
+    ``fragments`` and ``goto`` are the bits in the flags for the options ``-f`` and ``-g``.
     """
 
     entry: struct.Struct
@@ -94,7 +96,7 @@ def clear_counters(entries: bytearray, family: Family) -> None:
 
 
 def search_iptables(info: bytes, entries: bytes, traffic: Traffic) -> Finding | None:
-    """Return a per-packet rule of a table of iptables, None if it has none."""
+    """Return a per-packet rule in a table of iptables, or None if there is none."""
     name, hooks, *offsets = IP_INFO.unpack(info)
     used = [hook for hook in range(len(_HOOKS)) if hooks & 1 << hook]
     names = {offsets[hook]: _HOOKS[hook] for hook in used}
@@ -108,7 +110,8 @@ def search_iptables(info: bytes, entries: bytes, traffic: Traffic) -> Finding | 
             classes = at_ip_hook(policies[start], before_conntrack=text_of(name) == "raw")
             policy = _IP_VERDICTS.get(*_VERDICT.unpack_from(entries, data))
             bases.append(BaseChain(chain, classes, policy is not Verdict.DROP))
-        elif entries.startswith(b"ERROR\0", target + 2):  # the head of a user's chain
+        elif entries.startswith(b"ERROR\0", target + 2):
+            # An ERROR target starts a user-defined chain, and holds the chain's name.
             names[end] = text_of(entries[data:end])
         else:
             chains.setdefault(chain, []).append((start, target, end))
@@ -127,7 +130,7 @@ def _search(bases: list[BaseChain], decode: Callable[[str], Iterable[Rule]]) -> 
 
 
 def _ip_entries(entries: bytes | bytearray, family: Family) -> Iterator[tuple[int, int, int]]:
-    """Yield the offsets of each entry, of its target and of its end."""
+    """Yield three offsets for each entry: its start, its target and its end."""
     start, layout = 0, _LAYOUTS[family]
     while start < len(entries):
         target, length = layout.offsets.unpack_from(entries, start)
@@ -164,7 +167,8 @@ def _decode_ip_entry(rule: RuleBuilder, entry: bytes, target: int, names: dict[i
             rule.finish(_IP_VERDICTS[verdict])
         elif verdict < 0:
             add_target(rule, "QUEUE")
-        elif verdict in names:  # a rule without a target jumps to the next one
+        elif verdict in names:
+            # Other offsets are no chains: a rule without a target jumps to the next rule.
             rule.finish(Verdict.GOTO if flags & layout.goto else Verdict.JUMP, names[verdict])
     rule.finish()
 
@@ -178,7 +182,7 @@ def _require_interface(
 
 
 def search_ebtables(entries: bytes, traffic: Traffic) -> Finding | None:
-    """Return a per-packet rule of a table of ebtables, None if it has none."""
+    """Return a per-packet rule in a table of ebtables, or None if there is none."""
     names: dict[int, str] = {}
     chains: dict[str, tuple[list[bytes], Verdict]] = {}
     at = 0
@@ -207,7 +211,8 @@ def search_ebtables(entries: bytes, traffic: Traffic) -> Finding | None:
 
 def _decode_bridge_entry(rule: RuleBuilder, entry: bytes, names: dict[int, str]) -> None:
     flags, inversions, ethertype, interfaces, watchers, *_ = _BRIDGE_ENTRY.unpack_from(entry)
-    # only the first byte of each name: ebtables leaves arbitrary ones after the end
+    # Test only the first byte of each interface name, because ebtables leaves arbitrary bytes after
+    # the end of a name.
     if flags & (uapi.EBT_802_3 | uapi.EBT_SOURCEMAC | uapi.EBT_DESTMAC) or any(interfaces[::16]):
         rule.require_unknown()
     if not flags & (uapi.EBT_NOPROTO | uapi.EBT_802_3):

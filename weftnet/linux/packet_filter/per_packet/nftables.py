@@ -1,11 +1,13 @@
-"""The search of nftables for per-packet rules, at a cost that follows the changes. Blocking.
+"""This module searches nftables for per-packet rules, and rereads only what has changed.
 
-kube-proxy has 100,000 rules and changes them every second, but nearly all are behind NAT chains,
-which see only the first packet of a connection. So chains are read only when the search reaches
-them, and kept until a notification names them. Notifications wait in the socket until the next
-search. All chains are listed only at first and after the socket has overflowed.
+``__init__.py`` defines such rules. kube-proxy may have 100,000 rules and change them every second.
+But nearly all of them are behind NAT chains, which see only the first packet of a connection. So a
+chain is read only when the search reaches it, and is then cached until a notification names it.
 
-Source of truth: Linux include/uapi/linux/netfilter/nf_tables.h.
+Notifications wait in the socket until the next search. The list of all chains is read only at the
+start, and after the socket has overflowed. All calls block.
+
+Ref: Linux include/uapi/linux/netfilter/nf_tables.h.
 """
 
 from __future__ import annotations
@@ -40,11 +42,11 @@ from weftnet.linux.packet_filter.per_packet.rules import (
     condense,
 )
 
-#: The families of tables that see both IPv4 and IPv6, and those of them that lie below IP.
+#: The table families that work below the IP layer. These and "inet" see both IPv4 and IPv6.
 _LINK_LAYER: Final = {uapi.NFPROTO_NETDEV: "netdev", uapi.NFPROTO_BRIDGE: "bridge"}
 _SHARED: Final = {uapi.NFPROTO_INET: "inet", **_LINK_LAYER}
 _OWN_TABLE: Final = re.compile(r"weave([-_].*)?")
-#: Since Linux 6.3, "nft destroy" has notifications of its own.
+#: Since Linux 6.3, "nft destroy" has its own notifications, which are handled like deletions.
 _DESTROYED: Final = {
     uapi.NFT_MSG_DESTROYTABLE: uapi.NFT_MSG_DELTABLE,
     uapi.NFT_MSG_DESTROYCHAIN: uapi.NFT_MSG_DELCHAIN,
@@ -52,7 +54,7 @@ _DESTROYED: Final = {
     uapi.NFT_MSG_DESTROYSETELEM: uapi.NFT_MSG_DELSETELEM,
 }
 _ATTRIBUTES_AT: Final = HEADER.size + 4
-#: The attribute of base chains that see each packet, unlike those of the type "nat".
+#: The encoded types of the base chains that see every packet, unlike chains of the type "nat".
 _TYPES: Final = (
     attribute(uapi.NFTA_CHAIN_TYPE, "filter"),
     attribute(uapi.NFTA_CHAIN_TYPE, "route"),
@@ -62,15 +64,15 @@ _LISTINGS_MAX: Final = 3
 
 @dataclass(slots=True)
 class _Table:
-    """What has been read of a table."""
+    """The cached content of a table."""
 
     is_dormant: bool = False
-    #: By handle, since a chain can be renamed.
+    #: The base chains. The key is the handle, because a chain can be renamed.
     bases: dict[bytes, BaseChain] = field(default_factory=dict)
     chains: dict[str, Sequence[Rule]] = field(default_factory=dict)
-    #: Handles of ``chains``.
+    #: The handles of the chains in ``chains``.
     handles: set[bytes] = field(default_factory=set)
-    #: Set → the chains whose rules depend on its elements.
+    #: For each set, the chains whose rules depend on the set's elements.
     readers: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
 
     def forget_rules(self) -> None:
@@ -102,7 +104,7 @@ class Nftables:
         self._sockets.close()
 
     def find(self) -> str:
-        """Describe a per-packet rule; return "" if there is none.
+        """Return the description of a per-packet rule, or "" if there is none.
 
         Raises:
             OSError: the kernel refused. The object must not be used again.
@@ -127,7 +129,8 @@ class Nftables:
 
     def _list_chains(self) -> None:
         self._tables.clear()
-        # A listing skips chains if others are deleted meanwhile, though hardly the same one twice.
+        # A dump may skip chains if others are deleted meanwhile. So repeat the dump after a change;
+        # it is unlikely to skip the same chain twice.
         for _ in range(_LISTINGS_MAX):
             generation = nft.request_generation(self._kernel)
             for message in self._kernel.stream(
@@ -143,7 +146,7 @@ class Nftables:
                 return
 
     def _apply(self, kind: int, message: bytes) -> None:
-        """Update what is known by a notification, or by a message of a listing."""
+        """Update the cached tables from a notification, or from a message of a dump."""
         family, kind = message[HEADER.size], _DESTROYED.get(kind, kind)
         if family not in self._families or kind == uapi.NFT_MSG_NEWGEN:
             return
@@ -169,9 +172,10 @@ class Nftables:
 
     def _apply_chain(self, family: int, name: bytes, chain: Attributes, *, is_new: bool) -> None:
         table, handle = self._tables[family, name], chain[uapi.NFTA_CHAIN_HANDLE]
-        if handle in table.handles:  # if it was renamed, the jumps to it have changed too
+        # The chain may have been renamed, which also changes the rules that jump to it.
+        if handle in table.handles:
             table.forget_rules()
-        # a chain of devices is also reported as deleted when it loses one of them
+        # A netdev chain is also reported as deleted when it only loses one of its devices.
         is_deleted_base = not is_new and handle in table.bases
         if (
             is_deleted_base
@@ -206,7 +210,9 @@ class Nftables:
     def _rules(self, family: int, name: bytes, table: _Table, chain: str) -> Sequence[Rule]:
         if chain not in table.chains:
             if not (found := self._chain(family, name, chain)):
-                if "\ufffd" in chain:  # it has not just been deleted; we cannot spell its name
+                # The chain was not deleted: its name is not UTF-8, so the lookup by the decoded
+                # name failed.
+                if "\ufffd" in chain:
                     raise OSError(errno.EILSEQ, "the name of a chain is not UTF-8")
                 return ()
             table.handles.add(found[uapi.NFTA_CHAIN_HANDLE])
@@ -232,7 +238,7 @@ class Nftables:
 
 
 class _Sets:
-    """The sets of a table; ``listed`` names those whose elements were read."""
+    """The sets of a table. ``listed`` names the sets whose elements were read."""
 
     def __init__(self, kernel: NetlinkSocket, address: bytes) -> None:
         self._kernel = kernel
@@ -260,7 +266,7 @@ def _address(family: int, table: bytes) -> bytes:
 
 
 def _get(kernel: NetlinkSocket, kind: int, body: bytes) -> Attributes:
-    """Return the attributes of an object; none if it has just been deleted."""
+    """Return the attributes of an object, or {} if the object has just been deleted."""
     try:
         return read_attributes(
             kernel.request(uapi.NFNL_SUBSYS_NFTABLES << 8 | kind, body)[_ATTRIBUTES_AT:]
@@ -270,7 +276,7 @@ def _get(kernel: NetlinkSocket, kind: int, body: bytes) -> Attributes:
 
 
 def _list(kernel: NetlinkSocket, kind: int, body: bytes) -> Iterator[Attributes]:
-    """Yield the attributes of a listing's messages; none if its subject has just been deleted."""
+    """Yield the attributes of each message of a dump, or nothing if its object was deleted."""
     try:
         for message in kernel.stream(uapi.NFNL_SUBSYS_NFTABLES << 8 | kind, body):
             yield read_attributes(message[_ATTRIBUTES_AT:])

@@ -1,8 +1,9 @@
-"""The search of a table for a per-packet rule that cached packets would reach. Sans-IO.
+"""This module searches a table for a per-packet rule that cached packets would reach. Sans-IO.
 
-Only chains that these packets reach are read. A rule counts only if they can be accepted after it:
-a flow that is dropped anyway is never cached. So the usual log or limited reject at the end of a
-chain does not count.
+``__init__.py`` defines such rules, and ``rules.py`` defines the classes of packets. The search
+reads only the chains that cached packets would reach. A rule counts only if a packet can still be
+accepted after it, because a flow that is dropped anyway is never cached. So the usual log rule or
+rate-limited reject at the end of a chain does not count.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import msgspec
 
 from weftnet.linux.packet_filter.per_packet.rules import Rule, Verdict
 
-#: nftables allows 16 nested jumps; legacy iptables has no limit.
+#: Maximum depth of nested jumps to follow. nftables allows 16, but legacy iptables has no limit.
 _DEPTH_MAX: Final = 100
 
 
@@ -28,24 +29,27 @@ class BaseChain(msgspec.Struct, frozen=True):
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """A per-packet rule: its chain, and the expression that makes it one."""
+    """A per-packet rule: its chain, and the expression that has to see every packet."""
 
     chain: str
     expression: str
 
     def describe(self, table: str) -> str:
-        """Return one line for the user. Names are other programs' text, so they are escaped."""
+        """Return one line for the user, with "?" for unprintable characters in foreign names."""
         text = f"a rule in {table}, chain {self.chain} needs each packet ({self.expression})"
         return "".join(each if each.isprintable() else "?" for each in text)
 
 
 @dataclass(slots=True)
 class _Outcome:
-    """What may become of a packet in a chain, and a per-packet rule on the path to each end."""
+    """The possible fates of a packet in a chain: it may be accepted, or return to the caller.
+
+    ``before_accept`` and ``before_return`` each hold a per-packet rule on a path to that fate.
+    """
 
     accepts: bool = False
     returns: bool = False
-    #: The chain may do more to the packet than count and log it.
+    #: True if the chain may do more to the packet than count and log it.
     acts: bool = False
     before_accept: Finding | None = None
     before_return: Finding | None = None
@@ -60,7 +64,7 @@ class _Outcome:
 
 
 def search(bases: Iterable[BaseChain], read: Callable[[str], Sequence[Rule]]) -> Finding | None:
-    """Return a per-packet rule of a table, None if it has none. ``read`` lists a chain."""
+    """Return a per-packet rule of a table, or None. ``read`` returns the rules of a chain."""
     for base in bases:
         for bit in range(base.classes.bit_length()):
             if packet := base.classes & 1 << bit:
@@ -80,12 +84,17 @@ class _Walk:
         self._outcomes: dict[tuple[str, bool], _Outcome] = {}
 
     def enter(self, chain: str, depth: int, *, sampled: bool) -> _Outcome:
-        """Follow a chain. ``sampled``: only some packets get here, so logs expect no more."""
+        """Return the outcome of a chain, following its jumps.
+
+        ``sampled`` means that only some packets of a flow reach this chain, as behind a rate limit.
+        A log rule in such a chain does not need to see every packet.
+        """
         key = chain, sampled
         if key not in self._outcomes:
             if depth > _DEPTH_MAX:
                 return _Outcome(accepts=True, before_accept=Finding(chain, "too many jumps"))
-            # chains that were read at different times can form a loop
+            # Store a placeholder first, because chains that were read at different times can
+            # form a loop.
             self._outcomes[key] = _Outcome(returns=True)
             self._outcomes[key] = self._follow(chain, depth, sampled=sampled)
         return self._outcomes[key]

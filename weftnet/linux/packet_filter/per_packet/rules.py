@@ -1,8 +1,11 @@
-"""What a rule of any packet filter does to the packets that the flow cache would bypass. Sans-IO.
+"""This module models the effect of a filter rule on the packets that the flow cache bypasses.
 
-These packets are divided into classes, each of which is one bit of a mask. Some fields of a class
-are known, such as its protocol. A condition on any other field may hold or not, so each rule has
-two masks: the classes that it may match, and those that it is sure to match.
+The model is the same for nftables, iptables and ebtables, and is Sans-IO.
+
+The packets are divided into *classes*, such as "established TCP in the forward hook". Each class is
+one bit of a mask. Some fields of a class are known, such as its protocol. A condition on any other
+field may be true or false. So each rule has two masks: the classes that it may match, and the
+classes that it is sure to match.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ import msgspec
 from weftnet.base.ip import Family
 from weftnet.linux import uapi
 
-#: Conntrack states, as in nftables.
+#: The bits of the conntrack states, as the nftables expression ``ct state`` loads them.
 ESTABLISHED: Final = 1 << (uapi.IP_CT_ESTABLISHED + 1)
 NEW: Final = 1 << (uapi.IP_CT_NEW + 1)
 UNTRACKED: Final = uapi.NF_CT_STATE_UNTRACKED_BIT
@@ -27,7 +30,7 @@ _ACK, _PSH = 0x10, 0x08
 
 
 class Stage(IntEnum):
-    """Where a chain meets packets. ``BEFORE_CONNTRACK`` is a part of prerouting."""
+    """The point in the packet path where a chain runs. ``BEFORE_CONNTRACK`` is in prerouting."""
 
     LINK_LAYER = 0
     BEFORE_CONNTRACK = 1
@@ -37,7 +40,7 @@ class Stage(IntEnum):
 
 
 def _flows(stage: Stage) -> int:
-    """Return the classes of established TCP and UDP flows between containers."""
+    """Return the classes of established TCP and UDP flows between containers at this stage."""
     return 0b11 << 2 * stage
 
 
@@ -46,12 +49,12 @@ _UDP: Final = _TCP << 1
 _EARLY_VXLAN: Final = 1 << 2 * len(Stage)
 _VXLAN: Final = _EARLY_VXLAN << 1
 _ALL: Final = (_VXLAN << 1) - 1
-#: The classes that chains of bridges and devices see.
+#: The classes that chains of the families bridge and netdev see.
 AT_LINK_LAYER: Final = _flows(Stage.LINK_LAYER) | _EARLY_VXLAN
 
 
 def at_ip_hook(hook: int, *, before_conntrack: bool) -> int:
-    """Return the classes that pass a hook of IP, given by the kernel's number."""
+    """Return the classes that pass an IP hook. ``hook`` is an ``NF_INET_*`` number."""
     vxlan = (
         _EARLY_VXLAN
         if before_conntrack and hook in (uapi.NF_INET_PRE_ROUTING, uapi.NF_INET_LOCAL_OUT)
@@ -64,11 +67,11 @@ def at_ip_hook(hook: int, *, before_conntrack: bool) -> int:
         uapi.NF_INET_FORWARD: _flows(Stage.FORWARD),
         uapi.NF_INET_LOCAL_OUT: vxlan,
         uapi.NF_INET_POST_ROUTING: _flows(Stage.POSTROUTING) | vxlan,
-    }.get(hook, AT_LINK_LAYER)  # ingress
+    }.get(hook, AT_LINK_LAYER)  # The only other hook is ingress.
 
 
 class Field(Enum):
-    """A field whose values are known for some classes. They are bytes, as nftables loads them."""
+    """A field whose value is known for some classes. Values are bytes, as nftables loads them."""
 
     FAMILY = auto()
     ETHERTYPE = auto()
@@ -83,7 +86,10 @@ class Field(Enum):
 
 
 class Traffic(msgspec.Struct, frozen=True):
-    """Packets of one family. ``fields``: field → each possible value → the classes that have it."""
+    """The cached packets of one family.
+
+    ``fields`` maps each field to its possible values, and each value to the classes that have it.
+    """
 
     family: Family
     fields: dict[Field, dict[bytes, int]]
@@ -110,7 +116,7 @@ def cached_traffic(bridge: str, vxlan_port: int, family: Family) -> Traffic:
         Field.FRAGMENT: {b"\x00\x00": _ALL, b"\x40\x00": _ALL},
         Field.DESTINATION_PORT: {vxlan_port.to_bytes(2, "big"): vxlan},
         Field.TCP_FLAGS: {bytes([_ACK]): _TCP, bytes([_ACK | _PSH]): _TCP},
-        # VXLAN has no replies, so where it is tracked it usually stays new
+        # VXLAN datagrams get no replies, so their conntrack state usually stays "new".
         Field.STATE: {
             state(ESTABLISHED): tracked | _VXLAN,
             state(NEW): _VXLAN,
@@ -132,14 +138,14 @@ class Verdict(Enum):
 
 
 class Rule(msgspec.Struct, frozen=True, gc=False):
-    """A rule, reduced to its effect. The texts name an expression; "" means that there is none.
+    """A rule, reduced to its effect.
 
-    - ``may``, ``must``: the classes that it may match, and those that it is sure to match.
+    - ``may``, ``must``: the classes that the rule may match, and those that it is sure to match.
     - ``target``: the chain of a jump or goto.
-    - ``varies``: a condition that holds for only some packets of a flow.
-    - ``needs_all``: a statement that has to see each packet.
-    - ``logs``: a statement that logs the packet.
-    - ``modifies``: true if it changes the packet or its metadata.
+    - ``varies``: the name of a condition that is true for only some packets of a flow, or "".
+    - ``needs_all``: the name of a statement that has to see every packet, or "".
+    - ``logs``: the name of a statement that logs the packet, or "".
+    - ``modifies``: true if the rule changes the packet or its metadata.
     """
 
     may: int
@@ -153,9 +159,12 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
 
 
 def condense(rules: Iterable[Rule]) -> tuple[Rule, ...]:
-    """Return a chain without the repetitions that long lists of addresses and ports reduce to."""
+    """Return the rules of a chain without redundant duplicates.
+
+    A long list of rules that differ only in addresses or ports reduces to many equal rules here.
+    """
     kept: list[Rule] = []
-    since: set[Rule] = set()  # the last rule that may be per-packet, and those after it
+    since: set[Rule] = set()  # The last rule that may be per-packet, and all later rules.
     for rule in rules:
         if rule not in since:
             if rule.target or rule.varies or rule.needs_all or rule.logs:
@@ -187,7 +196,7 @@ class RuleBuilder:
             self.vary("tcp flags")
 
     def require_unknown(self) -> None:
-        """Add a condition that is the same for all packets of a flow, and not known here."""
+        """Add a condition whose result is unknown, but the same for all packets of a flow."""
         self._must = 0
 
     def exclude(self) -> None:
@@ -195,7 +204,7 @@ class RuleBuilder:
         self.may = self._must = 0
 
     def vary(self, name: str) -> None:
-        """Add a condition that differs among the packets of a flow."""
+        """Add a condition whose result differs among the packets of a flow."""
         self._must = 0
         self.varies = self.varies or name
 
@@ -204,7 +213,7 @@ class RuleBuilder:
         self.rules.append(Rule(self.may, 0, needs_all=name))
 
     def branch(self) -> RuleBuilder:
-        """Return a copy that adds to the same ``rules``."""
+        """Return a copy of this builder that appends to the same list ``rules``."""
         copy = RuleBuilder(self.traffic)
         vars(copy).update(vars(self))
         return copy

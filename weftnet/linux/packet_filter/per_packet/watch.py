@@ -1,4 +1,7 @@
-"""The task that keeps track of whether the host has a per-packet rule."""
+"""This module has the task that tracks whether the host has a per-packet rule.
+
+``__init__.py`` defines such rules. The router switches its flow cache off while one exists.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +21,18 @@ from weftnet.linux.packet_filter.per_packet.nftables import Nftables
 from weftnet.linux.packet_filter.per_packet.rules import cached_traffic
 
 _POLL_S: Final = 0.2
-#: While a rule keeps the cache off, there is no hurry.
+#: The polling interval while a rule keeps the flow cache off. A delay is harmless then.
 _POLL_WHILE_OFF_S: Final = 2.0
-#: The kernel removes the tables of an ended process without a notification.
+#: Interval at which nftables is read from scratch while the flow cache is off. This is needed
+#: because the kernel removes the owned tables of an ended process without a notification.
 _REREAD_WHILE_OFF_S: Final = 60.0
-#: What the decoders raise for a layout that they do not know.
+#: The exceptions that the decoders raise for data with an unknown layout.
 UNREADABLE: Final = (LookupError, struct.error)
 _UNSUPPORTED: Final = (errno.EPROTONOSUPPORT, errno.EOPNOTSUPP, errno.EINVAL)
 
 
 class Scanner:
-    """Searches the packet filters of a family in the calling thread's namespace. Blocking."""
+    """Searches the packet filters of a family in the calling thread's namespace. Calls block."""
 
     def __init__(self, bridge: str, vxlan_port: int, family: Family) -> None:
         self._traffic = cached_traffic(bridge, vxlan_port, family)
@@ -38,7 +42,7 @@ class Scanner:
         self._read_at = 0.0
 
     def find(self) -> str:
-        """Describe a per-packet rule, or why rules cannot be read; return "" if there is none."""
+        """Describe a per-packet rule or an error in reading the rules, or return "" for neither."""
         try:
             return self._find_in_nftables() or self._legacy.find()
         except Exception as err:  # noqa: BLE001  any failure has to switch the flow cache off
@@ -52,7 +56,7 @@ class Scanner:
             except OSError as err:
                 if err.errno not in _UNSUPPORTED:
                     raise
-                self._has_nftables = False  # each attempt would run modprobe
+                self._has_nftables = False  # Do not try again, since each attempt runs modprobe.
         if self._nftables is None:
             return ""
         reason = self._nftables.find()
@@ -68,10 +72,11 @@ class Scanner:
 
 
 class PerPacketRules:
-    """Whether a third-party rule needs each packet of a family's flows on ``bridge``, or VXLAN.
+    """Tracks whether another program's rule has to see every packet of the cached traffic.
 
-    ``reason`` describes such a rule, and is "" if there is none or nothing has been checked yet.
-    ``on_change`` is called when it has changed.
+    That traffic is the flows of one family on ``bridge``, and the VXLAN datagrams to
+    ``vxlan_port``. ``reason`` describes such a rule. It is "" if there is none, or if nothing has
+    been checked yet. ``on_change`` is called whenever ``reason`` has changed.
     """
 
     def __init__(
@@ -85,7 +90,10 @@ class PerPacketRules:
         self._lock = anyio.Lock()
 
     def set_active(self, is_active: bool, /) -> None:
-        """Say whether flows are cached. Only then, or while there is a reason, rules are polled."""
+        """Record whether any flows are cached.
+
+        The rules are polled only while flows are cached, or while ``reason`` is not empty.
+        """
         if is_active != self._is_active:
             self._is_active = is_active
             self._wake.set()
