@@ -1,21 +1,23 @@
 """Removal of the iptables rules, ipsets and IPsec state that a stopped Weave Net 2.x leaves.
 
-The rules of its policy controller drop packets to the bridge. ``weft reset`` removes the leftovers,
-and so does a start with ``--adopt``, in an order that exposes nothing:
+Weave Net's rules must go because those of its policy controller drop packets to the bridge. Both
+``weft reset`` and a start with ``--adopt`` remove the leftovers. The order ensures that traffic is
+never left unencrypted or unfiltered:
 
-1. Weave Net's port and datapath, by the router. Until then the kernel forwards frames by Weave
-   Net's flows, and encrypts them only because of its rules.
-2. The rules for IPsec, then the associations and policies. They would stop this node's VXLAN.
-3. The other rules, once the node's own masquerade and network policy are applied.
+1. The router removes Weave Net's bridge port and datapath. Until then the kernel forwards frames by
+   Weave Net's flows, and only Weave Net's IPsec rules make the kernel encrypt those frames.
+2. This module removes the iptables rules for IPsec, and then the security associations and
+   policies. They would block this node's VXLAN traffic.
+3. This module removes the other rules, once the node's own masquerade and network policy apply.
 
-Only tables with Weave Net's own chains are changed. Its rules in other chains are recognised by
-their conditions and targets; comments do not count.
+Only tables that contain Weave Net's own chains are changed. Weave Net's rules in other chains are
+recognised by their conditions and targets, not by their comments.
 
-Weave Net's IPsec policies select UDP by a mark, and name no request ID. Its associations have no
-distinguishing mark, so they are found by the pairs of hosts in those policies and in its rules.
+Weave Net's IPsec policies select UDP by a mark, and have no request ID. Its associations carry no
+such mark, so they are found by the pairs of hosts that appear in those policies and in its rules.
 
-Source of truth: docs/protocol/packet-filter.md#rules-of-weave-net,
-docs/operate/service.md#start-and-stop (names of sets).
+Ref: docs/protocol/packet-filter.md#rules-of-weave-net, docs/operate/service.md#start-and-stop
+(names of sets).
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ _PORTS: Final = ("6783", "6784")
 _DNS: Final = 53
 _PROTOCOLS: Final = ("tcp", "udp")
 _TARGETS: Final = ("-j", "-g")
-#: Word in the error of iptables-nft about rules that it cannot express.
+#: iptables-nft has this word in its error message if a table has rules that it cannot express.
 _INCOMPATIBLE: Final = "incompatible"
 #: The rule in OUTPUT that drops marked packets for which there is no IPsec policy.
 _UNPROTECTED: Final = frozenset(
@@ -93,8 +95,9 @@ async def clean_up(
 ) -> None:
     """Remove what Weave Net has left, and log it.
 
-    Each of ``replacements`` waits for some of the node's own rules; with None, Weave Net's stay.
-    ``filters``: the node may change the packet filter.
+    Each of ``replacements`` returns once one part of the node's own rules is applied. Weave Net's
+    remaining rules are removed after that, or are kept if ``replacements`` is None. ``filters`` is
+    true if the node may change the packet filter.
     """
     await router_ready.wait()
     await _remove(partial(remove_ipsec, bridge, with_rules=filters))
@@ -105,7 +108,7 @@ async def clean_up(
 
 
 async def _remove(removal: Callable[[], Awaitable[list[str]]]) -> None:
-    """Run a removal; repeat it while the host cannot start the tools."""
+    """Run a removal, and retry while the host lacks the resources to start iptables or nft."""
 
     async def attempt() -> None:
         try:
@@ -135,7 +138,7 @@ def plan(listing: str, bridge: str, prefix: str = CHAIN_PREFIX) -> list[list[str
     rules = [
         ["-D", *words[1:]]
         for words in lines
-        if words[0] == "-A" and not _is_chain(words[1]) and _is_weaves(words, bridge, prefix)
+        if words[0] == "-A" and not _is_weave_chain(words[1]) and _is_weaves(words, bridge, prefix)
     ]
     emptied = [["-F", chain] for chain in chains]
     return rules + emptied + [["-X", chain] for chain in chains]
@@ -146,7 +149,7 @@ def _words(line: str) -> list[str]:
     return words if len(words) >= 2 else []
 
 
-def _is_chain(name: str) -> bool:
+def _is_weave_chain(name: str) -> bool:
     return name.startswith(CHAIN_PREFIX)
 
 
@@ -180,9 +183,9 @@ def _matches(rule: list[str]) -> frozenset[str]:
 
 
 def _known(chain: str, bridge: str, rule: list[str]) -> list[frozenset[str]]:
-    """Return the rules that Weave Net puts into a third-party chain.
+    """Return the rules that Weave Net may have put into the built-in chain ``chain``.
 
-    If ``rule`` names a bridge other than ``bridge``, that is Docker's.
+    If ``rule`` names an interface other than ``bridge``, that is taken to be Docker's bridge.
     """
     other = next((name for flag, name in _pairs(rule) if flag == "-i" and name != bridge), "")
     into, out_of = f"-o={bridge}", f"-i={bridge}"
@@ -215,7 +218,7 @@ def _known(chain: str, bridge: str, rule: list[str]) -> list[frozenset[str]]:
 def plan_nft(listing: nft.Listing, bridge: str, prefix: str = CHAIN_PREFIX) -> list[Command]:
     """Return the nft transaction that removes Weave Net's rules and chains from one table.
 
-    This is for tables that iptables refuses, since another program has moved them to nft.
+    This is for tables that iptables refuses to read, because another program changed them with nft.
     """
     chains = [
         {"chain": {key: chain[key] for key in ("family", "table", "name")}}
@@ -226,7 +229,7 @@ def plan_nft(listing: nft.Listing, bridge: str, prefix: str = CHAIN_PREFIX) -> l
         {"delete": {"rule": {key: rule[key] for key in ("family", "table", "chain", "handle")}}}
         for each in listing
         if (rule := each.get("rule")) is not None
-        and not _is_chain(rule["chain"])
+        and not _is_weave_chain(rule["chain"])
         and _is_weaves_nft(rule["expr"], bridge, prefix)
     ]
     emptied = [{"flush": chain} for chain in chains]
@@ -281,12 +284,12 @@ async def find_rules() -> list[str]:
         PlatformError: a tool or the kernel refused.
     """
     found = [f"rules in {tool}" for tool, _ in await _tools_with_rules()]
-    found += [f"rules in table ip {table}, by nft" for table in await _moved_tables()]
+    found += [f"rules in table ip {table}, by nft" for table in await _nft_only_tables()]
     return found + [f"ipset {name}" for name in await run_in_thread(_sets)]
 
 
 async def may_have_rules() -> bool:
-    """Return whether Weave Net has left rules, or may have in tables that cannot be read."""
+    """Return whether Weave Net has left rules. If a table is unreadable, assume that it has."""
     try:
         return bool(await find_rules() or (legacy_tables() and not await find_iptables("legacy")))
     except PlatformError:
@@ -294,13 +297,16 @@ async def may_have_rules() -> bool:
 
 
 async def remove_rules(bridge: str) -> list[str]:
-    """Remove Weave Net's rules and ipsets; describe them. Raises as :func:`find_rules`."""
+    """Remove Weave Net's rules and ipsets, and return a description of what was removed.
+
+    Raises the same errors as :func:`find_rules`.
+    """
     removed = await _remove_chains(bridge, CHAIN_PREFIX)
     return removed + [f"ipset {name}" for name in await run_in_thread(_remove_sets)]
 
 
 async def _remove_chains(bridge: str, prefix: str) -> list[str]:
-    """Remove the chains with a prefix, and their rules elsewhere. Raises as :func:`find_rules`."""
+    """Remove the chains whose names start with ``prefix``, and related rules in other chains."""
     what = "IPsec rules" if prefix == IPSEC_PREFIX else "rules"
     removed: list[str] = []
     for tool, listings in await _tools_with_rules():
@@ -313,7 +319,7 @@ async def _remove_chains(bridge: str, prefix: str) -> list[str]:
             await run_iptables(tool, *command)
         if commands:
             removed.append(f"{what} of Weave Net in {tool}")
-    for table in await _moved_tables():
+    for table in await _nft_only_tables():
         if transaction := plan_nft(await nft.list_table(_FAMILY, table) or [], bridge, prefix):
             await nft.transact(transaction)
             removed.append(f"{what} of Weave Net in table ip {table}")
@@ -327,7 +333,7 @@ async def _ipsec_pairs() -> set[frozenset[str]]:
 
 
 async def _tools_with_rules() -> list[tuple[str, dict[str, str]]]:
-    """List each iptables that has chains of Weave Net, with the listings of its tables.
+    """List each iptables variant that has chains of Weave Net, with the listings of its tables.
 
     Only existing tables are read, since reading would create a missing one.
     """
@@ -344,7 +350,7 @@ async def _tools_with_rules() -> list[tuple[str, dict[str, str]]]:
     return found
 
 
-async def _moved_tables() -> list[str]:
+async def _nft_only_tables() -> list[str]:
     """List tables with Weave Net's chains that iptables refuses because nft has changed them."""
     tables = await _nft_tables()
     tool = await find_iptables("nf_tables") if tables else None
@@ -355,7 +361,9 @@ async def _nft_tables() -> set[str]:
     """Return the names of nftables' tables with chains of Weave Net."""
     chains = [each["chain"] for each in (await nft.list_chains() if nft.have_nft() else [])]
     return {
-        each["table"] for each in chains if each["family"] == _FAMILY and _is_chain(each["name"])
+        each["table"]
+        for each in chains
+        if each["family"] == _FAMILY and _is_weave_chain(each["name"])
     }
 
 
@@ -402,7 +410,9 @@ def _remove_sets() -> list[str]:
 
 
 async def remove_ipsec(bridge: str, *, with_rules: bool = True) -> list[str]:
-    """Remove and describe Weave Net's IPsec state. Its router's port and datapath must be gone.
+    """Remove Weave Net's IPsec state, and return a description of what was removed.
+
+    The port and the datapath of Weave Net's router must already be gone.
 
     Raises:
         PlatformError: a tool or the kernel refused.
@@ -421,7 +431,7 @@ def _remove_state(pairs: Set[frozenset[str]]) -> list[str]:
         raise
     with closing(ipsec):
         pairs |= {_ends(each.direction) for each in ipsec.policies() if _is_weaves_policy(each)}
-        # keys first: after a failure, the next attempt finds them by the policies
+        # Remove the associations first. If that fails, the policies still identify them next time.
         keys = ipsec.remove_associations(
             lambda each: each.transport and not each.reqid and _ends(each.direction) in pairs
         )

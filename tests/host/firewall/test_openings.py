@@ -171,7 +171,7 @@ def test_a_long_ban_list(tmp_path) -> None:
         await firewall.reconcile()
         total_s, loop_s = time.process_time() - total_s, time.thread_time() - loop_s
         assert loop_s < total_s / 4
-        assert total_s < firewall.rest_s
+        assert total_s < firewall.recheck_delay_s
         assert (firewall.problem, len(firewall.denies)) == ("", 3)
         assert "(and 9997 more)" in firewall.denies[-1].detail
 

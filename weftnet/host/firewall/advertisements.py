@@ -1,13 +1,14 @@
-"""Bridge rules that keep containers from changing the routes of a host. Without I/O.
+"""Bridge rules that keep containers from changing the routes of a host. Sans-IO.
 
-IPv6 router advertisements, and redirects of IPv6 and IPv4, change routes and addresses of hosts
-that accept them. Containers may exchange such messages among themselves. The rules drop them if
-they go from any port of the network, on any bridge, to the host itself or to uplinks, which lead to
-other hosts. Advertisements of the host's own routers arrive by other ports and pass.
+IPv6 router advertisements, and ICMP redirects of both families, change the routes and addresses of
+a host that accepts them. Containers may exchange such messages among themselves. The rules drop the
+messages that come from any overlay port, on any bridge, and go to the host itself or to an uplink,
+which leads to other hosts. Advertisements from the host's real routers arrive on other ports and
+are not affected.
 
-The rules also apply to frames with a VLAN tag, which the kernel has removed by then. They match the
-message's type as a plain byte, since nft would otherwise compare the EtherType as if the tag were
-still in place.
+The rules must also match frames with a VLAN tag, which the kernel has removed before the rules run.
+They therefore match the ICMP type as a raw byte. For a named ICMP field, nft would add a check of
+the EtherType that assumes the tag is still in place.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _PRIORITY: Final = -250
 _PORTS: Final = "vethwe*"
 #: Usual names of a joined bridge's ports that lead to containers and virtual machines.
 _GUESTS: Final = ("veth*", "vnet*", "tap*")
-#: The start of a name, as far as nft takes it literally and can list it.
+#: Matches the longest prefix of an interface name that nft takes literally and can list again.
 _LITERAL: Final = re.compile(r'(?!@)[^*\\"\ufffd]*|')
 #: Protocol → types of its messages that change routes.
 _MESSAGES: Final[dict[int, list[int]]] = {
@@ -44,18 +45,20 @@ _NAMES: Final[dict[int, str]] = {
 
 
 def refuse_advertisements(where: Command, rules: HostRules) -> list[Command]:
-    """Return commands for sets and chains in the new table ``where`` (family and table)."""
+    """Return the commands that add the sets and chains to the new table ``where``."""
     into, out_of = {"meta": {"key": "iifname"}}, {"meta": {"key": "oifname"}}
     commands: list[Command] = []
     to_host = [("the network", [match(into, _PORTS)])]
     if rules.unmanaged_ports:
-        commands += _names(where, UNMANAGED_SET, rules.unmanaged_ports)
-        to_host += _among("its other ports", into, UNMANAGED_SET, rules.unmanaged_ports)
+        commands += _name_set(where, UNMANAGED_SET, rules.unmanaged_ports)
+        to_host += _match_ports("its other ports", into, UNMANAGED_SET, rules.unmanaged_ports)
     commands += _chain(where, TO_HOST, "input", to_host)
     to_uplinks: list[tuple[str, list[Command]]] = []
     if rules.uplinks:
-        commands += _names(where, UPLINKS_SET, rules.uplinks)
-        to_uplinks += _among("the network, by its uplinks", out_of, UPLINKS_SET, rules.uplinks)
+        commands += _name_set(where, UPLINKS_SET, rules.uplinks)
+        to_uplinks += _match_ports(
+            "the network, by its uplinks", out_of, UPLINKS_SET, rules.uplinks
+        )
     if rules.joined:
         crossing = [match(into, f"{THEIR_END}*"), *(match(out_of, each, "!=") for each in _GUESTS)]
         to_uplinks.append(("the network, by joined bridges", crossing))
@@ -87,17 +90,20 @@ def _is_message(protocol: int, types: list[int]) -> list[Command]:
     ]
 
 
-def _among(
+def _match_ports(
     source: str, port: Command, set_name: str, names: Iterable[str]
 ) -> Iterator[tuple[str, list[Command]]]:
-    """Yield the conditions for some ports. A name that nft cannot spell is matched by its start."""
+    """Yield a label and the conditions for each rule that is needed to match the ports ``names``.
+
+    Most ports are matched by the set. A name that nft cannot express is matched by its prefix.
+    """
     yield source, [match(port, f"@{set_name}")]
     starts = {_LITERAL.findall(name)[0] for name in names if not _LITERAL.fullmatch(name)}
     for start in sorted(starts):
         yield f"{source}, {start}*", [match(port, f"{start}*")] if start else []
 
 
-def _names(where: Command, name: str, elements: Iterable[str]) -> list[Command]:
+def _name_set(where: Command, name: str, elements: Iterable[str]) -> list[Command]:
     commands = [{"add": {"set": where | {"name": name, "type": "ifname"}}}]
     if literal := sorted(filter(_LITERAL.fullmatch, elements)):
         commands.append({"add": {"element": where | {"name": name, "elem": literal}}})

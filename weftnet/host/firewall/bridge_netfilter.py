@@ -1,11 +1,10 @@
-"""The kernel module ``br_netfilter``, without which bridged packets never pass iptables.
+"""Loads the kernel module ``br_netfilter``, which makes bridged packets traverse iptables.
 
-By default the module makes the packets of all bridges pass iptables. A firewall that drops
-forwarded packets would then disconnect virtual machines on other bridges. So a node that loads the
-module switches this default off; the network's bridge has a setting of its own
-(:func:`weftnet.host.bridge.repair`).
+By default the module does so for all bridges. A firewall that drops forwarded packets would then
+disconnect virtual machines on other bridges. So a node that loads the module switches this default
+off, and enables filtering only for the overlay's bridge (:func:`weftnet.host.bridge.repair`).
 
-Source of truth: docs/reference/host.md#bridge-settings.
+Ref: docs/reference/host.md#bridge-settings.
 """
 
 from __future__ import annotations
@@ -42,13 +41,13 @@ _TIMEOUT_S: Final = 10.0
 
 
 def is_loaded(settings: Path = _SETTINGS) -> bool:
-    """Return whether the kernel has the module."""
+    """Return whether the module is loaded or built into the kernel."""
     return settings.is_dir()
 
 
 def is_loadable() -> bool:
     """Return whether modprobe finds the module. Blocks."""
-    # an unprivileged user's PATH may lack it
+    # An unprivileged user's PATH may not include /sbin.
     modprobe = shutil.which("modprobe") or "/sbin/modprobe"
     try:
         argv = [modprobe, "--dry-run", MODULE]

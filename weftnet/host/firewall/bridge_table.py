@@ -1,6 +1,9 @@
-"""The node's nftables table of the bridge family, whose rules can match ports of a bridge.
+"""Assembles the node's nftables table of the bridge family. Sans-IO.
 
-Source of truth: docs/protocol/packet-filter.md#bridged-frames.
+Only rules of this family can match the individual ports of a bridge. The table combines the rules
+of the modules ``advertisements``, ``multicast``, ``isolation`` and ``port_security``.
+
+Ref: docs/protocol/packet-filter.md#bridged-frames.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ def replace_table(rules: HostRules) -> list[Command]:
 
 
 def for_ports(rules: HostRules) -> list[Command]:
-    """Return the part of the table that depends on ports; usually there is none."""
+    """Return the commands that depend on the containers' ports. Usually there are none."""
     where = {"family": FAMILY, "table": rules.table}
     return [
         *multicast.isolate(where, _on_open_networks(rules.ports, rules.isolation)),
@@ -41,12 +44,12 @@ def for_ports(rules: HostRules) -> list[Command]:
 
 
 class PortRules:
-    """Returns :func:`for_ports`; in the usual case it reads only the ports that have changed."""
+    """Computes :func:`for_ports` incrementally. Usually only the changed ports are examined."""
 
     def __init__(self) -> None:
         self._ports: Ports = {}
         self._isolation: Isolation | None = None
-        #: The number of addresses in each subnet, of the ports on open networks.
+        #: For each subnet, how many addresses the ports on open (not isolated) networks have in it.
         self._subnets = Counter[Network]()
         self._with_ipv6: set[str] = set()
 

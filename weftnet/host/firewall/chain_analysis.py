@@ -1,9 +1,12 @@
-"""Analysis of third-party chains: what of the overlay's traffic they drop, and by which rules.
+"""Finds which overlay traffic other programs' firewall chains drop, and by which rules. Sans-IO.
 
-A chain's *default* is what refuses the packets that no rule has decided about: its policy, or a
-rule without conditions that all such packets reach. It blocks the overlay by accident, so the node
-lifts it (:mod:`weftnet.host.firewall.chain_openings`). Any other refusal is an explicit *deny*,
-which holds, and which the node reports. Without I/O.
+The analysis distinguishes two ways in which a chain refuses a packet:
+
+- A *default* refuses the packets that no other rule has decided. It is the chain's policy, or an
+  unconditional rule that all such packets reach. A default blocks the overlay only by accident, so
+  the node *lifts* it: it inserts accept rules before it
+  (:mod:`weftnet.host.firewall.chain_openings`).
+- Any other refusal is an explicit *deny*. The node leaves a deny in effect, and reports it.
 """
 
 from __future__ import annotations
@@ -38,16 +41,17 @@ FORWARD: Final = "forward"
 BRIDGE: Final = "bridge"
 #: Chains are followed to this depth; nftables allows 16.
 DEPTH_MAX: Final = 32
-#: Hooks that packets between containers pass. At the others only the family bridge matters, where
-#: a drop also stops ARP. For the node's own packets, see the module chain_packets.
+#: The hooks that packets between containers traverse. At the input and output hooks, only chains of
+#: the bridge family matter, because a drop there also stops ARP. The module ``chain_packets``
+#: analyses the node's own packets.
 _BETWEEN: Final = ("prerouting", FORWARD, "postrouting")
 _HOOKS: Final = (*_BETWEEN, "input", "output")
 #: Family → the protocols that containers always need.
 _NEEDED: Final = {"ip": {"ip"}, "inet": {"ip"}, "ip6": {"ip6"}, BRIDGE: {"ip", "arp"}}
-#: kube-proxy's refusals are how Services work, not faults. Its nftables table has no default, and
-#: is too large to list.
+#: kube-proxy refuses packets as part of implementing Services, so its rules are not reported. Its
+#: nftables table is skipped entirely, because it has no default and is too large to list.
 _KUBE_CHAINS, _KUBE_TABLE = "KUBE-", "kube-proxy"
-#: Chains of iptables, and the chain of nftables, that have only firewalld's own rules.
+#: Chains that contain only firewalld's built-in rules, which are not reported as denies.
 _FIREWALLD_CHAINS: Final = ("RFC3964_IPv4", "filter_FORWARD")
 
 
@@ -69,7 +73,7 @@ class Chain(msgspec.Struct, frozen=True, order=True):
 
     @property
     def is_iptables(self) -> bool:
-        """True if the chain has the name of iptables' own; another program may have created it."""
+        """True if the chain is named like a built-in chain of iptables, whoever has created it."""
         is_named = self.table in ("filter", "mangle", "raw") and self.name == self.hook.upper()
         return self.family in ("ip", "ip6") and is_named
 
@@ -103,7 +107,7 @@ class Chain(msgspec.Struct, frozen=True, order=True):
 def third_party_chains(
     listing: nft.Listing, hooks: tuple[str, ...] = _BETWEEN, types: tuple[str, ...] = ("filter",)
 ) -> list[Chain]:
-    """Find the third-party chains that may drop frames, or packets at one of ``hooks``."""
+    """Find other programs' base chains at ``hooks``, and their bridge-family chains at any hook."""
     return sorted(
         Chain(
             chain["family"],
@@ -123,32 +127,33 @@ def third_party_chains(
 
 
 def reachable(table: Table, name: str) -> set[str]:
-    """Return a chain's name, and those of all chains to which its rules lead."""
-    found, ahead = set[str](), {name}
-    while ahead:
-        found |= ahead
-        ahead = {rule.target for each in ahead for rule in table.chains.get(each, ())} - found
-        ahead.discard("")
+    """Return ``name`` and the names of all chains that can be reached from it by jump or goto."""
+    found, frontier = set[str](), {name}
+    while frontier:
+        found |= frontier
+        frontier = {rule.target for each in frontier for rule in table.chains.get(each, ())} - found
+        frontier.discard("")
     return found
 
 
 class Scope(IntEnum):
-    """What of the overlay's traffic a deny stops."""
+    """How much of the overlay's traffic a deny blocks."""
 
-    #: Perhaps some; it depends on what the node does not read, such as a named set.
+    #: The deny may block traffic. That depends on data the node does not read, such as a named set.
     UNKNOWN = 1
-    #: Some between containers and other networks.
+    #: The deny blocks some traffic between containers and other networks.
     ROUTED = 2
-    #: Some between containers.
+    #: The deny blocks some traffic between containers.
     PARTIAL = 3
-    #: All between containers, of one protocol.
+    #: The deny blocks all traffic of one protocol (IPv4, IPv6 or ARP) between containers.
     TOTAL = 4
 
 
 class Judgement(msgspec.Struct):
     """What a chain does to the overlay's traffic.
 
-    ``is_closed`` is true if some of it reaches a default. ``denies`` are by chain and handle.
+    ``is_closed`` is true if some of the traffic reaches a default. ``denies`` has the denies that
+    match the traffic, keyed by chain name and rule handle.
     """
 
     is_closed: bool = False
@@ -156,7 +161,7 @@ class Judgement(msgspec.Struct):
 
 
 def judge(chain: Chain, table: Table, overlay: Overlay) -> Judgement:
-    """Follow each flow of the overlay through a chain."""
+    """Trace each flow of the overlay through a base chain, and return what blocks the flows."""
     found = Judgement()
     for flow in chain.flows(overlay):
         walk = _Walk(chain, table, flow, found)
@@ -166,7 +171,11 @@ def judge(chain: Chain, table: Table, overlay: Overlay) -> Judgement:
 
 
 class _Path(msgspec.Struct, frozen=True):
-    """How a flow gets to a rule. ``cause`` is the last rule with conditions on the path."""
+    """The jumps by which a flow reaches a rule.
+
+    ``match`` is the share of the flow that takes this path. ``is_named`` is true if a rule on the
+    path names the overlay's bridge or addresses. ``cause`` is the last rule that has conditions.
+    """
 
     match: Match = Match.ALL
     is_named: bool = False
@@ -175,7 +184,7 @@ class _Path(msgspec.Struct, frozen=True):
 
 
 class _Walk:
-    """The path of one flow through the rules."""
+    """Traces one flow through the rules, and records its defaults and denies in ``found``."""
 
     def __init__(self, chain: Chain, table: Table, flow: Flow, found: Judgement) -> None:
         self._chain, self._table, self._flow, self._found = chain, table, flow, found
@@ -184,7 +193,7 @@ class _Walk:
         self._walked: dict[tuple[str, Match, bool, bool], bool] = {}
 
     def returns(self, name: str, path: _Path) -> bool:
-        """Walk a chain; return whether any packets come back from it."""
+        """Trace the flow through a chain. Return whether any packets return to the caller."""
         key = (name, path.match, path.is_named, path.cause is None)
         if key not in self._walked:
             self._walked[key] = True
@@ -244,7 +253,8 @@ class _Walk:
             return Scope.PARTIAL if is_ours else Scope.UNKNOWN
         if SOURCE in flow.ends or flow.state == ESTABLISHED:
             return Scope.ROUTED if path.is_named or is_certain else None
-        # refusing connections from outside is what any firewall is for
+        # Refusing new connections from outside is a firewall's normal job. Report such a rule only
+        # if it names the overlay.
         return (
             Scope.ROUTED if path.is_named and not rule.chain.endswith(firewalld.DISPATCH) else None
         )

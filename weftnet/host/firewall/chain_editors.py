@@ -1,8 +1,12 @@
-"""Editors that read a third-party table and change the node's rules in it, one for each tool.
+"""Editors that read another program's firewall table and change the node's rules in it.
 
-Tables of iptables-nft are read by it, since nft does not show the options of extensions; unless it
-refuses, as it does for rules that it cannot express. They are always changed by nft: iptables reads
-nft's comments, but ``nft list ruleset`` loses those of iptables, or prints what it cannot load.
+There is one editor for legacy iptables and ebtables, one for iptables-nft, and one for nft.
+
+A table of iptables-nft is read with iptables-nft, because nft does not show the options of iptables
+extensions. If iptables-nft refuses, as it does for rules that it cannot express, nft reads the
+table. Such a table is changed with nft wherever possible. The reason is the comments that mark the
+node's rules: iptables can read a comment that nft wrote. But ``nft list ruleset`` either loses a
+comment that iptables wrote, or prints it in a form that nft cannot load.
 
 Tables may hold long ban lists, so they are parsed in a worker thread.
 """
@@ -36,13 +40,15 @@ log = logging.getLogger(__name__)
 
 
 class Editor(Protocol):
-    """A tool, and a table as it has read it."""
+    """A snapshot of one table, and the tool with which to change that table."""
 
     table: Table
     tool: str
 
     async def change(self, edits: Sequence[Edit]) -> None:
-        """Make these changes. Read the table again afterwards: others may have changed it too.
+        """Apply ``edits``.
+
+        The caller must then read the table again, because other programs may have changed it too.
 
         Raises:
             NftError: the tool refused.
@@ -101,11 +107,13 @@ class _Iptables:
         return shlex.join((*where, *split_words(str(rule))))
 
     async def change(self, edits: Sequence[Edit]) -> None:
-        """Add the new rules before the old ones go, where possible."""
+        """Apply ``edits``. Where possible, add the new rules before deleting the old ones."""
         early: list[tuple[str, ...]] = []
         late: list[tuple[str, ...]] = []
         for edit in edits:
-            # By number, a race would delete another's rule. By words, the first equal rule goes.
+            # Delete by specification, because deleting by number could hit another program's rule
+            # in a race. That removes the first equal rule. So if an old rule comes after the new
+            # position, it must be deleted first, or the deletion could hit the new rule.
             deletions = [("-D", edit.chain, *split_words(each.listed)) for each in edit.old]
             at, ahead = edit.at, sum(each.handle <= edit.at for each in edit.old)
             if edit.new and ahead < len(edit.old):
@@ -122,10 +130,10 @@ class _Iptables:
 
 
 class _IptablesNft(_Iptables):
-    """An editor that reads by iptables-nft, and writes by nft where it can."""
+    """An editor that reads with iptables-nft, and writes with nft where it can."""
 
     async def change(self, edits: Sequence[Edit]) -> None:
-        """Make all changes at once; none if the numbers of the rules have changed."""
+        """Apply ``edits`` in one transaction. Do nothing if a chain changed since it was read."""
         if any(UNMARKED in rule.conditions for each in edits for rule in each.new):
             await super().change(edits)  # iptables cannot read nft's form of these rules
             return

@@ -1,4 +1,8 @@
-"""Kinds of overlay traffic, and how much of each a third-party rule matches. Without I/O."""
+"""Describes the overlay's traffic as flows, and decides how much of a flow a rule matches.
+
+A *flow* is a class of packets, such as all new IPv4 packets from containers to other networks.
+:mod:`weftnet.host.firewall.chain_analysis` traces flows through other programs' chains. Sans-IO.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,8 @@ from weftnet.host.firewall.chain_rules import (
     Rule,
 )
 
-#: Names of all ports that a node makes. Not every kernel can match the bridge of a port in nft.
+#: The name pattern of all bridge ports that a node creates. Rules match this pattern because some
+#: kernels cannot match a port's bridge in nft.
 PORTS: Final = "vethwe*"
 NEW, ESTABLISHED = "new", "established"
 _AT_SOURCE: Final = (IN, BRIDGE_IN, SOURCE)
@@ -36,9 +41,9 @@ _Span = tuple[str, int, int]
 
 
 class Overlay(msgspec.Struct, frozen=True):
-    """What rules can know a network by.
+    """The properties by which a firewall rule can match the overlay's traffic.
 
-    ``networks`` hold the addresses of its containers, which need IPv6 if ``with_ipv6`` is true.
+    ``networks`` contain the containers' addresses. ``with_ipv6`` is true if containers need IPv6.
     ``uplinks`` are the interfaces of the host's default routes. ``has_docker`` is true if the
     node may publish the ports of Docker's containers.
     """
@@ -51,7 +56,7 @@ class Overlay(msgspec.Struct, frozen=True):
 
 
 class Match(IntEnum):
-    """How many packets of a flow match. Conditions together match as the least of them does."""
+    """How much of a flow matches. For several conditions, the lowest of their values applies."""
 
     NONE = 0
     PERHAPS = 1
@@ -60,9 +65,10 @@ class Match(IntEnum):
 
 
 class Flow:
-    """The packets of one protocol and conntrack state from containers, to containers, or both.
+    """The packets of one protocol and conntrack state that come from or go to containers.
 
-    With ``sees_ports``, interfaces are ports of the bridge, as in the family ``bridge``.
+    ``ends`` says whether the source, the destination or both are containers. If ``sees_ports`` is
+    true, the interfaces in rules are ports of the bridge, as in the nftables family ``bridge``.
     """
 
     def __init__(
@@ -74,7 +80,7 @@ class Flow:
         *,
         sees_ports: bool = False,
     ) -> None:
-        #: The ends at which a container is.
+        #: The ends of the flow that are containers: SOURCE, DESTINATION or both.
         self.ends = frozenset(ends)
         self.state = state
         self._overlay, self._protocol, self._sees_ports = overlay, protocol, sees_ports
@@ -94,58 +100,70 @@ class Flow:
         return least
 
     def is_named(self, rule: Rule) -> bool:
-        """Return whether a rule that matches has the overlay's bridge or addresses in it."""
+        """Return whether a matching rule explicitly names the overlay's bridge or addresses."""
         return any(
-            self._is_inside(each) and not each.negated and self._match(each, rule) > Match.PERHAPS
+            self._is_at_container(each)
+            and not each.negated
+            and self._match(each, rule) > Match.PERHAPS
             for each in rule.conditions
             if each.key not in ("", PROTOCOL, STATE, TRANSPORT)
         )
 
-    def _is_inside(self, each: Condition) -> bool:
-        return (SOURCE if each.key in _AT_SOURCE else DESTINATION) in self.ends
+    def _is_at_container(self, condition: Condition) -> bool:
+        return (SOURCE if condition.key in _AT_SOURCE else DESTINATION) in self.ends
 
-    def _match(self, each: Condition, rule: Rule) -> Match:
-        if each == UNMARKED and rule.verdict in (ACCEPT, RETURN):
-            return Match.ALL  # guarded ports are not among the flows that have to pass
-        if each.key in (SOURCE, DESTINATION):
-            return self._match_addresses(each)
-        if each.key in (PROTOCOL, STATE):
-            is_in = (self._protocol if each.key == PROTOCOL else self.state) in each.values
-            return _of(each, some=is_in, every=is_in)
-        if each.key in ("", TRANSPORT):
-            return Match.SOME if each.key else Match.PERHAPS
-        if not self._is_inside(each):
-            return self._match_uplinks(each)
-        ours = PORTS if self._sees_ports and each.key in (IN, OUT) else self._overlay.bridge
-        every = any(covers(value, ours) for value in each.values)
-        found = _of(each, some=every or any(covers(ours, one) for one in each.values), every=every)
-        # a container whose port is denied has no traffic left
+    def _match(self, condition: Condition, rule: Rule) -> Match:
+        if condition == UNMARKED and rule.verdict in (ACCEPT, RETURN):
+            # UNMARKED excludes only Docker's published ports, which are not among the flows.
+            return Match.ALL
+        if condition.key in (SOURCE, DESTINATION):
+            return self._match_addresses(condition)
+        if condition.key in (PROTOCOL, STATE):
+            is_in = (
+                self._protocol if condition.key == PROTOCOL else self.state
+            ) in condition.values
+            return _to_match(condition, some=is_in, every=is_in)
+        if condition.key in ("", TRANSPORT):
+            return Match.SOME if condition.key else Match.PERHAPS
+        if not self._is_at_container(condition):
+            return self._match_uplinks(condition)
+        ours = PORTS if self._sees_ports and condition.key in (IN, OUT) else self._overlay.bridge
+        every = any(covers(value, ours) for value in condition.values)
+        found = _to_match(
+            condition, some=every or any(covers(ours, one) for one in condition.values), every=every
+        )
+        # A deny for even one bridge port cuts that container off completely, so it counts as ALL.
         return Match.ALL if found and rule.refuses else found
 
-    def _match_uplinks(self, each: Condition) -> Match:
-        if each.values == (self._overlay.bridge,):
-            return _of(each, some=False, every=False)
-        found = (any(covers(one, name) for one in each.values) for name in self._overlay.uplinks)
-        return Match.SOME if any(is_in != each.negated for is_in in found) else Match.PERHAPS
+    def _match_uplinks(self, condition: Condition) -> Match:
+        if condition.values == (self._overlay.bridge,):
+            return _to_match(condition, some=False, every=False)
+        found = (
+            any(covers(one, name) for one in condition.values) for name in self._overlay.uplinks
+        )
+        return Match.SOME if any(is_in != condition.negated for is_in in found) else Match.PERHAPS
 
-    def _match_addresses(self, each: Condition) -> Match:
+    def _match_addresses(self, condition: Condition) -> Match:
         try:
-            spans = [one[1:] for one in map(address_span, each.values) if one[0] == self._protocol]
+            spans = [
+                one[1:] for one in map(address_span, condition.values) if one[0] == self._protocol
+            ]
         except (OSError, ValueError):  # a named set, a MAC address, or a mask with gaps
             return Match.PERHAPS
         if not spans:
             return Match.NONE
-        if self._is_inside(each):
+        if self._is_at_container(condition):
             some = any(a <= last and first <= b for a, b in spans for first, last in self._spans)
-            return _of(each, some=some, every=some and _are_within(self._spans, spans))
+            return _to_match(condition, some=some, every=some and _are_within(self._spans, spans))
         if _are_within(spans, self._spans):
-            return _of(each, some=False, every=False)
-        # a banned client is not known to have any traffic with containers
-        return Match.PERHAPS if each.key == SOURCE and not each.negated else Match.SOME
+            return _to_match(condition, some=False, every=False)
+        # A rule for a source outside the overlay is usually a ban. That client may never have any
+        # traffic with containers.
+        return Match.PERHAPS if condition.key == SOURCE and not condition.negated else Match.SOME
 
 
-def _of(each: Condition, *, some: bool, every: bool) -> Match:
-    if each.negated:
+def _to_match(condition: Condition, *, some: bool, every: bool) -> Match:
+    if condition.negated:
         some, every = not every, not some
     return Match.ALL if every else Match.SOME if some else Match.NONE
 
@@ -155,7 +173,7 @@ def _are_within(inner: list[tuple[int, int]], outer: list[tuple[int, int]]) -> b
 
 
 def address_span(text: str) -> _Span:
-    """Parse addresses faster than ipaddress does, since ban lists are long."""
+    """Parse an address, a prefix or a range. This is faster than ipaddress for long ban lists."""
     start, _, end = text.partition("-")
     address, _, length = start.partition("/")
     protocol, af, bits = (
@@ -168,7 +186,7 @@ def address_span(text: str) -> _Span:
 
 
 def covers(pattern: str, name: str) -> bool:
-    """Return whether ``pattern`` matches all that ``name``, a name or a pattern, matches."""
+    """Return whether ``pattern`` matches everything that ``name`` does. Both may end in ``*``."""
     if pattern.endswith("*"):
         return name.rstrip("*").startswith(pattern[:-1])
     return pattern == name

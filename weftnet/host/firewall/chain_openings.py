@@ -1,15 +1,18 @@
-"""Where the node's rules belong in a third-party table: just before each default. Without I/O.
+"""Plans where the node's accept rules go in another program's firewall table. Sans-IO.
 
-All explicit denies come first, so they hold. Rules that log what the default is about to drop come
-after. In a base chain the node's rules accept. In a called chain they return, so that the denies
-of the caller hold too.
+The rules, called *openings*, go just before each *default*: the policy or unconditional rule that
+drops whatever is left (:mod:`weftnet.host.firewall.chain_analysis`). The operator's explicit denies
+come before the openings, so they stay in effect. Rules that only log what the default is about to
+drop come after the openings. In a base chain, an opening accepts. In a called chain it returns, so
+that the caller's later denies stay in effect too.
 
-A called chain may be *shared*: INPUT or a ban leads to it as well, and must not be opened. If it
-has no denies, the node's rules go before the call. Otherwise they pass only what cannot come by the
-other paths, which is at most the traffic between containers.
+A called chain may be *shared*, which means that INPUT or a ban also jumps to it. Those other paths
+must not be opened. If the shared chain has no denies, the openings go before the jump instead.
+Otherwise they match only packets that cannot arrive by the other paths, which is at most the
+traffic between containers.
 
-A default that would close the published ports of Docker's bridges is not lifted for those of the
-driver's containers either.
+If a default would block the ports that Docker publishes for its own bridges, the openings also
+leave it in effect for the published ports of containers on the overlay.
 """
 
 from __future__ import annotations
@@ -47,12 +50,12 @@ from weftnet.host.firewall.chain_rules import (
 from weftnet.host.firewall.docker_rules import USER_CHAIN
 
 _MARK: Final = "weft "
-#: Verdicts that keep no packet from being accepted.
+#: Verdicts that never keep a packet from being accepted.
 _HARMLESS: Final = frozenset({"", LOG, ACCEPT})
 
 
 class Edit(msgspec.Struct, frozen=True):
-    """A change of a chain: ``new`` goes before its rule of the index ``at``, and ``old`` goes."""
+    """A change of one chain: insert ``new`` before the rule at index ``at``, and delete ``old``."""
 
     chain: str
     at: int = 0
@@ -61,10 +64,11 @@ class Edit(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct):
-    """How to lift the defaults of a base chain.
+    """The openings that let the overlay's traffic past the defaults of a base chain.
 
-    ``drops`` is true if it has any. ``openings`` are the rules that it needs. ``shared`` names
-    chains whose default cannot be lifted for all traffic. ``unreached`` are denies behind one.
+    ``drops`` is true if the chain has a default. ``openings`` are the rules to insert. ``shared``
+    names the shared chains, whose default cannot be bypassed for all traffic. ``unreached`` are
+    denies that come after a default, so that no packet reaches them.
     """
 
     drops: bool = False
@@ -86,14 +90,15 @@ def plan(chain: Chain, table: Table, overlay: Overlay) -> Plan:
 
 
 def edits(chain: Chain, table: Table, bridge: str, openings: Iterable[Edit] = ()) -> list[Edit]:
-    """Return what gives the table of ``chain`` these rules of the node, and no others."""
+    """Return the edits after which the node's rules in ``table`` are exactly ``openings``."""
     wanted = {each.chain: each for each in openings}
     found = []
     for name, rules in table.chains.items():
         ours = [at for at, rule in enumerate(rules) if _is_ours(rule, chain, bridge)]
         edit = wanted.get(name, Edit(name))
         old = tuple(rules[at] for at in ours)
-        # Accept rules may follow: programs that each insist on the last place would never rest.
+        # Tolerate accept rules between our rules and the default. Otherwise two programs that both
+        # insist on the last place would keep moving their rules forever.
         behind = (each for each in rules[min(ours, default=edit.at) : edit.at] if each not in old)
         is_placed = all(at < edit.at for at in ours) and all(
             each.verdict == ACCEPT or _is_marked(each) for each in behind
@@ -124,8 +129,8 @@ def _conditions(chain: Chain, bridge: str) -> dict[str, tuple[Condition, ...]]:
     """Return the conditions of the node's rules by their names."""
     if chain.family != BRIDGE:
         return {"out": (condition(OUT, bridge),), "in": (condition(IN, bridge),)}
-    # ebtables has no comments, and ebtables-save loses those of nft. The mark is a second
-    # condition that is always true, which nobody else would write.
+    # ebtables has no comments, and ebtables-save loses those that nft wrote. So in the bridge
+    # family our rules are marked by a redundant second condition, which nobody else would write.
     if chain.is_legacy:
         return {"": (condition(BRIDGE_IN, bridge), condition(BRIDGE_OUT, bridge))}
     return {
@@ -135,7 +140,7 @@ def _conditions(chain: Chain, bridge: str) -> dict[str, tuple[Condition, ...]]:
 
 
 class _Planner:
-    """The path of a packet that matches no condition."""
+    """Finds the defaults by following the path of a packet that matches no condition."""
 
     def __init__(self, chain: Chain, table: Table, overlay: Overlay) -> None:
         self._chain, self._table, self._overlay = chain, table, overlay
@@ -143,7 +148,10 @@ class _Planner:
         self.plan = Plan()
 
     def follow(self, name: str, calls: tuple[Rule, ...], *, is_last: bool) -> None:
-        """Follow a chain to which ``calls`` lead; with ``is_last``, the policy comes after it."""
+        """Follow the chain ``name``, which is reached by the jumps in ``calls``.
+
+        ``is_last`` is true if the base chain's policy applies directly after this chain.
+        """
         if name in self._followed or len(calls) > DEPTH_MAX:
             return
         self._followed.add(name)
@@ -155,7 +163,7 @@ class _Planner:
             if rule.refuses and (zone := self._default_zone(name, rules[:at])):
                 self._open(zone, len(self._table.chains.get(zone, ())), calls, ACCEPT)
                 return
-            if rule.refuses or self._stands_for_default(rule, rules, at):
+            if rule.refuses or self._opens_before_call(rule, rules, at):
                 self._open(name, at, calls, ACCEPT if is_last else RETURN)
                 return
             if rule.target:
@@ -169,10 +177,11 @@ class _Planner:
             self._open(name, end, calls, ACCEPT)
 
     def _default_zone(self, name: str, rules: list[Rule]) -> str:
-        """Return the chain of firewalld's default zone, if accepting at its end lifts no deny.
+        """Return the chain of firewalld's default zone if an opening can go at its end, else "".
 
-        firewalld 2 repeats the zone's default for each pair of interfaces. No rule may go between
-        those, since firewalld finds its places in that chain by counting.
+        The opening can go there if it bypasses no deny. It cannot go before the default itself:
+        firewalld 2 repeats the zone's default for each pair of interfaces, and finds its positions
+        in that chain by counting rules, so no other rule may be inserted there.
         """
         if not name.endswith(firewalld.DISPATCH):
             return ""
@@ -185,7 +194,7 @@ class _Planner:
                 return ""
         return zone
 
-    def _stands_for_default(self, call: Rule, rules: list[Rule], at: int) -> bool:
+    def _opens_before_call(self, call: Rule, rules: list[Rule], at: int) -> bool:
         """Return whether the node's rules belong before a call, and not in the called chain."""
         if call.target == USER_CHAIN or (before := self._before_default(call.target)) is None:
             return False
@@ -195,7 +204,10 @@ class _Planner:
         return only_logs and self._verdicts(rules[at + 1 :]) <= _HARMLESS
 
     def _before_default(self, name: str) -> list[Rule] | None:
-        """Return the rules before a chain's default, which its last rule may call; None if none."""
+        """Return the rules that come before a chain's default, or None if it has no default.
+
+        The default may be in another chain, to which the last rule of this chain jumps.
+        """
         before: list[Rule] = []
         for _ in range(DEPTH_MAX):
             rules = self._table.chains.get(name, [])
@@ -214,11 +226,11 @@ class _Planner:
         wanted = _conditions(chain, bridge)
         if others := [other for call in calls for other in self._other_callers(call)]:
             self.plan.shared.append(name)
-            if chain.family == BRIDGE or self._take_bridged(others):
+            if chain.family == BRIDGE or self._matches_bridged(others):
                 return
             wanted = {"within": (*wanted["in"], *wanted["out"])}
         elif self._guards_dockers_ports(calls):
-            # nft's match of DNAT would make a table of iptables unreadable for Docker
+            # A DNAT match written by nft would make an iptables table unreadable for Docker.
             if not (chain.is_iptables and self._table.listed_by_nft):
                 wanted["untranslated"] = (*wanted["out"], UNTRANSLATED)
             wanted["out"] += (UNMARKED,)
@@ -229,7 +241,7 @@ class _Planner:
             self.plan.unreached += (each for each in late if each.conditions not in reached)
 
     def _guards_dockers_ports(self, calls: Iterable[Rule]) -> bool:
-        """Return whether a default is one that Docker does not lift for its own bridges."""
+        """Return whether the default also blocks the published ports of Docker's own bridges."""
         chain = self._chain
         if not self._overlay.has_docker or chain.family == BRIDGE or chain.is_firewalld:
             return False
@@ -240,7 +252,7 @@ class _Planner:
         return text if self._chain.is_iptables else name and f"{text} {name}"
 
     def _before_logs(self, rules: list[Rule], default: int) -> int:
-        """Return the index of the first of the rules that only log what the default drops."""
+        """Return the index at which the logging rules just before the default begin."""
         first = default
         for at in reversed(range(default)):
             if not (verdicts := self._verdicts([rules[at]])) <= {LOG}:
@@ -249,7 +261,7 @@ class _Planner:
         return first
 
     def _verdicts(self, rules: Sequence[Rule]) -> set[str]:
-        """Return the verdicts of others' rules, and of the chains that they call."""
+        """Return the verdicts in ``rules`` and in the chains they call, ignoring our own rules."""
         targets = {each.target for each in rules if each.target}
         called = {name for each in targets for name in reachable(self._table, each)}
         return {
@@ -265,7 +277,7 @@ class _Planner:
 
     @cached_property
     def _callers(self) -> dict[str, list[Rule]]:
-        """The calls of each chain; those under "" may lead to any."""
+        """The rules that jump to each chain. The key "" has the jumps with an unknown target."""
         found = defaultdict[str, list[Rule]](list)
         for rule in self._table:
             if rule.verdict in (JUMP, GOTO):
@@ -273,18 +285,19 @@ class _Planner:
         return found
 
     def _other_callers(self, call: Rule) -> list[Rule]:
-        """List the rules that share the chain which ``call`` calls."""
+        """List the other rules that may jump to the same chain as ``call``."""
         callers = (*self._callers[call.target], *self._callers[""])
         return [each for each in callers if not self._is_same_path(each, call)]
 
     def _is_same_path(self, rule: Rule, call: Rule) -> bool:
-        # firewalld 1 lists the interfaces of its default zone before it sends all others there
+        # firewalld 1 jumps to its default zone for each of that zone's interfaces, and then for all
+        # other interfaces. These jumps count as one path.
         is_zone = call.chain.endswith("_ZONES") and all(
             each.key in (IN, OUT) for each in rule.conditions
         )
         return rule.chain == call.chain and (is_zone or not rule.conditions)
 
-    def _take_bridged(self, calls: list[Rule]) -> bool:
+    def _matches_bridged(self, calls: list[Rule]) -> bool:
         """Return whether packets between containers may take any of these calls."""
         forwarding = reachable(self._table, self._chain.name)
         both = msgspec.structs.replace(self._overlay, with_ipv6=True)

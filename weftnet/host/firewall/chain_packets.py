@@ -1,10 +1,11 @@
-"""The fate of the node's own packets in third-party chains, for many hosts at once. Without I/O.
+"""Traces the node's own packets through other programs' firewall chains. Sans-IO.
 
-A condition holds, fails, or cannot be decided. A packet counts as refused only if it is refused
-whichever way the undecided conditions turn out, so there are no false alarms.
+``weft doctor`` uses this to find rules that block the node's ports. A condition of a rule is true,
+false or undecidable. To avoid false alarms, a packet counts as refused only if it is refused
+however the undecidable conditions turn out.
 
-A set of remote hosts is a number, with one bit for each host. So a rule is evaluated once, however
-many peers there are.
+The packets of all remote hosts are traced together. A set of hosts is an integer with one bit for
+each host, so a rule is evaluated only once, however many peers there are.
 """
 
 from __future__ import annotations
@@ -48,17 +49,18 @@ UNTRACKED: Final = "untracked"
 #: Linux's default range of source ports.
 EPHEMERAL: Final = range(32768, 61000)
 #: The keys of conditions whose results are the same for all packets to or from a host.
-_OF_HOST: Final = (SOURCE, DESTINATION, IN, OUT, PROTOCOL)
+_HOST_KEYS: Final = (SOURCE, DESTINATION, IN, OUT, PROTOCOL)
 _TCP_FLAGS: Final = frozenset({"fin", "syn", "rst", "psh", "ack", "urg", "ecn", "cwr"})
 
-#: Finds which keys a named set has: (chain, "@SET" or "@@IPSET", keys) → them; None if unknown.
+#: Looks up keys in a named set. The arguments are the chain, the set ("@SET" or "@@IPSET") and the
+#: keys. The result is the keys that the set contains, or None if the set cannot be read.
 Lookup = Callable[[Chain, str, Sequence[bytes]], set[bytes] | None]
-#: The hosts for which a condition is certain to hold, and those for which it may.
+#: Two bit sets: the hosts for which a condition is certainly true, and those for which it may be.
 _Result = tuple[int, int]
 
 
 class Packet(msgspec.Struct, frozen=True):
-    """A kind of packet. A TCP packet that is not new has the flag ACK, and a new one SYN."""
+    """A kind of packet. For TCP, a packet in the state NEW is a SYN, and any other is an ACK."""
 
     is_inbound: bool
     protocol: str
@@ -68,7 +70,7 @@ class Packet(msgspec.Struct, frozen=True):
 
 
 class Remote(msgspec.Struct, frozen=True):
-    """A host, and this host's interface for it. ``address`` is "" if it may have any."""
+    """A remote host, and the local interface that leads to it. An ``address`` of "" means any."""
 
     address: str
     interface: str
@@ -77,8 +79,8 @@ class Remote(msgspec.Struct, frozen=True):
 class Refusal(msgspec.Struct, frozen=True):
     """The reason why a base chain refuses a packet.
 
-    ``path`` has the jumps to the refusing rule, and that rule; it is empty for the chain's policy.
-    ``visited`` has the chains that packets pass on the way.
+    ``path`` has the jumps that lead to the refusing rule, followed by that rule. It is empty if the
+    chain's policy refuses the packet. ``visited`` names all chains that the packet traverses.
     """
 
     chain: Chain
@@ -119,9 +121,11 @@ class Tracer:
         self._family, self._lookup = family, lookup
         self._remotes = sorted(set(remotes), key=lambda one: pack(one.address or "0.0.0.0"))
         self._packed = [pack(each.address) for each in self._remotes if each.address]
-        self._numbers = [int.from_bytes(each) for each in self._packed]
+        self._remote_ints = [int.from_bytes(each) for each in self._packed]
         self._all = (1 << len(self._remotes)) - 1
-        self._own = {name: [pack(one) for one in each] for name, each in own.items()}
+        self._own = {
+            name: [pack(address) for address in addresses] for name, addresses in own.items()
+        }
         self._by_interface: dict[str, int] = {}
         for at, each in enumerate(self._remotes):
             self._by_interface[each.interface] = self._by_interface.get(each.interface, 0) | 1 << at
@@ -129,20 +133,23 @@ class Tracer:
         self._sets: dict[tuple[Chain, str, bool], _Result] = {}
 
     def trace(self, packet: Packet) -> list[Refusal]:
-        """Return what refuses a packet; each base chain names a host at most once."""
+        """Return the refusals of a packet. A host appears in at most one refusal per base chain."""
         hooks = INBOUND_HOOKS if packet.is_inbound else OUTBOUND_HOOKS
         chains = [each for each in self._tables if each.hook in hooks]
         walks = [self._walk(each, packet, 0) for each in chains]
-        # the order of chains is not known, so a mark that one of them sets counts for all
+        # The order of the base chains is unknown. So if any chain may alter a packet, for example
+        # by setting a mark, walk all chains again and assume that the packet may be altered.
         if altered := _union(each.altered for each in walks):
             walks = [self._walk(each, packet, altered) for each in chains]
-        return [one for each in zip(chains, walks, strict=True) for one in self._refusals(*each)]
+        return [
+            refusal for pair in zip(chains, walks, strict=True) for refusal in self._refusals(*pair)
+        ]
 
     def _walk(self, chain: Chain, packet: Packet, altered: int) -> _Walk:
         def evaluate(rule: Rule, sure: int, may: int) -> _Result:
             for each in parts_of(rule):
-                if each.key not in _OF_HOST:
-                    holds = self._of_packet(chain, each, packet)
+                if each.key not in _HOST_KEYS:
+                    holds = self._match_packet(chain, each, packet)
                     unsure = altered if _can_be_altered(each, packet) else 0
                     sure &= ~unsure if holds else 0
                     may &= unsure if holds is False else self._all
@@ -163,7 +170,7 @@ class Tracer:
 
     def _refusals(self, chain: Chain, walk: _Walk) -> Iterator[Refusal]:
         unexplained = self._all & ~walk.passed
-        # for a host that is refused in any case, the last refusal is the one that is certain
+        # Of several rules that may refuse a host's packet, report the last, which is certain to.
         for path, hosts in reversed(walk.refused):
             if hosts := hosts & unexplained:
                 unexplained &= ~hosts
@@ -172,61 +179,61 @@ class Tracer:
                 yield Refusal(chain, path, remotes, visited)
 
     def _rules(self, chain: Chain) -> dict[str, list[tuple[Rule, int, int]]]:
-        """Return the rules that may concern any of the hosts, which few of a ban list do."""
+        """Return, by chain, the rules that may match any of the hosts. That skips most bans."""
         if chain not in self._relevant:
             table = self._tables[chain]
             self._relevant[chain] = {
                 name: [
                     (rule, *found)
                     for rule in table.chains[name]
-                    if rule.verdict != LOG and (found := self._hosts_of(chain, rule))[1]
+                    if rule.verdict != LOG and (found := self._matching_hosts(chain, rule))[1]
                 ]
                 for name in reachable(table, chain.name) & table.chains.keys()
             }
         return self._relevant[chain]
 
-    def _hosts_of(self, chain: Chain, rule: Rule) -> _Result:
+    def _matching_hosts(self, chain: Chain, rule: Rule) -> _Result:
         sure = may = self._all
         for each in parts_of(rule):
-            if each.key in _OF_HOST:
-                is_sure, is_possible = self._of_host(chain, each)
+            if each.key in _HOST_KEYS:
+                is_sure, is_possible = self._match_host(chain, each)
                 sure, may = sure & is_sure, may & is_possible
                 if not may:
                     break
         return sure, may
 
-    def _of_host(self, chain: Chain, each: Condition) -> _Result:
+    def _match_host(self, chain: Chain, condition: Condition) -> _Result:
         is_inbound = chain.hook in INBOUND_HOOKS
-        if each.key == PROTOCOL:
-            sure = may = self._all if self._family.nft in each.values else 0
-        elif each.key == (OUT if is_inbound else IN):
+        if condition.key == PROTOCOL:
+            sure = may = self._all if self._family.nft in condition.values else 0
+        elif condition.key == (OUT if is_inbound else IN):
             sure = may = 0
-        elif each.key in (IN, OUT):
+        elif condition.key in (IN, OUT):
             sure = may = _union(
                 hosts
                 for name, hosts in self._by_interface.items()
-                if any(covers(one, name) for one in each.values)
+                if any(covers(value, name) for value in condition.values)
             )
         else:
-            is_remote = (each.key == SOURCE) == is_inbound
+            is_remote = (condition.key == SOURCE) == is_inbound
             try:
-                spans = [address_span(one) for one in each.values if one[:1] != "@"]
+                spans = [address_span(value) for value in condition.values if value[:1] != "@"]
             except (OSError, ValueError):  # a mask with gaps, or an element with a comment
                 return 0, self._all
             if not spans:
-                sure, may = self._in_set(chain, "".join(each.values), is_remote=is_remote)
+                sure, may = self._in_set(chain, "".join(condition.values), is_remote=is_remote)
             elif spans[0][0] != self._family.nft:
                 return 0, 0
             else:
-                sure, may = self._in_spans([one[1:] for one in spans], is_remote=is_remote)
-        return (self._all & ~may, self._all & ~sure) if each.negated else (sure, may)
+                sure, may = self._in_spans([value[1:] for value in spans], is_remote=is_remote)
+        return (self._all & ~may, self._all & ~sure) if condition.negated else (sure, may)
 
     def _in_spans(self, spans: list[tuple[int, int]], *, is_remote: bool) -> _Result:
         if not is_remote:
-            return self._of_own(
+            return self._match_own_address(
                 lambda address: any(a <= int.from_bytes(address) <= b for a, b in spans)
             )
-        if not self._numbers:
+        if not self._remote_ints:
             if any(last - first + 1 == 1 << self._family.bits for first, last in spans):
                 return self._all, self._all
             loopback = address_span("127.0.0.0/8" if self._family is Family.IPV4 else "::1")
@@ -234,7 +241,10 @@ class Tracer:
             return 0, 0 if is_loopback else self._all
         found = 0
         for first, last in spans:
-            start, end = bisect_left(self._numbers, first), bisect_right(self._numbers, last)
+            start, end = (
+                bisect_left(self._remote_ints, first),
+                bisect_right(self._remote_ints, last),
+            )
             if start < end:
                 found |= (1 << end) - (1 << start)
         return found, found
@@ -248,12 +258,12 @@ class Tracer:
                 hosts = _union(1 << at for at, each in enumerate(keys) if each in found)
                 self._sets[key] = hosts, hosts
             else:
-                self._sets[key] = self._of_own(found.__contains__)
+                self._sets[key] = self._match_own_address(found.__contains__)
         return self._sets[key]
 
-    def _of_own(self, matches: Callable[[bytes], bool]) -> _Result:
-        """Evaluate a condition about this host's address, of which a peer may use any."""
-        if not any(matches(one) for each in self._own.values() for one in each):
+    def _match_own_address(self, matches: Callable[[bytes], bool]) -> _Result:
+        """Evaluate a condition on this host's address. A peer may use any of our addresses."""
+        if not any(matches(address) for own in self._own.values() for address in own):
             return 0, 0
         sure = (
             hosts
@@ -262,28 +272,32 @@ class Tracer:
         )
         return _union(sure), self._all
 
-    def _of_packet(self, chain: Chain, each: Condition, packet: Packet) -> bool | None:
+    def _match_packet(self, chain: Chain, condition: Condition, packet: Packet) -> bool | None:
         """Return whether a condition holds; None if that is unknown."""
         holds: bool | None = None
-        if each.key in (SOURCE_PORT, DESTINATION_PORT):
-            ports = packet.source_ports if each.key == SOURCE_PORT else packet.ports
-            holds = self._has_ports(chain, each.values, ports)
-        elif any(one[:1] == "@" for one in each.values):
+        if condition.key in (SOURCE_PORT, DESTINATION_PORT):
+            ports = packet.source_ports if condition.key == SOURCE_PORT else packet.ports
+            holds = self._has_ports(chain, condition.values, ports)
+        elif any(value[:1] == "@" for value in condition.values):
             return None
-        elif each.key == FLAGS:
-            mask, wanted = (set(one.replace("|", " ").split()) - {"none"} for one in each.values)
+        elif condition.key == FLAGS:
+            mask, wanted = (
+                set(value.replace("|", " ").split()) - {"none"} for value in condition.values
+            )
             flag = "syn" if packet.state == NEW else "ack"
             holds = mask & {flag} == wanted if mask | wanted <= _TCP_FLAGS else None
-        elif each.key == MARK:
-            marks = {one.partition("/")[0].partition("-")[0] for one in each.values}
+        elif condition.key == MARK:
+            marks = {value.partition("/")[0].partition("-")[0] for value in condition.values}
             holds = not marks.isdisjoint(("0", "0x0"))
-        elif each.key in (L4_PROTOCOL, STATE):
-            holds = (packet.state if each.key == STATE else packet.protocol) in each.values
-        elif each.key == ADDRESS_TYPE:
-            holds = ("local" if packet.is_inbound else "unicast") in each.values
-        elif each.key == FRAME_TYPE:
-            holds = "host" in each.values or "unicast" in each.values
-        return None if holds is None else holds != each.negated
+        elif condition.key in (L4_PROTOCOL, STATE):
+            holds = (
+                packet.state if condition.key == STATE else packet.protocol
+            ) in condition.values
+        elif condition.key == ADDRESS_TYPE:
+            holds = ("local" if packet.is_inbound else "unicast") in condition.values
+        elif condition.key == FRAME_TYPE:
+            holds = "host" in condition.values or "unicast" in condition.values
+        return None if holds is None else holds != condition.negated
 
     def _has_ports(self, chain: Chain, values: tuple[str, ...], ports: range) -> bool | None:
         if values and values[0][:1] == "@":
@@ -292,7 +306,7 @@ class Tracer:
                 return None
             return bool(found)
         try:
-            spans = [(int(one.split("-")[0]), int(one.split("-")[-1])) for one in values]
+            spans = [(int(value.split("-")[0]), int(value.split("-")[-1])) for value in values]
         except ValueError:
             return None
         if any(first <= ports[0] and ports[-1] <= last for first, last in spans):
@@ -300,18 +314,19 @@ class Tracer:
         return None if any(a <= ports[-1] and ports[0] <= b for a, b in spans) else False
 
 
-def _can_be_altered(each: Condition, packet: Packet) -> bool:
+def _can_be_altered(condition: Condition, packet: Packet) -> bool:
     """Return whether a rule that sets a mark, or exempts from conntrack, can change the result."""
-    if each.key == STATE:
-        return (UNTRACKED in each.values) != (packet.state in each.values)
-    return each.key == MARK
+    if condition.key == STATE:
+        return (UNTRACKED in condition.values) != (packet.state in condition.values)
+    return condition.key == MARK
 
 
 class _Walk:
-    """The paths of one packet of each host through a base chain.
+    """Traces one kind of packet through a base chain, for all hosts together.
 
-    ``passed`` are the hosts whose packet may be accepted, ``altered`` those whose packet a rule may
-    change. ``refused`` has each rule that refuses all packets of some hosts that get to it.
+    ``passed`` are the hosts whose packet may be accepted, and ``altered`` are the hosts whose
+    packet a rule may change. ``refused`` has an entry for each rule that is certain to refuse the
+    packets of some hosts if they reach it: the path to the rule, and those hosts.
     """
 
     def __init__(
@@ -326,14 +341,14 @@ class _Walk:
         self.visited: dict[str, int] = {}
 
     def returns(self, name: str, hosts: int, path: tuple[Rule, ...]) -> int:
-        """Walk a chain; return the hosts whose packets may come back from it."""
+        """Walk a chain. Return the hosts whose packets may return to the calling chain."""
         if name not in self._rules or len(path) > DEPTH_MAX:
             self.passed |= hosts
             return 0
         self.visited[name] = self.visited.get(name, 0) | hosts
         if (name, hosts) in self._walked:
             back, last = self._walked[name, hosts]
-            if last >= 0 and not back:  # the same refusal, but by this path
+            if last >= 0 and not back:  # Record the cached refusal again, with the current path.
                 self.refused.append(((*path, self.refused[last][0][-1]), self.refused[last][1]))
             return back
         before = len(self.refused)

@@ -1,10 +1,10 @@
-"""Rules of third-party chains in one form, whichever tool has listed them. Without I/O.
+"""Parses other programs' firewall rules into one form, whichever tool has listed them. Sans-IO.
 
-nft lists rules as JSON, iptables and ebtables as words of their command lines. Here a rule is a set
-of conditions and a verdict. An unknown condition has no key, so such a rule is never mistaken for
-one that matches every packet.
+nft lists rules as JSON, and iptables and ebtables list them as command-line arguments. In the
+common form, a rule is a set of conditions and a verdict. A condition that the parser does not
+understand is kept, with an empty key, so that its rule is never mistaken for an unconditional one.
 
-Source of truth: ``man 5 libnftables-json``, iptables(8), ebtables-legacy(8).
+Ref: ``man 5 libnftables-json``, iptables(8), ebtables-legacy(8).
 """
 
 from __future__ import annotations
@@ -30,20 +30,21 @@ IN, OUT, BRIDGE_IN, BRIDGE_OUT = "iifname", "oifname", "ibrname", "obrname"
 SOURCE, DESTINATION = "saddr", "daddr"
 #: Key of the condition about the protocol, with the values ``ip``, ``ip6`` and ``arp``.
 PROTOCOL: Final = "protocol"
-#: Key of the conditions about transport protocols and ports; their values are in their parts.
+#: Key of the conditions on transport protocols and ports. Their values are in ``Condition.parts``.
 TRANSPORT: Final = "transport"
 #: Key of the condition about the state of the connection.
 STATE: Final = "state"
 #: Keys of parts: a transport protocol by its name, and ports as ``PORT``, ``FIRST-LAST``, ``@SET``.
 L4_PROTOCOL, SOURCE_PORT, DESTINATION_PORT = "l4proto", "sport", "dport"
-#: Key of the part about TCP's flags, with two values: the flags to examine, and those that are set.
+#: Key of the part for TCP flags. Its values are the mask and the flags that must be set within it.
 FLAGS: Final = "flags"
 #: Keys of parts: the mark of packet or connection, the type of the destination address (``local``,
 #: ``multicast``), and the type of the frame (``host``, ``broadcast``).
 MARK, ADDRESS_TYPE, FRAME_TYPE = "mark", "addrtype", "pkttype"
 
 ACCEPT, DROP, REJECT, RETURN, JUMP, GOTO = "accept", "drop", "reject", "return", "jump", "goto"
-#: In place of a verdict: the rule only logs or counts; its verdict cannot be read.
+#: Pseudo-verdicts. LOG means that the rule only logs or counts. UNKNOWN means that the rule's
+#: verdict cannot be determined.
 LOG, UNKNOWN = "log", "unknown"
 REFUSALS: Final = (DROP, REJECT)
 _VERDICTS: Final = (ACCEPT, RETURN, *REFUSALS)
@@ -85,7 +86,7 @@ _TARGETS: Final = {each.upper(): each for each in _VERDICTS} | {
     "NFQUEUE": UNKNOWN,
     "QUEUE": UNKNOWN,
 }
-#: Modules of iptables whose options say all about them.
+#: iptables modules (``-m NAME``) that match nothing by themselves, but only by their options.
 _MODULES: Final = frozenset(
     {"comment", "conntrack", "icmp", "icmp6", "iprange", "multiport", "sctp", "state", "tcp", "udp"}
     | {"addrtype", "connmark", "mark", "pkttype", "set"}
@@ -96,11 +97,11 @@ _LINE: Final = re.compile(r"(?:-A (\S+) ?)?((?:(-[sd]) ([\d.:a-f/]+) )?(.*))", r
 
 
 class Condition(msgspec.Struct, frozen=True, gc=False):
-    """A condition: the property ``key`` of a packet has one of ``values``, or none if ``negated``.
+    """A condition that the packet's property ``key`` has one of ``values``, or none if ``negated``.
 
-    A ``*`` at the end of a name stands for any text. ``key`` is "" if the condition is not known
-    for a whole flow of containers. For a single packet, ``parts`` may still decide it: all of them
-    have to hold.
+    A ``*`` at the end of a name matches any text. ``key`` is "" if the condition cannot be
+    evaluated for a whole flow of container traffic. It may still be possible to evaluate it for one
+    specific packet. ``parts`` then lists simpler conditions, all of which must be true.
     """
 
     key: str = ""
@@ -114,8 +115,8 @@ def condition(key: str, value: str, *, negated: bool = False) -> Condition:
     return Condition(key, (value,), negated)
 
 
-#: The conditions of the node's accept rules on a host with Docker. A new connection to a guarded
-#: port has a mark and DNAT, so it meets neither.
+#: Conditions that the node adds to its accept rules on a host with Docker, to exclude published
+#: ports. A new connection to such a port has both a mark and DNAT, so it meets neither condition.
 UNMARKED: Final = Condition(values=("unmarked",), parts=(condition(MARK, "0"),))
 UNTRANSLATED: Final = condition(STATE, "dnat", negated=True)
 #: The two conditions as iptables and nft write them.
@@ -129,9 +130,9 @@ _TCP_FLAGS: Final = payload("tcp", "flags")
 class Rule(msgspec.Struct, frozen=True, gc=False):
     """A rule of a chain.
 
-    ``verdict`` is "" if the rule changes a packet and lets it go on. ``target`` is the chain of a
-    jump or goto. ``handle`` is nft's handle, or the rule's number in a listing of another tool.
-    ``listed`` has nft's statements, or the other tool's arguments.
+    ``verdict`` is "" if the rule changes a packet and evaluation continues. ``target`` is the chain
+    of a jump or goto. ``handle`` is nft's handle, or the rule's number in another tool's listing.
+    ``listed`` is the rule as it was listed: nft's statements, or the other tool's arguments.
     """
 
     conditions: tuple[Condition, ...]
@@ -159,9 +160,9 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
 
 
 class Table(msgspec.Struct):
-    """The rules of a table by their chains, and the policies of those that have one.
+    """The rules of a table by chain name, and the policy of each chain that has one.
 
-    ``listed_by_nft`` is true if nft has listed the table, and so has to edit it too.
+    ``listed_by_nft`` is true if the table was read with nft, and must therefore be edited with nft.
     """
 
     chains: dict[str, list[Rule]] = msgspec.field(default_factory=dict)
@@ -179,8 +180,8 @@ class Table(msgspec.Struct):
 def nft_table(listing: nft.Listing, kernel: Iterable[KernelRule] | None = None) -> Table:
     """Read a listing of nft. A verdict map becomes one rule for each element.
 
-    nft omits expressions that it does not know or takes as implied, and iptables' comments.
-    ``kernel`` are the same rules as the kernel has them, from which these are restored.
+    nft's listing omits iptables' comments, and expressions that nft does not know or takes as
+    implied. ``kernel`` has the same rules as read by netlink, and is used to fill in these gaps.
     """
     table = Table(listed_by_nft=True)
     listed = defaultdict[int, list[Rule]](list)
@@ -229,7 +230,8 @@ def _nft_rules(rule: dict[str, Any]) -> list[Rule]:
                 pass
             case {"match": _} | {"limit": _} | {"xt": {"type": "match"}}:
                 conditions.append(Condition())
-            # extensions of iptables; nft 1.0.2 lists each as null
+            # An iptables extension. nft 1.0.2 lists it as null instead, which the
+            # last case handles.
             case {"xt": {"type": "target", "name": str(name)}}:
                 outcomes = [Rule((), _TARGETS.get(name, ""))]
             case {"mangle": _}:
@@ -244,9 +246,10 @@ def _nft_rules(rule: dict[str, Any]) -> list[Rule]:
             case _:
                 outcomes = [Rule((), *_nft_verdict(statement))]
                 conditions += [Condition()] if outcomes[0].verdict == UNKNOWN else []
-    rest = (rule.get("comment", ""), rule["chain"], rule["handle"], rule["expr"])
+    origin = (rule.get("comment", ""), rule["chain"], rule["handle"], rule["expr"])
     return [
-        Rule((*conditions, *one.conditions), one.verdict, one.target, *rest) for one in outcomes
+        Rule((*conditions, *outcome.conditions), outcome.verdict, outcome.target, *origin)
+        for outcome in outcomes
     ]
 
 
@@ -369,8 +372,8 @@ def listed_table(text: str) -> Table:
             lines.append((found[1] or chain, found))
     for chain, found in lines:
         # the rules of a ban list differ only in their first address, so the rest is parsed once
-        _, whole, option, address, rest = found.groups()
-        conditions, verdict, target, comment = _parse_arguments(rest)
+        _, whole, option, address, arguments = found.groups()
+        conditions, verdict, target, comment = _parse_arguments(arguments)
         if option:
             conditions = (Condition(_OPTIONS[option], (address,)), *conditions)
         if target not in table.chains:
@@ -454,7 +457,7 @@ def _options(words: list[str]) -> Iterator[tuple[str, list[str], bool]]:
 
 def to_words(rule: Rule) -> list[str]:
     """Return a rule of the node as arguments for iptables or ebtables."""
-    words = [one for each in rule.conditions for one in _words(each)]
+    words = [word for each in rule.conditions for word in _words(each)]
     mark = ["-m", "comment", "--comment", rule.comment] if rule.comment else []
     return [*words, *mark, "-j", rule.verdict.upper()]
 

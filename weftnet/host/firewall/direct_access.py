@@ -1,12 +1,14 @@
-"""Accept rules for containers on a joined bridge that Docker shields from the network.
+"""Accept rules that let the overlay reach Docker's containers on a joined bridge.
 
-Since version 28.2 Docker drops, in ``raw PREROUTING``, packets to a container that did not arrive
-by the container's own bridge. After ``weft attach-bridge`` packets from the network arrive by the
-network's bridge. A user who joins two bridges wants them connected, so an accept rule for the
-joined bridge's subnets, of IPv4 and of IPv6, is put just before Docker's rules.
+Since version 28.2, Docker has rules in ``raw PREROUTING`` that drop a packet to a container unless
+it arrives on the container's own bridge. This module calls those rules *shields*. After
+``weft attach-bridge``, packets from the overlay arrive on the overlay's bridge, so the shields drop
+them. A user who joins two bridges wants them connected. The node therefore inserts accept rules for
+the joined bridge's IPv4 and IPv6 subnets just before the shields.
 
-Only Docker can allow the access if it writes its rules with nft, where a drop is final; or if the
-accept rule would also lift a deny of the operator's that comes after Docker's rules.
+In two cases the node cannot do that, and the user must configure Docker to allow the access. One is
+that Docker uses its nftables back end, where no other table can override a drop. The other is that
+the accept rules would also bypass one of the operator's deny rules that follows the shields.
 """
 
 from __future__ import annotations
@@ -34,10 +36,10 @@ _TABLE: Final = "raw"
 _CHAIN: Final = "PREROUTING"
 #: Families for which Docker writes rules by iptables and ip6tables.
 _FAMILIES: Final = ("ip", "ip6")
-#: Reason of a refusal where only Docker can allow the access.
+#: The reason that is reported when Docker's shields block a joined bridge.
 REASON: Final = "Docker drops packets from the network to its containers"
 
-#: Tables in which Docker adds and removes such rules.
+#: Tables in which Docker keeps its shields.
 TABLES: Final = frozenset({_TABLE, "docker-bridges"})
 
 #: Joined bridge → its subnets of one family.
@@ -62,13 +64,18 @@ def _shields(chain: Chain, table: Table, bridge: str, joined: Collection[str]) -
 
 
 def _later_denies(chain: Chain, overlay: Overlay, subnets: _Subnets, table: Table) -> list[Rule]:
-    """List the operator's denies that an accept rule before Docker's rules would lift."""
+    """List the operator's deny rules that an accept rule before the shields would bypass."""
     bridge, rules = overlay.bridge, table.chains.get(chain.name, [])
     first = min(_shields(chain, table, bridge, subnets), default=len(rules))
-    later = [one for one in rules[first:] if not shielded(one, bridge) and one.verdict != ACCEPT]
-    networks = (*overlay.networks, *(ip_network(one) for each in subnets.values() for one in each))
-    rest = Table(table.chains | {chain.name: later})
-    found = judge(chain, rest, replace(overlay, networks=networks))
+    later = [
+        rule for rule in rules[first:] if not shielded(rule, bridge) and rule.verdict != ACCEPT
+    ]
+    networks = (
+        *overlay.networks,
+        *(ip_network(subnet) for listed in subnets.values() for subnet in listed),
+    )
+    later_table = Table(table.chains | {chain.name: later})
+    found = judge(chain, later_table, replace(overlay, networks=networks))
     return [rule for _, rule in found.denies.values()]
 
 
@@ -90,7 +97,7 @@ def _is_editable(chain: Chain) -> bool:
 
 
 def _obstacles(chain: Chain, overlay: Overlay, subnets: _Subnets, table: Table) -> Iterator[str]:
-    """Describe the shields of a chain that the node cannot lift."""
+    """Yield a reason if the node cannot bypass the shields in ``chain``."""
     if names := ", ".join(sorted(set(_shields(chain, table, overlay.bridge, subnets).values()))):
         if not _is_editable(chain):
             yield f"{names}: {REASON}"
@@ -104,13 +111,13 @@ def _obstacles(chain: Chain, overlay: Overlay, subnets: _Subnets, table: Table) 
 async def open_joined(overlay: Overlay, joined: Collection[str], backend: Backend) -> list[str]:
     """Add accept rules that are needed, and remove those that no longer are.
 
-    ``joined`` are the bridges that are joined to the network. Returns the reasons why some stay
-    shut, with the remedy.
+    ``joined`` are the bridges that are joined to the overlay. Return a message with reason and
+    remedy for the bridges that stay unreachable.
 
     Raises:
         NftError: a tool refused.
     """
-    shut: list[str] = []
+    reasons: list[str] = []
     for chain in await _chains(backend):
         subnets = await _subnets(chain, joined)
         if _is_editable(chain):
@@ -119,8 +126,8 @@ async def open_joined(overlay: Overlay, joined: Collection[str], backend: Backen
             editor = await read_table([chain])
         else:
             continue
-        shut += _obstacles(chain, overlay, subnets, editor.table)
-    return [f"{each}; {remedy(overlay.bridge)}" for each in dict.fromkeys(shut)]
+        reasons += _obstacles(chain, overlay, subnets, editor.table)
+    return [f"{each}; {remedy(overlay.bridge)}" for each in dict.fromkeys(reasons)]
 
 
 async def close(bridge: str) -> None:
@@ -133,7 +140,9 @@ async def close(bridge: str) -> None:
 
 
 async def find_shut(overlay: Overlay, joined: Collection[str]) -> dict[str, bool]:
-    """Describe joined bridges that the network does not reach, with whether a node opens each.
+    """Find the joined bridges that Docker shields from the overlay.
+
+    Return a description of each, mapped to whether a running node would open that bridge.
 
     Raises:
         NftError: a tool refused.
@@ -150,11 +159,14 @@ async def find_shut(overlay: Overlay, joined: Collection[str]) -> dict[str, bool
 
 
 async def _subnets(chain: Chain, joined: Collection[str]) -> _Subnets:
-    return {one: await run_in_thread(subnets_of, one, chain.family) for one in joined}
+    return {bridge: await run_in_thread(subnets_of, bridge, chain.family) for bridge in joined}
 
 
 async def _chains(backend: Backend) -> list[Chain]:
-    """List the filter chains for arriving packets. Reading a legacy table would create it."""
+    """List the filter chains at the prerouting hook.
+
+    A legacy table is included only if it already exists, because reading it would create it.
+    """
     found: list[Chain] = []
     if backend is not Backend.LEGACY and nft.have_nft():
         found += third_party_chains(await nft.list_chains("filter"), ("prerouting",))

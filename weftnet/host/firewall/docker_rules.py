@@ -1,6 +1,6 @@
-"""What the node needs to know of Docker's own rules.
+"""Recognises the firewall rules that Docker writes: its chains, its DNAT and its drop rules.
 
-Source of truth: moby, daemon/libnetwork/drivers/bridge/internal/iptabler and nftabler.
+Ref: moby, daemon/libnetwork/drivers/bridge/internal/iptabler and nftabler.
 """
 
 from __future__ import annotations
@@ -16,14 +16,15 @@ from weftnet.linux.packet_filter.nft_chains import has_chain
 
 #: The chain for the operator's rules, which all packets to published ports pass.
 USER_CHAIN: Final = "DOCKER-USER"
-#: Table and chain of the published ports, with the back ends iptables and nftables.
+#: Table and chain of Docker's DNAT rules, for its iptables back end and its nftables back end.
 _NAT_CHAINS: Final = (("nat", "DOCKER"), ("docker-bridges", "nat-PREROUTING"))
 
 
 async def translates_ports() -> bool:
     """Return whether Docker publishes IPv4 ports by DNAT.
 
-    With ``iptables: false`` it has only its proxy, so the host's rules for input guard the ports.
+    With ``iptables: false``, Docker uses only its userland proxy. The host's input rules then
+    decide who can reach the ports.
     """
     with suppress(OSError, NftError):
         if await run_in_thread(lambda: any(has_chain("ip", *each) for each in _NAT_CHAINS)):
@@ -35,10 +36,16 @@ async def translates_ports() -> bool:
 
 
 def shielded(rule: Rule, bridge: str) -> set[str]:
-    """Return the bridges for whose container a rule of Docker drops what arrives by ``bridge``."""
+    """Return the bridges that ``rule`` shields from traffic that arrives on ``bridge``.
+
+    Docker's shielding rules have the form ``-d CONTAINER ! -i ITS_BRIDGE -j DROP``. For any other
+    rule, the result is empty.
+    """
     by_key = {each.key: each for each in rule.conditions}
     if rule.verdict != DROP or by_key.keys() != {DESTINATION, IN} or by_key[DESTINATION].negated:
         return set()
-    is_one = all(each.partition("/")[2] in ("", "32", "128") for each in by_key[DESTINATION].values)
+    is_single_address = all(
+        each.partition("/")[2] in ("", "32", "128") for each in by_key[DESTINATION].values
+    )
     names = set(by_key[IN].values)
-    return names if is_one and by_key[IN].negated and bridge not in names else set()
+    return names if is_single_address and by_key[IN].negated and bridge not in names else set()

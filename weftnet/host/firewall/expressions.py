@@ -42,9 +42,9 @@ PACKET_MARK: Final[Command] = {"meta": {"key": "mark"}}
 TO_HOST: Final[Command] = {
     "match": {"op": "==", "left": {"fib": {"result": "type", "flags": ["daddr"]}}, "right": "local"}
 }
-#: Conditions in postrouting that match bridged packets: they have no incoming interface of the
-#: host, and unlike the host's own they have a link-layer header, without which its load fails.
-#: Packets with a translated destination (DNAT) do not match.
+#: Conditions that match bridged packets at the postrouting hook. A bridged packet has no incoming
+#: interface, unlike a routed one. It has a link-layer header, unlike the host's own packets, for
+#: which loading that header fails. Packets with a translated destination (DNAT) do not match.
 BRIDGED: Final[list[Command]] = [
     {"match": {"op": "==", "left": {"meta": {"key": "iif"}}, "right": 0}},
     {

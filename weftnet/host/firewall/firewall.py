@@ -1,13 +1,13 @@
-"""The packet filter of one bridge: applies the desired rules, and repairs what others change.
+"""Applies the packet filter rules of one bridge, and repairs them if another program changes them.
 
-The owner passes the whole desired state as :class:`HostRules`. If a table differs from its state
-after the last transaction, it is replaced as a whole. A failed transaction changes nothing, and the
-next call tries again. Rules that need an optional part which the kernel lacks are left out
+The caller passes the whole desired state as :class:`HostRules`. A check compares each of the node's
+nftables tables with its state after the last transaction, and replaces the whole table if it
+differs. A failed transaction changes nothing, and the next call tries again. If the kernel lacks an
+optional part of nftables, the rules that need that part are left out
 (:mod:`weftnet.host.firewall.missing_parts`). :mod:`weftnet.host.firewall.reconciler` decides when
 to check.
 
-Source of truth: docs/protocol/packet-filter.md#tables;
-docs/protocol/addresses.md#owned-ranges-on-the-host.
+Ref: docs/protocol/packet-filter.md#tables; docs/protocol/addresses.md#owned-ranges-on-the-host.
 """
 
 from __future__ import annotations
@@ -61,9 +61,10 @@ log = logging.getLogger(__name__)
 
 _HOOKS: Final = ("input", "output")
 RECONCILE_S: Final = 60.0
-#: So many repairs within two intervals mean that another program reverts each of them.
+#: This many repairs within twice ``RECONCILE_S`` mean that another program keeps reverting them.
 _REPAIRS_MAX: Final = 20
-#: Reading so many third-party rules earns a second of rest, in which their changes wait.
+#: Limits the cost of rereading other programs' tables, such as long ban lists. For every this many
+#: rules that a check has read, a change in those tables waits one second longer for the next check.
 _RULES_PER_S: Final = 2000
 #: The families of the node's tables, with their numbers in notifications.
 TABLE_FAMILIES: Final = {
@@ -71,23 +72,24 @@ TABLE_FAMILIES: Final = {
     bridge_table.FAMILY: uapi.NFPROTO_BRIDGE,
     Family.IPV6.nft: uapi.NFPROTO_IPV6,
 }
-#: So many of the longest elements fit a netlink attribute.
+#: Maximum number of set elements in one netlink update. This many of the longest kind fit into one
+#: netlink attribute.
 _ELEMENTS_MAX: Final = 700
 
 
 def desired_tables(
     rules: HostRules, families: Iterable[Family] = tuple(Family), missing: Set[Part] = frozenset()
 ) -> dict[str, list[Command]]:
-    """Return, by family, the transaction that replaces each table the kernel can have. Pure."""
+    """Return, by family, the transaction that replaces each table the kernel supports. Pure."""
     tables = {bridge_table.FAMILY: bridge_table.replace_table(rules)}
     tables |= {each.nft: ruleset.replace_table(rules, each) for each in families}
     return {family: kept for family, each in tables.items() if (kept := without(each, missing))}
 
 
 async def try_rules(rules: HostRules, ranges: Iterable[Network]) -> frozenset[Part]:
-    """Have the kernel check the tables of a host that is exposed in ``ranges``; change nothing.
+    """Test whether the kernel accepts the tables of a host that is exposed in ``ranges``.
 
-    Return the missing parts that a node would do without.
+    Nothing is changed. Return the optional parts of nftables that the kernel lacks.
 
     Raises:
         NftError: the kernel refuses the tables.
@@ -107,10 +109,11 @@ async def try_rules(rules: HostRules, ranges: Iterable[Network]) -> frozenset[Pa
 
 
 def refill_table(old: list[Command], new: list[Command]) -> list[Command]:
-    """Return a transaction from one of the :func:`desired_tables` to another. Pure.
+    """Return a transaction that turns one result of :func:`desired_tables` into another. Pure.
 
-    It keeps the chains unless one has to go. When a base chain goes, the kernel drops the packets
-    in all netfilter queues of the namespace, such as the DNS responses that network policy reads.
+    The transaction keeps the existing chains, unless the new table lacks one of them. The reason is
+    that deleting a base chain makes the kernel drop the packets in all netfilter queues of the
+    namespace, such as the DNS responses that network policy reads.
     """
     if any(chain not in _added(new, "chain") for chain in _added(old, "chain")):
         return new
@@ -149,7 +152,7 @@ class Firewall:
         self._backend = backend
         self._families = kernel_families()
         self._missing = nft.MissingParts()
-        #: The parts of nftables that the applied tables do without, and the signal of a change.
+        #: The missing parts of nftables whose rules were left out. A change emits the signal below.
         self.missing: frozenset[Part] = frozenset()
         self.missing_changed = Signal[[]]()
         self._lock = anyio.Lock()
@@ -157,12 +160,13 @@ class Firewall:
         self._installed: HostRules | None = None
         #: Family → fingerprint of the table after the last transaction.
         self._fingerprints: dict[str, str | None] = {}
-        #: Family → the commands for what the table has; and the elements of its sets.
+        #: Family → the commands that built the installed table, without the elements of its sets.
         self._tables: dict[str, list[Command]] = {}
+        #: The elements of the sets in :mod:`weftnet.host.firewall.network_sets`.
         self._elements: Set[network_sets.Element] = set()
         self._contents = network_sets.Contents()
         self._port_rules = bridge_table.PortRules()
-        #: A socket that the owner may lend, which makes changes of elements much faster.
+        #: An optional netlink socket from the caller, which changes elements much faster than nft.
         self.writer: ElementWriter | None = None
         self._own_changes = OwnChanges()
         self._tracking_due_s = 0.0
@@ -172,7 +176,7 @@ class Firewall:
         self.opened: list[str] = []
         #: Explicit denies in third-party chains that stop a part of the overlay's traffic.
         self.denies: list[third_party.Blocker] = []
-        self._rested_at = 0.0
+        self._recheck_from = 0.0
         #: Table and name of each third-party chain that the last check read.
         self._read: set[tuple[str, str]] = set()
         #: Reason why the packet filter is incomplete; "" if it is complete.
@@ -189,9 +193,9 @@ class Firewall:
         return len(recent) == _REPAIRS_MAX and now_s - recent[0] < 2 * RECONCILE_S
 
     @property
-    def rest_s(self) -> float:
-        """How long changes of third-party chains should wait, as those of a long ban list."""
-        return max(0.0, self._rested_at - time.monotonic())
+    def recheck_delay_s(self) -> float:
+        """The time to wait before checking a change in third-party chains; see ``_RULES_PER_S``."""
+        return max(0.0, self._recheck_from - time.monotonic())
 
     async def apply(self, rules: HostRules) -> None:
         """Make ``rules`` the desired state, and return when the kernel has them.
@@ -214,26 +218,30 @@ class Firewall:
     async def reconcile(self) -> bool:
         """Check and repair the packet filter; return whether a table had to be repaired.
 
-        Raises as :meth:`apply`.
+        Raises the same errors as :meth:`apply`.
         """
         async with self._transaction():
             return await self._reconcile()
 
     async def probe_missing(self) -> None:
-        """Add the rules of parts that the kernel has got meanwhile. Raises as :meth:`apply`."""
+        """Add the rules for missing parts of nftables that have become available.
+
+        Raises the same errors as :meth:`apply`.
+        """
         async with self._transaction():
             if await self._missing.have_appeared(at_once=True):
                 await self._replace_tables()
 
     async def is_affected(self, changes: Iterable[TableChange]) -> bool:
-        """Return whether these changes call for a check.
+        """Return whether these nftables notifications call for a check.
 
-        The node's own updates do not: a check runs several programs, which would compete
-        with the start of the new container.
+        The node's own updates do not. A check runs several programs, which would slow down the
+        start of the container for which the update was made.
         """
-        async with self._lock:  # the generation of a running transaction is not known yet
+        async with self._lock:  # Wait for a running transaction, whose generation is not known yet.
             own = self._own_changes
-            # the rules of network policy change at the same time, which hides the generation
+            # Network policy changes its rules at the same time as we do, so the exact generation of
+            # our own transaction may be unknown. OwnChanges.claim() allows for that.
             return not all(
                 own.claim(each.generation) if self._is_own(each) else each.generation in own
                 for each in changes
@@ -284,7 +292,8 @@ class Firewall:
 
     async def _reconcile(self) -> bool:
         self.statistics.reconciles += 1
-        # first, since networks are not isolated while the node's own tables are missing
+        # Repair the node's own tables first, since networks are not isolated while
+        # they are missing.
         restored = self._installed == self.rules and not await self._is_intact()
         if await self._missing.have_appeared() or restored:
             await self._replace_tables()
@@ -308,7 +317,10 @@ class Firewall:
         return restored
 
     async def _choose_tracking(self) -> None:
-        """Decide whether to track VXLAN, but not after each change: kube-proxy makes many."""
+        """Decide in which families VXLAN is exempt from conntrack.
+
+        The decision is made at most once in ``RECONCILE_S``, since kube-proxy changes rules often.
+        """
         if time.monotonic() >= self._tracking_due_s:
             self._tracking_due_s = time.monotonic() + RECONCILE_S
             tracked = await tracked_families(self.rules.bridge)
@@ -322,7 +334,7 @@ class Firewall:
         )
         found = await third_party.open_chains(overlay, self._backend)
         self.denies = found.denies
-        self._rested_at = time.monotonic() + found.rule_count // _RULES_PER_S
+        self._recheck_from = time.monotonic() + found.rule_count // _RULES_PER_S
         if found.chains != self.opened:
             chains = ", ".join(found.chains) or "none"
             log.info("third-party chains opened", extra=kv(chains=chains))
@@ -330,7 +342,8 @@ class Firewall:
         self._read = found.read
         if found.changed:
             self._repaired_at.append(time.monotonic())
-        # a table that could not be read may still name its bridges
+        # If a table could not be read, keep the known isolated bridges, since it may
+        # still name them.
         kept = rules.isolated_bridges if found.refused else frozenset()
         self.rules = replace(
             rules, strict=frozenset(found.strict), isolated_bridges=kept | found.isolated_bridges
@@ -344,7 +357,10 @@ class Firewall:
         return found.refused
 
     async def _update(self, old: HostRules) -> None:
-        """Go from the installed rules to the desired ones; ports and owned ranges change often."""
+        """Change the installed rules to the desired ones.
+
+        Ports and owned ranges change often, so such changes avoid replacing the tables.
+        """
         new, self._installed = self.rules, None
         only_ports = replace(old, ports=new.ports) == new
         if not self.missing <= missing_parts.optional_for(new):
@@ -354,12 +370,12 @@ class Firewall:
         elif only_ports or not await self._update_local_sets(old, new):
             tables = desired_tables(new, () if only_ports else self._families, self.missing)
             await self._change(
-                {key: one for key, one in tables.items() if one != self._tables[key]}
+                {family: table for family, table in tables.items() if table != self._tables[family]}
             )
         self._installed = new
 
     async def _change(self, tables: dict[str, list[Command]]) -> None:
-        """Give some tables new content, and the sets of the others their elements."""
+        """Give ``tables`` their new content, and update the set elements of the other tables."""
         before = self._elements
         self._compute_elements()
         changes = network_sets.changes(
@@ -423,7 +439,9 @@ class Firewall:
 
         async def replace_all() -> None:
             self._tables = desired_tables(self.rules, self._families, self._missing.parts)
-            await nft.transact([one for family in self._tables for one in self._filled(family)])
+            await nft.transact(
+                [command for family in self._tables for command in self._filled(family)]
+            )
 
         try:
             await self._missing.attempt(replace_all, missing_parts.optional_for(self.rules))
@@ -451,7 +469,8 @@ class Firewall:
     async def _take_fingerprint(self, family: str, commands: list[Command]) -> None:
         self._tables[family] = commands
         listing = await self._list(family)
-        # changed meanwhile: "" equals no fingerprint, so the next check repairs the table
+        # If another program has already changed the table, store "". That equals no fingerprint, so
+        # the next check repairs the table.
         is_ours = nft.holds(listing, commands)
         self._fingerprints[family] = nft.fingerprint(listing) if is_ours else ""
 
@@ -537,9 +556,10 @@ async def _remove_table(family: str, name: str) -> list[str]:
 async def tracked_families(bridge: str) -> set[Family]:
     """Return the families in which a third-party chain may drop the host's packets by default.
 
-    The source port of VXLAN datagrams differs for each connection of a container, so each would
-    take two more conntrack entries, and the node exempts them from tracking. But such a chain may
-    accept the port only in the state "new", which an untracked datagram does not have.
+    The node normally exempts VXLAN from conntrack. The source port of a VXLAN datagram differs for
+    each connection of a container, so each connection would use two more conntrack entries. But a
+    chain that drops by default may accept the VXLAN port only in the state "new", which an
+    untracked datagram does not have. In the returned families, VXLAN therefore stays tracked.
     """
     try:
         chains = third_party_chains(await nft.list_chains("filter"), _HOOKS)
@@ -547,7 +567,7 @@ async def tracked_families(bridge: str) -> set[Family]:
         return set(Family)
     for family in Family:
         if legacy_in_use(family.nft):
-            chains += [Chain(family.nft, "filter", one.upper(), one, True) for one in _HOOKS]
+            chains += [Chain(family.nft, "filter", hook.upper(), hook, True) for hook in _HOOKS]
     found: set[Family] = set()
     for group in by_table(chains):
         if not found.issuperset(group[0].ip_families) and await _may_drop(group, bridge):

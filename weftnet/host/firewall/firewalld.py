@@ -1,8 +1,8 @@
-"""Membership of the network's bridge in firewalld's zone ``trusted``.
+"""Puts the overlay's bridge into firewalld's zone ``trusted``, and removes it again.
 
-Since version 2.2 only firewalld can change its own table (``NftablesTableOwner``), so no other
-program can open its chains. Instead the node asks firewalld to put the bridge into the zone
-``trusted``. This takes two settings, the runtime one and the permanent one.
+Since firewalld 2.2, no other program can change firewalld's nftables table
+(``NftablesTableOwner``), so the node cannot insert accept rules there. Instead it runs firewall-cmd
+to add the bridge to the zone ``trusted``, in both the runtime and the permanent configuration.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def has_command() -> bool:
 
 
 async def knows(bridge: str) -> bool:
-    """Return whether a zone has the bridge, in which case firewalld's rules name it.
+    """Return whether the bridge belongs to any zone, which shows as its name in firewalld's rules.
 
     Raises:
         NftError: firewalld's rules cannot be listed.

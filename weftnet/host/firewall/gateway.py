@@ -1,6 +1,11 @@
-"""The rules of the host as the gateway of isolated networks, for ip and ip6. Without I/O.
+"""The ip and ip6 rules for a host that acts as the gateway of isolated networks. Sans-IO.
 
-Source of truth: docs/protocol/packet-filter.md#the-host-and-isolated-networks.
+An isolated network is a subnet whose containers may exchange traffic only with each other. The host
+routes their outbound traffic and their published ports, but must not route between two networks.
+:mod:`weftnet.host.firewall.isolation` has the rules for bridged frames, and defines the terms.
+:mod:`weftnet.host.firewall.ruleset` puts the rules of this module into the node's chains.
+
+Ref: docs/protocol/packet-filter.md#the-host-and-isolated-networks.
 """
 
 from __future__ import annotations
@@ -32,15 +37,16 @@ from weftnet.linux.packet_filter.nft import Command
 #: Comment and statements of each rule.
 _Rules = Iterator[tuple[str, list[Any]]]
 
-#: The host's own reports seem to come from the interface by which they leave.
+#: Excludes IGMP. The host's own IGMP reports have their outgoing interface as the incoming one too,
+#: so they would look like packets that are routed back to the bridge.
 _NOT_IGMP: Final = meta("l4proto", socket.IPPROTO_IGMP, "!=")
 
 
 class Gateway:
-    """The rules of one family.
+    """The gateway rules of one address family.
 
-    ``addresses`` are all that the host has on ``bridge``. ``exposed`` are the exposed ones, with
-    whether each is masqueraded.
+    ``addresses`` are all addresses that the host has on ``bridge``. ``exposed`` maps each exposed
+    address to whether it is masqueraded.
     """
 
     def __init__(
@@ -52,9 +58,16 @@ class Gateway:
         exposed: Mapping[Interface, bool],
     ) -> None:
         self._isolation, self._family, self._bridge = isolation, family, bridge
-        self._own = {isolation.subnet_of(one): one for one in addresses if Family.of(one) is family}
-        self._exposed = {one: exposed[one] for one in exposed if Family.of(one) is family}
-        #: The addresses by which the user has asked for a gateway into a network.
+        self._own = {
+            isolation.subnet_of(address): address
+            for address in addresses
+            if Family.of(address) is family
+        }
+        self._exposed = {
+            address: exposed[address] for address in exposed if Family.of(address) is family
+        }
+        #: The exposed addresses in isolated networks. With each, the user has asked the host to
+        #: route into that network.
         self._opened = list(filter(isolation.subnet_of, self._exposed))
         self._into, self._out_of = meta("oifname", bridge), meta("iifname", bridge)
         self._from_named, self._to_named = self._among("saddr"), self._among("daddr")
@@ -66,21 +79,28 @@ class Gateway:
         return match(payload(self._family.nft, field), f"@{name_in(self._family, name)}", op)
 
     def translated(self) -> _Rules:
-        """Yield the first rules of forward: br_netfilter bridges what NAT turns back."""
+        """Yield the rules against DNAT from or to internal networks.
+
+        They must come first in the forward chain. If DNAT sends a packet back to the bridge,
+        br_netfilter bridges it, and the rule that accepts bridged traffic would let it pass.
+        """
         if self._isolation.internal:
-            asked = {"ct": {"key": f"{self._family.nft} daddr", "dir": "original"}}
+            original_daddr = {"ct": {"key": f"{self._family.nft} daddr", "dir": "original"}}
             for name, is_internal in (
                 ("from", self._among("saddr", INTERNAL)),
                 ("to", self._among("daddr", INTERNAL)),
-                ("by the host's address in", match(asked, f"@{name_in(self._family, INTERNAL)}")),
+                (
+                    "by the host's address in",
+                    match(original_daddr, f"@{name_in(self._family, INTERNAL)}"),
+                ),
             ):
                 yield f"NAT {name} an internal network", [DNATED, self._out_of, is_internal, DROP]
 
     def forward(self, runtime_bridges: Iterable[str]) -> _Rules:
-        """Yield the rules between the bridge and other interfaces.
+        """Yield the rules for packets that are routed between the bridge and other interfaces.
 
-        From the bridge to itself, routed packets look like bridged ones at this hook. So the rules
-        of the bridge keep them from the host.
+        At this hook, a packet that is routed from the bridge back to the bridge looks like a
+        bridged one. So the bridge-family rules drop such a packet before it reaches the host.
         """
         into, out_of = self._into, self._out_of
         inbound, outbound = [into, self._to_named], [out_of, self._from_named]
@@ -101,22 +121,26 @@ class Gateway:
         yield "into a network", [*inbound, *closed, DROP]
 
     def input(self) -> _Rules:
-        """Yield the rule against packets from elsewhere whose replies would go into a network."""
+        """Yield the rule that drops packets from other interfaces with a network's source address.
+
+        The host would send its replies to such packets into that network.
+        """
         no_route = match({"fib": {"result": "oif", "flags": ["saddr", "iif"]}}, False)
         elsewhere = [meta("iifname", self._bridge, "!=")]
-        if not self._isolation.has_custom(self._family):  # it spares most packets the look-up
+        if not self._isolation.has_custom(self._family):  # A range test saves most set lookups.
             elsewhere.insert(0, saddr(self._isolation.range_in(self._family)))
         yield "a network's address from elsewhere", [*elsewhere, self._from_named, no_route, DROP]
 
     def from_joined(self) -> _Rules:
-        """Yield the exceptions from the rule that joined bridges keep their sources."""
+        """Yield the rules that exempt isolated networks from the source NAT for joined bridges."""
         yield "from a network", [self._from_named, RETURN]
         yield "to a network", [self._to_named, RETURN]
 
     def masquerade_to(self, address: Address) -> Command:
-        """Return the statement that gives packets to a container a source in its network.
+        """Return the SNAT statement that gives packets to a container a source in its own network.
 
-        Masquerade takes the bridge's first address whose subnet fits, which may be the range.
+        Plain masquerade would use the bridge's first address whose subnet contains the container's.
+        That may be the host's address for the whole range.
         """
         subnet = self._isolation.subnet_with(address)
         own = None if subnet is None else self._own.get(subnet)
@@ -124,7 +148,8 @@ class Gateway:
 
     def postrouting(self) -> _Rules:
         """Yield the source NAT of routed packets, which comes before that of open networks."""
-        # only a routed packet has an incoming interface here; NAT would make it pass for the host's
+        # At this hook, only a routed packet has an incoming interface. Drop a packet that is routed
+        # back to the bridge, because after SNAT it would look like one from the host itself.
         for name, end in (("from", self._from_named), ("to", self._to_named)):
             back = [self._out_of, self._into, NOT_DNATED]
             yield f"back to the bridge, {name} a network", [*back, end, _NOT_IGMP, DROP]

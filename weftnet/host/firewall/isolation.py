@@ -1,16 +1,26 @@
-"""Bridge rules that keep isolated networks apart. Without I/O.
+"""Bridge rules that keep isolated networks apart. Sans-IO.
 
-Frames have no header for their network. A frame belongs to that of its source address, or to that
-of its destination if the source is outside of the range, as behind a router. The sender's host
-checks that the sender is a member, and the receiver's host that the receiver is one. All other
-frames are *open*, and a *closed* port, which is only on isolated networks, has no part in them.
+A frame has no header field that names its network, so its IP or ARP addresses decide. A frame
+belongs to the network of its source address. If the source is outside the allocation range, as when
+a container routes for others, the frame belongs to the network of its destination. The sender's
+host checks that the sender is a member of that network, and the receiver's host checks the same for
+the receiver.
 
-The checks would cost a fifth of the rate of short connections. So the addresses of a frame that has
-passed them go into a set, and later frames take one look-up at each hook.
+Terms in this file:
 
-Not every kernel can match the bridge of a port, so the rules know ports by their names.
+- A *named* address is one that belongs to an isolated network.
+- An *open* frame belongs to no isolated network.
+- A *member* is a bridge port on an isolated network. A *closed* port is on isolated networks only,
+  and may neither send nor receive open frames.
+- A *foreign address* lies in an isolated subnet, but its interface is on no isolated network.
+- An *absent* subnet is a custom subnet (one outside the range) that only other hosts have.
 
-Source of truth: docs/protocol/packet-filter.md#isolated-networks.
+Checking every frame would lower the rate of short connections by a fifth. So once a frame has
+passed, its addresses are cached in a set, and later frames need only one lookup at each hook.
+
+Some kernels cannot match the bridge to which a port belongs, so the rules match ports by name.
+
+Ref: docs/protocol/packet-filter.md#isolated-networks.
 """
 
 from __future__ import annotations
@@ -53,7 +63,7 @@ from weftnet.linux.packet_filter.nft import Command
 #: Comment and statements of each rule.
 _Rules = Iterator[tuple[str, list[Any]]]
 
-#: Before br_netfilter, which translates addresses, and after port security.
+#: After port security, and before br_netfilter, which applies NAT.
 _PRIORITY: Final = -240
 _IN: Final[Command] = {"meta": {"key": "iifname"}}
 _OUT: Final[Command] = {"meta": {"key": "oifname"}}
@@ -61,7 +71,8 @@ _FROM_ROUTER, _TO_ROUTER = match(_IN, PORT), match(_OUT, PORT)
 _FROM_CLOSED, _TO_CLOSED = match(_IN, f"@{sets.CLOSED}"), match(_OUT, f"@{sets.CLOSED}")
 #: The frame was sent to the host's MAC address.
 _FOR_HOST: Final = meta("pkttype", "host")
-# Kernels look behind one VLAN tag or two, and a receiver strips any number of tags with VLAN 0.
+# The kernel skips at most one or two VLAN tags when it looks for the IP header, but a receiver
+# strips any number of tags with VLAN ID 0. Stacked tags could therefore bypass the address checks.
 _ETHER_TYPE: Final = payload("ether", "type")
 _TAGS: Final = {"set": [uapi.ETH_P_8021Q, uapi.ETH_P_8021AD]}
 _IS_TAGGED: Final = match(_ETHER_TYPE, _TAGS)
@@ -73,13 +84,14 @@ _ICMPV6: Final = (meta("protocol", "ip6"), meta("l4proto", socket.IPPROTO_ICMPV6
 _TYPE: Final = transport_bytes(0, 1)
 _SOLICITATION, _ADVERTISEMENT = 135, 136
 _MLD_REPORT: Final = (*_ICMPV6, match(_TYPE, {"set": [131, 132, 143]}))
-#: The source of closed ports' MLD reports between hosts: routers need them, containers must not.
+#: The source address that the MLD reports of closed ports get when they leave the host. It lets
+#: other hosts deliver these reports to their routers, which need them, but not to containers.
 _REPORTER: Final = "fe80::ffff:ffff:ffff:fffe"
 _SOURCE6: Final = payload("ip6", "saddr")
 
 
 class _Field:
-    """The conditions on the source or destination of a frame."""
+    """Builds the nft conditions on one address field of a frame: its source or its destination."""
 
     def __init__(
         self, load: Command, family: Family, named: str, universe: Spans, has_custom: bool = False
@@ -96,23 +108,23 @@ class _Field:
         self.is_not_broadcast = match(load, interval(family, (last, last)), "!=")
 
     def among(self, name: str, op: str = "==") -> Command:
-        """Match the addresses of a set."""
+        """Match if the field's address is in the set ``name``."""
         return match(self._load, f"@{sets.name_in(self._family, name)}", op)
 
     def of(self, port: Command) -> Command:
-        """Match the addresses of a port's networks."""
+        """Match if the field's address belongs to one of the networks that ``port`` is on."""
         name = sets.name_in(self._family, sets.PORT_NETWORKS)
         return match({"concat": [port, self._load]}, f"@{name}")
 
 
-#: The conditions for a kind of frames, and its source and destination.
+#: One kind of frame (ip, nd, ip6 or arp): the conditions that select it, and its address fields.
 _Kind = tuple[list[Command], _Field, _Field]
 
 
 def isolate(where: Command, rules: HostRules) -> list[Command]:
-    """Return commands for sets and chains in the new table ``where`` (family and table).
+    """Return the commands that add the sets and chains to the new table ``where``.
 
-    The sets of :mod:`weftnet.host.firewall.network_sets` stay empty.
+    The sets are left empty. :mod:`weftnet.host.firewall.network_sets` fills them.
     """
     if (isolation := rules.isolation) is None:
         return []
@@ -175,7 +187,8 @@ def _kinds(isolation: Isolation) -> Iterator[tuple[str, _Kind]]:
 
     yield "ip", kind("ip", Family.IPV4)
     if Family.IPV6 in isolation.families:
-        # nft 1.0.2 cannot look up the target of a solicitation, but its group stands for it
+        # nft 1.0.2 cannot look up the target of a neighbour solicitation in a set. So the rules use
+        # the destination instead, which is the target's solicited-node multicast group.
         ipv6, to = kind("ip6", Family.IPV6), payload("ip6", "daddr")
         is_to_group = match(to, interval(Family.IPV6, solicited(((0, 0xFFFFFFFF),))[0]))
         group = _Field(to, Family.IPV6, sets.SOLICITED, solicited(universe))
@@ -208,7 +221,7 @@ def _on_bridge(rules: HostRules, port: Command, verdict: Command) -> _Rules:
 
 
 def _remembered(isolation: Isolation, cache: str) -> Iterator[tuple[list[Command], Command, str]]:
-    """Yield for each family the frames whose verdict follows from a key, that key, and its set."""
+    """Yield for each family the conditions for cacheable frames, the cache key, and the set."""
     link = [_IN, payload("ether", "saddr"), {"meta": {"key": "pkttype"}}]
     for family in isolation.families:
         ends = [payload(family.nft, each) for each in ("saddr", "daddr")]
@@ -250,11 +263,13 @@ def _forward(rules: HostRules, isolation: Isolation) -> _Rules:
             yield f"joined bridges, {name} the network", [match(port, f"{THEIR_END}*"), RETURN]
     unknown = [match(_IN, f"@{UNMANAGED_SET}", "!=")] if rules.unmanaged_ports else []
     yield "ports that the node has not seen yet", [unmanaged, *unknown, _jump("sent")]
-    # br_netfilter bridges what NAT has turned back to the bridge; the families ip and ip6 check it
+    # If DNAT sends a packet back to the bridge, br_netfilter bridges it. The rules of the ip and
+    # ip6 tables check such a packet, so here it is treated like one from the host.
     yield "translated by the host", [_FOR_HOST, _goto("from-host")]
     if Family.IPV6 in isolation.families:
         rename = {"mangle": {"key": _SOURCE6, "value": _REPORTER}}
-        # unmarked, they would reach other hosts' containers; this host then listens to all groups
+        # If rules may not rewrite the source, drop the report, or it would reach other hosts'
+        # containers. The router of this host then listens to all groups instead.
         verdict = rename if rules.rewrites else DROP
         yield "MLD for routers", [_TO_ROUTER, *_MLD_REPORT, _FROM_CLOSED, verdict]
     yield "the receiver's host decides", [_TO_ROUTER, RETURN]
@@ -276,9 +291,9 @@ def _sent(isolation: Isolation, kinds: dict[str, _Kind]) -> _Rules:
     yield from _external_to_internal(kinds, _FOR_HOST)
     for comment, statements in _absent(kinds, "from") if isolation.absent else ():
         yield comment, [_FROM_ROUTER, *statements]
-    for six in isolation.subnets6.values():
-        advertises = [*_ICMPV6, match(_TYPE, _ADVERTISEMENT), *_target_in(six)]
-        yield f"targets in {six}", [*advertises, saddr(six, "!="), DROP]
+    for subnet6 in isolation.subnets6.values():
+        advertises = [*_ICMPV6, match(_TYPE, _ADVERTISEMENT), *_target_in(subnet6)]
+        yield f"targets in {subnet6}", [*advertises, saddr(subnet6, "!="), DROP]
     for name, (conditions, source, _) in kinds.items():
         if name == "nd":
             yield "advertisements", [*_discovery(isolation, _ADVERTISEMENT), _jump("advertised")]
@@ -290,7 +305,7 @@ def _sent(isolation: Isolation, kinds: dict[str, _Kind]) -> _Rules:
 
 
 def _absent(kinds: dict[str, _Kind], *ends: str) -> _Rules:
-    """Yield the rules that drop frames from or to the custom subnets that this host lacks."""
+    """Yield the rules that drop frames from or to custom subnets that only other hosts have."""
     for name, (conditions, source, to) in kinds.items():
         for end in ends if name != "nd" else ():
             field = source if end == "from" else to
@@ -298,7 +313,7 @@ def _absent(kinds: dict[str, _Kind], *ends: str) -> _Rules:
 
 
 def _target_in(subnet: IPv6Network) -> Iterator[Command]:
-    """Yield the conditions on the target of neighbour discovery, word by word."""
+    """Yield conditions that match a neighbour discovery target in ``subnet``, 32 bits at a time."""
     first, last = (struct.unpack("!4I", each.packed) for each in (subnet[0], subnet[-1]))
     for index in range(math.ceil(subnet.prefixlen / 32)):
         low, high = first[index], last[index]
@@ -308,9 +323,11 @@ def _target_in(subnet: IPv6Network) -> Iterator[Command]:
 
 
 def _external_to_internal(kinds: dict[str, _Kind], *for_host: Command) -> _Rules:
-    """Yield the rules against forged sources, by which data would leave an internal network.
+    """Yield the rules that drop packets to an internal network from a source outside the range.
 
-    The host would send its replies and ICMP errors there, and forward that source's DNS queries.
+    With such a forged source, a container could send data out of an internal network. The
+    host would send its replies and ICMP errors to that source, and would forward that
+    source's DNS queries.
     """
     for name, routable in (("ip", []), ("ip6", [saddr(LINK_LOCAL, "!=")])):
         if name in kinds:
@@ -347,7 +364,8 @@ def _check_open_for_host(source: _Field, to: _Field) -> _Rules:
 
 
 def _is_intruding(source: _Field, to: _Field) -> list[Command]:
-    # the host's route to a foreign address has the host's address in the network as the source
+    # Foreign addresses are exempt. They lie in the network's subnet, so the host reaches them from
+    # its own address in that network, and their replies go to that address.
     return [
         to.is_named,
         source.in_range,
@@ -357,14 +375,15 @@ def _is_intruding(source: _Field, to: _Field) -> list[Command]:
 
 
 def _advertised(rules: HostRules, isolation: Isolation) -> _Rules:
-    """Yield the rules that tie the target of an advertisement to its source, which is checked.
+    """Yield rules that require a neighbour advertisement's target and source to share a network.
 
-    They protect the neighbour caches that several networks reach, such as the host's. nft 1.0.2
-    cannot look up the target, so each network of this host has a rule.
+    Other rules have already checked the source. These rules protect the neighbour caches that
+    several networks can reach, such as the host's. nft 1.0.2 cannot look up the target in a set, so
+    there is one rule for each network of this host.
     """
     gateways = sorted(map(int, rules.anycast))
     subnets = filter(None, map(isolation.subnet_of, rules.host_addresses))
-    spans = sorted({one for each in subnets for one in isolation.subnets[each]})
+    spans = sorted({span for subnet in subnets for span in isolation.subnets[subnet]})
     parts = (part for each in spans for part in without(each, gateways))
     for first, last in (*parts, *zip(gateways, gateways, strict=True)):
         target = match(transport_bytes(20, 4), {"range": [first, last]} if first < last else first)
@@ -379,7 +398,7 @@ def _advertised(rules: HostRules, isolation: Isolation) -> _Rules:
 def _for_host(kinds: dict[str, _Kind]) -> _Rules:
     yield "stacked VLAN tags", [_IS_TAGGED, _HAS_SECOND_TAG, DROP]
     yield "checked before NAT", [_FOR_HOST, RETURN]
-    # frames to 01:80:c2:00:00:0X skip prerouting
+    # Frames to 01:80:c2:00:00:0X skip the prerouting hook, so check their sender here.
     yield "link-local groups", [_jump("sent")]
     yield from _external_to_internal(kinds)
     for name, (conditions, source, to) in kinds.items():
@@ -388,9 +407,10 @@ def _for_host(kinds: dict[str, _Kind]) -> _Rules:
 
 
 def _solicited_by_host(isolation: Isolation) -> _Rules:
-    """Yield the rule for the host's solicitations in custom IPv6 subnets, whose groups are open.
+    """Yield the rule that lets the host's neighbour solicitations into custom IPv6 subnets.
 
-    For a packet that it forwards, the host solicits from its link-local address.
+    When the host forwards a packet, it solicits from its link-local address. In a custom subnet the
+    solicited-node group is not named either, so the frame would count as open and be dropped.
     """
     if isolation.subnets6:
         group = _Field(payload("ip6", "daddr"), Family.IPV6, sets.SOLICITED, ((0, 0),))
@@ -421,10 +441,11 @@ def _check_hosts_receiver(source: _Field, to: _Field) -> _Rules:
 
 
 def _check_open(source: _Field, to: _Field) -> _Rules:
-    """Yield the rules for a frame that is of none of its receiver's isolated networks.
+    """Yield the rules for a frame that belongs to none of its receiver's isolated networks.
 
-    A member's host drops what the member sends to an open address. So such a frame is from a
-    container of an old node, which may have an address of the default network in any subnet.
+    A frame from a named address to an open address may pass. A member's own host would have dropped
+    it, so it must come from a node of an earlier release. There, containers of the default network
+    may have addresses in any subnet.
     """
     yield "to a network", [to.is_named, to.is_not_broadcast, DROP]
     yield "broadcast of a network", [to.is_broadcast, source.is_named, to.is_named, DROP]

@@ -1,6 +1,9 @@
-"""What a node does without on a kernel that lacks a part of nftables. Without I/O.
+"""Says which features a node loses if the kernel lacks a part of nftables. Sans-IO.
 
-Source of truth: docs/reference/host.md#missing-parts-of-nftables.
+A *part* is an nftables family or expression that a kernel can be built without, such as the bridge
+family or ``fib``. The node leaves out the rules that need a missing optional part, and warns.
+
+Ref: docs/reference/host.md#missing-parts-of-nftables.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter.nft_parts import Part, describe
 
 REMEDY: Final = "install the kernel's module for it, or boot a kernel that has it"
-#: Without one of these, isolated networks get no container on this host.
+#: If any of these parts is missing, no container on this host can join an isolated network.
 FOR_ISOLATION: Final = frozenset({Part.BRIDGE, Part.FIB_IPV4, Part.FIB_IPV6})
 
 _WITHOUT_FIB: Final = (
@@ -22,7 +25,7 @@ _WITHOUT_FIB: Final = (
 )
 _WITHOUT_REJECT: Final = "{0} connections that a policy ends time out instead of being reset"
 _WITHOUT_LOG: Final = "network policy does not log its denials"
-#: The effect of each part that a node can run without.
+#: For each part that a node can run without, the consequence if it is missing.
 EFFECTS: Final = {
     Part.BRIDGE: (
         "containers' router advertisements, redirects and multicast to other subnets are not "

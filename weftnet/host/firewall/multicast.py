@@ -1,13 +1,15 @@
-"""Bridge rules that keep multicast within its subnet, and from its sender. Without I/O.
+"""Bridge rules that confine multicast to its subnet, and keep it from returning to its sender.
 
-Containers of different subnets share one Ethernet, so each would receive the multicast of all.
-Weave Net drops the multicast of other subnets inside every container. Here one table of the
-``bridge`` family does it, and only while more than one subnet is in use. A multicast packet leaves
-by a container's port only if its source is in a subnet of that container. IPv6 groups with link
-scope (``ff02::/16``) reach all, since their senders are link-local and have no subnet. So do the
+Containers of different subnets share one Ethernet, so each would receive the multicast of all
+subnets. Weave Net drops the multicast of other subnets inside every container. Here the node's
+``bridge`` table does that, and only while more than one subnet is in use. A multicast packet leaves
+by a container's port only if its source is in a subnet of that container.
+
+There are two exceptions, which reach every container. One is IPv6 groups with link scope
+(``ff02::/16``), whose senders use link-local addresses and so have no subnet. The other is the
 router's IGMP queries, which come from 0.0.0.0.
 
-Source of truth: docs/protocol/packet-filter.md#bridged-frames.
+Sans-IO. Ref: docs/protocol/packet-filter.md#bridged-frames.
 """
 
 from __future__ import annotations
@@ -26,8 +28,8 @@ PORTS_SET: Final = "ports"
 MEMBERS_SETS: Final = {Family.IPV4: "members", Family.IPV6: "members6"}
 _SENDERS_SET: Final = "multicast-senders"
 _SENDERS_KEPT_S: Final = 60
-#: Just before ebtables' filter. br_netfilter takes IP packets at priority -1 or 0, depending on the
-#: kernel, and chains of these priorities may never see them.
+#: Just before ebtables' filter table. br_netfilter takes over IP packets at priority -1 or 0,
+#: depending on the kernel, so a chain with one of those priorities might never see them.
 _PRIORITY: Final = -201
 _IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
 _OIFNAME: Final[Command] = {"meta": {"key": "oifname"}}
@@ -40,9 +42,9 @@ _QUERIES: Final = [
 
 
 def isolate(where: Command, ports: Ports) -> list[Command]:
-    """Return commands for sets and chains in the new table ``where`` (family and table).
+    """Return the commands that add the sets and chains to the new table ``where``.
 
-    While each family has a single subnet there are none.
+    The result is empty while the containers use only one subnet in each family.
     """
     families = [each for each in Family if _has_subnets(ports, each)]
     if not families:
@@ -78,11 +80,12 @@ def isolate(where: Command, ports: Ports) -> list[Command]:
 def drop_echoes(where: Command) -> list[Command]:
     """Return commands that keep IPv6 multicast from leaving by the port that it came from.
 
-    Hairpin mode reflects flooded frames, and IPv6, unlike IPv4, accepts packets with its own
-    source. nft cannot compare two interfaces, so the rule records each sender's port as a pair with
-    itself. A set of all ports would change the table with every container.
+    Hairpin mode sends flooded frames back to their sender, and IPv6, unlike IPv4, accepts packets
+    that have its own source address. nft cannot compare two interfaces directly. So the rule adds
+    the pair (incoming port, incoming port) to a set, and then looks up (incoming port, outgoing
+    port). A static set of all ports would need an update for every container.
     """
-    # by name: a saved ruleset with interface indexes does not load while the interfaces are absent
+    # Use names, because a saved ruleset with interface indexes fails to load if they do not exist.
     pairs = {"type": ["ifname"] * 2, "flags": ["timeout"], "timeout": _SENDERS_KEPT_S}
     chain = _chain("echoes", "forward")
     statements = [

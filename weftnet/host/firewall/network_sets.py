@@ -1,8 +1,11 @@
-"""The sets for isolated networks: their addresses, and which ports are on which.
+"""Defines the nftables sets for isolated networks, and computes their elements.
 
-They change with every container of the host and every network of the mesh. So their elements are
-written and read by netlink, and are no part of the tables' commands and fingerprints. The same goes
-for the sets of port security (:mod:`weftnet.host.firewall.port_sets`).
+The sets hold the networks' addresses, and record which bridge port is on which network. The rules
+in :mod:`weftnet.host.firewall.isolation` and :mod:`weftnet.host.firewall.gateway` look them up.
+
+The elements change with every container of the host and every network of the mesh. So they are
+written and read by netlink, and are left out of the tables' commands and fingerprints. This module
+handles the elements for port security (:mod:`weftnet.host.firewall.port_sets`) in the same way.
 """
 
 from __future__ import annotations
@@ -29,13 +32,14 @@ from weftnet.host.firewall.ports import Port, Ports
 from weftnet.linux.packet_filter.nft import Command, Listing
 from weftnet.linux.packet_filter.nft_elements import ElementChange, Interval, Key, read_keys
 
-#: The ports on any isolated network, and those that are on no other network.
+#: PORTS has the ports on any isolated network. CLOSED has those that are on isolated networks only.
 PORTS, CLOSED = "member-ports", "closed-ports"
+#: MACS has the MAC addresses of the containers in PORTS. PORT_MACS pairs each with its port.
 MACS, PORT_MACS = "member-macs", "member-port-macs"
 # The following sets exist for each family; see name_in.
-#: Each port with the addresses of its networks; in IPv6 also with their solicited-node groups.
+#: Pairs of a port and the addresses of its networks. For IPv6, also their solicited-node groups.
 PORT_NETWORKS: Final = "port-networks"
-#: The sets for the address spans of :class:`Isolation`. Their names in the kernel are released.
+#: The sets for the address spans of :class:`Isolation`. Releases use these names, so keep them.
 NAMED: Final = "named"
 INTERNAL: Final = "internal"
 FOREIGN_ADDRESSES: Final = "outsiders"
@@ -44,16 +48,18 @@ FOREIGN_RANGES: Final = "foreign"
 ANYCAST: Final = "anycast"
 #: The host's own addresses on the bridge.
 HOST: Final = "host-addresses"
-#: The range with this host's custom subnets, if it has any; and those that only others have.
+#: RANGES has the allocation range and this host's custom subnets, and is empty if there are no such
+#: subnets. ABSENT has the custom subnets that only other hosts have.
 RANGES, ABSENT = "ranges", "absent"
 #: The solicited-node groups of NAMED.
 SOLICITED: Final = "solicited"
-#: Caches of the frames that have passed the checks, which rules fill and every change empties.
+#: Caches of the frames that have passed the checks. Rules add to them, and any change of networks
+#: or members flushes them.
 SENT, RECEIVED = "recently-sent", "recently-received"
 
-#: The fields of their keys before source and destination.
+#: For each cache, the fields of its key that come before the source and destination addresses.
 _CACHES: Final = {SENT: ["ifname", "ether_addr", "pkt_type"], RECEIVED: ["ifname"]}
-#: The timeout also ends an entry that a frame has added in the very moment of a change.
+#: The timeout also removes a stale entry that a frame added just as the cache was being flushed.
 _CACHE: Final[Command] = {"flags": ["timeout"], "timeout": 1, "size": 8192}
 _BRIDGE: Final = "bridge"
 _NAME_LEN, _MAC_LEN, _IPV4_LEN = 16, 6, 4
@@ -105,7 +111,7 @@ def _span_sets(family: Family) -> Iterator[_Place]:
 
 
 class Contents:
-    """Computes the elements of all sets, and keeps those whose inputs have not changed."""
+    """Computes the elements of all sets, and reuses the results whose inputs have not changed."""
 
     def __init__(self) -> None:
         self._inputs: tuple[object, ...] = ()
@@ -149,7 +155,7 @@ class Contents:
 
 
 def _of_networks(isolation: Isolation, anycast: Spans, host: Spans) -> Iterator[Element]:
-    numbers = {
+    ring_spans = {
         NAMED: isolation.named,
         INTERNAL: isolation.internal,
         FOREIGN_RANGES: isolation.foreign_ranges,
@@ -157,7 +163,7 @@ def _of_networks(isolation: Isolation, anycast: Spans, host: Spans) -> Iterator[
         HOST: host,
     }
     for family in isolation.families:
-        spans = {name: isolation.addresses_in(family, each) for name, each in numbers.items()}
+        spans = {name: isolation.addresses_in(family, each) for name, each in ring_spans.items()}
         spans[FOREIGN_ADDRESSES] = isolation.spans_in(family, isolation.foreign_addresses)
         spans[RANGES] = isolation.ranges_in(family) if isolation.has_custom(family) else ()
         spans[ABSENT] = isolation.absent_in(family)
@@ -182,14 +188,15 @@ def _of_member(isolation: Isolation, ifname: bytes, port: Port) -> Iterator[Elem
     if mac := bytes.fromhex(port.mac.replace(":", "")):
         yield (_BRIDGE, MACS), mac
         yield (_BRIDGE, PORT_MACS), ifname + mac + bytes(2)  # each field is padded to four bytes
-    numbers = merged(one for each in subnets for one in isolation.subnets[each])
+    ring_spans = merged(span for subnet in subnets for span in isolation.subnets[subnet])
     for family in isolation.families:
-        # an address of a custom IPv6 subnet may end in any bits
+        # An address in a custom IPv6 subnet may have any low 24 bits, so its solicited-node group
+        # does not follow from the ring addresses and must be added separately.
         own = singles(
             one.ip for one in port.addresses if one.network in isolation.subnets6.values()
         )
-        groups = solicited(numbers + own) if family is Family.IPV6 else ()
-        for each in _intervals(family, isolation.addresses_in(family, numbers) + groups, ifname):
+        groups = solicited(ring_spans + own) if family is Family.IPV6 else ()
+        for each in _intervals(family, isolation.addresses_in(family, ring_spans) + groups, ifname):
             yield (_BRIDGE, name_in(family, PORT_NETWORKS)), each
 
 
@@ -222,7 +229,7 @@ def add_sets(where: Command, isolation: Isolation | None) -> list[Command]:
 
 
 def fill_sets(family: str, table: str, elements: Set[Element]) -> list[Command]:
-    """Return the commands that give a new table its share of the elements."""
+    """Return the commands that add to a new table those of ``elements`` that belong to it."""
     where = {"family": family, "table": table}
     return [
         {"add": {"element": where | {"name": name, "elem": list(map(_expression, keys))}}}
@@ -238,14 +245,14 @@ def _expression(key: Key) -> Any:
         return {"concat": [_expression(key.first[:start]), addresses]} if start else addresses
     if len(key) == _MAC_LEN:
         return key.hex(":")
-    name, rest = key[:_NAME_LEN].rstrip(b"\0").decode(), key[_NAME_LEN:]
-    if len(rest) == _IPV4_LEN:
-        return {"concat": [name, str(ip_address(rest))]}
-    return {"concat": [name, rest[:_MAC_LEN].hex(":")]} if rest else name
+    name, address = key[:_NAME_LEN].rstrip(b"\0").decode(), key[_NAME_LEN:]
+    if len(address) == _IPV4_LEN:
+        return {"concat": [name, str(ip_address(address))]}
+    return {"concat": [name, address[:_MAC_LEN].hex(":")]} if address else name
 
 
 def remove_elements(family: str, listing: Listing) -> None:
-    """Remove the elements of these sets from the listing of a table."""
+    """Remove the elements of this module's sets from the listing of a table, in place."""
     places = _definitions(Family) | _OF_PORT_SECURITY
     for each in listing:
         if "set" in each and (family, each["set"]["name"]) in places:
@@ -258,7 +265,7 @@ def remove_elements(family: str, listing: Listing) -> None:
 def changes(
     table: str, isolation: Isolation | None, old: Set[Element], new: Set[Element]
 ) -> Iterator[ElementChange]:
-    """Yield the changes from some elements to others."""
+    """Yield the changes that turn the elements ``old`` into ``new``, and flush the caches."""
     gone, added = _by_set(old - new), _by_set(new - old)
     for place in {*gone, *added}:
         yield ElementChange(place[0], table, place[1], gone[place], added[place])
@@ -288,6 +295,7 @@ def read(
 
 
 def _as_defined(key: Key, definition: Command) -> Key:
-    if isinstance(key, bytes) and "flags" in definition:  # nft may omit an end that is the start
+    # In an interval set, nft may omit the end of an interval if it equals the start.
+    if isinstance(key, bytes) and "flags" in definition:
         return Interval(key, key, is_concatenated=True)
     return key

@@ -1,6 +1,10 @@
-"""Isolated networks as the packet filter sees them: spans of addresses, and members. Without I/O.
+"""Describes the isolated networks as spans of addresses, for the packet filter. Sans-IO.
 
-Source of truth: docs/protocol/packet-filter.md#isolated-networks.
+A *span* is a run of consecutive addresses. Most spans here are of *ring addresses*: IPv4 addresses
+as the IPAM ring records them, from which a container's IPv6 address is derived. A *custom* subnet
+lies outside the allocation range or the IPv6 prefix.
+
+Ref: docs/protocol/packet-filter.md#isolated-networks.
 """
 
 from __future__ import annotations
@@ -28,15 +32,17 @@ _SOLICITED_MASK: Final = 0xFFFFFF
 
 @dataclass(frozen=True)
 class Isolation:
-    """The isolated networks of all hosts. Spans are of IPv4 addresses, in order and merged.
+    """The isolated networks of all hosts. Spans are of IPv4 addresses, sorted and merged.
 
     - ``subnets``: the addresses of each network, which are its subnet without foreign addresses.
-    - ``named``, ``internal``: those of all networks, and of the internal ones.
+    - ``named``: the addresses of all isolated networks.
+    - ``internal``: the addresses of the internal networks, which have no outbound access.
     - ``foreign_addresses``, ``foreign_ranges``: see :class:`NamedNetwork`.
-    - ``subnets6``: the custom IPv6 subnets of this host's networks. All of one in ``contested`` is
-      foreign, since another network may have the same.
-    - ``absent``: the custom subnets that only other hosts have. This one may have them on a LAN or
-      a bridge, so it only keeps them from crossing the router.
+    - ``subnets6``: the custom IPv6 subnets of this host's networks.
+    - ``contested``: those of ``subnets6`` that another network may use too. The whole subnet then
+      counts as foreign.
+    - ``absent``: the custom subnets that only other hosts have. This host may use the same subnets
+      on a LAN or a bridge, so it only keeps their traffic from crossing the router's port.
     """
 
     plan: AddressPlan
@@ -59,33 +65,38 @@ class Isolation:
         closed: frozenset[IPv4Address] = frozenset(),
         absent: Collection[Network] = (),
     ) -> Isolation | None:
-        """Describe networks whose subnets do not overlap; return None if there are none.
+        """Describe the networks ``enforced``, or return None if there is nothing to isolate.
 
-        ``others`` may overlap them. They have no members here, but their frames are not for all.
-        ``closed`` are the addresses of containers on open networks that are internal.
+        The subnets in ``enforced`` must not overlap each other, but ``others`` may overlap them.
+        Those networks have no members on this host, but their frames must still not count as open.
+        ``closed`` are the addresses of containers on networks that are internal but not isolated.
         """
         ours = {each.subnet: each for each in enforced}
         if not (ours or closed or absent):
             return None
-        rest = (one for one in others if one.subnet not in ours and one.subnet not in absent)
-        every = [*ours.values(), *rest]
+        overlapping = (
+            network
+            for network in others
+            if network.subnet not in ours and network.subnet not in absent
+        )
+        every = [*ours.values(), *overlapping]
         subnets6 = {
-            one.subnet: one.subnet6
-            for one in ours.values()
-            if one.subnet6 and one.subnet6 not in absent and plan.prefix
+            network.subnet: network.subnet6
+            for network in ours.values()
+            if network.subnet6 and network.subnet6 not in absent and plan.prefix
         }
         spans = {each.subnet: _addresses(each) for each in every if each.isolated}
-        internal = (one for each in ours.values() if each.internal for one in spans[each.subnet])
+        internal = (span for each in ours.values() if each.internal for span in spans[each.subnet])
         return Isolation(
             plan,
             universe,
             {subnet: spans[subnet] for subnet in ours},
-            merged(one for each in spans.values() for one in each),
+            merged(span for each in spans.values() for span in each),
             merged((*internal, *singles(closed))),
-            singles(one for each in ours.values() for one in each.foreign_addresses),
+            singles(address for each in ours.values() for address in each.foreign_addresses),
             merged((int(a), int(b)) for each in ours.values() for a, b in each.foreign_ranges),
             subnets6,
-            tuple(six for subnet, six in subnets6.items() if ours[subnet].conflict),
+            tuple(subnet6 for subnet, subnet6 in subnets6.items() if ours[subnet].conflict),
             tuple(sorted(absent, key=span_of)),
         )
 
@@ -95,28 +106,29 @@ class Isolation:
         return (Family.IPV4,) if self.plan.prefix is None else tuple(Family)
 
     def range_in(self, family: Family) -> Network:
-        """Return the address range, or its mapped addresses."""
+        """Return the allocation range for IPv4, or the corresponding mapped addresses for IPv6."""
         return self.universe if family is Family.IPV4 else self.plan.mapped(self.universe)
 
-    def spans_in(self, family: Family, numbers: Spans) -> Spans:
-        """Return the addresses that a family has for some numbers."""
+    def spans_in(self, family: Family, ring_spans: Spans) -> Spans:
+        """Convert spans of ring addresses to a family. For IPv6, return the mapped addresses."""
         base = 0 if family is Family.IPV4 else int(self.plan.mapped(IPv4Address(0)))
-        return tuple((base | first, base | last) for first, last in numbers)
+        return tuple((base | first, base | last) for first, last in ring_spans)
 
-    def addresses_in(self, family: Family, numbers: Spans) -> Spans:
-        """Return :meth:`spans_in`, and the corresponding addresses of custom IPv6 subnets.
+    def addresses_in(self, family: Family, ring_spans: Spans) -> Spans:
+        """Return :meth:`spans_in`, plus the corresponding addresses in custom IPv6 subnets.
 
-        The numbers of a whole network stand for all of that subnet, where any may be fixed.
+        If the spans cover a whole network, the result includes its whole custom subnet, because a
+        container may have been given any fixed address in that subnet.
         """
-        found = list(self.spans_in(family, numbers))
-        for subnet, six in self.subnets6.items() if family is Family.IPV6 else ():
+        found = list(self.spans_in(family, ring_spans))
+        for subnet, subnet6 in self.subnets6.items() if family is Family.IPV6 else ():
             start, end = span_of(subnet)
-            parts = [(max(a, start), min(b, end)) for a, b in numbers if a <= end and start <= b]
+            parts = [(max(a, start), min(b, end)) for a, b in ring_spans if a <= end and start <= b]
             if tuple(parts) == self.subnets[subnet]:
-                found.append(span_of(six))
+                found.append(span_of(subnet6))
             else:
                 found += (
-                    (int(ipv6_in(six, IPv4Address(a))), int(ipv6_in(six, IPv4Address(b))))
+                    (int(ipv6_in(subnet6, IPv4Address(a))), int(ipv6_in(subnet6, IPv4Address(b))))
                     for a, b in parts
                 )
         return merged(found)
@@ -132,14 +144,14 @@ class Isolation:
 
     def ranges_in(self, family: Family) -> Spans:
         """Return the range together with the custom subnets of this host's networks."""
-        sixes = map(span_of, self.subnets6.values()) if family is Family.IPV6 else ()
-        return merged((*self.spans_in(family, (span_of(self.universe), *self.custom)), *sixes))
+        spans6 = map(span_of, self.subnets6.values()) if family is Family.IPV6 else ()
+        return merged((*self.spans_in(family, (span_of(self.universe), *self.custom)), *spans6))
 
     def absent_in(self, family: Family) -> Spans:
         """Return the addresses that a family has in the subnets ``absent``."""
-        numbers = tuple(span_of(each) for each in self.absent if each.version == 4)
-        sixes = (span_of(each) for each in self.absent if each.version == family.version == 6)
-        return merged((*self.spans_in(family, numbers), *sixes))
+        ring_spans = tuple(span_of(each) for each in self.absent if each.version == 4)
+        spans6 = (span_of(each) for each in self.absent if each.version == family.version == 6)
+        return merged((*self.spans_in(family, ring_spans), *spans6))
 
     def subnet_of(self, address: Interface) -> IPv4Network | None:
         """Return the subnet of the network that an interface with this address is on."""
@@ -212,14 +224,14 @@ def merged(spans: Iterable[Span]) -> Spans:
 
 
 def singles(addresses: Iterable[Address]) -> Spans:
-    """Return the spans of some addresses."""
+    """Return the merged spans that contain exactly these addresses."""
     return merged((int(each), int(each)) for each in addresses)
 
 
-def solicited(numbers: Spans) -> Spans:
-    """Return the solicited-node groups of the mapped addresses of some numbers."""
+def solicited(ring_spans: Spans) -> Spans:
+    """Return the solicited-node groups for the mapped IPv6 addresses of these ring addresses."""
     groups: list[Span] = []
-    for first, last in numbers:
+    for first, last in ring_spans:
         start = first & _SOLICITED_MASK
         end = start + min(last - first, _SOLICITED_MASK)
         groups.append((start, min(end, _SOLICITED_MASK)))

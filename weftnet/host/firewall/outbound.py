@@ -1,6 +1,9 @@
-"""The rules of a host that routes for containers of open networks, unexposed. Without I/O.
+"""The rules that give containers of open networks outbound access through this host. Sans-IO.
 
-Source of truth: docs/protocol/docker.md#ipv6-on-open-networks.
+An open network is a named network that is not isolated. The host masquerades what its containers
+send out, but does not expose them: from outside, only replies and published ports get through.
+
+Ref: docs/protocol/docker.md#ipv6-on-open-networks.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ _Rules = Iterator[tuple[str, list[Any]]]
 
 
 class Outbound(NamedTuple):
-    """The rules for the ``subnets`` of one family; the ``exposed`` subnets keep their own."""
+    """The rules for the ``subnets`` of one family. They skip the ``exposed`` subnets."""
 
     bridge: str
     subnets: list[Network]
@@ -36,7 +39,8 @@ class Outbound(NamedTuple):
     def forward(self, closed: Collection[str]) -> _Rules:
         """Yield the rules that admit only replies and published ports from other interfaces.
 
-        The same holds in the other direction for the ``closed`` bridges of container runtimes.
+        Also drop packets from the subnets to the runtime bridges ``closed``, unless they go to a
+        published port.
         """
         for each in self.subnets:
             inbound = [meta("iifname", self.bridge, "!="), *self._to(each)]
@@ -49,21 +53,22 @@ class Outbound(NamedTuple):
 
     def postrouting(self) -> _Rules:
         """Yield the rules that keep the subnets apart, and masquerade them."""
-        routed = meta("iifname", self.bridge)  # a bridged packet has no such interface here
+        routed = meta("iifname", self.bridge)  # At this hook, a bridged packet has no iifname.
         leaving = meta("oifname", self.bridge, "!=")
         for each in self.subnets:
             yield f"other subnets to {each}", [routed, *self._to(each), NOT_DNATED, DROP]
             yield f"outbound access of {each}", [leaving, *self._from(each), MASQUERADE]
 
     def masquerade_to(self, address: Address) -> Command:
-        """Return the source NAT for a neighbour that uses a container's published port.
+        """Return the source NAT for a container that connects to another's published port.
 
-        Masquerade would take the host's address in an isolated network, which gets no reply.
+        Plain masquerade could choose the host's address in an isolated network, and the reply to
+        that address would be dropped. So use the host address to which the client connected.
         """
         if any(address in each for each in self.exposed) or not self.subnets:
             return MASQUERADE
-        asked = {"ct": {"key": f"{Family.of(address).nft} daddr", "dir": "original"}}
-        return {"snat": {"addr": asked, "flags": "fully-random"}}
+        original_daddr = {"ct": {"key": f"{Family.of(address).nft} daddr", "dir": "original"}}
+        return {"snat": {"addr": original_daddr, "flags": "fully-random"}}
 
     def _from(self, subnet: Network) -> list[Command]:
         others = (saddr(each, "!=") for each in self.exposed)

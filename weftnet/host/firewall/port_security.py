@@ -1,15 +1,19 @@
-"""Bridge rules that let a container send only with its own addresses. Without I/O.
+"""Bridge rules that let a container send only with its own addresses. Sans-IO.
 
-On a flat Ethernet a container that may send raw frames can use another's address: it can take over
-the other's traffic by ARP, or evade a policy that relies on addresses. With these rules a frame
-from a container's port passes only if its source MAC is the container's own. For ARP and IPv4 the
-sender's IP address must be the container's, too. ARP probes (RFC 5227) may come from 0.0.0.0. So
-may DHCP broadcasts, but only from a container without an address: network policy finds a pod by its
-source address. IPv6 is checked likewise (:mod:`weftnet.host.firewall.port_security_ipv6`) if the
-network has a prefix, or a container has got an IPv6 address. Otherwise only its MAC is.
+On a flat Ethernet, a container that may send raw frames can use another container's address. It can
+then divert that container's traffic by ARP, or evade a policy that relies on addresses. With these
+rules, a frame from a container's port passes only if its source MAC is the container's own. For ARP
+and IPv4, the sender's IP address must be the container's too.
 
-Port security is off by default: it breaks containers that share an address (VRRP), or that bridge
-for others. Source of truth: docs/protocol/packet-filter.md#bridged-frames.
+The source 0.0.0.0 is allowed for ARP probes (RFC 5227). It is also allowed for DHCP broadcasts, but
+only from a container that has no address, because network policy identifies a pod by its source.
+
+IPv6 addresses are checked (:mod:`weftnet.host.firewall.port_security_ipv6`) if the overlay has an
+IPv6 prefix or any container has an IPv6 address. Otherwise only the MAC of an IPv6
+frame is checked.
+
+Port security is off by default, because it breaks containers that share an address (VRRP) or that
+bridge for others. Ref: docs/protocol/packet-filter.md#bridged-frames.
 """
 
 from __future__ import annotations
@@ -27,7 +31,8 @@ from weftnet.linux import uapi
 from weftnet.linux.packet_filter.nft import Command
 
 CHAIN: Final = "port-security"
-#: Priority before all others that see bridged frames, conntrack included.
+#: This priority puts the chain before everything else that sees bridged
+#: frames, including conntrack.
 _PRIORITY: Final = -250
 _UNSPECIFIED: Final = "0.0.0.0"
 _BROADCAST: Final = "255.255.255.255"
@@ -38,7 +43,7 @@ _IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
 
 
 def secure(where: Command, rules: HostRules) -> list[Command]:
-    """Return commands for sets and chains in the new table ``where`` (family and table).
+    """Return the commands that add the sets and chains to the new table ``where``.
 
     A port whose MAC is not known is not restricted. The sets of ``port_sets`` are left empty.
     """
@@ -72,7 +77,8 @@ def _rules() -> Iterator[tuple[str, list[Any]]]:
     )
     drop: list[Command] = [{"counter": None}, {"drop": None}]
     yield "frames of another's MAC", [_not_own(payload("ether", "saddr"), port_sets.MACS), *drop]
-    # The kernel looks behind one tag only, and a receiver strips any number of tags with VLAN 0.
+    # The kernel skips only one VLAN tag to find the IP header, but a receiver strips any number of
+    # tags with VLAN ID 0. Stacked tags would therefore bypass the address checks.
     inner = {"meta": {"key": "protocol"}}
     yield "stacked VLAN tags", [match(inner, {"set": list(_VLAN_TAGS)}), *drop]
     sender = payload("arp", "saddr ether")

@@ -1,15 +1,17 @@
-"""The IPv6 rules of port security, which cover neighbour discovery. Without I/O.
+"""The IPv6 rules of port security, which also cover neighbour discovery. Sans-IO.
 
-A container may send from its own addresses and from the link-local address of its MAC. From ``::``
-it may send only solicitations and MLD reports. It advertises only these addresses and names only
-its own MAC, and it sends no router advertisements or redirects.
+A container may send from its own addresses, and from the link-local address derived from its MAC.
+From ``::`` it may send only solicitations and MLD reports. In neighbour discovery it may advertise
+only its own addresses and its own MAC. It may not send router advertisements or redirects.
 
-The rules accept what they can read, and drop the rest. So discovery behind extension headers or in
-fragments is dropped, and so is a first fragment that ends before its transport header (RFC 7112).
+The rules accept only the packets that they can parse. So they drop neighbour discovery that is
+fragmented or comes behind extension headers. They also drop a first fragment that ends before its
+transport header (RFC 7112).
 
-nft 1.0.6 has no name for the target of an advertisement or the MAC in an option, so these are
-compared as plain bytes, by a rule for each value. A set would be faster to load, but nft 1.0.2
-cannot write one with plain bytes in its key, and aborts when it lists that of a newer version.
+nft 1.0.6 has no field names for the target of an advertisement or for the MAC in an option. These
+fields are therefore compared as raw bytes, with one rule for each allowed value. A set would load
+faster, but nft 1.0.2 cannot create a set with raw bytes in its key, and aborts when it lists such a
+set that a newer nft has created.
 
 Ref: RFC 4861 §4 (messages), RFC 6980 (fragments), RFC 7527 §4 (nonce).
 """
@@ -37,7 +39,8 @@ ENTRY: Final[_Rule] = ("IPv6", [_IS_IPV6, {"goto": {"target": _PACKETS}}])
 
 _ROUTER_SOLICITATION, _SOLICITATION, _ADVERTISEMENT, _REDIRECT = 133, 135, 136, 137
 _MLD_REPORTS: Final = (131, 132, 143)
-#: Bytes of a router solicitation, and of a neighbour's message, without options; and of one option.
+#: Lengths in bytes: of a router solicitation without options, of a neighbour solicitation or
+#: advertisement without options, and of one option.
 _ROUTER_LEN, _NEIGHBOUR_LEN, _OPTION_LEN = 8, 24, 8
 _TYPE: Final = transport_bytes(0, 1)
 _TARGET: Final = transport_bytes(8, 16)

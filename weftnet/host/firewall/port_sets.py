@@ -1,6 +1,7 @@
-"""The sets of port security, which have elements for each container. Without I/O.
+"""Defines the nftables sets of port security, which hold each container's addresses. Sans-IO.
 
-:mod:`weftnet.host.firewall.network_sets` writes and reads the elements.
+The rules in :mod:`weftnet.host.firewall.port_security` look them up, and
+:mod:`weftnet.host.firewall.network_sets` writes and reads their elements.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ TYPES: Final[dict[str, str | list[str]]] = {
 
 
 def keys_of(ifname: bytes, port: Port) -> Iterator[tuple[str, bytes]]:
-    """Yield set and key of a port's elements, in the kernel's form; none if its MAC is unknown."""
+    """Yield a port's elements as set name and binary key. Yield nothing if its MAC is unknown."""
     if not port.mac:
         return
     yield SECURED, ifname

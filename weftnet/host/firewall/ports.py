@@ -1,4 +1,4 @@
-"""Records of containers for the packet filter: their links, and their published ports."""
+"""Records that describe containers to the packet filter: their bridge ports and published ports."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from weftnet.options.common import DEFAULT_BRIDGE
 
 
 class Port(msgspec.Struct, frozen=True):
-    """A container's addresses. ``mac`` is "" if it is unknown, as after Weave Net's attachment."""
+    """The addresses of the container at one bridge port.
+
+    ``mac`` is "" if it is unknown, as for a container that Weave Net attached.
+    """
 
     mac: str = ""
     addresses: tuple[Interface, ...] = ()
@@ -23,7 +26,7 @@ class Port(msgspec.Struct, frozen=True):
         return [each for each in self.addresses if each.version == family.version]
 
     def networks(self, family: Family) -> list[Network]:
-        """Return the container's subnets of one family, without those inside of others."""
+        """Return the container's subnets of one family, omitting any that lies inside another."""
         found = {each.network for each in self.addresses_in(family)}
         widest = sorted(found, key=lambda each: each.prefixlen)
         return [one for at, one in enumerate(widest) if not any(map(one.overlaps, widest[:at]))]
@@ -34,23 +37,23 @@ Ports = Mapping[str, Port]
 
 
 class Reach(enum.Enum):
-    """The connections to a published port that the host translates."""
+    """Selects the connections to a published port for which the host does DNAT."""
 
     ALL = enum.auto()
     #: The runtime serves the loopback addresses itself.
     EXCEPT_LOOPBACK = enum.auto()
-    #: Only the connections of a runtime's proxy. Their destination, ``host_ip``, is another address
-    #: of the container, and is closed to all but the host.
+    #: Only the connections that a runtime's userland proxy makes. ``host_ip`` is then a second
+    #: address of the container, to which the proxy connects, and which only the host may reach.
     FROM_HOST = enum.auto()
 
 
 class Published(msgspec.Struct, frozen=True):
-    """``count`` consecutive ports of the host that lead to as many of a container.
+    """``count`` consecutive ports of the host that are forwarded to ports of a container.
 
-    ``host_ip`` None means all addresses of the host in the family of ``address``.
+    A ``host_ip`` of None means all addresses of the host in the family of ``address``.
     ``keeps_source`` is true if the container's default route leads through this host, so that it
-    can reply to a client's own address. If the port ``is_guarded``, the defaults of the operator's
-    forward chains apply to it, as they do to a port of Docker's bridges.
+    can reply to a client's own address. ``is_guarded`` is true if the default policy of the
+    operator's forward chains must apply to the port, as it does to ports on Docker's own bridges.
     """
 
     protocol: str

@@ -1,4 +1,4 @@
-"""The kernel's state for published ports, apart from their rules."""
+"""Maintains what published ports need besides their rules: route_localnet and conntrack entries."""
 
 from __future__ import annotations
 
@@ -17,14 +17,15 @@ from weftnet.linux.settings import sysctl
 
 
 class Publisher:
-    """The published ports of the containers on one bridge; ``desired`` may be set at any time.
+    """The published ports of the containers on one bridge. ``desired`` may be set at any time.
 
-    Besides their rules, they need this state of the kernel (docs/protocol/cni.md#published-ports):
+    Besides their rules, the ports depend on two things (docs/protocol/cni.md#published-ports):
 
-    - A connection from 127.0.0.1 may leave by the bridge only with ``route_localnet``. That also
-      lets containers reach the host's loopback addresses, so it is on only while rules prevent it.
-    - The kernel translates a UDP flow as it did the first datagram. So the flows of a port are
-      deleted when its target changes.
+    - A connection from 127.0.0.1 can leave by the bridge only with ``route_localnet``. That setting
+      would also let containers reach the host's loopback addresses, so it is on only while the
+      rules that prevent this are installed.
+    - The kernel translates every datagram of a UDP flow in the same way as the first one. So the
+      conntrack entries for a port are deleted when its target changes.
     """
 
     def __init__(self, bridge: str) -> None:
@@ -38,12 +39,15 @@ class Publisher:
 
     @asynccontextmanager
     async def applying(self) -> AsyncIterator[tuple[Published, ...]]:
-        """Yield the ports whose rules the block has to apply; adjust the kernel around it."""
+        """Yield the ports whose rules the ``with`` block must apply.
+
+        Before and after the block, adjust ``route_localnet`` and conntrack to match those rules.
+        """
         async with self._lock:
-            ports = tuple(one for each in self.desired.values() for one in each)
-            # the previous process has left the rules of the first call in the kernel
+            ports = tuple(port for listed in self.desired.values() for port in listed)
+            # On the first call, assume that the previous process left rules for these same ports.
             before = ports if self._applied is None else self._applied
-            has, had = (any(one.has_loopback for one in each) for each in (ports, before))
+            has, had = (any(port.has_loopback for port in each) for each in (ports, before))
             if has and not had:
                 self._owns_localnet = sysctl.read(self._localnet) != "1"
             elif had and not has and self._owns_localnet:
@@ -58,8 +62,10 @@ class Publisher:
 
 def _delete_flows(changed: Collection[Published]) -> None:
     """Delete the UDP flows to these ports, but not those to the same ports of other hosts."""
-    numbers = defaultdict[str, set[int]](set)
+    ports_by_address = defaultdict[str, set[int]](set)
     for each in changed:
-        numbers[str(each.host_ip) if each.reach is Reach.FROM_HOST else ""].update(each.host_ports)
-    for address, ports in numbers.items():
+        ports_by_address[str(each.host_ip) if each.reach is Reach.FROM_HOST else ""].update(
+            each.host_ports
+        )
+    for address, ports in ports_by_address.items():
         delete_flows(*ports, is_destination=address.__eq__ if address else cache(is_local))

@@ -1,8 +1,8 @@
-"""The one loop that keeps the packet filters of all bridges in their desired state.
+"""The loop that keeps the packet filters of all the node's bridges in their desired state.
 
-The kernel reports changes of nftables on a netlink socket, and an affected bridge is checked soon
-after. Legacy iptables and ebtables have no notifications, so the sizes of their tables are polled.
-Every bridge is also checked once a minute, and sooner after a failure.
+The kernel reports changes of nftables on a netlink socket, and each affected bridge is checked soon
+afterwards. Legacy iptables and ebtables send no notifications, so the sizes of their tables are
+polled. Every bridge is also checked once a minute, and sooner after a failure.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _POLL_S: Final = 2.0
 
 
 class FirewallKeeper:
-    """The owner of all firewalls of a node. It touches only bridges that it has been given."""
+    """Owns the :class:`Firewall` of each bridge. It touches only bridges passed to apply()."""
 
     def __init__(self, backend: Backend = Backend.AUTO) -> None:
         self._backend = backend
@@ -52,7 +52,7 @@ class FirewallKeeper:
         self._rescheduled = Trigger()
         self._retries = defaultdict[str, Backoff](lambda: Backoff(_RETRY_S, RECONCILE_S))
         self._interval_s = RECONCILE_S
-        #: Open while nftables is watched. Only the node's own bridge has use for it.
+        #: A netlink socket for set elements. It is open while nftables is being watched.
         self._writer: ElementWriter | None = None
 
     async def apply(self, rules: HostRules) -> None:
@@ -109,7 +109,7 @@ class FirewallKeeper:
             with suppress(NftError):
                 await firewall.reconcile()
         except Exception:
-            self._schedule(bridge, 0.0)  # for the loop's next run
+            self._schedule(bridge, 0.0)  # Check again as soon as the loop is restarted.
             raise
         if not firewall.problem:
             retry.reset()
@@ -133,22 +133,24 @@ class FirewallKeeper:
             for bridge, firewall in list(self.firewalls.items()):
                 if await firewall.is_affected(changes) or lost:
                     is_own = any(each.table == firewall.rules.table for each in changes)
-                    self._schedule_repair(bridge, 0.0 if is_own or lost else firewall.rest_s)
+                    self._schedule_repair(
+                        bridge, 0.0 if is_own or lost else firewall.recheck_delay_s
+                    )
 
     async def _poll_legacy(self, sizes: list[bytes]) -> None:
         while True:
             await anyio.sleep(_POLL_S)
             before, sizes = sizes, _legacy_sizes()
             for bridge, firewall in self.firewalls.items() if sizes != before else ():
-                self._schedule_repair(bridge, firewall.rest_s)
+                self._schedule_repair(bridge, firewall.recheck_delay_s)
 
-    def _schedule_repair(self, bridge: str, rest_s: float) -> None:
+    def _schedule_repair(self, bridge: str, recheck_delay_s: float) -> None:
         # if another program reverts each repair, do not race it at full speed
         pause_s = _RETRY_S if self.firewalls[bridge].has_conflict else 0.0
-        self._schedule(bridge, _DEBOUNCE_S + max(pause_s, rest_s))
+        self._schedule(bridge, _DEBOUNCE_S + max(pause_s, recheck_delay_s))
 
     def _schedule(self, bridge: str, delay_s: float) -> None:
-        """Have a bridge checked after ``delay_s`` at the latest."""
+        """Schedule a check of a bridge in ``delay_s``, unless one is due earlier."""
         due_s = anyio.current_time() + delay_s
         if due_s < self._due.get(bridge, math.inf):
             self._due[bridge] = due_s

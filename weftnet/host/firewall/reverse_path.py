@@ -1,7 +1,8 @@
-"""Third-party reverse path filters for IPv6, such as firewalld has by default.
+"""Finds IPv6 reverse path filters in other programs' chains, such as firewalld's default one.
 
-Bridged packets pass the chains of prerouting. A filter there drops those whose source the host
-would not route to the bridge. So a host that is not exposed drops all IPv6 between its containers.
+Bridged packets traverse the prerouting chains. A reverse path filter there drops a packet unless
+the host would route its source address to the bridge. A host that is not exposed has no such route,
+so the filter drops all IPv6 traffic between the host's containers.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ from weftnet.host.firewall.chain_analysis import third_party_chains
 from weftnet.host.firewall.third_party import Blocker
 from weftnet.linux.packet_filter import nft
 
-#: How nft lists "missing". The last is an older nft's view of a rule that a newer one has written.
+#: The forms in which nft lists "fib ... missing". The second appears when an older nft lists a rule
+#: that a newer nft has written.
 _NO_ROUTE: Final = (False, {"prefix": {"addr": False, "len": 8}})
 
 

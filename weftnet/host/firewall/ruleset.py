@@ -1,15 +1,17 @@
-"""The node's packet filter as one nftables transaction. Without I/O: records in, commands out.
+"""Builds the node's ``ip`` and ``ip6`` tables from :class:`HostRules`, as nftables commands.
 
-The node has a table of its own in each of the families ``ip`` and ``ip6``, from the same code.
-It always replaces a table as a whole. The transaction adds, deletes and adds the table again, so
-the kernel changes from the old rules to the new ones at once, whatever the table held. An *accept*
-ends only its own base chain, while a *drop* is final. So a third-party chain that drops forwarded
-packets has to be opened separately (:mod:`weftnet.host.firewall.third_party`).
+The same code builds the tables of both families. The commands replace a table as a whole: one
+transaction adds, deletes and again adds the table. The kernel thus switches from the old rules to
+the new ones atomically, whatever the table held.
 
-Every rule has a different comment, by which :mod:`weftnet.linux.packet_filter.nft` checks that all
-rules exist.
+In nftables, *accept* ends only the current base chain, while *drop* is final. So these tables
+cannot override another program's chain that drops forwarded packets. Such a chain needs accept
+rules of its own (:mod:`weftnet.host.firewall.third_party`).
 
-Source of truth: docs/protocol/packet-filter.md#exposed-addresses,
+Every rule has a unique comment. :mod:`weftnet.linux.packet_filter.nft` uses the comments to check
+that all rules exist.
+
+Sans-IO. Ref: docs/protocol/packet-filter.md#exposed-addresses,
 docs/protocol/packet-filter.md#tables; ``man 5 libnftables-json``.
 """
 
@@ -65,8 +67,9 @@ from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_HTTP_PORT, DEFAULT_PO
 
 #: Name and families of the tables for network policy (:mod:`weftnet.policy.kernel.layout`).
 POLICY_TABLE: Final = "weave_npc"
-#: The tables that divert DNS responses for it. By the prefix, older releases leave them alone; the
-#: rest is too long for the name of a bridge.
+#: Name of the tables that divert DNS responses to network policy. The prefix "weave-" makes older
+#: releases treat the tables as a node's own and leave them alone. The remainder is too long to be
+#: an interface name, so it cannot clash with the table of a bridge.
 DIVERSION_TABLE: Final = "weave-domain-responses"
 POLICY_FAMILIES: Final = ("inet", "bridge")
 #: Set of the ranges that this peer owns, named as Weave Net's ipset.
@@ -85,8 +88,9 @@ LINK_LOCAL: Final = IPv6Network("fe80::/10")
 _LINK_GROUPS: Final = IPv6Network("ff02::/16")
 #: The ICMPv6 types of MLD queries, neighbour solicitations and neighbour advertisements.
 _DISCOVERY: Final = (130, 135, 136)
-# No chain has the priority of a hook of the kernel, such as a table of iptables: the order of their
-# registration would decide. Ref: linux/netfilter_ipv4.h.
+# The priorities of the node's chains differ from those of the kernel's own hooks, such as iptables'
+# tables. With equal priorities, the order of registration would decide which runs first.
+# Ref: linux/netfilter_ipv4.h.
 _SRCNAT: Final = 100
 _DSTNAT: Final = -100
 _CONNTRACK: Final = -200
@@ -97,7 +101,8 @@ _RAW: Final = -301
 _AFTER_MANGLE: Final = -149
 #: After any filter of the operator.
 _AFTER_FILTERS: Final = 10_001
-#: The mark of a new connection to a guarded port. It has no bit of CNI's portmap or of kube-proxy.
+#: The mark of a new connection to a guarded port (see :class:`Published`). CNI's portmap and
+#: kube-proxy do not use this bit.
 _GUARDED_MARK: Final = 0x1000
 
 
@@ -112,11 +117,12 @@ class Exposed(msgspec.Struct, frozen=True):
 class HostRules:
     """The desired state of a bridge's packet filter.
 
-    - ``local_ranges``: networks that this peer owns, to which no masquerade applies; None if that
-      is off.
+    - ``local_ranges``: the parts of the range that this peer owns. Traffic to them is not
+      masqueraded. None turns this exemption off.
     - ``control_ports``: TCP ports of the HTTP API on 127.0.0.1.
-    - ``router_port``: port of mesh and data path; the router also uses the next one.
-    - ``other_routers``: addresses and ports of the neighbours that use another port than that.
+    - ``router_port``: the port of the mesh and the data path. VXLAN uses the next port.
+    - ``other_routers``: address and port of each neighbour whose port is not ``router_port``.
+    - ``pods_to_router``: true if containers may reach the ports of routers.
     - ``expect_npc``: true if a network policy controller decides about packets to containers.
     - ``docker_bridge``: name of Docker's bridge, "" for none.
     - ``docker_driver``: whether the node is a network driver for Docker.
@@ -125,12 +131,13 @@ class HostRules:
     - ``ranges``: the address range of the network, and its IPv6 prefix.
     - ``strict``: the families in which a third-party chain that drops packets was opened for the
       bridge. The node's table then drops what that chain would have dropped.
-    - ``joined``: other bridges of this host that are joined to the network's bridge. Masquerade of
-      their owners must not change packets between the bridges.
+    - ``joined``: other bridges of this host that are joined to the overlay's bridge. The programs
+      that own them, such as Docker, must not masquerade packets between these bridges.
     - ``unmanaged_ports``: ports of the bridge that the node did not create.
     - ``uplinks``: those unmanaged ports that lead to hosts.
     - ``ports``: the containers on the bridge.
-    - ``published``: ports of the host that lead to containers; of two equal ones the first counts.
+    - ``published``: ports of the host that are forwarded to containers. If two entries have the
+      same host port, the first one applies.
     - ``port_security``: see :mod:`weftnet.host.firewall.port_security`.
     - ``revoked_flows``: true if packets of revoked flows are rejected; see
       :mod:`weftnet.linux.packet_filter.revoked_flows`.
@@ -139,9 +146,9 @@ class HostRules:
     - ``outbound``: see :mod:`weftnet.host.firewall.outbound`.
     - ``isolation``: the isolated networks of all hosts, None if there are none.
     - ``rewrites``: false if rules may not write to a packet, as in a user namespace.
-    - ``isolated_bridges``: the bridges that container runtimes close to their other networks.
-    - ``network_addresses``, ``anycast``: the host's own addresses in these, and the numbers of the
-      gateways that every host has.
+    - ``isolated_bridges``: the bridges that container runtimes isolate from their other networks.
+    - ``network_addresses``: the host's own addresses in the isolated networks.
+    - ``anycast``: the ring addresses of the gateway addresses that every host has.
     """
 
     bridge: str = DEFAULT_BRIDGE
@@ -205,7 +212,9 @@ class HostRules:
     def has_unrouted_ipv6(self) -> bool:
         """True if containers have mapped addresses, but the host no IPv6 route to the bridge."""
         routed = {each.network for each in self.network_addresses}
-        addresses = (one for port in self.ports.values() for one in port.addresses_in(Family.IPV6))
+        addresses = (
+            address for port in self.ports.values() for address in port.addresses_in(Family.IPV6)
+        )
         has_mapped = self.has_prefix and any(each.network not in routed for each in addresses)
         return has_mapped and not _networks(self, Family.IPV6)
 
@@ -276,7 +285,7 @@ def _local_elements(
 
 
 def cover(ranges: Iterable[tuple[int, int]]) -> tuple[IPv4Network, ...]:
-    """Return the fewest networks that hold exactly these ranges (end exclusive), in order."""
+    """Return the fewest CIDR blocks that cover exactly these ranges (end exclusive), in order."""
     networks = (
         network
         for start, end in ranges
@@ -301,11 +310,12 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
     published = _published_in(rules, family)
     for name, priority, content in (
         ("joined", _SRCNAT - 1, list(_from_joined(rules, family))),
-        # the first translation wins, and the operator's come first
+        # The first source NAT that matches wins, so run after the operator's NAT chains.
         ("postrouting", _SRCNAT + 1, list(_postrouting(rules, family))),
     ):
-        # With one NAT chain, even an empty one, the kernel binds every new connection of the
-        # family. And a kernel may lack NAT for IPv6, which many networks do not need.
+        # Add a NAT chain only if it translates something. Even an empty NAT chain makes the kernel
+        # create a NAT binding for every new connection of the family. Besides, a kernel may lack
+        # IPv6 NAT, which many networks do not need.
         if any(statements[-1].keys() & {"snat", "masquerade"} for _, statements in content):
             yield name, "postrouting", "nat", priority, iter(content)
     yield "forward", "forward", "filter", _FILTER, _forward(rules, family)
@@ -313,8 +323,8 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
     if rules.joined and not rules.pods_to_router:
         yield "spoofed", "prerouting", "filter", _FILTER, _spoofed(rules)
     if published:
-        # A container may also be on a network of its runtime, which publishes the same ports. Its
-        # default route is ours, so our rules come first.
+        # A container may also be on a network of its runtime, which publishes the same ports. The
+        # container's default route goes through the overlay, so our rules must come first.
         for name, hook in (("published", "prerouting"), ("published-local", "output")):
             yield name, hook, "nat", _DSTNAT - 1, _published(published, family, hook)
     if any(each.reach is Reach.ALL for each in published):
@@ -325,7 +335,7 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
         yield "guard", "forward", "filter", _AFTER_MANGLE, _swap_mark(guarded, 0, _GUARDED_MARK)
         yield "unguard", "forward", "filter", _AFTER_FILTERS, _swap_mark(guarded, _GUARDED_MARK, 0)
     if rules.revoked_flows:
-        # before NAT, since the reset of a bridged packet goes back without being translated
+        # Reject before NAT, because the reset for a bridged packet is sent back untranslated.
         for name, hook in (("revoked", "prerouting"), ("revoked-local", "output")):
             yield name, hook, "filter", _CONNTRACK + 1, _revoked(family)
     if family in rules.untracked:
@@ -362,8 +372,9 @@ def _published_in(rules: HostRules, family: Family) -> list[Published]:
 def _published(published: list[Published], family: Family, hook: str) -> _Rules:
     """Yield the rules that translate published ports.
 
-    Only the host reaches those of 127.0.0.1. Nothing from ::1 can leave the host, so connections to
-    it are not translated: they are refused, and clients try IPv4 at once.
+    A port that is published on 127.0.0.1 is translated only for the host's own connections. A
+    packet from ::1 cannot leave the host, so connections to ::1 are not translated. They are
+    refused, and clients then try IPv4 at once.
     """
     for each in published:
         if each.reach is Reach.FROM_HOST and hook != "output":
@@ -393,10 +404,11 @@ def _published(published: list[Published], family: Family, hook: str) -> _Rules:
 
 
 def _proxied(addresses: Iterable[Address | None]) -> _Rules:
-    """Yield the rules that let only the host reach the addresses to which a proxy connects.
+    """Yield the rules that let only the host reach the container addresses that a proxy uses.
 
-    Docker before 28 lets neighbours route to these addresses. That would bypass the operator's
-    rules for the overlay address, which is the only one that ``docker inspect`` shows.
+    Docker before version 28 lets other machines on the LAN route to these addresses. That would
+    bypass the operator's rules, which name the overlay address because ``docker inspect`` shows
+    only that address.
     """
     for address in dict.fromkeys(filter(None, addresses)):
         yield f"only the host reaches {address}", [daddr(address), {"drop": None}]
@@ -405,8 +417,9 @@ def _proxied(addresses: Iterable[Address | None]) -> _Rules:
 def _swap_mark(addresses: Iterable[Address], old: int, new: int) -> _Rules:
     """Yield the rules that replace the mark ``old`` on new connections to these containers' ports.
 
-    A translated connection with any mark misses the node's accept rules in the operator's chains.
-    So a mark that the operator has set serves as well, and stays as it is.
+    The node's accept rules in the operator's chains do not match a DNAT connection that has a mark,
+    so the operator's default policy applies to it. Any mark has that effect, so a mark that the
+    operator has set is left unchanged.
     """
     yield "replies", [ESTABLISHED, RETURN]
     for address in dict.fromkeys(addresses):
@@ -415,9 +428,11 @@ def _swap_mark(addresses: Iterable[Address], old: int, new: int) -> _Rules:
 
 
 def _to_published(rules: HostRules, family: Family) -> _Rules:
-    """Yield the rules for the clients of published ports, whose replies must pass this host.
+    """Yield the source NAT that makes the replies of published ports return through this host.
 
-    A client keeps its address where that holds anyway: it is neither a container nor 127.0.0.1.
+    A client keeps its source address if the replies take that path anyway. That is so if the
+    container's default route leads through this host, and the client is neither a container nor
+    127.0.0.1.
     """
     outbound = _outbound(rules, family)
     near = (_LOOPBACK[family], *outbound.exposed, *outbound.subnets)
@@ -426,10 +441,11 @@ def _to_published(rules: HostRules, family: Family) -> _Rules:
         from_outside += [gateway.not_from_named]
     published = _published_in(rules, family)
     targets = {each.address: each.keeps_source for each in published}
-    # a proxy's source is on the container's other interface, by which the replies would leave
-    asked = {"ct": {"key": f"{family.nft} daddr", "dir": "original"}}
+    # Always masquerade a proxy's connections. Their source is in the subnet of the container's
+    # other interface, so the replies would otherwise leave by that interface.
+    original_daddr = {"ct": {"key": f"{family.nft} daddr", "dir": "original"}}
     not_proxied = {
-        each.address: [match(asked, str(each.host_ip), "!=")]
+        each.address: [match(original_daddr, str(each.host_ip), "!=")]
         for each in published
         if each.reach is Reach.FROM_HOST
     }
@@ -445,9 +461,12 @@ def _to_published(rules: HostRules, family: Family) -> _Rules:
 
 
 def _revoked(family: Family) -> _Rules:
-    """Yield the rules that reject revoked flows. Resets and ICMP errors pass, so both ends know."""
+    """Yield the rules that reject revoked flows.
+
+    Resets and ICMP errors may pass, so that both ends learn that the flow has ended.
+    """
     accept: Command = {"accept": None}
-    # without an entry there is no mark to compare, and the next rule would not match
+    # A packet without a conntrack entry has no ct mark, so the next rule would not accept it.
     yield "no flow", [NO_FLOW, accept]
     yield "other flows", [match({"ct": {"key": "mark"}}, REVOKED_MARK, "!="), accept]
     yield "ICMP errors", [match({"ct": {"key": "state"}}, "related", "in"), accept]
@@ -459,7 +478,7 @@ def _revoked(family: Family) -> _Rules:
 
 
 def _loopback(rules: HostRules, family: Family) -> _Rules:
-    """Yield the rules that keep containers from loopback, which route_localnet would open."""
+    """Yield the rules that keep containers from 127.0.0.0/8, which route_localnet would allow."""
     out_of = meta("iifname", rules.bridge)
     yield "to loopback", [out_of, daddr(_LOOPBACK[family]), {"drop": None}]
     yield "from loopback", [out_of, saddr(_LOOPBACK[family]), {"drop": None}]
@@ -488,12 +507,13 @@ def _from_joined(rules: HostRules, family: Family) -> _Rules:
 
 def _forward(rules: HostRules, family: Family) -> _Rules:
     into, out_of = meta("oifname", rules.bridge), meta("iifname", rules.bridge)
-    # another controller is trusted with IPv6 only where the overlay has it
+    # Leave IPv6 to the network policy controller only if the overlay has IPv6.
     is_delegated = rules.expect_npc and (family is Family.IPV4 or rules.with_ipv6)
     if gateway := rules.gateway(family):
         yield from gateway.translated()
     if gateway or not is_delegated:
-        # early, since most packets end here; the rules for routers and Docker cannot match them
+        # Most packets end here, so this rule is early. The rules below for routers and for Docker
+        # could not match these packets anyway.
         yield "overlay to overlay", [out_of, into, ACCEPT]
     yield from _to_other_routers(rules, family)
     closed = {*_container_bridges(rules)[1:], *rules.isolated_bridges}
@@ -515,8 +535,9 @@ def _forward(rules: HostRules, family: Family) -> _Rules:
 def _to_other_routers(rules: HostRules, family: Family) -> _Rules:
     """Yield the rules that keep containers from the routers of other hosts.
 
-    Masquerade would give their packets this host's address, which those routers trust. A host has
-    addresses that no other knows of, so the usual ports are closed at every destination.
+    Masquerade would give the containers' packets this host's address, which those routers trust. We
+    cannot know every address of the other hosts, so the router ports are blocked
+    at any destination.
     """
     if rules.pods_to_router:
         return
@@ -543,9 +564,10 @@ def _container_bridges(rules: HostRules) -> list[str]:
 
 
 def _spoofed(rules: HostRules) -> _Rules:
-    """Yield the rules against containers of joined bridges that pose as neighbours.
+    """Yield the rules that drop packets with a forged source from joined bridges to the router.
 
-    The router's ports cannot be closed there: a joined LAN may also be the underlay.
+    The router's ports cannot simply be blocked there, because a joined LAN may also
+    be the underlay.
     """
     to_router = [
         TCP_OR_UDP,
@@ -563,7 +585,8 @@ def _router_ports(port: int) -> Command:
 
 def _input(rules: HostRules, family: Family) -> _Rules:
     yield "answers", [ESTABLISHED, ACCEPT]
-    # the bridge leaves frames for some link-local MAC addresses to their port, past all its rules
+    # The bridge does not process frames to certain link-local MAC addresses. They reach the host
+    # directly on the container's port, and so bypass all rules for the bridge.
     yield "past the bridge", [meta("iifname", f"{HOST_PREFIX}*"), {"drop": None}]
     if gateway := rules.gateway(family):
         yield from gateway.input()
@@ -589,9 +612,10 @@ def _input(rules: HostRules, family: Family) -> _Rules:
 
 
 def _link_local(rules: HostRules) -> _Rules:
-    """Yield the rules that hide a host, whose bridge always has a link-local address.
+    """Yield the rules that keep containers from reaching an unexposed host by link-local IPv6.
 
-    Neighbour discovery passes, for addresses that the user has put on the bridge.
+    The bridge always has a link-local address. Neighbour discovery is still allowed, because the
+    user may have put other addresses on the bridge.
     """
     out_of, drop = meta("iifname", rules.bridge), {"drop": None}
     discovery = match(payload("icmpv6", "type"), {"set": list(_DISCOVERY)})
@@ -602,8 +626,8 @@ def _link_local(rules: HostRules) -> _Rules:
 
 
 def _arriving(rules: HostRules, family: Family) -> _Rules:
-    # Policies and NAT need the state of packets from containers. Checking whether a datagram is for
-    # this host would cost as much as tracking it.
+    # Keep tracking packets from containers, since policies and NAT need their state. Do not test
+    # whether a datagram is addressed to this host, since that would cost as much as tracking it.
     outside = meta("iifname", rules.bridge, "!=")
     yield "VXLAN from routers", [*_vxlan(rules, family), outside, NOTRACK]
 
@@ -613,10 +637,11 @@ def _leaving(rules: HostRules, family: Family) -> _Rules:
 
 
 def _vxlan(rules: HostRules, family: Family) -> list[Command]:
-    """Return the conditions for routers' VXLAN, as opposed to replies to a client on that port.
+    """Return conditions that match the routers' VXLAN, but not other UDP traffic to that port.
 
-    Unlike most datagrams it has no checksum in IPv4. IPv6 requires one, so there the first word of
-    the VXLAN header decides (RFC 7348, section 5).
+    Such other traffic is a reply to a client that happens to use the port as its source port. Over
+    IPv4, VXLAN is recognised by its UDP checksum of zero. IPv6 requires a checksum, so there the
+    first word of the VXLAN header is matched instead (RFC 7348, section 5).
     """
     port = dport("udp", rules.router_port + 1)
     if family is Family.IPV4:

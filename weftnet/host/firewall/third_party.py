@@ -1,22 +1,23 @@
-"""Accept rules for the network's bridge in third-party chains that drop forwarded packets.
+"""Inserts accept rules for the overlay's bridge into other programs' chains that drop packets.
 
 Docker sets the policy of iptables' FORWARD chain to DROP, and firewalld rejects packets at the end
-of its own chain. An accept in the node's table cannot undo that. So the node puts accept rules just
-before such a default (:mod:`weftnet.host.firewall.chain_openings`), for packets that arrive by the
-bridge and for those that leave by it. They move when a deny is added behind them. Packets to the
-overlay that the chain would have dropped are then dropped in the node's table
-(:attr:`~weftnet.host.firewall.ruleset.HostRules.strict`). The rules are removed when the chain no
-longer drops packets, and at reset. Reading a legacy table would create it, so the node reads only
-those that exist.
+of its own chain. An accept in the node's own table cannot override such a *default*. So the node
+*opens* the chain: just before the default, it inserts rules that accept packets from and to the
+bridge (:mod:`weftnet.host.firewall.chain_openings`). If someone adds a deny rule after them, the
+node moves its rules behind that rule. The node's own table then drops the unsolicited packets to
+the overlay that the chain would have dropped
+(:attr:`~weftnet.host.firewall.ruleset.HostRules.strict`). The accept rules are removed when the
+chain no longer drops packets, and at reset.
 
-The same is done for frames that the family ``bridge`` or ebtables would not forward between ports.
-What the node does not override is reported with a remedy: chains of that family at other hooks, and
-explicit denies.
+The node also opens the forward chains of ebtables and of the nftables family ``bridge``. It
+does not override their chains at other hooks, or any explicit deny rule, but reports these
+with a remedy.
 
-A table may belong to one program, and then no other can change its rules. The node has to ask that
-program instead: see :mod:`weftnet.host.firewall.firewalld`.
+Reading a legacy table would create it, so the node reads only the tables that exist. An nftables
+table may be owned by one program, and no other program can then change it. The node must ask the
+owner instead: see :mod:`weftnet.host.firewall.firewalld`.
 
-Source of truth: docs/protocol/packet-filter.md#tables.
+Ref: docs/protocol/packet-filter.md#tables.
 """
 
 from __future__ import annotations
@@ -54,11 +55,11 @@ from weftnet.linux.packet_filter.iptables import find_iptables, legacy_tables
 from weftnet.linux.packet_filter.nft_elements import find_keys
 
 BACKEND_VARIABLE: Final = "IPTABLES_BACKEND"
-#: So many denies of a chain are named for each scope; a ban list would fill pages.
+#: Maximum number of deny rules reported for one chain and scope. A ban list would fill pages.
 _NAMED_MAX: Final = 3
 _ATTEMPTS: Final = 3
 #: The chains in which Docker, CNI's firewall plugin and netavark drop packets to their bridges.
-#: They send only the packets of their own other bridges there.
+#: Each program sends only packets from its own other bridges through these chains.
 _ISOLATION_CHAINS: Final = (
     "DOCKER-ISOLATION-STAGE-2",
     "CNI-ISOLATION-STAGE-2",
@@ -87,7 +88,7 @@ _OF_HOST: Final = {
     "mangle": ("prerouting", "input", "output", "postrouting"),
     "raw": ("prerouting", "output"),
 }
-#: The same for the host's own packets.
+#: The legacy tables and hooks that the host's own packets traverse, by family.
 _LEGACY_OF_HOST: Final = {"ip": _OF_HOST, "ip6": _OF_HOST}
 
 
@@ -120,7 +121,7 @@ class Backend(StrEnum):
 class Blocker(msgspec.Struct, frozen=True):
     """A third-party chain, or a rule in it, that drops traffic of the network.
 
-    ``is_liftable`` is true for a default that a running node lifts.
+    ``is_liftable`` is true for a default drop that a running node bypasses with accept rules.
     """
 
     chain: str
@@ -136,14 +137,14 @@ class Blocker(msgspec.Struct, frozen=True):
 class Opened(msgspec.Struct):
     """The result of opening third-party chains.
 
-    - ``chains``: those that drop packets and were opened.
-    - ``strict``: the families whose routed packets they handle.
+    - ``chains``: the chains that drop packets by default and were opened.
+    - ``strict``: the families whose routed packets those chains filter.
     - ``refused``: the reasons why the overlay is still blocked, with remedies.
-    - ``denies``: rules that stop a part of its traffic.
+    - ``denies``: the rules that block a part of the overlay's traffic.
     - ``read``: table and name of every chain that the result depends on.
-    - ``isolated_bridges``: the bridges that container runtimes close to their other networks.
+    - ``isolated_bridges``: the bridges that container runtimes isolate from their other networks.
     - ``rule_count``: the number of rules that were read.
-    - ``changed``: true if rules of the node were missing, and not only moved behind a deny.
+    - ``changed``: true if rules of the node were missing. Merely moving them does not count.
     """
 
     chains: list[str] = msgspec.field(default_factory=list)
@@ -179,11 +180,12 @@ async def _open_table(chains: list[Chain], overlay: Overlay, found: Opened) -> N
         plans = {each: plan(each, table, overlay) for each in chains if each.hook == FORWARD}
         dropping[:] = [chain for chain, each in plans.items() if each.drops]
         found.strict.update(family for each in dropping for family in each.ip_families)
-        openings = [one for each in plans.values() for one in each.openings]
+        openings = [opening for each in plans.values() for opening in each.openings]
         names = {name for each in chains for name in reachable(table, each.name)}
         called = {each.chain for each in openings} - {each.name for each in chains}
         if called or any(each.shared for each in plans.values()):
-            names |= table.chains.keys()  # any chain may begin or cease to share the opened one
+            # Watch all chains, since any of them may gain or lose a jump to the opened chain.
+            names |= table.chains.keys()
         found.read |= {(chains[0].table, name) for name in names}
         changes = edits(chains[0], table, overlay.bridge, openings) if plans else []
         found.changed |= any(len(each.new) > len(each.old) for each in changes)
@@ -208,13 +210,17 @@ async def _open_table(chains: list[Chain], overlay: Overlay, found: Opened) -> N
 
 
 def _isolated_bridges(table: Table) -> Iterator[str]:
-    for rule in (one for name in _ISOLATION_CHAINS for one in table.chains.get(name, ())):
-        if rule.refuses and [(one.key, one.negated) for one in rule.conditions] == [(OUT, False)]:
+    for rule in (listed for name in _ISOLATION_CHAINS for listed in table.chains.get(name, ())):
+        if rule.refuses and [(each.key, each.negated) for each in rule.conditions] == [
+            (OUT, False)
+        ]:
             yield from filter(_PLAIN_NAME.fullmatch, rule.conditions[0].values)
 
 
 async def converge(chains: Sequence[Chain], needed: Callable[[Table], list[Edit]]) -> Editor:
-    """Edit the table of these chains until it needs no edits, which a worker thread computes.
+    """Read and edit the table of ``chains`` until ``needed`` returns no more edits.
+
+    ``needed`` runs in a worker thread. Return the editor with the table's final content.
 
     Raises:
         NftError: a tool refused, or another program was faster each time.
@@ -259,7 +265,10 @@ async def find_blockers(overlay: Overlay, backend: Backend = Backend.AUTO) -> li
             found.append(Blocker(str(first), detail, f"install {first.tool}", Scope.PARTIAL))
             continue
         blockers = await _examine(chains, await read_table(chains), overlay)
-        found += (one if first in managed else replace(one, is_liftable=False) for one in blockers)
+        found += (
+            blocker if first in managed else replace(blocker, is_liftable=False)
+            for blocker in blockers
+        )
     return found
 
 
@@ -316,7 +325,7 @@ async def has_tool(chain: Chain) -> bool:
 
 
 async def _is_unreadable(chain: Chain) -> bool:
-    """Return whether a legacy table that seldom drops anything lacks its tool."""
+    """Return whether ``chain`` is in a rarely used legacy table whose tool is not installed."""
     is_minor = chain.family == BRIDGE or chain.table != "filter"
     return chain.is_legacy and is_minor and not await has_tool(chain)
 
@@ -354,7 +363,7 @@ async def _examine(chains: list[Chain], editor: Editor, overlay: Overlay) -> lis
 
 
 async def _closed(chain: Chain, bridge: str, planned: Plan) -> list[Blocker]:
-    """Describe a default that packets of the bridge reach."""
+    """Describe a chain's default drop that the bridge's packets reach, with a remedy."""
     detail, is_liftable = _DROPS, False
     if chain.hook != FORWARD:
         detail = f"it drops {_TRAFFIC.get(chain.hook, 'frames of containers')}"
@@ -377,7 +386,7 @@ async def _closed(chain: Chain, bridge: str, planned: Plan) -> list[Blocker]:
 
 
 def _acceptance(chain: Chain, bridge: str) -> str:
-    """Return the command that opens a chain at another hook than forward."""
+    """Return the command with which the user can open a chain at a hook other than forward."""
     side, key = ("in", IN) if chain.hook in ("prerouting", "input") else ("out", OUT)
     if chain.is_legacy:
         option = f"--logical-{side}" if chain.family == BRIDGE else f"-{side[0]}"
