@@ -39,7 +39,7 @@ from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import Connection, OverlayFailed, OverlayMessage, Peer, ToControl
 from weftnet.contract.overlays import FAST, FAST_OFFER, FAST_RETRY_S, FAST_SILENCE, VXLAN_PORT_STEP
 from weftnet.linux import uapi
-from weftnet.linux.event_socket import EventSocket, route_events, watch_route_events
+from weftnet.linux.event_socket import EventSocket, route_events
 from weftnet.linux.routes import ADDRESS_GROUP, ROUTING_GROUPS
 from weftnet.linux.xfrm import Direction
 from weftnet.native.datapath import Datapath, Event
@@ -417,9 +417,9 @@ class FastPath:
         groups = uapi.RTMGRP_TC | ADDRESS_GROUP
         # A host's routes may change all the time. So a route event does not trigger a check, but
         # waits in its own socket for the next one.
-        with route_events(groups | ROUTING_GROUPS) as routing:
+        with route_events(groups | ROUTING_GROUPS) as routing, route_events(groups) as events:
             self._route_refusals.clear()
-            await watch_route_events(groups, partial(self._check_host, routing), SLOW_HEARTBEAT_S)
+            await events.watch(partial(self._check_host, routing), interval_s=SLOW_HEARTBEAT_S)
 
     def _check_host(self, routing: EventSocket) -> None:
         """Restore the tc hooks. If ``routing`` has events, check each link's route again."""
@@ -431,9 +431,7 @@ class FastPath:
         connections = self._table.applied.connections.values()
         self.kernel.esp_manager.remove_inherited(connections, time.monotonic())
         # Never reuse a result for ESP. It also depends on the guards, whose changes cause no event.
-        valid = (
-            set() if any(routing.take(1)) else {each.conn for each in connections if not each.key}
-        )
+        valid = set() if routing.discard() else {each.conn for each in connections if not each.key}
         self._route_refusals = {
             key: refusal for key, refusal in self._route_refusals.items() if key[0] in valid
         }

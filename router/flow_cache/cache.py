@@ -266,11 +266,10 @@ class _Active:
         self.ipv6_rules.set_active(bool(self.flows) and has_ipv6)
 
     async def _watch(self, events: EventSocket) -> None:
-        while True:
-            await anyio.wait_readable(events.fileno())
-            if self._changes.take(events):
-                self._changed.set()
-            await anyio.sleep(_PAUSE_S / 2)
+        def read(events: EventSocket) -> bool:
+            return self._changes.take(events)  # Each round replaces the object in _changes.
+
+        await events.watch(self._changed.set, pause_s=_PAUSE_S / 2, read=read)
 
     async def _reconcile(self, events: EventSocket) -> None:
         while True:

@@ -148,9 +148,3 @@ async def watch_rtnetlink(
             await events.watch(on_change, pause_s=pause_s, interval_s=interval_s, at_once=True)
 
     await keep_running(name, watch)
-
-
-async def watch_route_events(groups: int, check: Callable[[], None], interval_s: float) -> None:
-    """Call ``check`` at once, after events in these rtnetlink groups, and every ``interval_s``."""
-    with route_events(groups) as events:
-        await events.watch(check, interval_s=interval_s)

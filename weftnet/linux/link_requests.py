@@ -102,9 +102,8 @@ def _pack(values: _Values) -> bytes:
 
 
 def _link(values: _Values, index: int = 0, *, up: bool | None = None) -> bytes:
-    return _LINK.pack(index, uapi.IFF_UP if up else 0, 0 if up is None else uapi.IFF_UP) + _pack(
-        values
-    )
+    head = _LINK.pack(index, uapi.IFF_UP if up else 0, 0 if up is None else uapi.IFF_UP)
+    return head + _pack(values)
 
 
 def _octets(mac: str) -> bytes:
@@ -341,9 +340,8 @@ def add_address(
 
 def replace_address(index: int, address: Interface, protocol: int = 0) -> Request:
     """Request that a link has an IPv4 address with this IFA_PROTO. The address may exist."""
-    body = _address(index, address) + _pack(
-        {uapi.IFA_PROTO: bytes([protocol]) if protocol else None}
-    )
+    body = _address(index, address)
+    body += _pack({uapi.IFA_PROTO: bytes([protocol]) if protocol else None})
     return Request(uapi.RTM_NEWADDR, body, str(address), rt.REPLACE)
 
 

@@ -53,9 +53,8 @@ def remove_datapath(name: str) -> None:
 
 def _request(command: int, name: str, attributes: bytes = b"") -> None:
     with RouteSocket(uapi.NETLINK_GENERIC) as netlink:
-        body = _HEAD.pack(uapi.CTRL_CMD_GETFAMILY, 1) + attribute(
-            uapi.CTRL_ATTR_FAMILY_NAME, "ovs_datapath"
-        )
+        body = _HEAD.pack(uapi.CTRL_CMD_GETFAMILY, 1)
+        body += attribute(uapi.CTRL_ATTR_FAMILY_NAME, "ovs_datapath")
         found = netlink.listed(Request(uapi.GENL_ID_CTRL, body, name), bytes, errno.ENOENT)
         if not found:
             raise NetlinkError("configure", name, "this kernel has no Open vSwitch", errno.ENOENT)

@@ -71,9 +71,8 @@ class TableRoute(msgspec.Struct, frozen=True):
         )
         kind = uapi.RTN_UNICAST if self.index else uapi.RTN_THROW
         body = _HEAD.pack(Family.of(to).af, to.prefixlen, 0, self.protocol, scope, kind)
-        body += attribute(uapi.RTA_DST, to.network_address.packed) + attribute(
-            uapi.RTA_OIF, self.index
-        )
+        body += attribute(uapi.RTA_DST, to.network_address.packed)
+        body += attribute(uapi.RTA_OIF, self.index)
         body += attribute(uapi.RTA_TABLE, self.table) + attribute(uapi.RTA_PRIORITY, self.metric)
         if self.gateway is not None:
             body += attribute(uapi.RTA_GATEWAY, self.gateway.packed)

@@ -136,9 +136,8 @@ class Hook(msgspec.Struct, frozen=True):
 
     def _filter(self) -> bytes:
         info = self._priority << 16 | socket.htons(uapi.ETH_P_ALL)
-        return _HEAD.pack(self.index, self.handle, self.side, info) + attribute(
-            uapi.TCA_KIND, "bpf"
-        )
+        head = _HEAD.pack(self.index, self.handle, self.side, info)
+        return head + attribute(uapi.TCA_KIND, "bpf")
 
 
 def add_clsact(index: int, name: str) -> Request:

@@ -100,9 +100,8 @@ def delete_translated_flows(addresses: Iterable[str], port: int) -> int:
     def is_wanted(entry: _Attributes) -> bool:
         _, destination = _part(entry[uapi.CTA_TUPLE_ORIG], uapi.CTA_TUPLE_IP).values()
         responder, _ = _part(entry[uapi.CTA_TUPLE_REPLY], uapi.CTA_TUPLE_IP).values()
-        to_port = _part(entry[uapi.CTA_TUPLE_ORIG], uapi.CTA_TUPLE_PROTO).get(
-            uapi.CTA_PROTO_DST_PORT
-        ) == port.to_bytes(2, "big")
+        transport = _part(entry[uapi.CTA_TUPLE_ORIG], uapi.CTA_TUPLE_PROTO)
+        to_port = transport.get(uapi.CTA_PROTO_DST_PORT) == port.to_bytes(2, "big")
         return to_port and destination in packed and responder != destination
 
     return _delete([port.to_bytes(2, "big")], [_head()] if packed else [], is_wanted)

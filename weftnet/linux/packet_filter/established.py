@@ -130,14 +130,14 @@ class EstablishedFlows(NetlinkSocket):
         Only the fields that differ from ``entry`` are written, because a packet may have changed
         the other fields meanwhile.
         """
-        if wanted == entry and all(
+        is_loose = all(
             each & _CHANGED_FLAGS == uapi.IP_CT_TCP_FLAG_BE_LIBERAL for each in entry.flags
-        ):
+        )
+        if is_loose and wanted == entry:
             return
         flags = bytes((uapi.IP_CT_TCP_FLAG_BE_LIBERAL, _CHANGED_FLAGS))
-        tcp = attribute(uapi.CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, flags) + attribute(
-            uapi.CTA_PROTOINFO_TCP_FLAGS_REPLY, flags
-        )
+        tcp = attribute(uapi.CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, flags)
+        tcp += attribute(uapi.CTA_PROTOINFO_TCP_FLAGS_REPLY, flags)
         if wanted.state != entry.state:
             tcp += attribute(uapi.CTA_PROTOINFO_TCP_STATE, bytes((wanted.state,)))
         body = _select(entry.original)
@@ -171,12 +171,10 @@ def _select(key: bytes) -> bytes:
     packed = (each[-family.bits // 8 :] for each in ends)
     addresses = b"".join(map(attribute, ADDRESS_ATTRIBUTES[family], packed))
     transport = attribute(uapi.CTA_PROTO_NUM, protocol)
-    transport += attribute(uapi.CTA_PROTO_SRC_PORT, source_port) + attribute(
-        uapi.CTA_PROTO_DST_PORT, port
-    )
-    parts = attribute(uapi.CTA_TUPLE_IP | uapi.NLA_F_NESTED, addresses) + attribute(
-        uapi.CTA_TUPLE_PROTO | uapi.NLA_F_NESTED, transport
-    )
+    transport += attribute(uapi.CTA_PROTO_SRC_PORT, source_port)
+    transport += attribute(uapi.CTA_PROTO_DST_PORT, port)
+    parts = attribute(uapi.CTA_TUPLE_IP | uapi.NLA_F_NESTED, addresses)
+    parts += attribute(uapi.CTA_TUPLE_PROTO | uapi.NLA_F_NESTED, transport)
     return bytes((family.af, 0, 0, 0)) + attribute(uapi.CTA_TUPLE_ORIG | uapi.NLA_F_NESTED, parts)
 
 

@@ -32,9 +32,8 @@ def find_addresses(name: str, addresses: Iterable[bytes]) -> set[bytes]:
         OSError: the kernel refused, for example because the set's elements are not plain addresses.
     """
     head = bytes([socket.AF_INET, 0, 0, 0])
-    head += attribute(uapi.IPSET_ATTR_PROTOCOL, _OLDEST_PROTOCOL) + attribute(
-        uapi.IPSET_ATTR_SETNAME, name
-    )
+    head += attribute(uapi.IPSET_ATTR_PROTOCOL, _OLDEST_PROTOCOL)
+    head += attribute(uapi.IPSET_ATTR_SETNAME, name)
     found: set[bytes] = set()
     with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
         for each in addresses:
@@ -45,9 +44,8 @@ def find_addresses(name: str, addresses: Iterable[bytes]) -> set[bytes]:
             try:
                 kernel.transact([(_TEST, uapi.NLM_F_ACK, head + element)])
             except OSError as err:
-                if (
-                    err.errno != uapi.IPSET_ERR_EXIST
-                ):  # This error means that the set lacks the element.
+                # In response to a test, this error means that the set lacks the element.
+                if err.errno != uapi.IPSET_ERR_EXIST:
                     raise
             else:
                 found.add(each)

@@ -25,6 +25,7 @@ from weftnet.linux.packet_filter.nft_events import FAMILIES, request_generation
 #: Maximum number of elements in one transaction, so that it fits a socket's default send buffer.
 ELEMENTS_MAX: Final = 1000
 
+_GET_ELEMENTS: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETSETELEM
 _INTERVAL_END: Final = uapi.NFT_SET_ELEM_INTERVAL_END.to_bytes(4)
 _GENERIC: Final = struct.Struct("!BBH")
 
@@ -105,7 +106,7 @@ def find_keys(family: str, table: str, name: str, keys: Iterable[bytes]) -> set[
         for key in keys:
             with suppress(FileNotFoundError):
                 kernel.request(
-                    uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETSETELEM,
+                    _GET_ELEMENTS,
                     head + _nest(_elements(key), uapi.NFTA_SET_ELEM_LIST_ELEMENTS),
                 )
                 found.add(key)
@@ -114,12 +115,9 @@ def find_keys(family: str, table: str, name: str, keys: Iterable[bytes]) -> set[
 
 def _read_elements(head: bytes) -> Iterator[tuple[bytes, bool, bytes]]:
     with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
-        for message in kernel.stream(
-            uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETSETELEM, head
-        ):
-            listed = read_attributes(message[HEADER.size + _GENERIC.size :]).get(
-                uapi.NFTA_SET_ELEM_LIST_ELEMENTS, b""
-            )
+        for message in kernel.stream(_GET_ELEMENTS, head):
+            attributes = read_attributes(message[HEADER.size + _GENERIC.size :])
+            listed = attributes.get(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, b"")
             for _, element in each_attribute(listed):
                 parts = read_attributes(element)
                 first, last = (

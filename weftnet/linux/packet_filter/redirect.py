@@ -212,16 +212,15 @@ def _constant(register: int, value: bytes) -> bytes:
 
 def _port_is(protocol: int, offset: int, port: int) -> bytes:
     is_protocol = meta(uapi.NFT_META_L4PROTO) + compare(uapi.NFT_CMP_EQ, bytes([protocol]))
-    return is_protocol + match(
-        uapi.NFT_PAYLOAD_TRANSPORT_HEADER, offset, uapi.NFT_CMP_EQ, port.to_bytes(2)
-    )
+    is_port = match(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, offset, uapi.NFT_CMP_EQ, port.to_bytes(2))
+    return is_protocol + is_port
 
 
 def _dnat(family: Family, port: int, address_register: bytes = b"") -> bytes:
     kind = number(uapi.NFTA_NAT_TYPE, uapi.NFT_NAT_DNAT) + number(uapi.NFTA_NAT_FAMILY, family.af)
-    return _constant(uapi.NFT_REG_1, port.to_bytes(2)) + expression(
-        "nat", kind, address_register, number(uapi.NFTA_NAT_REG_PROTO_MIN, uapi.NFT_REG_1)
-    )
+    port_register = number(uapi.NFTA_NAT_REG_PROTO_MIN, uapi.NFT_REG_1)
+    translation = expression("nat", kind, address_register, port_register)
+    return _constant(uapi.NFT_REG_1, port.to_bytes(2)) + translation
 
 
 def _set_port(offset: int, port: int, checksum: int) -> bytes:

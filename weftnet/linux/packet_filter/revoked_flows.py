@@ -126,11 +126,10 @@ def _update(
 ) -> bool:
     """Set or clear the mark of an entry, and return whether the entry has changed."""
     status = int.from_bytes(entry[uapi.CTA_STATUS], "big")
+    is_marked = int.from_bytes(entry.get(uapi.CTA_MARK, b""), "big") == MARK
     # Skip a connection that a conntrack helper expected. The rules accept it as "related", whatever
     # its port.
-    if status & uapi.IPS_EXPECTED or revoke == (
-        int.from_bytes(entry.get(uapi.CTA_MARK, b""), "big") == MARK
-    ):
+    if status & uapi.IPS_EXPECTED or revoke == is_marked:
         return False
     numbers = {uapi.CTA_MARK: MARK if revoke else 0}
     # A flow that was revoked before already has a fixed timeout, which the kernel refuses

@@ -290,9 +290,8 @@ class _Decoder:
         is_verdict_map = attributes.get(uapi.NFTA_LOOKUP_DREG) == _VERDICT_REGISTER
         # Packets and timeouts change such a set without a notification, so its elements
         # are unknown.
-        if flags & (uapi.NFT_SET_TIMEOUT | uapi.NFT_SET_EVAL) or (
-            self._load and self._load.register != register
-        ):
+        is_dynamic = flags & (uapi.NFT_SET_TIMEOUT | uapi.NFT_SET_EVAL)
+        if is_dynamic or (self._load and self._load.register != register):
             self._load = None
         # Do not read the elements, since such a set can be huge.
         if self._load is None and not is_verdict_map:

@@ -133,17 +133,17 @@ class Nftables:
         # it is unlikely to skip the same chain twice.
         for _ in range(_LISTINGS_MAX):
             generation = nft.request_generation(self._kernel)
-            for message in self._kernel.stream(
-                uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETTABLE, bytes(4)
-            ):
+            for message in self._dump(uapi.NFT_MSG_GETTABLE):
                 self._apply(uapi.NFT_MSG_NEWTABLE, message)
-            for message in self._kernel.stream(
-                uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETCHAIN, bytes(4)
-            ):
+            for message in self._dump(uapi.NFT_MSG_GETCHAIN):
                 if _TYPES[0] in message or _TYPES[1] in message:
                     self._apply(uapi.NFT_MSG_NEWCHAIN, message)
             if nft.request_generation(self._kernel) == generation:
                 return
+
+    def _dump(self, kind: int) -> Iterator[bytes]:
+        """Yield a message for each object of one kind, in all families and tables."""
+        return self._kernel.stream(uapi.NFNL_SUBSYS_NFTABLES << 8 | kind, bytes(4))
 
     def _apply(self, kind: int, message: bytes) -> None:
         """Update the cached tables from a notification, or from a message of a dump."""
@@ -176,13 +176,10 @@ class Nftables:
         if handle in table.handles:
             table.forget_rules()
         # A netdev chain is also reported as deleted when it only loses one of its devices.
-        is_deleted_base = not is_new and handle in table.bases
-        if (
-            is_deleted_base
-            and self._chain(family, name, chain[uapi.NFTA_CHAIN_NAME]).get(uapi.NFTA_CHAIN_HANDLE)
-            == handle
-        ):
-            return
+        if not is_new and handle in table.bases:
+            current = self._chain(family, name, chain[uapi.NFTA_CHAIN_NAME])
+            if current.get(uapi.NFTA_CHAIN_HANDLE) == handle:
+                return
         table.bases.pop(handle, None)
         if (
             is_new
@@ -217,20 +214,14 @@ class Nftables:
                 return ()
             table.handles.add(found[uapi.NFTA_CHAIN_HANDLE])
             address = _address(family, name)
-            with NetlinkSocket(
-                uapi.NETLINK_NETFILTER
-            ) as other:  # for sets, while the listing goes on
+            request = address + attribute(uapi.NFTA_RULE_CHAIN, chain)
+            # Sets need a second socket, because the first is busy with the dump of the rules.
+            with NetlinkSocket(uapi.NETLINK_NETFILTER) as other:
                 sets = _Sets(other, address)
+                listed = _list(self._kernel, uapi.NFT_MSG_GETRULE, request)
+                encoded = (each.get(uapi.NFTA_RULE_EXPRESSIONS, b"") for each in listed)
                 table.chains[chain] = condense(
-                    rule
-                    for each in _list(
-                        self._kernel,
-                        uapi.NFT_MSG_GETRULE,
-                        address + attribute(uapi.NFTA_RULE_CHAIN, chain),
-                    )
-                    for rule in decode_rule(
-                        each.get(uapi.NFTA_RULE_EXPRESSIONS, b""), self._traffic, sets
-                    )
+                    rule for each in encoded for rule in decode_rule(each, self._traffic, sets)
                 )
             for each_set in sets.listed:
                 table.readers[each_set].add(chain)
@@ -252,11 +243,8 @@ class _Sets:
 
     def elements(self, name: str) -> Iterator[Attributes]:
         self.listed.add(name)
-        for each in _list(
-            self._kernel,
-            uapi.NFT_MSG_GETSETELEM,
-            self._address + attribute(uapi.NFTA_SET_ELEM_LIST_SET, name),
-        ):
+        request = self._address + attribute(uapi.NFTA_SET_ELEM_LIST_SET, name)
+        for each in _list(self._kernel, uapi.NFT_MSG_GETSETELEM, request):
             for _, element in each_attribute(each.get(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, b"")):
                 yield read_attributes(element)
 
