@@ -11,39 +11,46 @@ export PATH := $(CURDIR)/build/toolchain:$(PATH):/usr/sbin:/sbin:$(CURDIR)/build
 $(shell [ -x tools/setup.sh ] && [ ! -f weftnet/router ] || bash tools/unzipped.sh >&2)
 
 define HELP
-Try (root)
-  demo             three nodes in network namespaces, real traffic, a table
-  demo-kubernetes  three nodes of a real Kubernetes, with Weftnet as their network
-  bench            the figures of docs/benchmarks.md, into bench/results
-Build; ARCH=arm64 for that CPU family
-  deb              the package with its own Python, build/weftnet_*.deb; the same build by rpm and archive
-  image            the image for Kubernetes and Docker, build/weftnet.tar (root)
-  wheel            the Python package, dist/weftnet-*.whl
-  install          for this host, without a package: PREFIX=/usr/local (root); also uninstall
-  docs             the manual as a site with search, build/site/index.html
-  reference        rewrite the generated parts of the manual and of the Helm chart
-  clean            remove everything that the others made in this tree
+Contribute: test a change with these three commands
+  check            run lint and every test that needs no root
+  test             run the quick tests; as root, these include real nodes
+  .ci/run          run everything that must pass before a change lands (a script, not a target; needs root)
+Try it (needs root)
+  demo             start three nodes in network namespaces, send real traffic, and print the results
+  demo-kubernetes  start a real Kubernetes cluster of three nodes, with Weftnet as its network
+  bench            measure the figures of docs/benchmarks.md, and write them to bench/results
+Build: add ARCH=arm64 to build a package, image or wheel for arm64
+  deb              build the Debian package, which bundles Python: build/weftnet_*.deb
+  rpm, archive     build the same content as an RPM or as a tar archive
+  image            build the image for Kubernetes and Docker: build/weftnet.tar (needs root)
+  wheel            build the Python package: dist/weftnet-*.whl
+  install          install on this host without a package, below PREFIX=/usr/local (needs root)
+  uninstall        remove what install has installed (needs root)
+  docs             build the manual as a site with search: build/site/index.html
+  reference        regenerate the generated parts of the manual and of the Helm chart
+  clean            remove all build and test output from this tree
   clean-cache      remove the downloads and builds in ~/.cache/weftnet
-Test: docs/internals/testing.md
-  lint             ruff, mypy, shellcheck and clang-format; make format rewrites Python and C
-  check            lint, and every test that needs no root
-  test             the quick tests, and as root real nodes for each feature that needs no container runtime
-  test-ci          what .ci/run adds: lint, slow and system tests, sanitizers, package, Kubernetes (root)
-  test-daily       the endurance tests and further variants that .ci/run leaves out; SUBJECT=mesh for one subject (root)
-  test-all         every suite but the last two, with coverage (root)
-  test-system      whole nodes and container runtimes (root)
-  test-kubernetes  the image under its manifest, on a real Kubernetes (root)
-  test-package     the packages and the image on bare hosts that boot (root)
-  test-delivery    source distribution, zip, git URL, wheel, image, musl, workflows (root)
-  test-arm64       the wheel for arm64 and the tests of its C code, under qemu-user
-  test-versions    the oldest and newest supported nft, Python, Docker and podman (root)
-  test-vm          Debian's stock kernel and NIC drivers, under qemu (root)
-  test-bare        make demo and make test on bare Debian 12 and 13 (root)
-  test-upstream    Kubernetes' own suites for networks and policies (root)
-Release: docs/internals/releasing.md
-  lock             renew requirements.lock; UPGRADE=1 takes the newest versions
-  version          set the version everywhere: NEW=1.2.3
-  release          test-all, test-bare, then every file of a release, into dist/release (root); publish uploads them
+More checks and tests: see docs/internals/testing.md. All from test-ci on need root, except test-arm64
+  lint             run ruff, mypy, shellcheck and clang-format
+  format           reformat the Python and C code
+  test-ci          run the rest of .ci/run: lint, slow and system tests, sanitizers, package, Kubernetes
+  test-daily       run the endurance tests and variants that .ci/run leaves out; SUBJECT=mesh selects one subject
+  test-all         run every suite except test-bare and test-upstream, with coverage
+  test-rest        run the suites of test-all that test leaves out
+  test-system      test whole nodes and container runtimes
+  test-kubernetes  test the image and its manifest on a real Kubernetes
+  test-package     test the packages and the image on minimal hosts that boot systemd
+  test-delivery    test installation from source distribution, zip, git URL and wheel; also image, musl, workflows
+  test-arm64       test the arm64 wheel and its C code under qemu-user
+  test-versions    test with the oldest and newest supported nft, Python, Docker and podman
+  test-vm          test on Debian's stock kernel and NIC drivers, under qemu
+  test-bare        run make demo and make test on a minimal Debian 12 and 13
+  test-upstream    run Kubernetes' own test suites for networking and network policy
+Release: see docs/internals/releasing.md
+  lock             update requirements.lock; UPGRADE=1 takes the newest versions
+  version          set the version in all files: NEW=1.2.3
+  release          run test-all and test-bare, then build every file of a release in dist/release (needs root)
+  publish          upload the images and files that release has built
 endef
 
 help: export HELP := $(HELP)

@@ -1,4 +1,8 @@
-"""The house rules that no linter knows: who imports whom, what is shipped, where links lead."""
+"""Tests of the repository's structure: permitted imports, shipped packages, and the manual's links.
+
+We check the imports ourselves, because import-linter (2.18) does not see a module that is loaded by
+``importlib.import_module("name")`` or ``__import__("name")``.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ import pytest
 from tests.tree import IS_CLONE, METADATA, ROOT, sources, tracked
 
 #: Package → the packages that it may import, besides itself.
-ARROWS: dict[str, set[str]] = {
+ALLOWED_IMPORTS: dict[str, set[str]] = {
     "base": set(),
     "contract": {"base"},
     "linux": {"base", "native"},
@@ -161,6 +165,7 @@ MESH_MODULES = {
     *("topology.changes", "topology.departures", "topology.peer", "topology.peers"),
     *("topology.routes", "topology.topology"),
 }
+#: These packages may import anything, and the product may not import them.
 FREE = ("bench", "tests")
 #: The packages at the root of the repository; all others are in weftnet/.
 AT_ROOT = ("capture", "cni", "crypto", "native", "router")
@@ -190,7 +195,8 @@ def imported_packages(path: Path, package: str) -> set[tuple[int, str]]:
         if isinstance(node, ast.Import):
             found |= {(node.lineno, package_of(alias.name)) for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
-            found.add((node.lineno, package if node.level else package_of(node.module or "")))
+            modules = (f"{node.module}.{alias.name}" for alias in node.names)
+            found |= {(node.lineno, package if node.level else package_of(m)) for m in modules}
         elif (
             isinstance(node, ast.Call)
             and ast.unparse(node.func) in ("importlib.import_module", "import_module", "__import__")
@@ -201,32 +207,34 @@ def imported_packages(path: Path, package: str) -> set[tuple[int, str]]:
     return found
 
 
-def wrong_arrows(package: str, files: list[Path]) -> list[str]:
-    ours = {*ARROWS, *FREE}
+def forbidden_imports(package: str, files: list[Path]) -> list[str]:
+    ours = {*ALLOWED_IMPORTS, *FREE}
     return [
         f"{path}:{line}: {package} → {name}"
         for path in files
         for line, name in sorted(imported_packages(path, package))
-        if name in ours and name != package and name not in ARROWS[package]
+        if name in ours and name != package and name not in ALLOWED_IMPORTS[package]
     ]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("package", sorted(ARROWS))
-def test_import_arrows(package: str) -> None:
-    assert wrong_arrows(package, python_files(package)) == []
+@pytest.mark.parametrize("package", sorted(ALLOWED_IMPORTS))
+def test_a_package_imports_only_what_it_may(package: str) -> None:
+    assert forbidden_imports(package, python_files(package)) == []
 
 
-def test_the_arrow_test_sees_arrows(tmp_path: Path) -> None:
+def test_every_form_of_a_forbidden_import_is_found(tmp_path: Path) -> None:
     source = tmp_path / "sneaky.py"
     source.write_text(
         "def late():\n    import weftnet.router.pipeline\n    from weftnet.lab import plan\n"
         "    import importlib\n    importlib.import_module('weftnet.kube_pod.spare')\n"
+        "    from weftnet import cli\n"
     )
-    assert [line.partition(": ")[2] for line in wrong_arrows("control", [source])] == [
+    assert [line.partition(": ")[2] for line in forbidden_imports("control", [source])] == [
         "control → router",
         "control → lab",
         "control → kube_pod",
+        "control → cli",
     ]
 
 
@@ -249,8 +257,8 @@ def imported_mesh_modules(path: Path) -> set[str]:
 def test_other_packages_import_only_the_public_modules_of_the_mesh() -> None:
     imports = {
         (str(path.relative_to(ROOT)), module)
-        for package in ARROWS
-        if "mesh" in ARROWS[package]
+        for package in ALLOWED_IMPORTS
+        if "mesh" in ALLOWED_IMPORTS[package]
         for path in python_files(package)
         for module in imported_mesh_modules(path)
     }
@@ -259,20 +267,20 @@ def test_other_packages_import_only_the_public_modules_of_the_mesh() -> None:
 
 
 def test_every_package_is_known() -> None:
-    assert {path.parent.name for path in ROOT.glob("weftnet/*/__init__.py")} == set(ARROWS)
+    assert {path.parent.name for path in ROOT.glob("weftnet/*/__init__.py")} == set(ALLOWED_IMPORTS)
     assert {path.parent.name for path in ROOT.glob("*/__init__.py")} == {*AT_ROOT, *FREE, "weftnet"}
 
 
 def test_every_package_is_shipped() -> None:
     found = {"weftnet"} | {
         ".".join(("weftnet", package, *path.parent.relative_to(directory_of(package)).parts))
-        for package in ARROWS
+        for package in ALLOWED_IMPORTS
         for path in python_files(package)
     }
     assert found - {"weftnet.lab.kubernetes"} == set(SHIPPED)  # that one needs a checkout
 
 
-def test_no_dependency_owns_a_name_of_ours() -> None:
+def test_no_dependency_provides_one_of_our_top_level_packages() -> None:
     owners = importlib.metadata.packages_distributions()
     foreign = {name: set(owners.get(name, [])) - {"weftnet"} for name in ("weftnet", *FREE)}
     assert {name: owner for name, owner in foreign.items() if owner} == {}

@@ -206,7 +206,7 @@ async def hosted(node: RealAttachments) -> AsyncIterator[HostService]:
         tasks.cancel_scope.cancel()
 
 
-class Fault:
+class FailingCall:
     """Fails the call number ``at``, and only that."""
 
     def __init__(self) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.containers.attached_node import Fault, on_a_host, running
+from tests.containers.attached_node import FailingCall, on_a_host, running
 from tests.containers.wires import (
     RealBridge,
     addresses_in,
@@ -45,7 +45,7 @@ STEPS_MAX = 40
 def test_a_fault_in_any_exchange_with_the_kernel(
     monkeypatch: pytest.MonkeyPatch, late: bool
 ) -> None:
-    fault = Fault()
+    fault = FailingCall()
     with RealBridge.up() as wire:
         monkeypatch.setattr(
             RouteSocket, "_exchange", fault.around(RouteSocket._exchange, late=late)
@@ -66,7 +66,7 @@ def test_a_fault_in_any_exchange_with_the_kernel(
 
 @in_new_netns
 def test_a_fault_in_any_setting(monkeypatch: pytest.MonkeyPatch) -> None:
-    fault = Fault()
+    fault = FailingCall()
     with RealBridge.up() as wire:
         monkeypatch.setattr(sysctl, "_set", fault.around(sysctl._set))
         for step in range(1, STEPS_MAX):
@@ -84,7 +84,7 @@ def test_a_fault_in_any_setting(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @in_new_netns
 def test_a_fault_while_adding_undoes_only_the_addition(monkeypatch: pytest.MonkeyPatch) -> None:
-    fault = Fault()
+    fault = FailingCall()
     with RealBridge.up() as wire:
         inner = wire.container("c1", "10.32.0.2/12")
         monkeypatch.setattr(RouteSocket, "_exchange", fault.around(RouteSocket._exchange))

@@ -9,7 +9,7 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from tests.containers.attached_node import Fault, on_a_host, running
+from tests.containers.attached_node import FailingCall, on_a_host, running
 from tests.containers.wires import (
     addresses_in,
     ip_json,
@@ -412,7 +412,7 @@ async def test_invalid_requests(tmp_path: Path) -> None:
 async def test_a_fault_anywhere_leaves_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fault = Fault()
+    fault = FailingCall()
     async with running(tmp_path) as node:
         for name in ("finish", "write"):
             monkeypatch.setattr(AttachmentStore, name, fault.after(getattr(AttachmentStore, name)))

@@ -41,7 +41,7 @@ _READERS = {
 
 
 @dataclass(frozen=True)
-class Workload:
+class ProbedContainer:
     """A pod, or without a ``key`` another container; without a ``sandbox`` too, the host itself.
 
     ``born`` is a version of the API.
@@ -62,8 +62,8 @@ class Workload:
 
 
 class ConnectionProbe(NamedTuple):
-    source: Workload
-    target: Workload
+    source: ProbedContainer
+    target: ProbedContainer
     port: int
 
 
@@ -75,13 +75,13 @@ class Changing:
         self._api = cluster.api.collections
         self._chance = Chance(rng)
         self._numbers = itertools.count()
-        self.running: list[Workload] = []
+        self.running: list[ProbedContainer] = []
         #: The hosts, with the addresses of their bridges.
-        self._hosts: list[Workload] = []
+        self._hosts: list[ProbedContainer] = []
         #: The pods whose start was refused.
-        self.waiting: list[Workload] = []
+        self.waiting: list[ProbedContainer] = []
         #: The containers of a host that is down.
-        self._ended: list[Workload] = []
+        self._ended: list[ProbedContainer] = []
         #: The content of the API after each change, by collection.
         self.versions: list[dict[str, dict[str, Any]]] = []
         self.log: list[str] = []
@@ -94,8 +94,8 @@ class Changing:
         """Start pods under some policies, and a container that is no pod on each host."""
         for host in self._cluster.lab.hosts:
             bridge = self._cluster.api.annotation(host.name, "weft/bridge-addresses")
-            self._hosts.append(Workload("", host, address=bridge))
-            self._start(Workload("", host))
+            self._hosts.append(ProbedContainer("", host, address=bridge))
+            self._start(ProbedContainer("", host))
             self.protected_pod(host)
             self._start(self._create(host))
         self._add_policy()
@@ -108,7 +108,7 @@ class Changing:
         else:
             self._rng.choice((self._new_sandbox, self._reuse_address))(pod)
 
-    def change_object(self, pod: Workload) -> None:
+    def change_object(self, pod: ProbedContainer) -> None:
         """Change a policy, or the labels of a namespace or of this pod."""
         self._rng.choice(
             (
@@ -203,16 +203,16 @@ class Changing:
     def _labels(self) -> dict[str, str]:
         return {key: self._rng.choice("ab") for key in ("app", "tier")}
 
-    def _new_sandbox(self, pod: Workload) -> None:
+    def _new_sandbox(self, pod: ProbedContainer) -> None:
         self._stop(pod)
         assert self._start(pod) or not pod.has_uid, f"the node knows {pod}, and has refused it"
 
-    def _reuse_address(self, pod: Workload) -> None:
+    def _reuse_address(self, pod: ProbedContainer) -> None:
         """Give a pod's address to a new one, while the API goes on showing it for the old one."""
         self._stop(pod)
         self._start(replace(self._create(pod.host), former=pod.key), f";IP={pod.address}")
 
-    def _create(self, host: Host, space: str = "", policy: str = "") -> Workload:
+    def _create(self, host: Host, space: str = "", policy: str = "") -> ProbedContainer:
         name, space = f"p{next(self._numbers)}", space or self._rng.choice(SPACES)
         labels = self._labels() | ({"policy": policy} if policy else {})
         ports = [
@@ -221,11 +221,11 @@ class Changing:
         meta = {"name": name, "namespace": space, "uid": f"uid-{name}", "labels": labels}
         spec = {"nodeName": host.name, "containers": [{"ports": ports}]}
         self._put(PODS, {"metadata": meta, "spec": spec})
-        return Workload(
+        return ProbedContainer(
             f"{space}/{name}", host, len(self.versions) - 1, has_uid=self._rng.random() < 0.7
         )
 
-    def _start(self, each: Workload, more: str = "") -> bool:
+    def _start(self, each: ProbedContainer, more: str = "") -> bool:
         sandbox = Sandbox(f"s{next(self._numbers)}")
         self._held.callback(sandbox.close)
         space, _, name = each.key.partition("/")
@@ -248,7 +248,7 @@ class Changing:
             self._edit(each.key, status={"podIP": address})
         return True
 
-    def _stop(self, each: Workload) -> None:
+    def _stop(self, each: ProbedContainer) -> None:
         self.log.append(f"stopped {each}")
         self.running.remove(each)
         self._cluster.call(each.host, "DEL", each.sandbox).assert_empty()
@@ -312,7 +312,12 @@ class Changing:
         )
 
     def _allows(
-        self, probe: ConnectionProbe, own: Workload, other: Workload, since: int, as_former: bool
+        self,
+        probe: ConnectionProbe,
+        own: ProbedContainer,
+        other: ProbedContainer,
+        since: int,
+        as_former: bool,
     ) -> bool:
         def states(path: str, first: int = max(since, own.born)) -> list[dict[str, Any]]:
             found = (each[path] for each in self.versions[first:])
@@ -343,7 +348,7 @@ class Changing:
         return False
 
 
-def _sockets(where: Workload, count: int) -> list[socket.socket]:
+def _sockets(where: ProbedContainer, count: int) -> list[socket.socket]:
     path = where.host.namespace.net_path if where.sandbox is None else where.sandbox.netns
     with Netns.open(path) as netns:
         return netns.run(lambda: [socket.socket() for _ in range(count)])
