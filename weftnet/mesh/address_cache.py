@@ -1,19 +1,18 @@
 """The cache of peers' addresses, which are kept after their connections end, and across restarts.
 
-The user gives a node one or two configured peers, and it learns of the others from the mesh. It
-must find the mesh again when the configured peers are gone, and so must two halves of the mesh that
-had lost each other. So the addresses of neighbours are kept:
+The user gives a node one or two configured peers, and the node learns of the others from the mesh.
+It must find the mesh again when its configured peers are gone. The two halves of a partitioned mesh
+must find each other too. So the addresses of neighbours are kept:
 
-- those of this run are dialled for a day after the neighbour can no longer be reached;
-- those of the previous run are dialled only while no other peer is reachable, since the node may
-  belong to another mesh by now. For the same reason a host must still have the peer name that it
-  had.
+- An address from this run is dialled for a day after its peer has become unreachable.
+- An address from the previous run is dialled only while no peer is reachable, since the node may
+  belong to another mesh by now. For the same reason, the peer there must still have the same name.
 
-A node with few connections may need more than its neighbours to find all parts of the mesh, so the
-addresses of other peers, known from gossip, are kept too.
+A node with few connections may need more than its neighbours to find all parts of the mesh. So the
+addresses of other peers, which it knows from gossip, are kept too.
 
 A neighbour that is connected in a trusted subnet has a second address, its *fallback*, which is
-dialled whenever the first one is.
+dialled whenever its first address is.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ LOST_S: Final = 24 * 3600.0
 
 
 class AddressCache:
-    """The cached addresses (``IP:port``) by peer name, the last used at the end."""
+    """The cached addresses (``IP:port``) by peer name, with the most recently used one last."""
 
     def __init__(self) -> None:
         self._previous: dict[PeerName, str] = {}
@@ -87,7 +86,7 @@ class AddressCache:
                 self._discovered[peer] = addr
 
     def replace_discovered(self, addrs: Mapping[PeerName, str], known: Container[PeerName]) -> None:
-        """Keep ``addrs`` as the discovered addresses, besides the latest of peers not ``known``."""
+        """Replace the discovered addresses by ``addrs``, but keep those of peers not ``known``."""
         lost = [each for each in self._discovered.items() if each[0] not in known]
         self._discovered = dict([*lost, *addrs.items()][-NEIGHBOURS_MAX:])
 
@@ -107,9 +106,9 @@ class AddressCache:
     def lost(
         self, known: Container[PeerName], now: float, *, alone: bool
     ) -> dict[str, PeerName | None]:
-        """Return the addresses to dial, with their peers: cached ones that are not in ``known``.
+        """Return the cached addresses to dial, with their peers: those of peers not in ``known``.
 
-        ``alone``: no peer is reachable, so the addresses of the previous run are tried too.
+        ``alone`` means that no peer is reachable. The previous run's addresses are then included.
         """
         lost = {peer for peer in (*self._addrs, *self._discovered) if peer not in known}
         self._lost_at = {peer: self._lost_at.get(peer, now) for peer in lost}

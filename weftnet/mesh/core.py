@@ -1,18 +1,19 @@
-"""All decisions of one router about the mesh, without sockets and clocks.
+"""All decisions of one router about the mesh. Sans-IO.
 
-Its input is connections (accepted, dialled), their bytes, the user's peers, and the time. Its
-output is events (:mod:`weftnet.mesh.events`), bytes for each connection, and the next deadline. It
-handles one input after the other:
+The core's inputs are accepted and dialled connections, their bytes, the configured peers, and the
+time. Its outputs are events (:mod:`weftnet.mesh.events`), bytes for each connection, and the next
+deadline. It handles one input at a time:
 
     bytes ─▶ Connection ─▶ introduced ─▶ Newcomers ─▶ ConnectionAdded
                        └─▶ gossip ─▶ GossipRouter ─▶ peers, routes, other connections' queues
     time  ─▶ heartbeats, read time-outs, TopologyChanges, OutgoingConnections
 
-A connection is added before any of its messages is read. Otherwise peers that these messages
-mention would be collected at once, since no connection leads to them. When a connection ends, peers
-are collected before the next topology update, which would otherwise still list unreachable ones.
+Peers to which no connection leads are *collected*, that is, removed from the topology. Two rules
+follow. A connection is added before any of its messages is read, since the peers that these
+messages mention would otherwise be collected at once. When a connection ends, peers are collected
+before the next topology update, which would otherwise still list unreachable peers.
 
-Source of truth: docs/protocol/mesh.md#connections, docs/protocol/mesh.md#choice-of-targets,
+Ref: docs/protocol/mesh.md#connections, docs/protocol/mesh.md#choice-of-targets,
 docs/protocol/mesh.md#topology.
 """
 
@@ -79,8 +80,9 @@ _OTHER_LIST: Final = "the host has changed its root key or its own key"
 class MeshCore:
     """The state of the mesh at this router.
 
-    ``rng`` gives short IDs, connection IDs, jitter and choices of neighbours. ``is_recursive``
-    detects connections that would run through the overlay; a core without sockets needs none.
+    ``rng`` supplies short IDs, connection IDs, jitter and the choice of neighbours.
+    ``is_recursive`` detects connections that would run through the overlay. A core without sockets
+    can use the default.
     """
 
     def __init__(
@@ -118,10 +120,10 @@ class MeshCore:
             dials_max=options.dials_max,
             records=self.directory.records,
         )
-        #: Addresses of neighbours, also those of the previous run.
+        #: The addresses of neighbours, including those of the previous run.
         self.address_cache = AddressCache()
         self.keys = HostKeys(options)
-        #: Connections that may have bytes to send; asking all after each input would cost O(n).
+        #: The connections that may have bytes to send. Polling all after each input would be O(n).
         self._ready: set[int] = set()
         #: Makes connections, and knows the overlays to offer.
         self.factory = ConnectionFactory(
@@ -131,7 +133,7 @@ class MeshCore:
         self.messages_ignored = 0
         #: Number of connections, of either direction, whose other end had another password.
         self.password_mismatches = 0
-        #: The ``IP:port`` and the time of the latest of those connections.
+        #: The ``IP:port`` and the time of each recent connection with another password.
         self.recent_mismatches: deque[tuple[str, float]] = deque(maxlen=256)
         self._events: list[events.Event] = []
         self._timers.set(Due.GOSSIP, now + GOSSIP_INTERVAL_S)
@@ -234,7 +236,7 @@ class MeshCore:
     # --- the user and the owners of channels -----------------------------------------------------
 
     def describe(self, now: float, **fields: Any) -> None:
-        """Set fields of this peer's record; its addresses also say which families it dials."""
+        """Set fields of this node's information. Its addresses decide which families it dials."""
         self.directory.describe(now, **fields)
         if (own := self.directory.own) is not None:
             self.dialer.families = own.info.families or frozenset(Family)
@@ -275,7 +277,7 @@ class MeshCore:
         self.address_cache.forget_peers(roster.former)
         for connection in self.connections():
             peer = connection.peer
-            # both lists may have the peer's key, but it has proved only the former root key
+            # The new list may have the peer's key too, but the handshake used the former root key.
             if is_other and (peer is None or connection.speaks_keys):
                 self._close(connection, Closure(CloseReason.NOT_A_MEMBER, _OTHER_LIST), now)
             elif peer and (closure := self.keys.refusal(connection, peer.name)):
@@ -325,13 +327,13 @@ class MeshCore:
                 self._outgoing.evaluate_soon(now)
 
     def set_draining(self, now: float, *, draining: bool) -> None:
-        """Begin or cease to report all connections as not established."""
+        """Begin or stop reporting all connections as not established, so that frames avoid us."""
         if self.peers.set_draining(draining=draining):
             self._changes.recalculate_soon(now)
             self._changes.update_soon(now)
 
     def _dialable(self, connection: Connection) -> str:
-        """Return the address to dial the peer; if it dialled us, with the port of this router."""
+        """Return the address at which to dial the peer. For an inbound peer, assume our port."""
         if connection.outbound:
             return connection.addr
         return join_host_port(host_of(connection.addr), self.options.port)
@@ -348,13 +350,13 @@ class MeshCore:
                     self._outgoing.evaluate_soon(now)
 
     def try_other_family(self, ident: int, now: float) -> None:
-        """Have a connection that has lost its datagrams give way to the other family, if any."""
+        """Replace a connection whose datagrams are lost by one of the other IP family, if any."""
         if (connection := self._connections.get(ident)) is not None:
             connection.silent_at = now
             self._timers.set_by(ident, now)
 
     def move(self, ident: int) -> None:
-        """Replace a connection by one on the present route, if that can be made."""
+        """Replace a connection by one that uses the host's current route, if the dial succeeds."""
         if (connection := self._connections.get(ident)) is not None and connection.registered:
             self._outgoing.move(connection)
 
@@ -396,7 +398,7 @@ class MeshCore:
         if connection is None:
             return
         if connection.state is ConnectionState.HANDSHAKING:
-            self._ready.add(ident)  # the handshake responds without the queue
+            self._ready.add(ident)  # The handshake's responses do not go through the send queue.
         try:
             for item in connection.receive(data, now):
                 if isinstance(item, IntroDone):
@@ -496,7 +498,10 @@ class MeshCore:
         )
 
     def _is_joining(self, peer: PeerName) -> bool:
-        """Return whether we are new in the thin mesh of ``peer``, and have our topology from it."""
+        """Return whether this node is just joining a thin mesh that ``peer`` is already part of.
+
+        In that case, ``peer`` does not need this node's copy of the topology.
+        """
         if not self.thin.is_thin or any(map(self.routes.frame_hop, self.peers.ourself.neighbours)):
             return False
         return peer in self.peers.reachable()
@@ -520,7 +525,7 @@ class MeshCore:
         self, connection: Connection, source: PeerName, notice: CloseNotice, now: float
     ) -> None:
         if connection.peer is None or connection.peer.name != source:
-            return  # other peers forwarded it: it is not about this connection
+            return  # The notice was relayed, so it is not about this connection.
         connection.close_notice = notice
         if notice.surplus:
             self._close(connection, Closure(CloseReason.SURPLUS), now)
@@ -560,7 +565,7 @@ class MeshCore:
     # --- the end of connections ------------------------------------------------------------------
 
     def _close(self, connection: Connection, closure: Closure, now: float) -> None:
-        """Close a connection by the policy of the reason, and remove all its state."""
+        """Close a connection as the policy of its close reason says, and remove all its state."""
         if connection.state is ConnectionState.CLOSED:
             return
         ident, peer, policy = connection.ident, connection.peer, closure.policy
@@ -576,7 +581,7 @@ class MeshCore:
         if closure.reason is CloseReason.PASSWORD_MISMATCH and connection.expected is None:
             self.password_mismatches += 1
             self.recent_mismatches.append((connection.addr, now))
-            # status shows the reason with a dialled target, but has no place for inbound attempts
+            # Status shows the error of a dialled target, but an inbound attempt needs an event.
             if not connection.outbound:
                 self._events.append(events.PasswordMismatch(connection.addr))
         notice = b""
@@ -599,7 +604,8 @@ class MeshCore:
                 self.dialer.terminations += policy.failure
                 self.local.remove(connection)
                 if not len(self.local) and connection.close_notice and connection.close_notice.full:
-                    # the peer is at its limit, but sent its topology: dial the other peers in it
+                    # The peer is at its connection limit, but has sent its topology. Dial the other
+                    # peers in that topology.
                     self.address_cache.referrals = self.dialer.discovered.all_addrs(self.peers)
                     redial = Redial.SOON
                 self._changes.collect(now)
@@ -613,7 +619,7 @@ class MeshCore:
     def _record_end(
         self, connection: Connection, closure: Closure, redial: Redial, now: float
     ) -> None:
-        """Report the end of a connection to those that dial, and schedule their next attempts."""
+        """Report the end of a connection to the dialer, and schedule the next attempt."""
         policy = closure.policy
         if connection.is_upgrade:
             self._outgoing.upgrade_ended(now)
@@ -622,7 +628,7 @@ class MeshCore:
             self._outgoing.evaluate_soon(now)
         if closure.duplicate_addr and connection.target is not None:
             self.dialer.introduced(connection.target, None)
-        if connection.is_second:  # the target's connection is still there
+        if connection.is_second:  # The first connection to this target is still open.
             return
         self.dialer.ended(connection.target, closure.text if policy.failure else None, now, redial)
         self._outgoing.evaluate_soon(now)
@@ -631,7 +637,8 @@ class MeshCore:
         """Return whether the peer closed a connection because of its connection limit."""
         if connection.close_notice is not None:
             return connection.close_notice.full
-        # Weave Net gives no reason, but its record shows whether it has as many as we may have
+        # Weave Net gives no reason. Assume that it is full if it has closed without any message,
+        # and its record lists as many connections as our own limit allows.
         silent = closure.reason is CloseReason.END_OF_STREAM and connection.received_at is None
         return silent and 0 < self.local.limit <= len(peer.connections)
 
@@ -680,7 +687,7 @@ class MeshCore:
             self._timers.set_by(Due.DIAL, self.thin.due)
 
     def timeout_took(self, cpu_s: float, now: float) -> None:
-        """Note the CPU time of the last :meth:`timeout` and its events, which paces new routes."""
+        """Record the CPU time of the last :meth:`timeout`, which sets the pace of new routes."""
         self._changes.timeout_took(cpu_s, now)
 
     def _check_connection(self, ident: int, now: float) -> None:

@@ -1,31 +1,35 @@
-"""The choice of addresses to dial, and the time: configured and discovered peers, back-off.
+"""The decision which addresses to dial, and when. Sans-IO.
+
+Each ``IP:port`` to dial is a *target*, which has one of these states:
 
     waiting ──due──▶ attempting ──added──▶ connected
        ▲  ▲               │ failed            │ ended
        │  └───────────────┴───────────────────┘
        └──valid again── suspended ◀──configured, but not to be tried now
 
-A *configured* peer is one that the user gave; its text identifies it. A name may have several
-addresses: all are tried until one of them is connected. The name is looked up again whenever a
-connection to one of them fails or ends, since the host may have moved. With discovery, the address
-of every peer that another peer is connected to becomes a target as well, until we are connected to
-the peer ourselves. After a failure a target waits between half and one and a half times its
-interval, and the interval grows by half: up to six minutes if the connection was refused or closed,
-up to six seconds if the dial failed, the passwords differ, or the connection was aborted.
+A *configured* peer is one that the user has given, and its text identifies it. A host name may have
+several addresses, which are all tried until one is connected. The name is looked up again whenever
+a connection to one of them fails or ends, since the host may have moved. With discovery, the
+address of every peer that another peer is connected to becomes a target too, until this node is
+connected to that peer.
+
+After a failure, a target waits between 0.5 and 1.5 times its interval, and the interval grows by
+half. It grows up to six seconds if the dial failed, the passwords differ, or the connection was
+aborted. It grows up to six minutes if the peer refused or closed the connection.
 
 A configured peer is not dialled while the peer that last responded at its address is a neighbour,
-by whichever address. An address at which no peer has responded counts as reached if a neighbour
-offers it, or had it in the previous run. It is still dialled, like a cached one, since it may be
-another host's.
+by whichever address. If no peer has responded at that address yet, the address counts as reached if
+a neighbour offers it, or had it in the previous run. It is still dialled like a cached address,
+since it may belong to another host.
 
-At the connection limit only cached addresses of unreachable peers are dialled, which heals a
-partition. All other addresses are held back, without a timer, until there is room again. So is the
-address of a peer that is at its own limit. Of a peer with both families,
-:mod:`weftnet.mesh.targets` says which address is dialled when.
+At its connection limit, a node dials only the cached addresses of unreachable peers, which heals a
+partition. All other addresses are held back, without a timer, until the node is below the limit.
+The address of a peer that is at its own limit is held back likewise.
 
-In a thin mesh, :mod:`weftnet.mesh.thin.thin_mesh` chooses the targets instead of discovery.
+For a peer with both IPv4 and IPv6, :mod:`weftnet.mesh.targets` decides which address is dialled
+when. In a thin mesh, :mod:`weftnet.mesh.thin.thin_mesh` chooses the targets instead of discovery.
 
-Source of truth: docs/protocol/mesh.md#dialling.
+Ref: docs/protocol/mesh.md#dialling.
 """
 
 from __future__ import annotations
@@ -64,14 +68,14 @@ from weftnet.mesh.topology.peers import Peers
 
 INTERVAL_MAX_S: Final = 6 * 60.0
 INTERVAL_FACTOR: Final = 1.5
-#: Longest interval for lost neighbours, which may have been removed.
+#: Maximum interval for the cached address of a lost neighbour, which may have been removed.
 INTERVAL_CACHED_S: Final = 60.0
 RESET_AFTER_S: Final = 60.0
 #: Time after which the loss of a configured peer is reported.
 UNREACHABLE_AFTER_S: Final = 600.0
-#: Limit of simultaneous dials of addresses that other peers supply.
+#: Maximum number of simultaneous dials of addresses that other peers have supplied.
 ATTEMPTS_MAX: Final = 64
-#: Connections that a node begins with while the size of the mesh is unknown; doubled every second.
+#: Initial limit of connections while the size of the mesh is unknown. It doubles every second.
 FIRST_DIALS: Final = 8
 _BUSY_S: Final = 1.0
 
@@ -79,8 +83,8 @@ _BUSY_S: Final = 1.0
 class ConfiguredPeer(msgspec.Struct, frozen=True):
     """A peer that the user gave: its ``text``, its IP address, and its port if the text has one.
 
-    ``named``: the text has a name, whose addresses may change. ``more`` are the name's further
-    addresses. ``ip`` is "" while the name cannot be looked up.
+    ``named`` is True if the text has a host name, whose addresses may change. ``more`` are the
+    name's further addresses. ``ip`` is "" while the name cannot be resolved.
     """
 
     text: str
@@ -104,12 +108,12 @@ class DialerConnection(NamedTuple):
 
 
 class Attempt(NamedTuple):
-    """A request to dial ``addr`` now; behind ``configured`` targets there may be unknown peers.
+    """A request to dial ``addr`` now. If it is ``configured``, an unknown peer is accepted there.
 
-    ``is_upgrade``: ``addr`` is connected already, but without host keys. ``is_move``: it is
-    connected already, but by an outdated route; or the neighbour ``expected`` is, by another
-    address. ``conn_id`` is that of the connection which the new one takes the place of, if the
-    other end still has it.
+    With ``is_upgrade``, ``addr`` is already connected, but without host keys. With ``is_move``,
+    either ``addr`` is already connected by an outdated route, or the neighbour ``expected`` is
+    connected by another address. ``conn_id`` is the ID of a previous connection. If the other end
+    still has that connection, the new one replaces it.
     """
 
     addr: str
@@ -121,12 +125,12 @@ class Attempt(NamedTuple):
 
     @property
     def is_second(self) -> bool:
-        """True if a connection exists, which stays when the attempt fails."""
+        """True if a connection to the peer exists already. It stays if the attempt fails."""
         return self.is_upgrade or self.is_move
 
 
 class ThinTargets(NamedTuple):
-    """The addresses to dial in a thin mesh, and the configured peers that others connect us to."""
+    """The addresses to dial in a thin mesh, and the configured peers that need no connection."""
 
     found: dict[str, PeerName]
     relayed: AbstractSet[str]
@@ -142,7 +146,7 @@ def parse_peer_text(text: str) -> tuple[str, int | None]:
     if not colon or text.endswith("]"):
         host, port = text, ""
     elif ":" in host and not host.startswith("["):
-        host, port, colon = text, "", ""  # a bare IPv6 address
+        host, port, colon = text, "", ""  # The text is a bare IPv6 address.
     host = host.removeprefix("[").removesuffix("]")
     if not host or (colon and port == "" and text.endswith(":")):
         raise ConfigError(f"invalid peer name {json.dumps(text)}, should be host[:port]")
@@ -152,7 +156,7 @@ def parse_peer_text(text: str) -> tuple[str, int | None]:
 
 
 class Dialer:
-    """The configured peers and the targets; :meth:`evaluate` returns those to dial."""
+    """The configured peers and the targets. :meth:`evaluate` returns the targets to dial."""
 
     def __init__(
         self,
@@ -169,22 +173,23 @@ class Dialer:
         self.terminations = 0
         self.configured: dict[str, ConfiguredPeer] = {}
         self.targets: dict[str, Target] = {}
-        #: Configured peers that we were connected to in this run; at a limit, also through others.
+        #: The configured peers that were connected in this run. If a connection limit prevents a
+        #: direct connection, being reachable through other peers counts too.
         self.reached: set[str] = set()
         self.discovered = Discovery(ourself, self._dialable)
         self.full_peers = FullPeers()
         self.choice = FamilyChoice()
-        #: The families of this host. Of another one, only the user's own choices are dialled.
+        #: The IP families of this host. An address of another family is dialled only if configured.
         self.families = frozenset(Family)
         #: Peers that are not our neighbours, by every address that discovery has for them.
         self.found: dict[str, PeerName] = {}
         #: Addresses of unreachable peers that need a family that this host lacks.
         self.out_of_reach: set[str] = set()
-        #: What peers say about themselves.
+        #: The information that each peer has announced.
         self.records = {} if records is None else records
-        #: The peers that the previous run met at configured addresses.
+        #: The peer that responded at each configured address in the previous run.
         self.met_before: dict[str, PeerName] = {}
-        #: Addresses that would be dialled but for our connection limit, or theirs.
+        #: The addresses that are held back because this node or their peer is at its limit.
         self._held: set[str] = set()
         self._down_since: dict[str, float] = {}
         #: Configured peers whose names have to be looked up again.
@@ -206,7 +211,8 @@ class Dialer:
                 self.full_peers.discard(addr)
                 if (target := self.targets.get(addr)) is not None:
                     self._try_now(target, now)
-                    # the address may have moved; but a cluster often repeats its whole list
+                    # The address may lead to another peer now. But do not forget the peer when the
+                    # whole list is replaced, since a cluster often repeats the same list.
                     if target.state is TargetState.SUSPENDED and not replace:
                         target.peer = None
 
@@ -250,7 +256,7 @@ class Dialer:
         return family_of(addr) in self.families
 
     def lost(self, now: float) -> dict[str, str]:
-        """Return configured peers that were up but have long been down, with the last error."""
+        """Return the configured peers that were reached but are long down, with the last error."""
         found: dict[str, str] = {}
         for text, since in self._down_since.items():
             if (
@@ -313,7 +319,7 @@ class Dialer:
         return True
 
     def introduced(self, addr: str, peer: PeerName | None) -> None:
-        """Record which peer is at ``addr``; None for a router that only has the name of one."""
+        """Record which peer is at ``addr``; None if that router duplicates another peer's name."""
         if (target := self.targets.get(addr)) is not None:
             target.peer = peer
 
@@ -321,7 +327,7 @@ class Dialer:
         """Record that the connection dialled at ``addr`` has been added."""
         self.reached |= {peer.text for peer in self.configured.values() if addr in self.addrs(peer)}
         for other in self.targets.values():
-            # two simultaneous connections with one ID would each replace the other
+            # Only one target may keep this ID. Two connections with it would replace each other.
             if other.conn_id == conn_id:
                 other.conn_id = None
         if (target := self.targets.get(addr)) is not None:
@@ -333,7 +339,7 @@ class Dialer:
     ) -> None:
         """Record the end of a connection, added or not.
 
-        ``addr`` is None if we did not dial it, and ``reason`` if nothing has failed.
+        ``addr`` is None for an inbound connection. ``reason`` is None if the end is no failure.
         """
         target = self.targets.get(addr) if addr is not None else None
         if target is None:
@@ -381,11 +387,12 @@ class Dialer:
         thin: ThinTargets | None = None,
         slow_above: int | None = None,
     ) -> tuple[list[Attempt], float | None]:
-        """Return the targets to dial now, marked as attempting, and the time of the next one.
+        """Return the attempts to make now, and the time at which the next target is due.
 
         ``cached`` are the addresses of unreachable peers, with their names if those are known.
-        ``full`` is the error text of the connection limit while that is reached. ``thin`` is None
-        in a full mesh. ``slow_above`` asks for a slow start, which spares so many configured peers.
+        ``full`` is the error text of the connection limit, or None below that limit. ``thin`` is
+        None in a full mesh. If ``slow_above`` is not None, dialling starts slowly. That applies to
+        configured peers only if there are more of them than ``slow_above``.
         """
         own = list(own)
         valid: set[str] = set()
@@ -450,14 +457,14 @@ class Dialer:
     def _hold_at_limit(
         self, waiting: dict[str, Target], lost: set[str], error: str, now: float
     ) -> set[str]:
-        """Take the due addresses out of ``waiting``, except those of lost peers; return them."""
+        """Remove the due addresses from ``waiting``, except the ``lost`` ones, and return them."""
         held = {addr for addr in waiting if addr not in lost and self._is_due(addr, now)}
         for addr in held:
             waiting.pop(addr).last_error = error
         return held
 
     def _slow_target(self, now: float) -> Target:
-        """Make the target of a lost peer in a thin mesh, where dozens of nodes have its address."""
+        """Make a delayed target for a lost peer in a thin mesh, where dozens of nodes dial it."""
         first_s = self._rng.uniform(0, INTERVAL_CACHED_S / 2)
         return Target(now + first_s, interval_s=INTERVAL_CACHED_S)
 
@@ -497,11 +504,12 @@ class Dialer:
         return offered | found if Family.IPV4 in self.families else found | offered
 
     def _offered(self, record: Record, *, has_proven: bool) -> list[str]:
-        """Return the addresses to dial of those that a peer offers, the best one last.
+        """Return the addresses that a peer offers and that are worth dialling, the best one last.
 
-        The topology has only IPv4 addresses, but these are proven, and also right behind NAT. So a
-        peer's own IPv4 addresses count only if the topology has none. But if a peer has trusted
-        subnets, the topology may have only its address there, so the first of several counts too.
+        The topology has only IPv4 addresses, but these are proven to work, even behind NAT. So the
+        IPv4 addresses that a peer offers are used only if the topology has none. There is one
+        exception. If a peer has trusted subnets, the topology may have only its address in those.
+        So the first of its several IPv4 addresses is used too.
         """
         usable = list(filter(self.is_usable, reversed(record.addrs)))
         if not has_proven:
@@ -513,7 +521,11 @@ class Dialer:
     def _rivals(
         self, valid: set[str], configured: set[str], named: Iterable[Mapping[str, PeerName | None]]
     ) -> dict[str, tuple[str, ...]]:
-        """Return the rivals of the ``valid`` addresses, after adding substitutes to the sets."""
+        """Return, for each ``valid`` address, the same peer's addresses of the other family.
+
+        If datagrams did not reach an address, its substitutes of the other family are first added
+        to ``valid``, and where it applies to ``configured``.
+        """
         groups: list[Iterable[str]] = []
         for addr in list(valid):
             if substitutes := self.choice.substitutes(addr):
@@ -529,7 +541,7 @@ class Dialer:
         return rivals_of((*groups, *map(self.addrs, self.configured.values()), *by_name.values()))
 
     def _note_relayed(self, own: list[DialerConnection], refusing: set[str], *, full: bool) -> None:
-        """Count as reached the configured peers in the mesh that only a limit disconnects."""
+        """Count a configured peer as reached if it is in the mesh, and only a limit blocks it."""
         hosts = {host_of(one.addr) for one in own}
         for peer in self.configured.values():
             for addr in self.addrs(peer):
@@ -545,7 +557,8 @@ class Dialer:
         """Return the ``valid`` targets that wait; suspend or remove those that are not valid."""
         waiting: dict[str, Target] = {}
         targets = list(self.targets.items())
-        if len(targets) > self._dials_max:  # in turn, or dead addresses would take every dial
+        if len(targets) > self._dials_max:
+            # Dial the longest-waiting targets first. Otherwise dead addresses take every dial.
             targets.sort(key=lambda each: each[1].try_after or 0.0)
         for addr, target in targets:
             if target.state not in (TargetState.WAITING, TargetState.SUSPENDED):
@@ -558,7 +571,7 @@ class Dialer:
                 continue
             target.state = TargetState.WAITING
             if target.cached and addr not in cached:
-                self._try_now(target, now)  # another peer is connected there by now
+                self._try_now(target, now)  # Another peer is now connected to this address.
             target.cached = addr in cached
             waiting[addr] = target
         return waiting
@@ -570,7 +583,7 @@ class Dialer:
         attempts: list[Attempt] = []
         earliest: float | None = None
         busy = sum(target.state is TargetState.ATTEMPTING for target in self.targets.values())
-        # leaders first, since their attempts set the time of the others
+        # Handle the leading family first, since its attempts decide when the other family is due.
         for addr, target in sorted(waiting.items(), key=lambda each: self.choice.follows(*each)):
             if (due := self.choice.due(addr, self.targets, now)) is None:
                 continue
@@ -590,7 +603,7 @@ class Dialer:
         return due is not None and due <= now
 
     def _unblock(self, held: AbstractSet[str], now: float) -> None:
-        """Schedule the targets that were held back; at once they would all compete for one slot."""
+        """Schedule held-back targets at random times, so that they do not compete for one slot."""
         for addr in sorted(held):
             if self._is_due(addr, now):
                 target = self.targets[addr]
@@ -608,8 +621,8 @@ class Dialer:
         for peer in self.configured.values():
             addrs = self.addrs(peer)
             configured.update(addrs)
-            # without a port in its text, a configured peer counts as connected when any router
-            # dials us from its address
+            # If a configured peer was given without a port, it counts as connected when any router
+            # dials this node from its address.
             called_us = peer.port is None and not calling.isdisjoint(peer.ips)
             met = called_us or peer.text in relayed
             met = met or any(self._peer_at(addr) in near for addr in addrs)
@@ -628,7 +641,7 @@ class Dialer:
         return None if target is None else target.peer
 
     def _note_second_addrs(self, own: list[DialerConnection], sought: set[str]) -> set[str]:
-        """Count as reached the ``sought`` addresses that seem to be neighbours'; return them."""
+        """Return the ``sought`` addresses that seem to be neighbours'; count them as reached."""
         if not sought:
             return set()
         near = {one.peer for one in own}
@@ -645,9 +658,9 @@ class Dialer:
     def _dialable(self, record: ConnectionRecord) -> str | None:
         """Return the address at which the remote end of another peer's connection listens."""
         split = split_addr(record.addr)
-        # only Weave Net writes an IPv6 address like this, and it sends no datagrams by IPv6
+        # Only Weave Net writes an IPv6 address in this form, and it sends no datagrams over IPv6.
         if split is None or not split[1] or family_of(record.addr) is Family.IPV6:
             return None
-        # nothing listens on the port that an inbound connection came from
+        # Nothing listens on the source port of an inbound connection, so assume our own port.
         port = split[1] if record.outbound else self.port
         return join_host_port(split[0], port)

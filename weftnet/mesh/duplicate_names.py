@@ -1,12 +1,11 @@
-"""Detection of another running router that has our name.
+"""The detection of another running router that has this node's peer name. Sans-IO.
 
-Records with our name and another UID also arrive after a restart: they are those of our earlier
-run. Their versions stop growing, since no router makes new ones. But if another running router has
-our name, both raise their versions above each other's, so its versions grow for as long as both
-run.
+Topology records with this node's name and another UID also arrive after a restart, from the node's
+previous run. Their versions stop growing, since no router writes new ones. But if another running
+router has the same name, each of the two raises its version above the other's. So its versions grow
+for as long as both routers run. Weave Net does not report this fault.
 
-Weave Net does not report this. Source of truth: docs/protocol/mesh.md#peer-registration,
-docs/protocol/mesh.md#records-about-ourselves.
+Ref: docs/protocol/mesh.md#peer-registration, docs/protocol/mesh.md#records-about-ourselves.
 """
 
 from __future__ import annotations
@@ -17,14 +16,14 @@ import msgspec
 
 #: Time within which the first neighbours deliver the records of our earlier run.
 GRACE_S: Final = 3.0
-#: Number of later version changes that prove a running router.
+#: Number of version increases after GRACE_S that prove that another router is running.
 GROWTHS: Final = 2
-#: Limit of UIDs that are tracked; a mesh without an attacker has fewer.
+#: Maximum number of UIDs that are tracked. Only an attacker would cause more.
 _SEEN_MAX: Final = 64
 
 
 class _Seen(msgspec.Struct):
-    """Another UID with our name: highest version, time first seen, number of version increases."""
+    """Another UID with our name: its highest version, when it appeared, and how often it grew."""
 
     version: int
     first_at: float

@@ -1,6 +1,6 @@
 """Addresses of peers as text: ``IP:port``, with an IPv6 address in brackets.
 
-Source of truth: docs/protocol/mesh.md#ipv6.
+Ref: docs/protocol/mesh.md#ipv6.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 from weftnet.base.ip import Family, join_host_port, pack, split_host_port, unpack
 
 PORT: Final = re.compile(r"[0-9]{1,5}")
-#: The bytes of an IPv6 address that its host cannot choose freely.
+#: The number of leading bytes of an IPv6 address that its host cannot choose freely.
 _SUBNET_LEN: Final = 8
 
 
@@ -37,7 +37,7 @@ def family_of(addr: str) -> Family:
 
 
 def same_spelling(text: str) -> str:
-    """Return the user's ``host[:port]`` so that all spellings of an IPv6 address compare equal."""
+    """Normalise the user's ``host[:port]``, so that all spellings of an IPv6 address are equal."""
     host, port = split_host_port(text)
     try:
         ip = str(ipaddress.IPv6Address(host))
@@ -47,7 +47,7 @@ def same_spelling(text: str) -> str:
 
 
 def subscriber_of(ip: str) -> str:
-    """Return what one host may have: an IPv4 address, or the /64 of an IPv6 address."""
+    """Return the addresses that one host may control: one IPv4 address, or an IPv6 /64."""
     if Family.of(ip) is Family.IPV4:
         return ip
     return f"{unpack(pack(ip)[:_SUBNET_LEN].ljust(16, bytes(1)))}/64"
@@ -56,7 +56,8 @@ def subscriber_of(ip: str) -> str:
 def to_topology(addr: str) -> str:
     """Return the form of ``IP:port`` in a topology record.
 
-    Legacy peers dial every ``host:port`` of the topology, so an IPv6 address is written as none.
+    Legacy peers dial every ``host:port`` in the topology, but cannot use IPv6. So an IPv6 address
+    is written as ``IP/port``, which they skip.
     """
     return addr if family_of(addr) is Family.IPV4 else "/".join(split_host_port(addr))
 

@@ -1,7 +1,10 @@
-"""Events of the mesh core, for the module that has the sockets and for the data path's owner.
+"""The events that the mesh core emits.
 
-``conn`` is always the number that the core gave to the connection. Source of truth:
-docs/protocol/mesh.md#connections, docs/protocol/mesh.md#dialling.
+:mod:`weftnet.mesh.node` handles the requests for I/O: :class:`Dial`, :class:`LookUp`,
+:class:`AwaitAck` and :class:`Close`. It passes all other events to control. In every event,
+``conn`` is the number that the core has given the connection.
+
+Ref: docs/protocol/mesh.md#connections, docs/protocol/mesh.md#dialling.
 """
 
 from __future__ import annotations
@@ -41,14 +44,14 @@ class AwaitAck(msgspec.Struct, frozen=True):
 class Close:
     """A request to close a TCP connection, which the core has forgotten. ``reason`` is for the log.
 
-    ``final_bytes`` are to be sent before, if the socket takes them at once. They hold the rest of
-    our introduction and the close notice, so that a refused peer learns who we are, and the reason.
+    Send ``final_bytes`` first, if the socket takes them at once. They hold the rest of this node's
+    introduction and the close notice, so that a refused peer learns who refused it, and why.
     """
 
     conn: int
     reason: str
     final_bytes: bytes = field(default=b"", repr=False)
-    #: True for a refusal or a failed handshake that no other event, and no earlier one, reports.
+    #: True for a refusal or a failed handshake that no other event reports or has reported.
     is_notable: bool = False
 
 
@@ -56,13 +59,17 @@ class Close:
 class ConnectionAdded:
     """A new connection to a neighbour, whose overlays may now start.
 
-    ``key`` is the session key for datagrams, None when they are unencrypted: neither password nor
-    host keys, or both ends trust the path. ``transcript`` is the digest from which the keys of
-    other ciphers are derived, empty if not ``encrypted``. ``overlays`` are those that both ends
-    have, in order. ``compatible``: control messages have the older form. ``features`` are the keys
-    of the neighbour's introduction that Weave Net does not have. ``source`` is the address of our
-    end. ``offered`` are all overlays of the neighbour, and ``ours`` all that it was offered.
-    ``renews_keys``: both ends do.
+    ``key`` is the session key for datagrams. It is None if datagrams are unencrypted, because there
+    is neither a password nor host keys, or because both ends trust the path. ``transcript`` is the
+    digest from which the keys of other ciphers are derived; it is empty unless ``encrypted``.
+    ``renews_keys`` is True if both ends renew their keys.
+
+    ``offered`` are the neighbour's overlays, and ``ours`` are those that this node offered.
+    ``overlays`` are those that both ends have, in order of preference. ``compatible`` is True if
+    overlay control messages have the older format.
+
+    ``features`` are the keys in the neighbour's introduction that Weave Net does not have.
+    ``source`` is the local IP address of the connection.
     """
 
     conn: int
@@ -114,7 +121,7 @@ class RoutesChanged(msgspec.Struct, frozen=True):
 
 
 class DirectoryChanged(msgspec.Struct, frozen=True):
-    """A change of what peers say about themselves, or of the list of legacy peers."""
+    """A change of a peer's information, or of the list of legacy peers."""
 
 
 class NeighbourSuspected(msgspec.Struct, frozen=True):
@@ -125,7 +132,7 @@ class NeighbourSuspected(msgspec.Struct, frozen=True):
 
 
 class OurselfDialled(msgspec.Struct, frozen=True):
-    """A dialled address that is our own."""
+    """The discovery that a dialled address is this node's own."""
 
 
 class PeersGone(msgspec.Struct, frozen=True):
@@ -167,15 +174,16 @@ class SourceLimited(msgspec.Struct, frozen=True):
 
 
 class PasswordMismatch(msgspec.Struct, frozen=True):
-    """The refusal of a peer at ``addr`` with another password, or with none; or we have none."""
+    """The refusal of a peer at ``addr``: the passwords differ, or only one end has a password."""
 
     addr: str
 
 
 class KeyRefused(msgspec.Struct, frozen=True):
-    """The refusal of a peer at ``addr`` for its host key, or with ``by_peer`` of ours by it.
+    """This node has refused the host key of the peer at ``addr``.
 
-    ``revoked`` is the peer's name if it is that of a revoked host.
+    With ``by_peer``, the peer has refused this node's key instead. ``revoked`` is the peer's name
+    if that is the name of a revoked host.
     """
 
     addr: str

@@ -1,17 +1,20 @@
-"""The choice between host keys and the earlier protocol, for each connection. Sans-IO.
+"""The choice, for each connection, between host keys and the earlier protocol. Sans-IO.
 
-A locked network has only version 3. While a network is unlocked, lists may differ or be missing, so
-no connection depends on them:
+A locked network uses only protocol version 3, which has host keys. While a network is unlocked,
+member lists may differ or be missing, so no connection may depend on them:
 
-- a dialer whose key is refused, or that refuses the other's, dials again at once without keys;
-- two listed peers with an earlier version make a second connection with keys, which replaces the
-  first only once it stands. Each node does so for one of the connections that it dialled at a time.
+- If a dialer's key is refused, or it refuses the other end's key, it dials again at once without
+  host keys.
+- If two members are connected by an earlier version, the dialer *upgrades* the connection: it makes
+  a second one with host keys, which replaces the first only if its handshake succeeds. A node
+  upgrades one connection at a time.
 
-A host whose own list says that it is revoked does not dial an address again that has refused it.
-It takes both, so neither a peer's word nor a record that only this host has keeps it from the
-others. A change of the list, ``weft connect`` and a restart each allow another attempt.
+A revoked host stops dialling an address if that address has refused it, and if its own list also
+says that it is revoked. Both conditions are needed. So neither one peer's refusal nor a record that
+only this host has can cut it off from the other peers. A change of the list, ``weft connect`` and a
+restart each allow another attempt.
 
-Source of truth: docs/protocol/members.md#versions.
+Ref: docs/protocol/members.md#versions.
 """
 
 from __future__ import annotations
@@ -28,25 +31,25 @@ from weftnet.mesh.connection.key_handshake import Keyless, Roster
 from weftnet.mesh.dialer import Attempt
 from weftnet.mesh.options import MeshOptions
 
-#: The pause between two replacements, in which the routes settle.
+#: Pause between two upgrades, in which the routes settle.
 UPGRADE_INTERVAL_S: Final = 0.2
-#: The first and the longest pause after a failed replacement; each is twice the one before.
+#: The first and the longest pause after a failed upgrade. Each pause is twice the previous one.
 RETRY_S: Final = 1.0, 60.0
-#: The ends of a connection that a peer refuses, with host keys and without.
+#: The close reasons of a connection that the peer has refused, with and without host keys.
 _REFUSALS: Final = (CloseReason.NOT_A_MEMBER, CloseReason.CLOSED_BY_PEER)
 
 
 class HostKeys:
-    """The member list of one router, if it has one, and what follows for its connections."""
+    """The member list of this router, if it has one, and its consequences for connections."""
 
     def __init__(self, options: MeshOptions) -> None:
         self.options = options
         self.roster: Roster | None = None
-        #: The addresses whose next attempt goes without keys.
+        #: The addresses whose next attempt is made without host keys.
         self._fallbacks: set[str] = set()
-        #: The addresses whose last attempt has failed for a key.
+        #: The addresses whose last attempt failed because a key was refused.
         self._refused: set[str] = set()
-        #: Connection → the time of the next attempt to replace it, and the pause after that.
+        #: For each connection, the time of the next attempt to upgrade it, and the next pause.
         self._retries: dict[int, tuple[float, float]] = {}
         self._is_upgrading = False
 
@@ -65,7 +68,7 @@ class HostKeys:
         )
 
     def versions(self, attempt: Attempt | None = None) -> tuple[int, int]:
-        """Return the lowest and the highest version to speak, on an ``attempt`` or else."""
+        """Return the lowest and highest version to speak, in general or on a given ``attempt``."""
         if not self.accepts_keyless or (attempt is not None and attempt.is_upgrade):
             return VERSION_KEYS, VERSION_KEYS
         lowest, highest = self.options.versions
@@ -113,7 +116,7 @@ class HostKeys:
         return Redial.NOW if addr in self._fallbacks else None
 
     def next_upgrade(self, connections: Iterable[Connection], now: float) -> Attempt | float:
-        """Return the attempt that replaces a connection without keys, or else when to ask again."""
+        """Return the next attempt to upgrade a connection, or else the time to call this again."""
         if self._is_upgrading or (roster := self.roster) is None or not self.is_member:
             return math.inf
         due = math.inf

@@ -1,13 +1,14 @@
 """The mesh as other packages use it: commands, queries, and a handle for each gossip channel.
 
-Every command takes effect at once: it passes the time to the core and has the core's events and
-bytes processed. :class:`weftnet.mesh.node.MeshNode` is the implementation on sockets; simulations
-supply their own clock and transport.
+Every command takes effect at once: it calls the core with the current time, and then has the core's
+events handled and its bytes sent. :class:`weftnet.mesh.node.MeshNode` is the implementation on
+sockets. Simulations supply their own clock and transport.
 
-Status and reports leave out connected targets, which show as connections, and suspended ones, which
-must not be dialled now.
+A *configured peer* is one that the user has given, and a *target* is an ``IP:port`` to dial. The
+status of targets leaves out connected targets, which appear as connections, and suspended targets,
+which must not be dialled now.
 
-Source of truth: docs/protocol/mesh.md#dialling.
+Ref: docs/protocol/mesh.md#dialling.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class GossipChannel:
 
 
 class Mesh:
-    """This node's part in the mesh. ``options``, ``peers`` and ``routes`` are read-only.
+    """This node's view of the mesh. ``options``, ``peers`` and ``routes`` are read-only.
 
     ``now`` is the core's clock. ``flush`` processes the core's events and sends its bytes.
     """
@@ -81,18 +82,22 @@ class Mesh:
         self.options = core.options
         self.peers = core.peers
         self.routes = core.routes
-        #: True for a host that was invited, and so has a network even without a configured peer.
+        #: True if this host joined by a token. It then has peers even without a configured peer.
         self.is_invited = False
 
     def channel(self, name: str, gossiper: Gossiper) -> GossipChannel:
-        """Register the receiver of a channel, before the first connection; return its sender."""
+        """Register the owner of a gossip channel, and return the channel's sending side.
+
+        Call this before the first connection is made.
+        """
         self._core.gossip.register(name, gossiper)
         return GossipChannel(name, self._core, self.now, self._flush)
 
     def change_passwords(self, password: bytes, old: bytes | None) -> None:
         """Replace the passwords of an encrypted mesh; abort connections whose peer proved neither.
 
-        Frames continue over an aborted connection while a peer that sends no proofs dials again.
+        A peer that sends no proofs has to dial again. Frames continue meanwhile, since the routers
+        retain an aborted connection.
         """
         core = self._core
         assert core.options.password, "encryption begins only with a new run"
@@ -117,12 +122,12 @@ class Mesh:
 
     @property
     def accepts_keyless(self) -> bool:
-        """True if peers need no host key; they need the password if there is one."""
+        """True if peers may connect without a host key. They need the password, if there is one."""
         return self._core.keys.accepts_keyless
 
     @property
     def may_encrypt(self) -> bool:
-        """True with a password or host keys."""
+        """True if this node has a password or host keys."""
         return self.options.password is not None or self.roster is not None
 
     @property
@@ -142,7 +147,7 @@ class Mesh:
         self._flush()
 
     def respond_to_join(self, conn: int, response: Hello) -> None:
-        """Send the response to a request to join; a final one closes the connection."""
+        """Send the response to a request to join. A final response closes the connection."""
         self._core.respond_to_join(conn, response, self.now())
         self._flush()
 
@@ -154,28 +159,28 @@ class Mesh:
         self._flush()
 
     def offer(self, feature: Feature, *, when: bool = True) -> None:
-        """Append a feature to this node's record, or withdraw it if ``when`` is False."""
+        """Announce a feature in this node's information, or withdraw it if ``when`` is False."""
         listed = own.features if (own := self.own_info()) else ()
         if (feature in listed) != when:
             others = tuple(each for each in listed if each != feature)
             self.describe(features=(*others, feature.value) if when else others)
 
     def own_info(self) -> PeerInfo | None:
-        """Return what this node says about itself; None before :meth:`describe`."""
+        """Return this node's own information; None before :meth:`describe` is called."""
         own = self._core.directory.own
         return None if own is None else own.info
 
     def peer_info(self, peer: PeerName) -> PeerInfo | None:
-        """Return what another peer says about itself; None if it has said nothing."""
+        """Return the information that another peer has announced; None if there is none."""
         record = self._core.directory.records.get(peer)
         return None if record is None else record.info
 
     def peer_infos(self) -> dict[PeerName, PeerInfo]:
-        """Return what the other peers say about themselves; legacy peers say nothing."""
+        """Return the information of the other peers. Legacy peers announce none."""
         return {name: each.info for name, each in self._core.directory.records.items()}
 
     def legacy_peers(self) -> list[PeerName]:
-        """List the peers that have said nothing although they were asked, for about 15 s."""
+        """List the peers that have ignored the requests for their information for about 15 s."""
         return self._core.directory.legacy_peers()
 
     # --- peers to dial ---------------------------------------------------------------------------
@@ -191,7 +196,7 @@ class Mesh:
         self._flush()
 
     def move(self, conn: int) -> None:
-        """Replace a connection by one on the present route, if that can be made."""
+        """Replace a connection by one that uses the host's current route, if the dial succeeds."""
         self._core.move(conn)
         self._flush()
 
@@ -214,11 +219,11 @@ class Mesh:
         return {addr: name for name, addrs in found.items() for addr in addrs}
 
     def restore_met(self, peers: Mapping[str, PeerName]) -> None:
-        """Load the peers that the previous run met at configured addresses."""
+        """Load the peers that responded at each configured ``IP:port`` in the previous run."""
         self._core.dialer.met_before = dict(peers)
 
     def count_other_configured_peers(self) -> int:
-        """Count the configured peers, or the inviter, except those that are this node."""
+        """Count the configured peers other than this node itself. An inviter counts as one."""
         dialer = self._core.dialer
 
         def may_be_another(addr: str) -> bool:
@@ -259,7 +264,7 @@ class Mesh:
         return self._core.address_cache.addrs
 
     def cached_fallbacks(self) -> dict[str, PeerName]:
-        """Return the peers' addresses outside the trusted subnets, to be stored likewise."""
+        """Return the peers' addresses outside the trusted subnets, to store for the next run."""
         return self._core.address_cache.fallbacks
 
     def restore_addresses(
@@ -271,7 +276,10 @@ class Mesh:
     # --- overlays --------------------------------------------------------------------------------
 
     def prefer_overlay(self, overlay: str, *, encrypted_too: bool) -> None:
-        """Offer ``overlay`` first on new connections whose datagrams are unencrypted, or on all."""
+        """Offer ``overlay`` first on new connections whose datagrams are unencrypted.
+
+        With ``encrypted_too``, offer it first on all new connections.
+        """
         self._core.factory.unencrypted_overlays = (overlay,)
         self._core.factory.sealed_overlays = (overlay,) if encrypted_too else ()
 
@@ -286,7 +294,7 @@ class Mesh:
         self._flush()
 
     def drain(self) -> float:
-        """Make other peers route their frames around this one; return the seconds that it takes."""
+        """Make other peers route frames around this node; return the seconds to wait for that."""
         if not can_be_bypassed(self._core.peers):
             return 0.0
         self._core.set_draining(self.now(), draining=True)
@@ -294,17 +302,20 @@ class Mesh:
         return DRAIN_S
 
     def end_drain(self) -> None:
-        """Relay frames again, with a new router."""
+        """Undo :meth:`drain`, once a new router process is ready to relay frames."""
         self._core.set_draining(self.now(), draining=False)
         self._flush()
 
     def overlay_silent(self, conn: int, *, silent: bool, held_down: bool = False) -> None:
-        """Withdraw or restore a connection. ``held_down``: restore it only as a last resort."""
+        """Withdraw a connection from the routes of frames, or restore it.
+
+        With ``held_down``, the connection is restored only as a last resort.
+        """
         self._core.overlay_silent(conn, self.now(), silent=silent, held_down=held_down)
         self._flush()
 
     def try_other_family(self, conn: int) -> None:
-        """Have a connection that has lost its datagrams give way to the other family, if any."""
+        """Replace a connection whose datagrams are lost by one of the other IP family, if any."""
         self._core.try_other_family(conn, self.now())
         self._flush()
 
@@ -327,7 +338,7 @@ class Mesh:
 
     @property
     def terminations(self) -> int:
-        """The number of connections to neighbours that have ended; a failed handshake is none."""
+        """The number of connections to neighbours that have ended, without failed handshakes."""
         return self._core.dialer.terminations
 
     @property
@@ -346,7 +357,7 @@ class Mesh:
         return self._core.password_mismatches
 
     def hosts_with_other_password(self, within_s: float) -> set[str]:
-        """Return the IP addresses of routers that have lately shown another password, or none."""
+        """Return the IP addresses of routers that recently had another password, or none."""
         since = self.now() - within_s
         return {host_of(addr) for addr, at in self._core.recent_mismatches if at > since}
 
@@ -378,7 +389,7 @@ class Mesh:
         return sorted({*dialer.out_of_reach, *old})
 
     def unreachable_peers(self) -> list[UnreachablePeer]:
-        """List the configured peers that were never reached, or not for a long time."""
+        """List the configured peers that were never reached, or have been down for a long time."""
         return unreachable_peers(self._core, self.now())
 
 
@@ -389,12 +400,12 @@ def mesh_without_peers(name: PeerName) -> Mesh:
 
 
 class ConnectionStatus(msgspec.Struct, frozen=True):
-    """One of our connections.
+    """The status of one of this node's connections.
 
-    ``sealed``: datagrams are encrypted; None if messages are not, either. ``overlays`` are those
-    that both ends have, ``offered`` all that the other end has. ``features`` are the keys of the
-    other end's introduction that Weave Net does not have. ``key_age_s`` is that of the TCP stream's
-    key.
+    ``sealed`` is True if datagrams are encrypted, False if only the TCP messages are, and None if
+    nothing is. ``offered`` are the other end's overlays, and ``overlays`` the common ones.
+    ``features`` are the keys in the other end's introduction that Weave Net does not have.
+    ``key_age_s`` is the age of the key that encrypts the TCP messages.
     """
 
     conn: int
@@ -411,7 +422,7 @@ class ConnectionStatus(msgspec.Struct, frozen=True):
     has_old_password: bool
     key_age_s: float | None = None
     renews_keys: bool = False
-    #: It was established, and is "pending" only while its datagrams have stopped.
+    #: True if the connection was established, and is "pending" only because its datagrams stopped.
     is_silent: bool = False
     #: The host key that the peer has proved; empty without one.
     peer_key: bytes = b""
@@ -432,7 +443,7 @@ class TargetStatus(msgspec.Struct, frozen=True):
 
 
 class UnreachablePeer(msgspec.Struct, frozen=True):
-    """A configured peer without a connection; ``was_reached``: it had one in this run."""
+    """A configured peer without a connection. ``was_reached`` is True if it had one in this run."""
 
     text: str
     was_reached: bool
@@ -470,9 +481,10 @@ def connection_statuses(core: MeshCore, now: float) -> list[ConnectionStatus]:
 
 
 def target_statuses(core: MeshCore, now: float) -> list[TargetStatus]:
-    """List the targets that are dialled or wait for it, ordered by address.
+    """List the targets that are being dialled or wait for an attempt, ordered by address.
 
-    Lost neighbours, which may have been removed, are listed only if the node has no connection.
+    A lost neighbour may have been removed on purpose. So the cached addresses of lost neighbours
+    are listed only if the node has no connection at all.
     """
     found: list[TargetStatus] = []
     for addr, target in core.dialer.targets.items():
@@ -489,7 +501,7 @@ def target_statuses(core: MeshCore, now: float) -> list[TargetStatus]:
 
 
 def unreachable_peers(core: MeshCore, now: float) -> list[UnreachablePeer]:
-    """List configured peers that were never reached, or not for a long time, except this node."""
+    """List the configured peers, other than this node, that were never reached or are long down."""
     return [
         UnreachablePeer(text, was_reached, error)
         for was_reached, errors in ((False, core.dialer.unreached()), (True, core.dialer.lost(now)))

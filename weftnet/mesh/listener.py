@@ -1,7 +1,7 @@
-"""The TCP port that other routers connect to, with a socket for each family.
+"""The TCP port that other routers connect to, with a listening socket for each IP family.
 
-An error on the listening socket itself (``ss -K``, a security module) closes the socket permanently
-while the process goes on. The port is then opened again, or no peer could connect any more.
+An error on the listening socket itself, as from ``ss -K`` or a security module, closes the socket
+permanently while the process goes on. The port is then opened again, so that peers can connect.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from weftnet.base.readiness import Readiness
 
 log = logging.getLogger(__name__)
 
-#: More than any host allows, so that the host's own limit holds (net.core.somaxconn).
+#: The backlog is more than any host allows, so that the host's net.core.somaxconn applies.
 BACKLOG: Final = 65536
 #: Pause between attempts after an error, so that a persistent error costs no CPU time.
 PAUSE_S: Final = 1.0
-#: The packet that every path of a family must pass, without the headers of IP and TCP.
+#: The MSS for each family: the packet size that every path must pass, minus IP and TCP headers.
 SEGMENT_LEN: Final = {Family.IPV4: 576 - 40, Family.IPV6: IPV6_MTU_MIN - 60}
 #: The socket option of RFC 5014, and its value for stable source addresses (linux/in6.h).
 _IPV6_ADDR_PREFERENCES, _IPV6_PREFER_SRC_PUBLIC = 72, 2
@@ -35,7 +35,7 @@ Address = tuple[str, int]
 class Gate(Protocol):
     """A restriction of the hosts that may be neighbours, by their IP addresses."""
 
-    #: The reason that a target shows if it is not dialled.
+    #: The error text that status shows for a target that the gate does not admit.
     refusal: str
 
     def admits(self, ip: str) -> bool:
@@ -45,7 +45,7 @@ class Gate(Protocol):
         """Return whether a host's connection may stay; nothing is read or sent until then."""
 
     def source(self, ip: str) -> str:
-        """Return the address from which to dial a host first; "" leaves it to the routes."""
+        """Return the source address to try first for a host; "" lets the kernel choose."""
 
 
 class Listener:
@@ -72,10 +72,10 @@ class Listener:
             try:
                 raw, remote = self._socket.accept()
             except BlockingIOError:
-                pass  # the connection is gone again, or _listens() fetches the socket's error
+                pass  # The connection is gone already, or the socket has an error; see below.
             except OSError as err:
                 if self._listens():
-                    # most likely too many open files, which others will close again
+                    # The likely cause is too many open files, and some will be closed soon.
                     log.warning("accept failed", extra=kv(err=err.strerror))
                     await anyio.sleep(PAUSE_S)
             else:
@@ -121,7 +121,7 @@ class Listener:
 
 
 def listen(host: str, port: int) -> list[Listener]:
-    """Listen on ``host``, or if that is empty on all addresses of IPv4 and, where it works, IPv6.
+    """Listen on ``host``. If it is empty, listen on all IPv4 and, if possible, IPv6 addresses.
 
     Raises:
         OSError: the address or the port is not available.
@@ -140,9 +140,10 @@ def listen(host: str, port: int) -> list[Listener]:
 def new_socket(family: Family) -> socket.socket:
     """Open a socket for the mesh, whose segments have a size that fits any path.
 
-    Otherwise a path that silently drops large packets would lose the first long gossip message, and
-    the data path needs the connection to discover the MTU. The option limits our own segments and
-    announces the limit to the other end, so that one end sets it for both.
+    Otherwise a path that silently drops large packets would lose the first long gossip message. The
+    connection must work on such a path, since the data path needs it to discover the MTU.
+    TCP_MAXSEG limits this end's segments and is announced to the other end, so one end sets the
+    limit for both directions.
 
     Raises:
         OSError: the kernel lacks the family.
@@ -152,7 +153,7 @@ def new_socket(family: Family) -> socket.socket:
         raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_LEN[family])
         if family is Family.IPV6:
             raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            # a temporary address would expire under the connection
+            # Prefer a stable source address. A temporary one would expire during the connection.
             raw.setsockopt(socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _IPV6_PREFER_SRC_PUBLIC)
     except BaseException:
         raw.close()

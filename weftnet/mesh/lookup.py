@@ -1,8 +1,8 @@
-"""Resolution of the peers that the user gives by address or by name.
+"""The resolution of the peers that the user gives by address or by host name.
 
-A name that does not exist is an error at once. While the host boots, the resolver may not respond
-yet: such a peer is kept without an address, and its name is looked up again
-(:mod:`weftnet.mesh.core`).
+A name that does not exist is an error at once. But while the host boots, the resolver may not
+respond yet. Such a peer is kept without an address, and :mod:`weftnet.mesh.outgoing` has its name
+looked up again.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from weftnet.base.log import kv
 from weftnet.mesh.dialer import ConfiguredPeer, parse_peer_text
 
 LOOK_UP_TIMEOUT_S: Final = 5.0
-#: Time for a name's IPv6 addresses after those of IPv4 have come.
+#: Time to wait for a name's IPv6 addresses after its IPv4 addresses have arrived.
 AAAA_WAIT_S: Final = 0.3
 
 log = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ class TemporaryLookupError(UnresolvedError):
 
 
 async def resolve(text: str) -> ConfiguredPeer:
-    """Resolve the user's ``host[:port]`` to addresses, those of IPv4 first.
+    """Resolve the user's ``host[:port]`` to a peer whose IPv4 addresses come first.
 
     Raises:
         TemporaryLookupError: the resolver does not respond.
@@ -57,7 +57,7 @@ async def resolve(text: str) -> ConfiguredPeer:
 async def _look_up(host: str) -> dict[Family, list[str]]:
     """Return the addresses of a name, for each family for which the resolver has responded.
 
-    There is a query for each family, since some resolvers never respond to those for AAAA.
+    Each family has its own query, since some resolvers never respond to AAAA queries.
     """
     results: dict[Family, list[str]] = {}
 
@@ -84,8 +84,8 @@ def _address(text: str, host: str, port: int | None) -> str | None:
     """Return ``host`` in its usual spelling if it is an address; None for a name.
 
     Raises:
-        ConfigError: no peer can have this address, or it has fewer than four numbers, which the
-            resolver would silently complete.
+        ConfigError: no peer can have this address; or it is an IPv4 address with fewer than four
+            numbers, which the resolver would silently complete.
     """
     try:
         ip = ipaddress.ip_address(host)
@@ -114,7 +114,7 @@ def _address(text: str, host: str, port: int | None) -> str | None:
 async def resolve_all(
     texts: Iterable[str], later: type[ConfigError] | None = None
 ) -> tuple[list[ConfiguredPeer], list[str]]:
-    """Resolve all texts at once; return the peers found and an error text for each other one.
+    """Resolve all texts in parallel; return the peers found, and an error text for each failure.
 
     Peers that fail with an error of the type ``later`` count as found, without an address.
     """

@@ -1,9 +1,9 @@
-"""Connections from their handshake until they are added to the mesh or refused. Sans-IO.
+"""New connections, from their handshake until they are added to the mesh or refused. Sans-IO.
 
-:mod:`weftnet.mesh.connection.admission` has the rules. This module carries out their decisions, and
-keeps the connections that wait for one.
+:mod:`weftnet.mesh.connection.admission` decides which connections may stay. This module carries out
+those decisions, and keeps the connections that wait for a decision.
 
-Source of truth: docs/protocol/mesh.md#connections.
+Ref: docs/protocol/mesh.md#connections.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from weftnet.mesh.topology.peer import Peer
 from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.topology import CHANNEL, shared_name
 
-#: Most failures of inbound handshakes that are remembered.
+#: Maximum number of failed inbound handshakes that are remembered.
 _FAILURES_MAX: Final = 256
 
 #: A function of a remote and a local IP address. It returns whether the host's route between them
@@ -82,9 +82,10 @@ class Newcomers:
         self._timers = timers
         self._out = out
         self._is_recursive = is_recursive
-        #: Inbound connections that are not added (handshaking, undecided, guests) → their host.
+        #: The inbound connections that are in their handshake, undecided or guests, each with the
+        #: host that it counts against.
         self._unadmitted: dict[int, str] = {}
-        #: New connections that wait until an old one responds or closes: new number → old number.
+        #: For each new connection that waits for the probe of an old one, the old one's number.
         self._undecided: dict[int, int] = {}
         #: The hosts and reasons of failed inbound handshakes, the latest at the end.
         self._failures: dict[tuple[str, str], None] = {}
@@ -92,12 +93,14 @@ class Newcomers:
     def accepted(self, ident: int, host: str, now: float) -> None:
         """Count an inbound connection against ``host``, an address or a subnet.
 
-        If too many are not admitted yet, the oldest one of the host that has the most is closed.
+        If too many connections are not admitted yet, close the oldest connection of the host that
+        has the most of them.
         """
         if len(self._unadmitted) >= self._options.handshakes_max:
             first, count = longest_waiting(self._unadmitted)
             oldest = self._core.connections[first]
-            if count > 1 + self._options.handshakes_max // 8:  # not just many peers at once
+            # Report the host only if it has an unusual share. Many peers may just connect at once.
+            if count > 1 + self._options.handshakes_max // 8:
                 self._out.append(events.SourceLimited(oldest.addr))
             self._core.close(oldest, Closure(CloseReason.HANDSHAKE_LIMIT), now)
         self._unadmitted[ident] = host
@@ -107,7 +110,7 @@ class Newcomers:
         self._unadmitted.pop(ident, None)
 
     def closed(self, ident: int, now: float) -> None:
-        """Handle the end of any connection, for which a new one may be waiting."""
+        """Handle the end of any connection. A new connection may have been waiting for that."""
         self.forget(ident)
         if ident in self._undecided.values():
             self._timers.set(Due.DECIDE, now)
@@ -133,7 +136,7 @@ class Newcomers:
         if (refused := self._refusal(connection, features)) is not None:
             self._core.close(connection, refused, now)
             if refused.reason is CloseReason.OURSELF:
-                # the other end is ours too, and would only see an end of the stream
+                # Close the other end too. It is also ours, and would not learn the reason.
                 for other in list(self._core.connections.values()):
                     if other.conn_id == features.conn_id and not other.registered:
                         self._core.close(other, refused, now)

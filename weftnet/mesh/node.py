@@ -1,11 +1,13 @@
-"""The mesh on real sockets: listener, dialler, the connections' sockets, one writer, one timer.
+"""The mesh on real sockets: the tasks that listen, dial, read, write and run the timers.
 
-:mod:`weftnet.mesh.core` makes all decisions. This module passes bytes and time to the core and acts
-on its events. The writer asks the core for bytes only when a socket has taken the last ones, so a
-slow neighbour gets merged gossip and costs no memory.
+:mod:`weftnet.mesh.core` makes all decisions. This module passes bytes and the time to the core, and
+acts on its events. The writer asks the core for more bytes only when a socket has taken the last
+ones. So a slow neighbour gets merged gossip, and costs no extra memory.
 
-Events that this module does not handle itself go to the owner's ``handler``, in order, from the
-loop's thread. Source of truth: docs/protocol/mesh.md#transport.
+Events that this module does not handle go to the owner's ``handler``. They are delivered in order,
+on the event loop's thread.
+
+Ref: docs/protocol/mesh.md#transport.
 """
 
 from __future__ import annotations
@@ -51,16 +53,16 @@ from weftnet.mesh.transport import READ_LEN, MeshSocket, error_text, set_options
 
 log = logging.getLogger(__name__)
 
-#: Connections that one address may open at once, and the interval for each further one. A flood
-#: from one address must not keep others waiting.
+#: The burst of connections that one address may open, and the interval for each further one. The
+#: limit is for each address, so that a flood from one address does not delay the others.
 ACCEPT_BURST: Final = 64
 ACCEPT_INTERVAL_S: Final = 0.05
 _SOURCES_MAX: Final = 4096
-#: Time for three SYNs; the next attempt follows soon.
+#: Time-out of a dial, which allows for three SYNs. The next attempt follows soon anyway.
 DIAL_TIMEOUT_S: Final = 5.0
 #: Interval at which a probed connection is checked for an acknowledgement.
 ACK_POLL_S: Final = 0.05
-#: Time after which the writer lets other tasks run: it may seal megabytes for each neighbour.
+#: Time after which the writer yields to other tasks. It may encrypt megabytes for each neighbour.
 _WRITE_FOR_S: Final = 0.01
 _HEADER_WAIT_S: Final = 0.5
 
@@ -70,8 +72,9 @@ Handler = Callable[[events.Event], None]
 class MeshNode(Mesh):
     """The mesh on sockets. Register channels before :meth:`run`.
 
-    ``host`` is the address to listen on and to dial from, "" or "::" for all. "0.0.0.0" is all of
-    IPv4. The node neither dials nor keeps a connection for which ``is_recursive`` returns True.
+    ``host`` is the address to listen on and to dial from. "" and "::" mean all addresses, and
+    "0.0.0.0" means all IPv4 addresses. The node neither dials nor keeps a connection for which
+    ``is_recursive`` returns True.
     """
 
     def __init__(
@@ -85,12 +88,12 @@ class MeshNode(Mesh):
     ) -> None:
         core = MeshCore(options, time.monotonic(), rng or random.SystemRandom(), is_recursive)
         super().__init__(core, time.monotonic, self._process_events)
-        #: The port to listen on; differs from the option only when that is 0.
+        #: The port to listen on. If the option is 0, this becomes the port that the kernel chose.
         self.port = options.port
         self._host = "" if host == "::" else host
         #: The families on which the node listens, once it runs.
         self.families: frozenset[Family] = frozenset()
-        #: An inbound connection has presented a ticket. The socket is closed after the call.
+        #: Emitted when an inbound connection presents a stream's ticket. The socket is then closed.
         self.stream_arrived = Signal[[bytes, socket.socket]]()
         self._handler = handler
         self._is_recursive = is_recursive
@@ -110,7 +113,7 @@ class MeshNode(Mesh):
 
     @property
     def host(self) -> str:
-        """The one address of this node; "" if it has all of the host's."""
+        """The only address that this node uses; "" if it uses all addresses of the host."""
         return "" if self._host == "0.0.0.0" else self._host
 
     def restrict(self, gate: Gate) -> None:
@@ -165,7 +168,7 @@ class MeshNode(Mesh):
     def _process_events(self) -> None:
         """Act on the core's events, and wake the writer and the timer."""
         if self._processing:
-            return  # a command of the handler: the loop below takes its events in order
+            return  # The handler has given a command. The outer call will process its events.
         self._processing = True
         try:
             while taken := self._core.take_events():
@@ -194,7 +197,7 @@ class MeshNode(Mesh):
                 self._tasks.start_soon(self._look_up, event.text)
         elif isinstance(event, events.AwaitAck):
             if self._tasks is not None and (link := self._links.get(event.conn)) is not None:
-                before = link.written()  # the heartbeat is not written yet
+                before = link.written()  # This count does not include the heartbeat yet.
                 self._tasks.start_soon(self._await_ack, event.conn, link, before)
         elif isinstance(event, events.Close):
             level = logging.INFO if event.is_notable else logging.DEBUG
@@ -204,7 +207,7 @@ class MeshNode(Mesh):
         elif self._handler is not None:
             try:
                 self._handler(event)
-            except Exception:  # the further events must not get lost
+            except Exception:  # The remaining events must still be delivered.
                 log.exception("event of the mesh not handled", extra=kv(what=type(event).__name__))
 
     # --- tasks -----------------------------------------------------------------------------------
@@ -213,7 +216,7 @@ class MeshNode(Mesh):
         while True:
             raw, remote = await listener.accept()
             if listener.family is Family.IPV6 and _is_link_local(remote[0]):
-                raw.close()  # datagrams need an address without a zone
+                raw.close()  # The data path cannot send to an address that needs a zone.
             elif self._tasks is not None:
                 self._tasks.start_soon(self._serve_inbound, raw, join_host_port(*remote))
 
@@ -235,7 +238,10 @@ class MeshNode(Mesh):
             await self._serve_accepted(raw, addr)
 
     async def _serve_accepted(self, raw: socket.socket, addr: str) -> None:
-        """Serve a mesh connection, or pass on a stream. Until its ticket, the same limits apply."""
+        """Serve an inbound mesh connection, or hand it over if it turns out to be a stream.
+
+        Until its ticket has arrived, a stream has the same limits as any handshake.
+        """
         link, reader = MeshSocket(raw, self._read_buffer), TicketReader()
         ident = self._core.accepted(addr, self.now(), link.source)
         stream: socket.socket | None = None
@@ -246,7 +252,7 @@ class MeshNode(Mesh):
                 self._receive(ident, data)
             elif reader.ticket:
                 with suppress(OSError):
-                    # the event loop closes the original
+                    # Duplicate the socket, since the event loop closes the original.
                     stream = resources.enter_context(raw.dup())
                 self._core.detach(ident)
                 link.close(b"")
@@ -297,7 +303,7 @@ class MeshNode(Mesh):
             except OSError as err:
                 reason = error_text(err)
         if raw is None:
-            # a peer behind NAT is dialled for ever, although nothing is wrong
+            # Do not log repeated failures. It is normal to dial a peer behind NAT for ever.
             is_repeat = self._core.failed_before(event.addr, reason)
             level = logging.DEBUG if is_repeat else logging.INFO
             log.log(level, "dial failed", extra=kv(addr=event.addr, reason=reason))
@@ -314,7 +320,7 @@ class MeshNode(Mesh):
         self._flush()
         try:
             reason = await link.serve(receive, self._to_write.set)
-        except Exception as err:  # one peer's message must not end all connections
+        except Exception as err:  # A message from one peer must not end all connections.
             log.exception("connection failed", extra=kv(conn=ident))
             reason = f"internal error: {type(err).__name__}"
         self._links.pop(ident, None)
@@ -326,7 +332,7 @@ class MeshNode(Mesh):
         self._flush()
 
     async def _write(self) -> None:
-        self._to_write.set()  # a failed round may have left bytes
+        self._to_write.set()  # If the task restarts after an error, bytes may still be waiting.
         while True:
             await self._to_write.wait()
             pause_at = self.now() + _WRITE_FOR_S
@@ -336,7 +342,7 @@ class MeshNode(Mesh):
                 if self.now() > pause_at:
                     await anyio.lowlevel.checkpoint()
                     pause_at = self.now() + _WRITE_FOR_S
-            self._flush()  # a connection may have failed
+            self._flush()  # Encoding the bytes may have closed a connection.
 
     async def _run_timers(self) -> None:
         while True:
@@ -369,7 +375,10 @@ async def dial_stream(addr: str, source: str, ticket: bytes) -> socket.socket:
 
 
 async def _offers_keys(raw: socket.socket) -> bool:
-    """Return whether a dialer's header has version 3. That of a stream waits for ours."""
+    """Return whether the dialer's header offers version 3, the protocol with host keys.
+
+    The wait is limited, since the dialer of a stream sends nothing before it has our header.
+    """
     with anyio.move_on_after(_HEADER_WAIT_S), suppress(OSError):
         await anyio.wait_readable(raw)
         header = raw.recv(HEADER_LEN, socket.MSG_PEEK)
@@ -383,7 +392,8 @@ async def connect(ip: str, port: int, local_host: str) -> socket.socket:
     Raises:
         OSError: no router listens there, or the host cannot be reached.
     """
-    raw = new_socket(Family.of(ip))  # anyio's own connect sets no options before the first segment
+    # anyio's own connect cannot set socket options before the first segment is sent.
+    raw = new_socket(Family.of(ip))
     try:
         if local_host:
             raw.bind((local_host, 0))
@@ -393,7 +403,7 @@ async def connect(ip: str, port: int, local_host: str) -> socket.socket:
             error = raw.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if error:
             raise OSError(error, os.strerror(error))
-    except BaseException:  # also when the dial is cancelled because it takes too long
+    except BaseException:  # This includes the cancellation of a dial that takes too long.
         raw.close()
         raise
     return raw

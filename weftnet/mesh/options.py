@@ -20,16 +20,20 @@ Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 @dataclass(frozen=True)
 class MeshOptions(MeshSettings):
-    """The identity and the settings of this router. ``uid`` is random for each run and not 0.
+    """The identity and the settings of this router. ``uid`` is random for each run, and not 0.
 
-    ``password`` None means no encryption; ``old_password`` is accepted while peers still have it.
-    ``version_min`` is the lowest version of the protocol to speak. With None it depends on the
-    password: without one any version will do, with one only those that seal the introduction.
-    ``overlays`` are ours in order of preference, ``features`` further keys of the introduction.
-    Connections are numbered from ``first_conn`` on. ``short_id`` is the first one to claim, None
-    for a random one. Besides ``conn_limit`` connections there are at most ``handshakes_max``
-    inbound ones that are not admitted yet, and ``dials_max`` outbound ones. Above
-    ``full_mesh_limit`` peers the mesh is thin; with 0 it never is.
+    A ``password`` of None means that there is no password. ``old_password`` is accepted too, while
+    peers still have it. ``version_min`` is the lowest protocol version to speak. If it is None, a
+    node with a password requires a version that encrypts the introduction, and a node without a
+    password speaks any version.
+
+    ``overlays`` are this node's overlays in order of preference. ``features`` are further keys for
+    its introduction. Connections are numbered from ``first_conn`` on. ``short_id`` is the first
+    short ID to claim, or None for a random one.
+
+    Besides ``conn_limit`` connections, there are at most ``handshakes_max`` inbound and
+    ``dials_max`` outbound connections that are not admitted yet. The mesh is thin if it has more
+    than ``full_mesh_limit`` peers; with a limit of 0 it is never thin.
     """
 
     name: PeerName
@@ -50,7 +54,7 @@ class MeshOptions(MeshSettings):
 
     @property
     def may_be_thin(self) -> bool:
-        """True if the node has few connections when there are many peers."""
+        """True if the node keeps only a few connections once there are many peers."""
         return self.discovery and self.full_mesh_limit > 0
 
     @property

@@ -1,10 +1,11 @@
-"""The connections that this node opens: which addresses it dials, and which names it looks up.
+"""The connections that this node opens: the addresses it dials, and the names it looks up. Sans-IO.
 
-:mod:`weftnet.mesh.dialer` keeps the targets with their back-off, :mod:`weftnet.mesh.address_cache`
-the addresses of earlier neighbours. This module queries both when a change or a deadline may make
-an attempt due, and requests the attempts and lookups as events.
+:mod:`weftnet.mesh.dialer` keeps the targets with their back-off, and
+:mod:`weftnet.mesh.address_cache` keeps the addresses of earlier neighbours. This module queries
+both whenever a change or a deadline may have made an attempt due, and emits events that request
+the dials and lookups.
 
-Source of truth: docs/protocol/mesh.md#dialling.
+Ref: docs/protocol/mesh.md#dialling.
 """
 
 from __future__ import annotations
@@ -31,9 +32,10 @@ from weftnet.mesh.trusted_paths import TrustedPaths
 #: Interval between lookups of a name that has no usable address yet.
 LOOK_UP_AGAIN_S: Final = 5.0
 _FEW_CONNECTIONS: Final = 8
-#: Delay of the evaluation after gossip while all peers are neighbours.
+#: Delay between gossip and the next evaluation while all peers are neighbours.
 _NOTHING_TO_DIAL_S: Final = 2.0
-#: The same in a thin mesh after a change of others' connections, which rarely changes a successor.
+#: Delay between gossip and the next evaluation in a thin mesh, if only other peers' connections
+#: have changed. Such a change rarely affects a successor.
 _SAME_PEERS_S: Final = 1.0
 
 
@@ -100,9 +102,9 @@ class OutgoingConnections:
         self.evaluate_soon(now)
 
     def take(self, ident: int, now: float) -> Attempt | None:
-        """Remove and return an attempt that has succeeded; None if there is none.
+        """Remove and return an attempt whose dial has succeeded; None if it is not to be used.
 
-        An attempt that the other family has overtaken is closed before the peer learns who we are.
+        If the other family was faster, the connection is closed before its handshake begins.
         """
         attempt = self._attempts.pop(ident, None)
         if attempt is None or attempt.is_second or self._dialer.answered(attempt.addr):
@@ -126,10 +128,10 @@ class OutgoingConnections:
             self.evaluate_soon(now)
 
     def note_silence(self, connection: Connection, now: float) -> bool:
-        """Record that datagrams do not pass; return True if the other family is to be tried now.
+        """Record that a connection loses its datagrams; return True to try the other family now.
 
-        That is so only once. Afterwards the overlay's own time-out ends the connections, and the
-        families take turns.
+        The result is True only once for each address. After that, the overlay's own time-out ends
+        each connection, and the families take turns.
         """
         dialer = self._dialer
         record = connection.peer and dialer.records.get(connection.peer.name)
@@ -160,7 +162,7 @@ class OutgoingConnections:
             self.peers_changed(now)
 
     def peers_changed(self, now: float) -> None:
-        """Schedule :meth:`evaluate` after gossip; in a large mesh once for many messages."""
+        """Schedule :meth:`evaluate` after gossip. In a large mesh, wait for further messages."""
         is_large = self._thin.is_thin or len(self._local) > _FEW_CONNECTIONS
         has_all = not self._thin.is_thin and len(self._peers) == len(self._local) + 1
         delay_s = _NOTHING_TO_DIAL_S if has_all else DEFERRAL_S
@@ -181,7 +183,7 @@ class OutgoingConnections:
             self._timers.set(Due.LOOK_UP, now + LOOK_UP_AGAIN_S)
         thin = self._thin.plan(now)
         if thin is not None:
-            self._address_cache.referrals.clear()  # the successors take their place
+            self._address_cache.referrals.clear()  # A thin mesh dials its successors instead.
         cached: dict[str, PeerName | None] = {}
         if dialer.discovery:
             alone = not own and dialer.unreached().keys() | dialer.reached >= set(dialer.configured)
@@ -205,12 +207,12 @@ class OutgoingConnections:
             self._timers.set_by(Due.UPGRADE, now + UPGRADE_INTERVAL_S)
 
     def upgrade_ended(self, now: float) -> None:
-        """Go on to the next connection, after an attempt of :meth:`upgrade`."""
+        """Schedule the upgrade of the next connection, after an attempt of :meth:`upgrade`."""
         self._keys.upgrade_ended()
         self.upgrade_soon(now)
 
     def upgrade(self, now: float) -> None:
-        """Dial a listed neighbour again whose connection has no host keys."""
+        """Dial a member again whose present connection does not use host keys."""
         found = self._keys.next_upgrade(self._local, now)
         if isinstance(found, Attempt):
             self._dial(found)
@@ -218,7 +220,7 @@ class OutgoingConnections:
             self._timers.set_by(Due.UPGRADE, found)
 
     def move(self, connection: Connection) -> None:
-        """Dial a neighbour again, also one that has dialled us, while its connection stays open."""
+        """Dial a neighbour again while its connection stays open, even if that one is inbound."""
         assert connection.peer is not None
         record = self._dialer.records.get(connection.peer.name)
         port = (record and record.info.port) or self._dialer.port

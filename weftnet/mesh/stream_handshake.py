@@ -1,11 +1,13 @@
-"""The first bytes of a stream: a second connection to the mesh port, on which routers send frames.
+"""The handshake of a *stream*: a second TCP connection to the mesh port, for sending frames.
 
     acceptor    "weave" min max       as on every connection
     dialer      HEADER ticket
     acceptor    ACCEPTED
 
-Each end waits for the other's part, so neither reads a byte that is meant for its router.
-Source of truth: docs/protocol/paths.md#opening-a-stream.
+Each end waits for the other end's part. So neither control process reads a byte that is meant for
+its router process, to which it then passes the socket.
+
+Ref: docs/protocol/paths.md#opening-a-stream.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ ACCEPTED: Final = b"\x01"
 
 
 class TicketReader:
-    """Tells a stream from a mesh connection by the first bytes. Sans-IO."""
+    """The reader that distinguishes a stream from a mesh connection by its first bytes. Sans-IO."""
 
     def __init__(self) -> None:
         #: The ticket, once the connection has turned out to be a stream.
@@ -33,7 +35,7 @@ class TicketReader:
         self._held: bytes | None = b""
 
     def feed(self, data: bytes) -> bytes:
-        """Return the bytes that are the mesh's to read, or to refuse."""
+        """Return the bytes to pass to the mesh; none while the connection may be a stream."""
         if self._held is None:
             return data
         held = self._held = self._held + data
@@ -46,7 +48,7 @@ class TicketReader:
 
 
 async def present_ticket(raw: socket.socket, ticket: bytes) -> None:
-    """Make a stream of a new connection to a mesh port.
+    """Turn a new connection to a mesh port into a stream, by presenting a ticket.
 
     Raises:
         OSError: the other end does not accept the ticket.

@@ -1,20 +1,22 @@
-"""The addresses that the dialer may dial: their state, their discovery, and the choice among them.
+"""The addresses that the dialer may dial: their state, their discovery, and their order. Sans-IO.
 
 *Discovery* finds the addresses at which other peers reach the peers that this node is not connected
-to. They are in the topology records, which in a large mesh list tens of thousands of connections.
-So each address of a record is parsed once, and records are only read after a change. In a thin mesh
-only the addresses of a few peers are looked up, and nothing is kept.
+to. These addresses are in the topology records, which list tens of thousands of connections in a
+large mesh. So each address of a record is parsed only once, and records are read only after a
+change. In a thin mesh, only the addresses of a few peers are looked up, and nothing is cached.
 
-A *full* peer has refused a connection at its limit, and counts as full until its record shows room
-again. Each refused connection changes our own record, after which all nodes calculate their routes.
-So a full peer is not polled while other peers connect us to it.
+A peer is *full* if it has refused a connection because of its connection limit. It counts as full
+until its record shows fewer connections. Each refused connection changes this node's record, after
+which all nodes recalculate their routes. So a full peer is not dialled again while it is reachable
+through other peers.
 
-A peer may have both IPv4 and IPv6. One family *leads*: IPv4, since legacy peers see only such
-connections, unless our datagrams did not reach the peer by it. The other *follows*: it is dialled
-after an attempt of the leader has failed, or has had no answer for 0.3 s (as in RFC 8305). It never
-goes by its own timer alone, or a peer that comes back would be reached by either family at random.
+A peer may have both IPv4 and IPv6. Its addresses of the two families are *rivals*, and one family
+*leads*. That is IPv4, since legacy peers see only IPv4 connections, unless datagrams did not reach
+the peer over IPv4. The other family *follows*: it is dialled after an attempt of the leader has
+failed, or has had no response for 0.3 s (as in RFC 8305). The follower is never dialled by its own
+timer alone. Otherwise chance would decide by which family a returning peer is reached.
 
-Source of truth: docs/protocol/mesh.md#dialling, docs/protocol/mesh.md#choice-of-targets,
+Ref: docs/protocol/mesh.md#dialling, docs/protocol/mesh.md#choice-of-targets,
 docs/protocol/mesh.md#connection-limit, docs/protocol/mesh.md#choice-of-the-family.
 """
 
@@ -37,19 +39,20 @@ from weftnet.mesh.topology.peer import ConnectionRecord, Connections, Peer
 from weftnet.mesh.topology.peers import Peers
 
 INTERVAL_INITIAL_S: Final = 2.0
-#: Longest interval while an address is unreachable, the passwords differ, or connections abort.
-#: Each of these may be repaired at any moment, and the repair has to be noticed soon.
+#: Maximum interval while an address is unreachable, the passwords differ, or connections abort.
+#: Each of these faults may be repaired at any moment, and the node should notice that soon.
 INTERVAL_UNREACHED_S: Final = 6.0
 
-#: Limit of discovered addresses, since other peers supply them.
+#: Maximum number of discovered addresses. A limit is needed, since other peers supply them.
 DISCOVERED_MAX: Final = 4096
-#: Most neighbours of a peer whose records are searched for its addresses.
+#: Maximum number of a peer's neighbours whose records are searched for the peer's addresses.
 _WITNESSES_MAX: Final = 12
 
 HEAD_START_S: Final = 0.3
-#: Time after which a connection that is not established gives way to the other family.
+#: Time after which a connection that is not established is replaced by one of the other family.
 SILENT_S: Final = scaled(10.0)
-#: A leader that is refused again and again waits longer than this, and holds nothing back.
+#: A leader whose next attempt is further away than this does not delay the other family. Only a
+#: leader that is refused again and again waits that long.
 _LEADER_WAIT_MAX_S: Final = 1.5 * INTERVAL_UNREACHED_S
 _SILENCES_MAX: Final = 1024
 
@@ -72,21 +75,21 @@ class Progress(enum.IntEnum):
 
 
 class Target(msgspec.Struct):
-    """An address that we may dial. ``try_after`` None: not until the user adds it again."""
+    """An address to dial. If ``try_after`` is None, it waits until the user adds it again."""
 
     try_after: float | None
     state: TargetState = TargetState.WAITING
     last_error: str | None = None
     interval_s: float = INTERVAL_INITIAL_S
     #: True if the address is known only from an earlier connection
-    #: (:mod:`weftnet.mesh.address_cache`), or seems to be a second one of a neighbour.
+    #: (:mod:`weftnet.mesh.address_cache`), or seems to be a further address of a neighbour.
     cached: bool = False
     #: The start of the last attempt, and its progress.
     tried_at: float = -math.inf
     progress: Progress = Progress.DIALLED
-    #: The peer that last introduced itself here.
+    #: The peer that last introduced itself at this address.
     peer: PeerName | None = None
-    #: Our connection ID of the last connection that was added.
+    #: The ID that this node gave the last connection that was added.
     conn_id: int | None = None
     #: The same peer's addresses of the other family.
     rivals: tuple[str, ...] = ()
@@ -115,7 +118,7 @@ class Discovery:
     def __init__(
         self, ourself: PeerName, dialable: Callable[[ConnectionRecord], str | None]
     ) -> None:
-        #: Peers without a connection to us by their addresses, as of the last update.
+        #: The peers that are not neighbours, by their addresses, as of the last update.
         self.found: dict[str, PeerName] = {}
         self._ourself = ourself
         self._dialable = dialable
@@ -125,9 +128,9 @@ class Discovery:
     def update(self, neighbours: Iterable[PeerName], peers: Iterable[Peer], *, full: bool) -> None:
         """Bring :attr:`found` up to date.
 
-        A node that is ``full`` dials none of these addresses, and only needs them for its address
-        cache. It reads only the records that changed, so the former address of a peer stays until
-        the peer is gone or our neighbours change.
+        A node that is ``full`` dials none of these addresses, and needs them only for its address
+        cache. So it reads only the records that have changed. A peer's former address then stays
+        until the peer is gone or this node's neighbours change.
         """
         near = {*neighbours, self._ourself}
         known = self._records.keys()
@@ -146,7 +149,7 @@ class Discovery:
         self.found, self._records, self._near = {}, {}, frozenset()
 
     def addrs_of(self, peer: Peer, peers: Peers) -> list[str]:
-        """Return the addresses at which its neighbours have a peer; those they dialled last."""
+        """Return a peer's addresses as its neighbours report them; dialled ones come last."""
         witnesses = filter(None, map(peers.get, itertools.islice(peer.connections, _WITNESSES_MAX)))
         records = filter(None, (each.connections.get(peer.name) for each in witnesses))
         addrs = map(self._dialable, sorted(records, key=lambda each: not each.outbound))
@@ -165,7 +168,7 @@ class Discovery:
             if peer.name == self._ourself:
                 continue
             record = before.get(peer.name)
-            # a peer's connections are always replaced as a whole, so identity shows a change
+            # A peer's connections are always replaced as a whole, so a new object means a change.
             if record is None or record.connections is not peer.connections:
                 record = _new_record(peer)
                 changed.append(record)
@@ -182,7 +185,8 @@ class Discovery:
                     addrs[remote] = self._dialable(connections[remote])
                 if (addr := addrs[remote]) is None:
                     continue
-                found.pop(addr, None)  # of a peer's addresses, the cache keeps the last
+                # Move the address to the end, since the cache keeps each peer's last address.
+                found.pop(addr, None)
                 if len(found) >= DISCOVERED_MAX:
                     return found
                 found[addr] = remote
@@ -194,7 +198,7 @@ def _new_record(peer: Peer) -> _Record:
 
 
 class _Refusal(NamedTuple):
-    """The process that refused, and the most connections that its record has listed since."""
+    """The run of a peer that refused us, and the most connections that it has listed since."""
 
     name: PeerName
     uid: int
@@ -202,7 +206,7 @@ class _Refusal(NamedTuple):
 
 
 class FullPeers:
-    """The refusals, by the address that was dialled."""
+    """The peers that have refused a connection at their limit, by the address that was dialled."""
 
     def __init__(self) -> None:
         self._refusals: dict[str, _Refusal] = {}
@@ -236,14 +240,14 @@ class FullPeers:
 
 
 class _Silence(NamedTuple):
-    """The last time that datagrams did not pass, and the peer's addresses of the other family."""
+    """The last time at which datagrams were lost, and the peer's addresses of the other family."""
 
     at: float
     substitutes: tuple[str, ...]
 
 
 class FamilyChoice:
-    """The order of families, by the IP addresses at which datagrams did not pass."""
+    """The choice of the leading family, based on the IP addresses that datagrams did not reach."""
 
     def __init__(self) -> None:
         self._silences: dict[str, _Silence] = {}
@@ -261,7 +265,7 @@ class FamilyChoice:
         self._silences.pop(host_of(addr), None)
 
     def substitutes(self, addr: str) -> tuple[str, ...]:
-        """Return the addresses to dial besides one at which datagrams did not pass."""
+        """Return the other family's addresses to dial if datagrams did not reach ``addr``."""
         silence = self._silences.get(host_of(addr)) if self._silences else None
         return () if silence is None else silence.substitutes
 
@@ -287,7 +291,8 @@ class FamilyChoice:
         if last.tried_at <= target.tried_at or last.progress is Progress.ADDED:
             return None
         turn = last.tried_at + HEAD_START_S if last.state is TargetState.ATTEMPTING else now
-        # the leader's back-off paces dials without an answer; a refusal has its own
+        # If the last dial had no response, the leader's back-off sets the pace. If the peer
+        # responded and then refused, this target's own back-off applies too.
         return turn if target.progress is Progress.DIALLED else max(turn, target.try_after)
 
     def _silent_at(self, addrs: Iterable[str]) -> float:

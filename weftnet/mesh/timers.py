@@ -24,15 +24,15 @@ class Due(enum.Enum):
     UPGRADE = enum.auto()
 
 
-#: The core's deadlines: those of its tasks, and those of connections by their number.
+#: The core's deadlines. The key is one of its tasks, or the number of a connection.
 CoreTimers = Timers[Due | int]
 
 
 class RateLimits:
     """A rate limit for each source: ``burst`` actions at once, and one more every ``interval_s``.
 
-    Beyond ``sources_max`` the source that was idle longest is evicted, and starts with a full
-    burst when it comes back.
+    If there are more than ``sources_max`` sources, the one that was idle longest is evicted. It
+    starts with a full burst when it returns.
     """
 
     def __init__(self, burst: int, interval_s: float, sources_max: int) -> None:

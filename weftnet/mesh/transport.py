@@ -1,7 +1,8 @@
-"""The socket of one mesh connection, read and written by callbacks of the event loop.
+"""The socket of one mesh connection, which callbacks of the event loop read and write.
 
-An idle node has hundreds of connections with a few short messages each. Waking a task for each
-message, and registering the socket again, costs several times as much as the message itself.
+Callbacks are used instead of tasks to save CPU time. An idle node has hundreds of connections with
+a few short messages each. Waking a task and registering the socket again for each message would
+cost several times as much as handling the message.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from typing import Final, cast
 
 import anyio
 
-#: Time without an acknowledgement by the kernel of a peer's host until the connection ends.
+#: Time after which a connection ends if the kernel of the peer's host has acknowledged nothing.
 DEAD_HOST_S: Final = 25
-#: Time without traffic before the kernel tests a connection, and the interval of further tests.
+#: Idle time before the first TCP keep-alive probe, and the interval between further probes.
 KEEP_ALIVE_S: Final = 10, 5
-#: Most bytes of one connection that are handled before the others have their turn.
+#: Maximum number of bytes that are read from one connection before the others have their turn.
 READ_LEN: Final = 65536
-#: Time limit for the last bytes of a connection. They are few, so that only a peer that does not
-#: read can delay them.
+#: Time limit for sending the last bytes of a connection. They are so few that only a peer that has
+#: stopped reading can delay them.
 FINAL_BYTES_S: Final = 0.5
 #: ``last_data_recv``, ``last_ack_recv`` and ``bytes_acked`` of the kernel's ``struct tcp_info``.
 _TCP_INFO: Final = struct.Struct("=52xII60xQ")
@@ -55,13 +56,14 @@ class MeshSocket(asyncio.BufferedProtocol):
     async def serve(self, on_data: Callable[[bytes], None], on_writable: Callable[[], None]) -> str:
         """Run until either end closes the connection, and close the socket.
 
-        Returns the socket's error; "" at the end of the stream, after a reset or :meth:`close`. An
-        exception of ``on_data`` is raised here.
+        Return the text of the socket's error. The text is "" at the end of the stream, after a
+        reset, and after :meth:`close`. If ``on_data`` raises an exception, it is raised here.
         """
         self._on_data, self._on_writable = on_data, on_writable
         try:
             set_options(self._raw)
-            with anyio.CancelScope(shield=True):  # the socket must have exactly one owner
+            # Shield the hand-over to the event loop, so that the socket has exactly one owner.
+            with anyio.CancelScope(shield=True):
                 await self._loop.connect_accepted_socket(lambda: self, self._raw)
         except OSError as err:
             self._raw.close()
@@ -84,11 +86,12 @@ class MeshSocket(asyncio.BufferedProtocol):
         return "" if self._error is None else _reason(self._error)
 
     def write(self, data: bytes) -> None:
-        """Send bytes; only while :attr:`writable`."""
+        """Send bytes. Call this only while :attr:`writable` is True."""
         if self._transport.is_closing():
             return
         if self._dead_check is None and (silent_s := self.silent_s()) > KEEP_ALIVE_S[0] + 1:
-            # the kernel would count the host's silence again from this write
+            # The host has missed a keep-alive probe. This write would restart the kernel's
+            # time-out, so end the connection at the original deadline.
             wait_s = max(DEAD_HOST_S - silent_s, 0) + 1
             self._dead_check = self._loop.call_later(wait_s, self._end_if_dead)
         self._transport.write(data)
@@ -104,14 +107,14 @@ class MeshSocket(asyncio.BufferedProtocol):
         return self._tcp_info()[2]
 
     def written(self) -> int:
-        """Return the value of :meth:`acknowledged` once the kernel has delivered what it has."""
+        """Return the value that :meth:`acknowledged` will have once all queued bytes arrive."""
         while True:
             acknowledged = self.acknowledged()
             try:
                 (queued,) = struct.unpack("i", fcntl.ioctl(self._raw, termios.TIOCOUTQ, bytes(4)))
-            except (OSError, ValueError):  # the socket is closed
+            except (OSError, ValueError):  # The socket is closed.
                 return 0
-            if acknowledged == self.acknowledged():  # else an acknowledgement came in between
+            if acknowledged == self.acknowledged():  # Retry if an ACK arrived between the calls.
                 return acknowledged + int(queued)
 
     def silent_s(self) -> float:
@@ -154,7 +157,7 @@ class MeshSocket(asyncio.BufferedProtocol):
         """Pass on the bytes that were read."""
         if self._ended.is_set():
             return
-        if nbytes == len(self._buffer):  # uvloop would read on at once
+        if nbytes == len(self._buffer):  # Pause, since uvloop would otherwise read on at once.
             self._transport.pause_reading()
             self._loop.call_soon(self._read_on)
         try:
@@ -172,7 +175,7 @@ class MeshSocket(asyncio.BufferedProtocol):
         return True
 
     def pause_writing(self) -> None:
-        """Take no more bytes."""
+        """Stop accepting bytes, since the kernel's send buffer is full."""
         self.writable = False
 
     def resume_writing(self) -> None:
@@ -197,7 +200,7 @@ def _reason(err: OSError) -> str:
 
 
 def set_options(raw: socket.socket) -> None:
-    """Have a socket send without delay, and end when the other host is dead."""
+    """Set TCP_NODELAY, and the time-outs that end a connection when the other host is dead."""
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEP_ALIVE_S[0])

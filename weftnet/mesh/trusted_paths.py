@@ -1,15 +1,17 @@
-"""The move of a connection into the trusted subnets, and out of them when they fail. Sans-IO.
+"""The moving of connections into the trusted subnets, and out of them when they fail. Sans-IO.
 
-A neighbour that is connected by another path is dialled at its addresses in our trusted subnets.
-The rule for duplicates then keeps the new connection if both ends trust it. Such an address is only
-a hint: it may be unreachable, or belong to another machine of a site with the same private subnet.
-So the present connection stays meanwhile, and a failure causes no warning.
+If a neighbour is connected by another path, this node dials it at its addresses in the trusted
+subnets. The rule for duplicate connections then keeps the new connection if both ends trust it.
+Such an address is only a hint. It may be unreachable, or belong to another machine at a site that
+uses the same private subnet. So the present connection stays open meanwhile, and a failure causes
+no warning.
 
-When datagrams do not pass in a trusted subnet, the neighbour is dialled at a *fallback*: one of its
-other addresses. That attempt repeats the ID of the failing connection, and so replaces it. Both
-ends recognise the ID, and *hold down* the trusted path, since each further trial may lose frames.
+When datagrams are lost in a trusted subnet, the neighbour is dialled at a *fallback*, which is one
+of its other addresses. That attempt repeats the ID of the failing connection, and so replaces it.
+Both ends recognise the ID and *hold down* the trusted path: they do not try it again for a while,
+since each further trial may lose frames.
 
-Source of truth: docs/protocol/mesh.md#choice-of-the-trusted-path.
+Ref: docs/protocol/mesh.md#choice-of-the-trusted-path.
 """
 
 from __future__ import annotations
@@ -62,14 +64,14 @@ class _Failure:
 
 @dataclass(slots=True)
 class _Neighbour:
-    """The attempts to reach one run of a peer, ``uid``, by another path."""
+    """The attempts to reach a neighbour by another path, during its run with this ``uid``."""
 
     uid: int
     #: The address outside the trusted subnets at which we last dialled it with success.
     proven: str = ""
     is_dialled: bool = False
     failures: dict[str, _Failure] = field(default_factory=dict)
-    #: The IDs of the last connection and the time of its start, if it was in a trusted subnet.
+    #: If the last connection was in a trusted subnet, its IDs and the time at which it was added.
     last_trusted: tuple[ConnectionIds, float] | None = None
     held_until: float = -math.inf
     hold_down_s: float = 0.0
@@ -88,7 +90,7 @@ class _Neighbour:
 
 
 class TrustedPaths:
-    """The second connections to neighbours with which this node prefers trusted paths."""
+    """The attempts to move connections to neighbours into or out of the trusted subnets."""
 
     def __init__(
         self,
@@ -105,7 +107,7 @@ class TrustedPaths:
         self._directory = directory
         self._dialer = dialer
         self._address_cache = address_cache
-        #: Entries outlast their connections, since the old one may end before the new one is added.
+        #: An entry outlasts its connection, which may end before the new connection is added.
         self._neighbours: dict[PeerName, _Neighbour] = {}
 
     # --- attempts --------------------------------------------------------------------------------
@@ -154,7 +156,7 @@ class TrustedPaths:
     def _better(self, connection: Connection, name: PeerName, given: list[str]) -> Iterator[str]:
         """Yield the addresses in the trusted subnets that may lead to a neighbour."""
         own = () if self._directory.own is None else self._directory.own.addrs
-        # without an address there, this node would dial from one that the peer does not trust
+        # If this node has no address in a trusted subnet, the peer would not trust its source.
         offered = self._offered(name) if any(map(self._trusts, own)) else ()
         for addr in filter(self._trusts, (*given, *offered)):
             target = self._dialer.targets.get(addr)
@@ -164,7 +166,7 @@ class TrustedPaths:
                 yield addr
 
     def _is_of_other(self, addr: str, name: PeerName) -> bool:
-        """Return whether an address is known to lead to another neighbour than ``name``."""
+        """Return whether an address is known to lead to a neighbour other than ``name``."""
         return any(
             each.peer is not None and each.peer.name != name and addr in self._listens_at(each)
             for each in self._local
@@ -178,7 +180,7 @@ class TrustedPaths:
     # --- their results ---------------------------------------------------------------------------
 
     def dial_failed(self, name: PeerName, addr: str, reason: str, now: float) -> None:
-        """Record that nothing has accepted an attempt of :meth:`evaluate`."""
+        """Record that the dial of an attempt by :meth:`evaluate` has failed."""
         if (neighbour := self._attempt_ended(name)) is not None:
             pause_s = max(2 * neighbour.last_pause_s(addr), INTERVAL_INITIAL_S)
             neighbour.fail(addr, reason, now, min(pause_s, INTERVAL_CACHED_S))
@@ -200,7 +202,7 @@ class TrustedPaths:
             neighbour.fail(addr, _NOT_TRUSTED_BY_PEER, now, _HOLD_DOWN_MAX_S)
         elif error and connection.peer is None:
             neighbour.fail(addr, error, now, pause_s)
-        elif error:  # the neighbour is there, but another connection has won
+        elif error:  # The neighbour has responded, but another connection to it has won.
             neighbour.fail(addr, "", now, min(pause_s, INTERVAL_CACHED_S))
         else:
             neighbour.failures.pop(addr, None)
@@ -225,7 +227,7 @@ class TrustedPaths:
         neighbour.last_trusted = (connection.ids, now) if connection.trusts else None
 
     def _run_of(self, name: PeerName, uid: int) -> _Neighbour:
-        """Return the entry of a peer. A restart ends its pauses, since its options may differ."""
+        """Return the entry of a peer. A restart ends the pauses, since options may have changed."""
         neighbour = self._neighbours.pop(name, None) or _Neighbour(uid)
         if neighbour.uid != uid:
             neighbour = _Neighbour(uid, neighbour.proven, neighbour.is_dialled)
@@ -256,7 +258,7 @@ class TrustedPaths:
 
 
 def _fails_at(connection: Connection) -> float:
-    """Return the time from which a connection counts as one that loses its datagrams."""
+    """Return the time from which a connection counts as losing its datagrams."""
     if connection.state is ConnectionState.PENDING:
         return connection.opened_at + SILENT_S
     return -math.inf if connection.is_silent else math.inf

@@ -1,22 +1,23 @@
-"""Admission of new connections: the rules for duplicates and for the connection limit.
+"""The rules by which a new connection is admitted or refused. Sans-IO.
 
-Duplicates. When two peers dial each other at once there are two connections for a moment, and both
-ends keep the one with the lower UID. Minutes later this rule would be wrong: the peer has lost the
-connection that we still have, or was restarted, or is another router with the same name. So before
-a new connection is refused, the old one has to respond to a heartbeat. The response is the kernel's
-acknowledgement, which every peer gives. If none comes in time, the new connection stays. Received
-data is no response: a kernel retransmits the last bytes of a process that has died. A dialer
-that repeats the old connection's ID has given that one up, so no probe is needed.
+Duplicates. When two peers dial each other at the same time, they have two connections for a moment,
+and both ends keep the one with the lower UID. Minutes later, this rule would be wrong. By then a
+second connection means that the peer has lost the first, has restarted, or is another router with
+the same name. So before a new connection is refused, the old one is *probed* with a heartbeat. The
+response is the TCP acknowledgement, which any peer's kernel sends. If none arrives in time, the new
+connection stays. Received data does not count as a response, since a kernel retransmits the last
+bytes of a dead process. No probe is needed if the dialer repeats the old connection's ID, which
+means that it has given that connection up.
 
-The limit. At the limit, a new peer first learns which other peers it can connect to: it is a guest
-for a short time and gets the topology, while its own messages are ignored. If it comes back and no
-other peer has admitted it, we close a connection to a peer that others connect us to.
+The connection limit. At the limit, a new peer becomes a *guest* for a short time. It gets the
+topology, so that it can dial other peers, and its own messages are ignored. If it comes back and no
+other peer has admitted it, this node closes a connection to a peer that it can reach indirectly.
 
-Counting of inbound connections. One host can use every address of a /64, so unknown IPv6 addresses
-count by their /64. A peer's own address counts alone: hundreds of peers may share a subnet, with
-each other and with a stranger.
+Counting inbound connections. One host can use every address of a /64, so unknown IPv6 addresses are
+counted by their /64. The address of a known peer is counted by itself, since hundreds of peers may
+share a subnet with each other and with an attacker.
 
-Source of truth: docs/protocol/mesh.md#duplicate-connections,
+Ref: docs/protocol/mesh.md#duplicate-connections,
 docs/protocol/mesh.md#connection-limit, docs/protocol/mesh.md#transport.
 """
 
@@ -38,7 +39,7 @@ from weftnet.mesh.topology.peers import Peers
 
 #: Within this time after a message, a second connection of the same process is a simultaneous dial.
 RECENT_S: Final = 1.0
-#: Time for an old connection to respond; enough for retransmissions.
+#: Time-out of the probe of an old connection. It is long enough for retransmissions.
 PROBE_TIMEOUT_S: Final = 3.0
 #: Time for which a guest may stay: enough to dial the peers of the topology that it gets.
 GUEST_S: Final = 5.0
@@ -53,9 +54,9 @@ _KEEP_S: Final = 1.0
 class Decision(NamedTuple):
     """A decision about a new connection; without any field set, the connection is added.
 
-    ``evict``: another connection to close first. ``probe``: an old connection that has to respond
-    before the decision. ``refused``: the reason not to add the new connection. ``guest``: a refused
-    connection stays for a while.
+    ``evict`` is another connection to close first. ``probe`` is an old connection that must respond
+    before the decision can be made. ``refused`` is the reason not to add the new connection. With
+    ``guest``, the refused connection stays open for a while.
     """
 
     evict: tuple[Connection, Closure] | None = None
@@ -67,7 +68,7 @@ class Decision(NamedTuple):
 class Admission:
     """The rules for new connections. They change nothing but the list of guests.
 
-    ``weight`` returns the present weight of links in the spanning tree.
+    ``weight`` returns the current weight function for the links of the spanning tree.
     """
 
     def __init__(self, peers: Peers, local: LocalPeer, weight: Callable[[], Weight]) -> None:
@@ -131,7 +132,7 @@ class Admission:
 
 
 def longest_waiting(units: Mapping[int, str]) -> tuple[int, int]:
-    """Return the oldest connection from the host that has the most of them, and their number.
+    """Return the oldest connection of the host that has the most, and that host's count of them.
 
     ``units`` has the host of each connection (:meth:`Strangers.unit_of`).
     """
@@ -141,7 +142,7 @@ def longest_waiting(units: Mapping[int, str]) -> tuple[int, int]:
 
 
 class Strangers:
-    """The distinction of peers from strangers; ``known`` yields the ``IP:port`` of all peers."""
+    """The grouping of inbound connections by host. ``known`` yields all peers' ``IP:port``."""
 
     def __init__(self, known: Callable[[], Iterable[str]]) -> None:
         self._list_known = known

@@ -1,10 +1,10 @@
-"""The reasons for closing a connection, and what follows from each.
+"""The reasons for closing a connection, and the consequences of each reason.
 
-A *close notice* gives the reason to the other end. Weave's protocol has no such message: a refused
-peer sees an end of stream and has to guess. So the reason goes in a gossip unicast on a channel of
-our own. Weave Net discards messages on channels that it does not have.
+A *close notice* gives the reason to the other end. Weave Net's protocol has no such message, so a
+refused peer sees only the end of the stream. The notice is therefore a gossip unicast on a channel
+of Weftnet's own. Weave Net discards unicasts on channels that it does not have.
 
-Source of truth: docs/protocol/mesh.md#connections, docs/protocol/mesh.md#dialling.
+Ref: docs/protocol/mesh.md#connections, docs/protocol/mesh.md#dialling.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _TEXT_LEN_MAX: Final = 300
 
 
 class CloseReason(enum.StrEnum):
-    """A reason with its default text. Compare by ``is``: a peer may send the same text."""
+    """A reason with its default text. Compare with ``is``, since a peer may send the same text."""
 
     SOCKET_ERROR = "socket error"
     END_OF_STREAM = "EOF"
@@ -58,7 +58,7 @@ class CloseReason(enum.StrEnum):
 
 
 class DialError(enum.StrEnum):
-    """A failure of a dial that needs other advice than a time-out. Compare by ``is``."""
+    """The failures of a dial that need advice other than for a time-out. Compare with ``is``."""
 
     REFUSED = "connection refused"
     NO_ADDRESS = "its name has no address"
@@ -69,18 +69,18 @@ class Redial(enum.Enum):
 
     BACK_OFF = enum.auto()
     NOW = enum.auto()
-    #: With a short back-off, since the cause may be repaired at any moment.
+    #: Dial with a short back-off, since the cause may be repaired at any moment.
     SOON = enum.auto()
-    #: Not until the user adds the address again, or a new member list may end the refusal.
+    #: Do not dial until the user adds the address again, or the member list changes.
     NEVER = enum.auto()
 
 
 class ClosePolicy(NamedTuple):
     """The consequences of a close.
 
-    ``notify``: the peer is sent a close notice. ``aborted``: the peer's router may still run, so
-    the data path keeps its state for a while, and an established connection is redialled soon.
-    ``failure``: status and metrics show the close.
+    With ``notify``, the peer is sent a close notice. ``aborted`` means that the peer's router may
+    still be running: the data path then keeps its state for a while, and an established connection
+    is redialled soon. With ``failure``, status and metrics show the close.
     """
 
     redial: Redial = Redial.BACK_OFF
@@ -93,7 +93,7 @@ POLICIES: Final = {
     CloseReason.SOCKET_ERROR: ClosePolicy(aborted=True),
     CloseReason.END_OF_STREAM: ClosePolicy(aborted=True),
     CloseReason.CLOSED_BY_PEER: ClosePolicy(),
-    # a silent peer has not closed the connection: datagrams may still get through
+    # A peer that has timed out has not closed the connection, so datagrams may still get through.
     CloseReason.READ_TIMEOUT: ClosePolicy(notify=True, aborted=True),
     CloseReason.NO_RESPONSE: ClosePolicy(notify=True, aborted=True),
     CloseReason.PROTOCOL_ERROR: ClosePolicy(notify=True),
@@ -113,18 +113,18 @@ POLICIES: Final = {
     CloseReason.RECURSIVE: ClosePolicy(),
     CloseReason.OVERLAY_FAILED: ClosePolicy(),
     CloseReason.SILENT: ClosePolicy(Redial.SOON, notify=True),
-    # the peer's router uses the old connection until the new one works
+    # The peer's router uses the old connection until the new one works.
     CloseReason.REPLACED: ClosePolicy(aborted=True),
     CloseReason.SUPERSEDED: ClosePolicy(aborted=True, failure=False),
     CloseReason.DUPLICATE: ClosePolicy(notify=True),
     CloseReason.CONNECTION_LIMIT: ClosePolicy(notify=True),
-    # frames use the connection until the routes go round it
+    # Frames keep using the connection until the new routes avoid it.
     CloseReason.SURPLUS: ClosePolicy(Redial.SOON, notify=True, aborted=True, failure=False),
 }
 
 
 class Closure(NamedTuple):
-    """One close: its reason, and a more specific text than the reason's own, if there is one.
+    """The cause of one close: its reason, and optionally a more specific text in ``detail``.
 
     ``duplicate_addr`` is the address of another router that has the peer's name.
     """
@@ -153,9 +153,12 @@ class CloseNotice(msgspec.Struct, frozen=True):
     """A message with the ``reason`` for closing a connection.
 
     ``duplicate_addr`` is the address of another router that has the same name as the receiver.
-    ``full``: the connection limit is reached, so a later attempt may succeed. ``silent``: datagrams
-    do not pass, so the other family is to be tried. ``surplus``: the thin mesh does not need it.
-    ``replaced``: another connection between the same two routers stays.
+    The flags give these causes:
+
+    - ``full``: the sender is at its connection limit, so a later attempt may succeed.
+    - ``silent``: datagrams are lost, so the receiver should try the other IP family.
+    - ``surplus``: the thin mesh does not need the connection.
+    - ``replaced``: another connection between the same two routers stays.
     """
 
     reason: str
@@ -167,7 +170,7 @@ class CloseNotice(msgspec.Struct, frozen=True):
 
     @property
     def is_timeout(self) -> bool:
-        """True if the sender got no response. The protocol has no flag for that, only the text."""
+        """True if the sender has timed out waiting. The protocol shows that only in the text."""
         return self.reason in (CloseReason.READ_TIMEOUT, CloseReason.NO_RESPONSE)
 
     @classmethod
@@ -203,7 +206,7 @@ class CloseNotice(msgspec.Struct, frozen=True):
 
 
 class CloseNotices(UnicastOnly):
-    """The gossiper of the channel; keeps the last notice until it is taken."""
+    """The owner of the channel of close notices. It keeps the last notice until it is taken."""
 
     def __init__(self) -> None:
         self._received: tuple[PeerName, CloseNotice] | None = None

@@ -8,7 +8,7 @@ The connection reads and writes messages and watches its time-outs. The core
 (:mod:`weftnet.mesh.core`) identifies the peer, decides whether it may stay, and acts on its
 messages.
 
-Source of truth: docs/protocol/mesh.md#handshake, docs/protocol/mesh.md#messages,
+Ref: docs/protocol/mesh.md#handshake, docs/protocol/mesh.md#messages,
 docs/protocol/mesh.md#connections.
 """
 
@@ -52,12 +52,12 @@ from weftnet.mesh.topology.peer import Peer
 
 HEADER_TIMEOUT_S: Final = 10.0
 READ_TIMEOUT_S: Final = 60.0
-#: The likely reasons of a peer that closes before its first message and gives no reason.
+#: The error text for a peer that closes before its first message, and gives no reason.
 REFUSED: Final = "refused: too many connections there, or another router has our name"
 HEARTBEAT_S: Final = 30.0
-#: Heartbeats fall on ticks of this length, so that many connections share a wake-up.
+#: Heartbeats are aligned to ticks of this length, so that many connections share one wake-up.
 TICK_S: Final = 5.0
-#: Limit of the bytes that are kept while the connection is paused; beyond it the connection ends.
+#: Maximum number of bytes that are buffered while a connection is paused. More bytes end it.
 PAUSED_LEN_MAX: Final = 1024 * 1024
 _PROOF_LEN: Final = 32
 
@@ -88,11 +88,13 @@ class ConnectionIds(NamedTuple):
 class Connection:
     """The state of one connection. ``addr`` is the remote ``IP:port``.
 
-    ``target`` is the address that was dialled, None for inbound. ``accept_new``: the peer may be
-    one that we do not know yet. ``trusts``: ``addr`` lies in a trusted subnet. ``is_second``: it
-    is to replace an open connection; with ``is_upgrade``, one without host keys. ``expected``
-    is the neighbour that was dialled at another of its addresses. ``on_queued`` is called whenever
-    a message or gossip is added to :attr:`queue`.
+    ``target`` is the address that was dialled, or None for an inbound connection. With
+    ``accept_new``, the other end may be a peer that is not known yet. ``trusts`` is True if
+    ``addr`` lies in a trusted subnet.
+
+    With ``is_second``, this connection is meant to replace an open one; with ``is_upgrade`` too,
+    one without host keys. ``expected`` is the neighbour that was dialled at another of its
+    addresses. ``on_queued`` is called whenever a message or gossip is added to :attr:`queue`.
     """
 
     def __init__(
@@ -128,7 +130,7 @@ class Connection:
         self.features: Features | None = None
         self.uid = 0
         self._session_key: bytes | None = None
-        #: The keys of the messages; None if they are unencrypted.
+        #: The keys that encrypt the messages, and their renewal; None without encryption.
         self.renewal: Renewal | None = None
         self.overlays: tuple[str, ...] = ()
         self.compatible = False
@@ -155,7 +157,7 @@ class Connection:
         self._end_at: tuple[float, Closure] | None = None
         self._intro = intro
         self._passwords = intro.passwords
-        #: The peer's latest proofs. One may be of a password that this node has yet to get.
+        #: The peer's latest proofs of a password. This node may get that password only later.
         self._proofs: tuple[bytes, ...] = ()
         self._done: IntroDone | None = None
         self._read_deadline = now + HEADER_TIMEOUT_S
@@ -215,7 +217,7 @@ class Connection:
 
     @property
     def prefers_trusted(self) -> bool:
-        """True if both ends keep a trusted connection before any other."""
+        """True if both ends prefer a trusted connection to any other."""
         ends = (self._intro.features, self.features)
         return all(end is not None and Feature.TRUSTED in end.extra for end in ends)
 
@@ -239,7 +241,7 @@ class Connection:
         return ours is not None and theirs is not None and ours.uid == theirs.uid
 
     def supersedes(self, old: Connection) -> bool:
-        """Return True if the dialer has given up ``old``, which it says by the same ID."""
+        """Return True if the dialer has given up ``old``, which it signals by repeating its ID."""
         if not self.is_of_same_process(old) or old.peer_key not in (b"", self.peer_key):
             return False
         return self.repeats(old.ids)
@@ -277,7 +279,7 @@ class Connection:
         self.renewal = Renewal.begin(key, now, initiates=agreed and self.outbound, agreed=agreed)
 
     def _follow_renewal(self, renewal: Renewal, message: bytes) -> None:
-        """Install the keys and queue the message. If the queue is full, the dialer will repeat."""
+        """Install the keys and queue the message. If the queue is full, the dialer will retry."""
         assert self._done is not None
         sealer, opener = self._done.sealer, self._done.opener
         assert isinstance(sealer, TcpSealer)
@@ -287,7 +289,7 @@ class Connection:
             self.queue.add_message(Tag.KEY_RENEWAL, message)
 
     def change_passwords(self, passwords: tuple[bytes, ...]) -> bool:
-        """Prove a new first password to the peer; return whether the connection may stay."""
+        """Set new passwords and prove the first to the peer; return whether the peer may stay."""
         if self.speaks_keys:
             return True
         before, self._passwords = self._passwords, passwords
@@ -308,7 +310,7 @@ class Connection:
         return any(hmac.compare_digest(expected, each) for each in self._proofs)
 
     def _send_proof(self) -> None:
-        if self.renews_keys:  # other peers do not know the tag
+        if self.renews_keys:  # Peers without key renewal do not know this tag.
             proof = self._proof(self._passwords[0], of_dialer=self.outbound)
             self.queue.add_message(Tag.PASSWORD_PROOF, proof)
 
@@ -338,7 +340,7 @@ class Connection:
     def receive(self, data: bytes, now: float) -> Iterator[IntroDone | Hello | Message]:
         """Yield the introduction and the messages that ``data`` completes, or a request to join.
 
-        The caller has to act on each before it asks for the next.
+        The caller must act on each item before it takes the next.
 
         Raises:
             RemoteProtocolError, CryptoError: the connection has to be closed.
@@ -387,7 +389,7 @@ class Connection:
         try:
             return done.opener.open(body)
         except DecryptError as err:
-            # in version 1 only the first message proves the password
+            # In version 1, a wrong password shows only in the first message.
             if self.received_at is None and not self.peer_key:
                 raise PasswordMismatchError(OTHER_PASSWORD) from err
             raise
@@ -404,7 +406,7 @@ class Connection:
         if self.close_notice is not None:
             notice = self.close_notice
             reason = CloseReason.REPLACED if notice.replaced else CloseReason.CLOSED_BY_PEER
-            if notice.is_timeout:  # this process has hung, and the peer's router still forwards
+            if notice.is_timeout:  # This process has hung, but the peer's router still forwards.
                 reason = CloseReason.END_OF_STREAM
             return Closure(reason, f"closed by the peer: {notice.reason}")
         return Closure(CloseReason.END_OF_STREAM, REFUSED if self.received_at is None else "")
@@ -467,8 +469,8 @@ class Connection:
     def final_bytes(self, notice: bytes = b"") -> bytes:
         """Return the last bytes to send before the connection is closed.
 
-        These are the rest of our introduction and, if there is a ``notice``, everything that is
-        queued, then the notice: from our gossip the peer sees for itself why we refuse it.
+        These are the rest of our introduction. With a ``notice``, they also include everything that
+        is queued, and then the notice. The queued gossip lets the peer see why it is refused.
         """
         if self._done is None or not notice:
             return self._intro.bytes_to_send()
@@ -489,7 +491,7 @@ class Connection:
         out = [self._intro.bytes_to_send()]
         if self._done is not None:
             limit = BODY_LEN_MAX - (TAG_LEN if self.encrypted else 0)
-            # drop a message that is too long before it is sealed: the peer expects every nonce
+            # Drop an oversized message before sealing it, since the peer expects no gap in nonces.
             out.extend(
                 self._done.frame(self._done.sealer.seal(message))
                 for message in self.queue.next_messages()

@@ -39,8 +39,8 @@ class ConnectionFactory:
         self._address_cache = address_cache
         self._rng = rng
         self._on_queued = on_queued
-        #: Further overlays, offered before the others: on unencrypted connections, and encrypted
-        #: ones.
+        #: Additional overlays that are offered first: on connections whose datagrams are
+        #: unencrypted, and on connections whose datagrams are encrypted.
         self.unencrypted_overlays: tuple[str, ...] = ()
         self.sealed_overlays: tuple[str, ...] = ()
 

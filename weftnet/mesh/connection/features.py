@@ -1,8 +1,9 @@
-"""The feature map, by which two peers introduce themselves: encoding, parsing and checks.
+"""The feature map, with which two peers introduce themselves: its encoding, parsing and checks.
 
-It is a map of strings; unknown keys are ignored. Checks follow this order: the required keys, the
-flavour of names, the name, short ID, trust, UID, connection ID. Error texts are Weave Net's.
-Source of truth: docs/protocol/mesh.md#features, vectors ``handshake.json``.
+It is a map of strings, and unknown keys are ignored. The checks run in this order: required keys,
+flavour of names, name, short ID, trust, UID, connection ID. The error texts are Weave Net's.
+
+Ref: docs/protocol/mesh.md#features, vectors ``handshake.json``.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ _DECIMAL: Final = re.compile(r"[0-9]{1,32}")
 class Features(msgspec.Struct, frozen=True):
     """The introduction of one end.
 
-    ``short_id`` is None for a peer without one. ``overlays`` are data-plane overlays in order of
-    preference, None when the peer named none (it then uses the older control messages).
+    ``short_id`` is None for a peer without one. ``overlays`` are the data paths in order of
+    preference. It is None if the peer named none; such a peer uses the older control messages.
     ``extra`` holds the keys that Weave Net does not have (:mod:`weftnet.contract.features`).
     """
 

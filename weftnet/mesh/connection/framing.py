@@ -1,17 +1,18 @@
-"""Framing of messages on a mesh connection, in both versions of the protocol.
+"""The framing of messages on a mesh connection. Sans-IO.
 
-Version 2:
+In version 2 and later:
 
     +----------------+---------------------------+
     | length (4, BE) | body (length bytes)       |   body = tag and payload, or the box around them
     +----------------+---------------------------+
 
-The length limit counts the body as sent on the wire, so after sealing, and holds in both
-directions. Version 1 has one gob stream per direction for as long as the connection lives: first
-the feature map, then a byte slice per body. Weave Net has no length limit there; ours is that of
-version 2.
+The length limit applies to the body as it is sent, that is, after sealing, and in both directions.
 
-Source of truth: docs/protocol/mesh.md#version-1-introduction, docs/protocol/mesh.md#messages,
+Version 1 has one gob stream in each direction for the whole life of the connection. The stream has
+the feature map first, and then one byte slice for each body. Weave Net has no length limit there;
+this node applies the limit of version 2.
+
+Ref: docs/protocol/mesh.md#version-1-introduction, docs/protocol/mesh.md#messages,
 vectors ``tcp_framing.json``, ``handshake.json``.
 """
 
@@ -89,7 +90,7 @@ class FrameReader:
 
 
 class GobFrameReader(FrameReader):
-    """A reader for version 1, whose stream has the :meth:`opening` before the first body."""
+    """A reader for version 1, whose stream begins with the value that :meth:`opening` returns."""
 
     def __init__(self, limit: int = BODY_LEN_MAX) -> None:
         super().__init__(limit)
@@ -108,7 +109,7 @@ class GobFrameReader(FrameReader):
             try:
                 return gob.Decoder(bytes(self._opening)).next()
             except gob.GobEndError:
-                continue  # only a type definition so far; the value follows
+                continue  # Only a type definition has arrived so far; the value follows.
         return None
 
     def next_body(self) -> bytes | None:

@@ -1,4 +1,4 @@
-"""The introduction of a mesh connection: header, version, encryption, feature maps.
+"""The introduction that opens a mesh connection: version, encryption and features. Sans-IO.
 
     both ends at once      "weave" min max                       7 bytes
     then, version 2        00                                    no password
@@ -11,19 +11,20 @@
     or, version 1          feature map (gob), unencrypted, with the public key among the features;
                            the messages are further values of the same gob stream
 
-Both ends write each part before they read the other's, or they would wait for each other for ever.
-Version 1 has fewer features and does not authenticate them: a router without the password can
-introduce itself under any name there, and only its first message shows the fault. An option sets
-the lowest version to accept (:class:`weftnet.mesh.options.MeshOptions`).
+Both ends write each part before they read the other end's part, or they would deadlock. Version 1
+has fewer features and does not authenticate them. So a router without the password can introduce
+itself under any name, and is detected only by its first message. An option sets the lowest version
+to accept (:class:`weftnet.mesh.options.MeshOptions`).
 
-During a password rotation, a router has two: the new one and the old one. It waits for the
-peer's features, and continues with the password that opens them. Two such routers would wait for
-each other, so each sets the highest bit of its public key as a mark, which X25519 ignores. If both
-keys are marked, the router that dialled sends first, with the new password.
+During a password rotation, a router has both a new and an old password. It waits for the peer's
+features, and continues with the password that decrypts them. Two such routers would wait for each
+other. So each *marks* its public key by setting the highest bit, which X25519 ignores. If both keys
+are marked, the dialer sends its features first, with the new password.
 
-Before its introduction is checked, a peer can make us hold no more than a header, a key and one
-frame of FEATURES_LEN_MAX. Source of truth: docs/protocol/mesh.md#handshake, vectors
-``handshake.json`` (error texts are Weave Net's).
+Until its introduction is checked, a peer can make this node buffer no more than a header, a key and
+one frame of FEATURES_LEN_MAX.
+
+Ref: docs/protocol/mesh.md#handshake, vectors ``handshake.json`` (the error texts are Weave Net's).
 """
 
 from __future__ import annotations
@@ -87,11 +88,13 @@ class Opener(Protocol):
 class IntroDone:
     """The result of an introduction: the other end's features, and the state for the messages.
 
-    ``key`` is the session key, None without a password. ``transcript`` is the digest of both ends'
-    keys and features (:func:`weftnet.crypto.ciphers.transcript`), empty without a password and in
-    version 1. ``frames`` continues reading where the introduction ended; ``frame`` frames a body to
-    send. ``old_password``: the peer does not have the new password. With host keys, ``key`` and
-    ``transcript`` come from TLS, and ``peer_key`` is the peer's public key.
+    ``key`` is the session key, or None without encryption. ``transcript`` is the digest of both
+    ends' keys and features (:func:`weftnet.crypto.ciphers.transcript`); it is empty without
+    encryption, and in version 1. With host keys, ``key`` and ``transcript`` come from TLS, and
+    ``peer_key`` is the peer's public key. ``old_password`` is True if the peer has only the old
+    one of this node's two passwords.
+
+    ``frames`` continues reading where the introduction ended. ``frame`` frames a body for sending.
     """
 
     features: Features
@@ -119,7 +122,7 @@ class IntroState(enum.Enum):
     FLAG = enum.auto()
     KEY = enum.auto()
     TLS = enum.auto()
-    #: Nothing: the other end waits for the response to its request to join.
+    #: Nothing is expected: the other end waits for the response to its request to join.
     JOINING = enum.auto()
     FEATURES = enum.auto()
     DONE = enum.auto()
@@ -165,11 +168,12 @@ def _octets(data: bytes) -> str:
 class Intro:
     """Our side of one introduction.
 
-    ``features`` are our own. ``password`` None or empty means no encryption; ``old_password`` is
-    accepted as well. Without ``keys`` a new key pair is made. ``versions`` are the lowest and the
-    highest version that we speak. As the dialer, we send our features only to an end that has the
-    feature ``required``: any other would add the connection, perhaps in place of a good one.
-    ``key_terms`` are needed if ``versions`` include 3.
+    ``features`` are our own. Without a ``password`` or host keys, nothing is encrypted.
+    ``old_password`` is accepted as well. Without ``keys``, a new key pair is made. ``versions`` are
+    the lowest and the highest version that we speak. ``key_terms`` are needed if these include 3.
+
+    As the dialer, we send our features only to an end that has the feature ``required``. An end
+    without it would add the unusable connection, perhaps in place of a good one.
     """
 
     def __init__(
@@ -204,7 +208,7 @@ class Intro:
         self._keys = keys
         self._buffer = bytearray()
         self._frames = FrameReader(FEATURES_LEN_MAX)
-        self._stream: GobFrameReader | None = None  # in place of the frames in version 1
+        self._stream: GobFrameReader | None = None  # Version 1 uses this instead of the frames.
         self._sealer: Sealer = PlainSealer()
         self._opener: Opener = PlainOpener()
         self._key: bytes | None = None
@@ -238,8 +242,8 @@ class Intro:
         """Process bytes from the other end; return the result once the introduction is complete.
 
         Raises:
-            RemoteProtocolError, CryptoError: the connection has to be closed. The rest of
-                :meth:`bytes_to_send` may still be sent before.
+            RemoteProtocolError, CryptoError: the connection must be closed. The caller may first
+                send the rest of :meth:`bytes_to_send`.
         """
         self._buffer += data
         self._advance()
@@ -458,7 +462,7 @@ class Intro:
         )
 
     def _take_key(self) -> bytes | None:
-        """Return the session key, and forget it with the private key that leads to it."""
+        """Return the session key, and forget both it and the private key it was derived from."""
         key, self._key, self._keys = self._key, None, None
         return key
 

@@ -1,14 +1,15 @@
-"""The part of a version 3 introduction that proves host keys, and what it asks of the member list.
+"""The handshake of protocol version 3, in which both ends prove their host keys. Sans-IO.
 
     dialer                                        acceptor
       ──────────────── mutual TLS 1.3 ───────────────
       Hello(name, credentials)         ────▶      decides
       decides                          ◀────      Hello(name, credentials), or with a refusal
 
-The acceptor shows its credentials only to a member. A host that has none yet sends the secret of a
-token instead, in either role, and gets its credentials as the response. Sans-IO.
+The acceptor shows its credentials only to a member. A host that has no credentials yet sends the
+secret of a token instead, whether it is the dialer or the acceptor. It gets its credentials in the
+response. :class:`Roster` is the interface through which the handshake uses the member list.
 
-Source of truth: docs/protocol/members.md#handshake.
+Ref: docs/protocol/members.md#handshake.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class Keyless(enum.StrEnum):
     #: The network is locked.
     NONE = "none"
     PASSWORD = "password"
-    #: Also without a password, and so unencrypted.
+    #: Any host may connect, even without a password and thus unencrypted.
     ALL = "all"
 
 
@@ -50,7 +51,7 @@ class Roster(Protocol):
 
     @property
     def keyless(self) -> Keyless:
-        """Which other hosts may connect."""
+        """Which hosts may connect without a listed key."""
 
     @property
     def revoked(self) -> AbstractSet[PeerName]:
@@ -58,42 +59,44 @@ class Roster(Protocol):
 
     @property
     def former(self) -> Container[PeerName]:
-        """The same with the names of the hosts that have left by themselves."""
+        """The names in :attr:`revoked`, and those of the hosts that have left voluntarily."""
 
     @property
     def has_ended(self) -> bool:
-        """True if the list itself says that this host's key is revoked, or has left."""
+        """True if the list itself says that this host is revoked, or has left."""
 
     def has_key(self, name: PeerName) -> bool:
-        """Return whether a key is listed with this name."""
+        """Return whether the list has a key for this peer name."""
 
     def refusal(self, name: PeerName, key: bytes) -> str:
-        """Return why a peer with this name and key is no member; "" if it is one."""
+        """Return why the peer with this name and key is not a member; "" if it is a member."""
 
     def credentials(self, peer_key: bytes, /, *, refused: bool) -> bytes:
-        """Return the proof of this host's membership for a peer, or of that peer's refusal."""
+        """Return this host's credentials; a ``refused`` peer gets only the reason for refusal."""
 
     def learn(self, credentials: bytes, name: PeerName, key: bytes, /) -> str:
-        """Accept what is valid in a peer's credentials; return a refusal for another root key."""
+        """Merge a peer's credentials; return the text of a refusal if it has another root key."""
 
 
 class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The message of each end inside TLS. With ``secret`` and ``nick`` it asks to join."""
+    """The message that each end sends inside TLS. With ``secret``, it is a request to join."""
 
     name: Annotated[bytes, msgspec.Meta(min_length=NAME_LEN, max_length=NAME_LEN)]
     credentials: bytes = b""
     refusal: _Text = ""
     secret: bytes = b""
     nick: Annotated[str, msgspec.Meta(max_length=NICKNAME_LEN_MAX)] = ""
-    #: With a refusal of a request to join: the key is revoked, and a new one may be accepted.
+    #: Set in the refusal of a join if the host's key is revoked, and a new key may be accepted.
     needs_new_key: bool = False
-    #: With a refusal of a request to join: the same request may succeed later.
+    #: Set in the refusal of a join if the same request may succeed later.
     is_temporary: bool = False
-    #: The request to join asks only for ``settings``, and uses up nothing; so does its response.
+    #: Set in a request to join that only asks for ``settings`` and does not use up the token, and
+    #: in the response to it.
     is_dry_run: bool = False
     #: The inviter's options that all hosts have to share.
     settings: dict[str, _Text] = {}
-    #: The key of the member to which the receiver passes TLS ``records`` on; or that member's.
+    #: The key of the member to which the receiver is to relay the TLS ``records``. A response has
+    #: only ``records``, which then come from that member.
     relay_to: bytes = b""
     records: bytes = b""
 
@@ -136,7 +139,7 @@ class KeyHandshake:
         self.tls = new_session(roster.key, client=outbound)
 
     def receive(self, buffer: bytearray) -> Hello | None:
-        """Take bytes out of ``buffer``; return the message of a member, or a request to join.
+        """Consume bytes from ``buffer``; return a member's Hello or a request to join, if complete.
 
         Raises:
             NotAMemberError: one end refuses the other.

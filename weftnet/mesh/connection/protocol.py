@@ -1,13 +1,15 @@
-"""Messages between established neighbours: tags and the gossip envelope.
+"""The format of the messages between neighbours: their tags, and the envelope of gossip.
 
 A message is one tag byte and a payload. Gossip payloads are one gob stream of top-level values:
 
     tag 4 (to neighbours), 6 (broadcast)   channel (string)  source (uint)  data ([]byte)
     tag 5 (unicast)                        channel  source  destination (uint)  data
 
-The source of tag 4 is the neighbour that sent the message; that of tags 5 and 6 is the peer that
-first sent it. Source of truth: docs/protocol/mesh.md#messages,
-docs/protocol/mesh.md#gossip-envelope, vectors ``gossip_envelope.json``.
+The source of tag 4 is the neighbour that sent the message. The source of tags 5 and 6 is the peer
+where the message began.
+
+Ref: docs/protocol/mesh.md#messages, docs/protocol/mesh.md#gossip-envelope, vectors
+``gossip_envelope.json``.
 """
 
 from __future__ import annotations
@@ -66,7 +68,7 @@ def encode_envelope(envelope: Envelope) -> bytes:
     return head + gob.bytes_value(envelope.data)
 
 
-@functools.lru_cache(maxsize=64)  # one message goes to many neighbours
+@functools.lru_cache(maxsize=64)  # The same message often goes to many neighbours.
 def _encode_head(channel: str, *names: PeerName | None) -> bytes:
     numbers = (gob.uint_value(int(name)) for name in names if name is not None)
     return gob.string_value(channel) + b"".join(numbers)
@@ -78,7 +80,7 @@ def decode_envelope(tag: int, payload: bytes) -> Envelope:
     Raises:
         RemoteProtocolError: the payload does not have the form for this tag.
     """
-    # the values before the data are short, and the same in most messages of a neighbour
+    # The values before the data are short and recur in most messages, so their decoding is cached.
     end = 0
     for _ in range(3 if tag == Tag.GOSSIP_UNICAST else 2):
         if end >= len(payload) or payload[end] > gob.SHORT_MAX:

@@ -1,10 +1,10 @@
-"""The spanning tree whose links no node gives up.
+"""The spanning tree of the mesh, whose links no node closes voluntarily.
 
-Several nodes may close connections at once. So that the network is not partitioned, all of them
-keep the links of the same tree: the minimum spanning tree, by a weight that depends only on the
-names of a link's ends. A link is outside the tree if lighter links join its ends.
+Several nodes may close surplus connections at the same time. To avoid a partition, all nodes keep
+the links of the same tree. It is the minimum spanning tree by a weight that depends only on the
+names of a link's two ends. A link is outside the tree if a path of lighter links joins its ends.
 
-Source of truth: docs/protocol/mesh.md#spanning-tree.
+Ref: docs/protocol/mesh.md#spanning-tree.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Gossip between peers."""
+"""Gossip channels: their routing, the mesh's own channels, and services for new channels."""

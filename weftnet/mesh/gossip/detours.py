@@ -1,12 +1,15 @@
-"""Detours of gossip around a neighbour that has stopped forwarding it. Sans-IO.
+"""Detours that take gossip around a neighbour that has stopped forwarding it. Sans-IO.
 
-All routers must compute the same gossip routes, and old ones use every open connection. So the
-routes stay, and the node before the fault repairs it alone, as in fast reroute (RFC 5714). It keeps
-what a neighbour has to forward until the neighbour has responded to a request sent after it.
-Without a response the neighbour is *stalled*, and the messages take a source route, which cannot
-loop. Echoes could not show this, since a router answers them while its control hangs.
+All routers must compute the same gossip routes, and older routers use every open connection. So the
+routes cannot avoid a faulty peer. Instead, the node before the fault repairs it locally, as in fast
+reroute (RFC 5714).
 
-Source of truth: docs/protocol/echoes.md#detours-of-gossip.
+A node keeps a copy of each message that a neighbour has to forward, and then sends the neighbour a
+request. If the neighbour responds, the copies are dropped. Otherwise the neighbour is *stalled*,
+and the copies take a source route, which cannot loop. Echoes could not detect this fault, since a
+router process answers them even while its control process hangs.
+
+Ref: docs/protocol/echoes.md#detours-of-gossip.
 """
 
 from __future__ import annotations
@@ -34,15 +37,16 @@ CHANNEL: Final = "WeftDetours"
 REQUEST: Final = b"\x01"
 RESPONSE: Final = b"\x02"
 
-#: The time for a response, and the most that a neighbour's late responses add to it.
+#: Time-out for a response.
 WAIT_S: Final = 1.0
+#: Maximum by which the time-out is extended for a neighbour whose responses have been slow.
 ALLOWANCE_S: Final = 8.0
 _HALF_LIFE_S: Final = 60.0
-#: Least interval between requests to one neighbour. A timer that is later than this shows a pause
-#: of our own, in which the response may have waited unread.
+#: Minimum interval between two requests to one neighbour. If a timer fires later than this, this
+#: node itself has paused, and the response may be waiting unread.
 PACE_S: Final = 0.25
-#: The same after broadcasts alone, while the link responds. A request for each of them would triple
-#: the messages of all nodes.
+#: Minimum interval between two requests if only broadcasts are kept and the link is not silent. A
+#: request after each broadcast would triple the number of messages on all nodes.
 BROADCAST_PACE_S: Final = 10.0
 KEPT_MAX: Final = 32
 PAYLOAD_LEN_MAX: Final = 1024 * 1024
@@ -69,7 +73,10 @@ class Broadcast(NamedTuple):
 
 @dataclass(slots=True)
 class _Hop:
-    """A neighbour's messages: ``asked`` went before the open request, and ``unasked`` after it."""
+    """The messages that are kept for one neighbour.
+
+    ``asked`` were sent before the outstanding request, and ``unasked`` after it.
+    """
 
     name: PeerName
     asked: tuple[Unicast | Broadcast, ...] = ()
@@ -88,7 +95,7 @@ class _Hop:
 
 
 class Detours(UnicastOnly):
-    """The owner of the channel. ``records`` say which peers take part."""
+    """The owner of the channel ``WeftDetours``. ``records`` show which peers have the feature."""
 
     def __init__(
         self, peers: Peers, local: LocalPeer, records: Mapping[PeerName, Record], timers: CoreTimers
@@ -101,7 +108,7 @@ class Detours(UnicastOnly):
         self._healthy: tuple[object, _Parents] = (None, {})
 
     def divert(self, connection: Connection, message: Unicast | Broadcast) -> bool:
-        """Note a message for a connection; return True if it has taken a detour at once."""
+        """Keep a copy of a message for a neighbour; return True if it took a detour instead."""
         if (peer := connection.peer) is None:
             return False
         if isinstance(message, Unicast):
@@ -129,7 +136,7 @@ class Detours(UnicastOnly):
             self._timers.set_by(Due.DETOURS, hop.deadline)
 
     def timeout(self, now: float) -> None:
-        """Send the requests that are due, and the messages of neighbours that have stalled."""
+        """Send the requests that are due, and divert the messages of neighbours that stalled."""
         for connection, hop in list(self._hops.items()):
             if not connection.registered:
                 del self._hops[connection]
@@ -146,7 +153,7 @@ class Detours(UnicastOnly):
     # --- the channel -----------------------------------------------------------------------------
 
     def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
-        """Handle a message. Damaged data is ignored: the neighbour may only have forwarded it."""
+        """Handle a message. Damaged data is ignored, since the neighbour may only be a relay."""
         if (connection := self._local.get(source)) is None:
             return
         if data == REQUEST:
@@ -171,7 +178,7 @@ class Detours(UnicastOnly):
         return frozenset() if (peer := self._peers.get(name)) is None else peer.neighbours
 
     def _leads_further(self, neighbour: PeerName) -> bool:
-        """Return whether a neighbour has others than we have, to which it may pass broadcasts."""
+        """Return whether a neighbour may have to forward broadcasts to peers beyond ours."""
         ourself = self._peers.ourself
         if len(self._peers) <= len(ourself.neighbours) + 1:
             return False
@@ -204,7 +211,8 @@ class Detours(UnicastOnly):
 
     def _routes_behind(self, stalled: PeerName, source: PeerName) -> list[list[PeerName]]:
         """List the routes to a neighbour, and to the peers that get a broadcast from it."""
-        routes = [self._route(stalled)]  # only its connection to us may have failed
+        # Try to reach the neighbour itself too, since only its connection to us may have failed.
+        routes = [self._route(stalled)]
         if self._leads_further(stalled):
             skipped = {stalled}
             for name, parent in _search(source, self._neighbours).items():
@@ -215,7 +223,7 @@ class Detours(UnicastOnly):
         return list(filter(None, routes))
 
     def _route(self, destination: PeerName) -> list[PeerName]:
-        """List the hops of a route that avoids stalled neighbours; none if there is no route."""
+        """List the hops of a route that avoids stalled neighbours; empty if there is no route."""
         ourself = self._peers.ourself.name
         stalled = {hop.name for by, hop in self._hops.items() if hop.is_stalled and by.registered}
         made_of = (self._peers.generation, len(self._records), stalled)
@@ -228,7 +236,7 @@ class Detours(UnicastOnly):
         return route[::-1]
 
     def _onward(self, name: PeerName, stalled: Set[PeerName]) -> frozenset[PeerName]:
-        """Return the peers to which a detour may go on from this one."""
+        """Return the peers that can be the next hop of a detour after the peer ``name``."""
         peer = self._peers.get(name)
         if peer is self._peers.ourself:
             return peer.neighbours_established - stalled
@@ -237,7 +245,10 @@ class Detours(UnicastOnly):
         return peer.neighbours_established
 
     def _send_along(self, tag: int, route: Sequence[PeerName], payload: bytes) -> bool:
-        """Send a message to the first hop. The last hop gets it unwrapped, and may be old."""
+        """Send a message along a source route.
+
+        The last hop gets the message unwrapped, so that peer need not know about detours.
+        """
         if not 0 < len(route) <= HOPS_MAX or len(payload) > PAYLOAD_LEN_MAX:
             return False
         if len(route) > 1:
@@ -254,7 +265,7 @@ class Detours(UnicastOnly):
 
 
 def _search(root: PeerName, neighbours: Callable[[PeerName], frozenset[PeerName]]) -> _Parents:
-    """Return each peer's parent in the tree of ``root``, by the rule of routes; parents first."""
+    """Return each peer's parent in the routing tree of ``root``; parents precede their children."""
     parents, level = {root: root}, [root]
     while level:
         following: list[PeerName] = []

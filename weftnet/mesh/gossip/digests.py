@@ -1,11 +1,12 @@
-"""Anti-entropy for peers' records: nodes compare digests, and exchange what differs. Sans-IO.
+"""The repair of peer information: nodes compare digests, and exchange differing records. Sans-IO.
 
     digest ──differs──▶ buckets ──▶ records, and own buckets ──still differ──▶ records
 
-Two nodes that agree need one message of a few bytes, however many records they have. A node that
-had to be repaired compares with all its partners, so a repair spreads as far as the loss did.
+Two nodes that agree need only one message of a few bytes, however many records they have. A node
+whose records were repaired then compares with all its partners, so the repair spreads as far as the
+loss did. :mod:`weftnet.mesh.gossip.table` uses :class:`Buckets` too.
 
-Source of truth: docs/protocol/mesh.md#repair-of-records.
+Ref: docs/protocol/mesh.md#repair-of-records.
 """
 
 from __future__ import annotations
@@ -30,23 +31,24 @@ from weftnet.mesh.topology.routes import NAME_ORDER
 BUCKETS: Final = 256
 _SUMS: Final = struct.Struct(f"!{BUCKETS}I")
 SUMS_LEN: Final = _SUMS.size
-#: A comparison has at least so many partners, since one may be the host that has just died.
+#: Minimum number of partners in a comparison. One partner may be the host that has just failed.
 _PARTNERS_MIN: Final = 2
-#: With more partners the mesh is so dense that a few random ones show a loss.
+#: A node with more partners than this compares with only a few random ones, which suffices to
+#: detect a loss in such a dense mesh.
 _SPARSE_MAX: Final = 16
 
 _Record = TypeVar("_Record")
 
 
 class Buckets(Generic[_Record]):
-    """Records by key, in buckets whose sums follow each change."""
+    """Records by key, divided into buckets. Each bucket's sum is the XOR of its records' hashes."""
 
     def __init__(self) -> None:
         self._sums = [0] * BUCKETS
         self._buckets: dict[int, dict[bytes, tuple[_Record, int]]] = {}
 
     def put(self, key: bytes, record: _Record | None, hashed: int = 0) -> None:
-        """Replace or remove a record; ``hashed`` is its part of the sum, of 32 bits."""
+        """Replace a record, or with None remove it; ``hashed`` is the record's 32-bit hash."""
         index = zlib.crc32(key) % BUCKETS
         bucket = self._buckets.setdefault(index, {})
         if (before := bucket.pop(key, None)) is not None:
@@ -64,7 +66,7 @@ class Buckets(Generic[_Record]):
         return hashlib.sha256(self.sums()).digest()[:8]
 
     def differing(self, sums: bytes, start: int = 0) -> Iterator[tuple[int, list[_Record]]]:
-        """Yield index and records of the buckets from ``start`` on that differ in ``sums``."""
+        """Yield the index and records of each bucket from ``start`` on whose sum differs."""
         for index, theirs in enumerate(_SUMS.unpack(sums)[start:], start):
             if theirs != self._sums[index]:
                 yield index, [record for record, _ in self._buckets.get(index, {}).values()]
@@ -85,7 +87,7 @@ def _hash(record: Record) -> int:
 
 
 class Digests:
-    """This node's comparisons. ``records`` are those of the other peers."""
+    """The comparisons of digests that this node takes part in. ``records`` are other peers'."""
 
     def __init__(
         self,
@@ -102,12 +104,16 @@ class Digests:
         self._records = records
         self._rng = random.Random(peers.ourself.uid)
         self._limits = RateLimits(burst=12, interval_s=0.5, sources_max=1024)
-        #: Our digest at the last comparison, and the connections that it has crossed either way.
+        #: This node's digest at the last comparison, and the connections over which that digest has
+        #: been sent or received.
         self._digest = b""
         self._compared: set[int] = set()
 
     def compare(self, now: float, *, with_all: bool) -> None:
-        """Send our digest to a few partners; if sparse or ``with_all``, to all that lack it."""
+        """Send this node's digest to at least two partners.
+
+        In a sparse mesh, or with ``with_all``, send it to every partner that has not seen it yet.
+        """
         request = Message(digest=self._current_digest()).encode()
         partners = self._partners()
         chosen = []
@@ -132,7 +138,7 @@ class Digests:
             response = Message(buckets=self.hashed.sums())
         elif len(message.buckets) == SUMS_LEN and message.buckets != self.hashed.sums():
             records = [one for _, some in self.hashed.differing(message.buckets) for one in some]
-            if len(records) > RECORDS_MAX:  # a node that learns from these compares again
+            if len(records) > RECORDS_MAX:  # The receiver compares again if any record is new.
                 records = self._rng.sample(records, RECORDS_MAX)
             response = Message(
                 tuple(msgspec.Raw(each.encoded) for each in records),
@@ -161,19 +167,27 @@ class Digests:
         return (record := self._records.get(name)) is not None and record.info.digests
 
     def _partners(self) -> list[PeerName]:
-        """List the neighbours that compare digests, and two peers behind each group of others."""
+        """List the peers to compare digests with.
+
+        These are the neighbours that compare digests. For each connected group of neighbours that
+        do not, two peers behind that group are added.
+        """
         ourself = self._peers.ourself
         found = set(filter(self._takes_part, ourself.neighbours))
         crossed = {ourself.name}
         for relay in sorted(ourself.neighbours - found, key=NAME_ORDER):
             if relay not in crossed and (behind := self._behind(relay, crossed)):
-                # the successors by name form a ring of all these peers; the random one shortens it
+                # Choosing the next peer by name joins all these peers into a ring. The random peer
+                # is a shortcut through that ring.
                 found.add(next((name for name in behind if name > ourself.name), behind[0]))
                 found.add(self._rng.choice(behind))
         return sorted(found, key=NAME_ORDER)
 
     def _behind(self, relay: PeerName, crossed: set[PeerName]) -> list[PeerName]:
-        """List the peers with digests to which only relays without them lead; add those relays."""
+        """List the peers that compare digests, and are reached only through relays that do not.
+
+        The search begins at ``relay``. Each relay that it crosses is added to ``crossed``.
+        """
         found: set[PeerName] = set()
         relays = [relay]
         crossed.add(relay)

@@ -1,15 +1,17 @@
-"""The owner of the channel ``WeftPeers``: one record for each peer. Sans-IO.
+"""The directory of peer information, which owns the channel ``WeftPeers``. Sans-IO.
 
-Legacy peers pass the channel's messages on but keep none, so it has only broadcasts and unicasts:
+The directory has one record for each peer. A *legacy peer* runs Weave Net or a release before
+0.3.0. It forwards the channel's messages but stores none, so the channel uses only broadcasts and
+unicasts, and no gossip between neighbours:
 
-- A node broadcasts its record when that changes.
+- A node broadcasts its record when the record changes.
 - Broadcasts are lost while routes change. So nodes compare digests afterwards, and periodically.
-- A node that lacks many records asks the nearest peers for all, until one responds.
-- A node that lacks few asks their owners. A peer that never responds is a *legacy peer*: it
-  runs Weave Net, or a release before 0.3.0.
+- A node that lacks many records asks its nearest peers for all records, until one peer responds.
+- A node that lacks few records asks their owners. A peer that never responds counts as legacy.
 
-A record counts while the topology has its peer with the same UID. Source of truth:
-docs/protocol/mesh.md#peer-information.
+A record is valid while the topology has its peer with the same UID.
+
+Ref: docs/protocol/mesh.md#peer-information.
 """
 
 from __future__ import annotations
@@ -40,32 +42,33 @@ from weftnet.mesh.topology.routes import DEFERRAL_S, RouteTable
 
 #: Time after which all peers have routes for the broadcasts of a node that has joined.
 JOINED_S: Final = 2.0
-#: Pauses before digests are compared: after new routes, and after a repair.
+#: Delay between new routes and the comparison of digests.
 COMPARE_S: Final = 1.0
+#: Delay between a repair of this node's records and the next comparison, which spreads the repair.
 SPREAD_S: Final = 0.1
-#: Time for which a changed record is repeated to releases without digests. It includes a round of
-#: gossip after the read time-out of any connection that may have swallowed the broadcast.
+#: Time for which a changed record is broadcast again, for releases that compare no digests. It
+#: covers the read time-out of a connection that may have lost the broadcast, plus a gossip round.
 REPEAT_S: Final = 95.0
-#: Pauses before the requests to a peer without a record, and before it counts as a legacy peer.
-#: The first leaves time for its broadcasts.
+#: Delays before each request to a peer without a record. After the last delay, the peer counts as a
+#: legacy peer. The first delay leaves time for the peer's own broadcasts to arrive.
 PATIENCE_S: Final = (3.0, 3.0, 6.0, 3.0)
-#: Pause after which a peer is asked once more, in case it was only unreachable for a while.
+#: Delay after which a legacy peer is asked one last time, in case it was only unreachable.
 LAST_CALL_S: Final = 75.0
-#: Pause between rounds of requests or responses, and the most of each in a round.
+#: Interval between rounds of requests and responses. The next three limits apply to each round.
 ROUND_S: Final = 0.5
 _REQUESTS_MAX: Final = 64
 _REQUESTS_FOR_ALL_MAX: Final = 16
 _RESPONSES_WITH_ALL_MAX: Final = 8
-#: From this many new peers on, one request for all records replaces those to each.
+#: If at least this number of peers is new, one request for all records replaces a request to each.
 _MANY: Final = 16
-#: Limit of the records that have overtaken the topology.
+#: Maximum number of records that are kept although the topology does not have their peers yet.
 EARLY_MAX: Final = 1024
-#: Bytes by which a record may grow with its next number.
+#: Bytes that are kept free in a record, since its ``number`` needs more bytes as it grows.
 _NUMBER_LEN: Final = 4
 
 
 class _Missing(msgspec.Struct):
-    """A peer without a record: its run, the time of the next step, and the steps so far."""
+    """A peer without a record: its UID, the time of the next step, and the number of steps done."""
 
     uid: int
     due: float | None
@@ -77,10 +80,10 @@ class _Missing(msgspec.Struct):
 
 
 class Directory(WithoutGossip):
-    """The records of all peers. ``on_change`` is called with the time after any has changed.
+    """The records of all peers.
 
-    The list of legacy peers counts as a record for that. Until :meth:`describe` is called the node
-    has no record, and only forwards the channel.
+    ``on_change`` is called with the current time when a record or the list of legacy peers changes.
+    Until :meth:`describe` is called, this node has no record and only forwards the channel.
     """
 
     def __init__(
@@ -92,7 +95,7 @@ class Directory(WithoutGossip):
         timers: CoreTimers,
         on_change: Callable[[float], None],
     ) -> None:
-        #: The records that count, without ours. Read-only.
+        #: The valid records of the other peers. Read-only.
         self.records: dict[PeerName, Record] = {}
         self.own: Record | None = None
         self._peers = peers
@@ -105,7 +108,7 @@ class Directory(WithoutGossip):
         #: The number of peers to ask for all records in the next round; 0 to ask for none.
         self._width = 1
         self._round_at = 0.0
-        #: Peers that wait for a response → True if for all records.
+        #: The peers that wait for a response. The value is True if the peer asked for all records.
         self._askers: dict[PeerName, bool] = {}
         self._limits = RateLimits(burst=3, interval_s=10.0, sources_max=EARLY_MAX)
         self._digests = Digests(peers, local, gossip, self.records)
@@ -116,7 +119,7 @@ class Directory(WithoutGossip):
         self._was_repaired = False
 
     def describe(self, now: float, **fields: Any) -> None:
-        """Set fields of our record; the first call comes before the first connection.
+        """Set fields of this node's record. The first call must precede the first connection.
 
         Raises:
             ValueError: other nodes would not accept the record.
@@ -161,7 +164,7 @@ class Directory(WithoutGossip):
             self._on_change(now)
 
     def _match_peers(self, now: float) -> bool:
-        """Follow a change of the peers; return True if a record or a legacy peer is gone."""
+        """Handle a change of the peers; return True if a record or a legacy peer has gone."""
         stale = [name for name, each in self.records.items() if not self._is_current(each)]
         for name in stale:
             del self.records[name]
@@ -184,14 +187,14 @@ class Directory(WithoutGossip):
         )
 
     def _follow_routes(self, now: float) -> None:
-        """Schedule a comparison, and the broadcasts of a node that was alone."""
+        """Schedule a comparison and, if this node was alone until now, broadcasts of its record."""
         before, self._peer_count = self._peer_count, len(self._peers)
         has_grown = self._peer_count > before
         if has_grown and before == 1:
             self._announce(now)
             self._joined_at = now + JOINED_S
         if self._compare_at == math.inf:
-            # a new peer's broadcast costs less than a repair at every node
+            # Wait for a new peer's broadcast, which costs less than a repair at every node.
             self._compare_at = now + COMPARE_S + (JOINED_S if has_grown else 0.0)
 
     def compare(self, now: float) -> None:
@@ -236,9 +239,9 @@ class Directory(WithoutGossip):
     # --- the channel -----------------------------------------------------------------------------
 
     def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
-        """Keep the records of a message, and note a request.
+        """Store the records of a message, and queue or answer its request.
 
-        Damaged data is ignored: the neighbour may only have forwarded it.
+        Damaged data is ignored, since the neighbour may only have relayed it.
         """
         if (message := Message.decode(data)) is None:
             return
@@ -254,11 +257,11 @@ class Directory(WithoutGossip):
             self._width = 0 if message.all else self._width
         elif source in self._peers and self._limits.allow(str(source), now):
             self._askers[source] = message.all or self._askers.get(source, False)
-            # the route back to a new peer may not be calculated yet
+            # Delay the response, since the route back to a new peer may not be calculated yet.
             self._timers.set_by(Due.DIRECTORY, max(self._round_at, now + DEFERRAL_S))
 
     def on_broadcast(self, source: PeerName, data: bytes, now: float) -> GossipData | None:
-        """Keep the source's record, and forward it even if it is a repetition."""
+        """Store the source's record, and forward the broadcast even if the record is not new."""
         if (record := Record.decode(data)) is not None and record.name == source:
             self._store(record, now)
         return Blobs((data,)) if len(data) <= RECORD_LEN_MAX else None
@@ -270,7 +273,7 @@ class Directory(WithoutGossip):
         return peer is not None and peer.uid == record.info.uid
 
     def _store(self, record: Record, now: float) -> bool:
-        """Keep a record unless it is known; return True if it counts from now on."""
+        """Store a record if it is new; return True if it is new and its peer is in the topology."""
         name, info = record.name, record.info
         if name == self._peers.ourself.name:
             return False
@@ -334,7 +337,7 @@ class Directory(WithoutGossip):
             each.due = None if each.is_old else now + PATIENCE_S[each.steps]
             self._gossip.send_unicast(CHANNEL, name, request, now)
         if self._width >= _REQUESTS_FOR_ALL_MAX:
-            self._width = 0  # so many legacy peers: each peer is asked for its own record
+            self._width = 0  # None of these peers responded. Ask each peer for its own record.
         self._width *= 2
 
     def _due(self, now: float) -> Iterator[tuple[PeerName, _Missing]]:

@@ -1,19 +1,19 @@
-"""The channel of weaveDNS: names of Weave Net routers are cached and sent to new neighbours.
+"""The owner of the weaveDNS channel on a node without DNS: it caches names for new neighbours.
 
-A Weave Net router sends a new neighbour all names that it knows. A router that only forwards
-messages would have none to send, and peers behind it would lack older names until the next periodic
-message. So this module keeps the entries that pass, and sends them to new neighbours. It answers no
-DNS queries and adds no entries of its own.
+A Weave Net router sends a new neighbour all the names that it knows. A router that only forwarded
+messages would have none to send, so the peers behind it would lack older names until the next
+periodic gossip. This module therefore keeps the entries that pass, and sends them to each new
+neighbour. It answers no DNS queries, and adds no entries of its own.
 
-Messages are forwarded unchanged, as on any channel that is not ours
-(:class:`weftnet.mesh.gossip.gossip.Surrogate`), except neighbours' gossip with nothing new. Entries
-that cannot be kept, since they are damaged or too many, are forwarded too.
+It forwards messages unchanged, as a :class:`weftnet.mesh.gossip.gossip.Surrogate` does, except for
+a neighbour's gossip that contains nothing new. Entries that are damaged, or too many to keep, are
+forwarded too.
 
-A node with DNS replaces this owner, before its first connection, by
-:class:`weftnet.nameserver.channel.NameChannel`. That one is not used here: it drops what it cannot
-keep, and its indexes for queries cost memory (11 MB in place of 7 for 16,000 names).
+A node with DNS replaces this owner by :class:`weftnet.nameserver.channel.NameChannel` before its
+first connection. That class is not used here, because it drops the entries that it cannot keep, and
+its indexes for queries cost memory: 11 MB instead of 7 MB for 16,000 names.
 
-Source of truth: docs/protocol/dns.md#names-of-weavedns, vectors ``dns_gossip.json``.
+Ref: docs/protocol/dns.md#names-of-weavedns, vectors ``dns_gossip.json``.
 """
 
 from __future__ import annotations

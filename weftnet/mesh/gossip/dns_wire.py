@@ -1,8 +1,9 @@
-"""Messages of weaveDNS: their entries, their form on the wire, and the limits of an entry.
+"""The wire format of weaveDNS gossip, and the limits of its entries.
 
-An entry says that a container has a name and an address. Its key is a :class:`Name`, its
-:class:`State` says whether it was deleted. Source of truth: docs/protocol/dns.md#messages, vectors
-``dns_gossip.json``.
+An entry says that a container has a host name and an address. The entry's key is a :class:`Name`,
+and its :class:`State` says whether it was deleted.
+
+Ref: docs/protocol/dns.md#messages, vectors ``dns_gossip.json``.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ TOMBSTONE_LIFE_S: Final = 1800
 #: Largest difference of clocks that Weave Net and releases before 0.6.0 accept, in seconds.
 CLOCK_SKEW_MAX_S: Final = 900
 VERSION_MAX: Final = 1 << 40
-#: Longest full name, with the dot at its end.
+#: Maximum length of a fully qualified name, including its final dot.
 HOSTNAME_LEN_MAX: Final = 254
 HOSTNAME: Final = re.compile(r"(?:[A-Za-z0-9_-]{1,63}\.)+")
 CONTAINER: Final = re.compile(r"[!-~]{0,128}")
-#: The numbers that stand for the addresses of each family, as :func:`ip_address` reads them. That
-#: leaves out ``::/96``, in which no host has an address that others can reach.
+#: The integers that represent the addresses of each family, as :func:`ip_address` reads them. This
+#: excludes the IPv6 addresses in ``::/96``, where no host has an address that others can reach.
 NUMBERS: Final = {Family.IPV4: range(1 << 32), Family.IPV6: range(1 << 32, 1 << 128)}
-#: Type ids with Weave Net's numbers.
+#: The gob type IDs, which are the same as Weave Net's.
 _DATA, _ENTRY, _ENTRIES = 81, 82, 83
 _DEFINITIONS: Final = (
     gob.define_struct(_DATA, "GossipData", [("Timestamp", gob.INT), ("Entries", _ENTRIES)])
@@ -53,7 +54,7 @@ _TYPES: Final = [str, int, str, int, int, int]
 
 
 class Name(NamedTuple):
-    """The key of an entry, in the order of the wire. ``origin`` is the peer that wrote it."""
+    """The key of an entry. Keys sort as on the wire. ``origin`` is the peer that wrote it."""
 
     hostname: str
     origin: int
@@ -67,7 +68,7 @@ class Name(NamedTuple):
 
 
 class State(NamedTuple):
-    """The state of an entry; of two states the larger one holds.
+    """The state of an entry. Of two states, the greater one wins.
 
     ``tombstone`` is the time of the entry's deletion, in seconds since 1970, or 0.
     """
@@ -76,17 +77,17 @@ class State(NamedTuple):
     tombstone: int
 
 
-#: The state of nearly all entries, of which one object is enough.
+#: The state that nearly all entries have. They share this one object, to save memory.
 NEW: Final = State(0, 0)
 
 
 def encode(timestamp: int, entries: Iterable[tuple[Name, State]]) -> bytes:
-    """Encode a message; ``entries`` have to be in the order of the wire."""
+    """Encode a message; ``entries`` must be sorted by their keys."""
     return encode_message(timestamp, encode_entries(entries))
 
 
 def encode_entries(entries: Iterable[tuple[Name, State]]) -> bytes:
-    """Encode the entries of a message, which have to be in the order of the wire."""
+    """Encode the entries of a message, which must be sorted by their keys."""
     rows = [
         gob.encode_fields(
             (
@@ -121,7 +122,7 @@ def decode(data: bytes) -> tuple[int, list[tuple[Name, State]]]:
     timestamp, rows = shape.get("Timestamp", 0), shape.get("Entries", [])
     if type(timestamp) is not int or not isinstance(rows, list):
         raise gob.GobError("gob: wrong type of a field of GossipData")
-    # all rows have the types of the first
+    # Checking the first row suffices, since all rows have the same types.
     if rows and not (isinstance(rows[0], tuple) and list(map(type, rows[0])) == _TYPES):
         raise gob.GobError("gob: wrong type of a field of Entry")
     name, state = Name._make, State._make
@@ -136,7 +137,7 @@ def peek(data: bytes) -> tuple[int, bytes]:
     """
     value = gob.Decoder(data).next_raw()
     start, number = value.start, 0
-    if data[start : start + 1] == b"\1" and start + 1 < value.end:  # the first field is the time
+    if data[start : start + 1] == b"\1" and start + 1 < value.end:  # The first field is the time.
         number, start = data[start + 1], start + 2
         if number > gob.SHORT_MAX:
             end = start + 256 - number
@@ -148,10 +149,10 @@ def peek(data: bytes) -> tuple[int, bytes]:
 def in_local_time(
     entries: list[tuple[Name, State]], skew_s: int, known: Callable[[Name], State | None]
 ) -> list[tuple[Name, State]]:
-    """Shift the tombstones of a message whose time is ``skew_s`` ahead, if that is much.
+    """Convert tombstones to local time if the sender's clock is off by more than CLOCK_SKEW_MAX_S.
 
-    A shifted time is not exact, so it never replaces the ``known`` time of the same deletion: that
-    would be relayed as an update, again and again.
+    The sender's clock is ``skew_s`` ahead. A converted time is not exact, so it never replaces the
+    ``known`` time of the same deletion. Otherwise it would be relayed as an update again and again.
     """
 
     def shifted(name: Name, state: State) -> State:
@@ -165,7 +166,7 @@ def in_local_time(
 
 
 def parse_address(text: str) -> int | None:
-    """Return the number of an address; None if the text is none that an entry can have."""
+    """Return an address as an integer; None if the text is not valid as an entry's address."""
     try:
         address = ip_address(text)
     except ValueError:
@@ -174,12 +175,12 @@ def parse_address(text: str) -> int | None:
 
 
 def is_expired(state: State, now: int) -> bool:
-    """Return True if a tombstone has expired, or lies as far ahead since a clock was set back."""
+    """Return whether a tombstone has expired, or is far in the future because of a clock step."""
     return state.tombstone != 0 and abs(now - state.tombstone) > TOMBSTONE_LIFE_S
 
 
 def is_valid(name: Name, state: State, numbers: range = NUMBERS[Family.IPV4]) -> bool:
-    """Return True if an entry can do no harm to other routers; ``numbers`` are its family's."""
+    """Return whether an entry is safe for other routers. ``numbers`` are its valid addresses."""
     return (
         HOSTNAME.fullmatch(name.hostname) is not None
         and len(name.hostname) <= HOSTNAME_LEN_MAX

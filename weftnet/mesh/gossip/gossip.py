@@ -1,12 +1,13 @@
-"""Gossip: the data of channels, the send queue of a connection, and unknown channels.
+"""The interface of a gossip channel's owner, and the send queue of a connection. Sans-IO.
 
-A channel's state is sent as :class:`GossipData`. While it waits, it can be merged with later data
-of its channel, and it is encoded only when a connection is ready for it: so less is sent over a
-slow connection, not more. The owner of a channel is a :class:`Gossiper`. For channels without an
-owner a :class:`Surrogate` forwards messages unread, so that IPAM or DNS of other routers work
-across this one.
+The owner of a channel is a :class:`Gossiper`, and it sends its state as :class:`GossipData`. While
+such data waits in a queue, later data of the same channel is merged into it. It is encoded only
+when the connection can take it. So a slow connection gets fewer messages instead of a backlog.
 
-Source of truth: docs/protocol/mesh.md#gossip, vectors ``fnv_and_unknown_channels.json``.
+A channel that this node lacks gets a :class:`Surrogate`, which forwards its messages unread. So the
+IPAM or DNS of other routers works across this node.
+
+Ref: docs/protocol/mesh.md#gossip, vectors ``fnv_and_unknown_channels.json``.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from weftnet.base.names import PeerName
 from weftnet.mesh.connection.protocol import Envelope, Tag, encode_envelope
 
 GOSSIP_INTERVAL_S: Final = 30.0
-#: Every peer of the largest mesh may respond to one broadcast, and all through one neighbour.
+#: Maximum number of complete messages in a send queue. Every peer of the largest mesh may respond
+#: to one broadcast, and all the responses may go through one neighbour.
 UNMERGED_MESSAGES_MAX: Final = 32_768
 UNMERGED_BYTES_MAX: Final = 32 * 1024 * 1024
 BROADCAST_SLOTS_MAX: Final = 32_768
@@ -56,7 +58,7 @@ class GossipData(Protocol):
 
 
 class Gossiper(Protocol):
-    """The owner of a channel. A raised RemoteProtocolError closes the sender's connection."""
+    """The owner of a channel. If a method raises RemoteProtocolError, the connection is closed."""
 
     def on_unicast(self, source: PeerName, data: bytes, now: float, /) -> None:
         """Handle a message that was sent to this peer only."""
@@ -67,7 +69,7 @@ class Gossiper(Protocol):
         ...
 
     def on_gossip(self, data: bytes, now: float, /) -> GossipData | None:
-        """Merge a neighbour's state; return what was new in it, to forward, or None."""
+        """Merge a neighbour's state; return the new part of it for forwarding, or None."""
         ...
 
     def complete(self) -> GossipData | None:
@@ -77,10 +79,10 @@ class Gossiper(Protocol):
 
 @runtime_checkable
 class PartGossiper(Protocol):
-    """The owner of a channel whose state may be too large to be sent again and again."""
+    """The owner of a channel whose state may be too large to send in every round of gossip."""
 
     def next_part(self, rng: random.Random, /) -> GossipData | None:
-        """Return the periodic gossip: the state, or of a large one another part each time."""
+        """Return this round's gossip: the whole state if it is small, or else its next part."""
         ...
 
 
@@ -93,7 +95,7 @@ class WholeGossiper(Protocol):
         ...
 
     def next_digests(self, neighbours: Iterable[PeerName], /) -> dict[PeerName, tuple[str, bytes]]:
-        """Return the unicasts, each with its channel, that replace the state in this round."""
+        """Return digests to unicast instead of the state: a channel and data for each neighbour."""
         ...
 
 
@@ -106,9 +108,9 @@ class SenderGossiper(Protocol):
 
 
 class WithoutGossip:
-    """The base of a :class:`Gossiper` that exchanges no state with its neighbours.
+    """The base class of a :class:`Gossiper` that exchanges no state with its neighbours.
 
-    Peers that lack the channel would flood such gossip through the whole network.
+    New channels avoid such gossip, since peers that lack the channel would flood it everywhere.
     """
 
     def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
@@ -129,7 +131,7 @@ class UnicastOnly(WithoutGossip):
 
 
 class Blobs(msgspec.Struct, frozen=True):
-    """Payloads that cannot be merged: they are sent one by one, the last few if too many wait."""
+    """Payloads that cannot be merged, and are sent one by one. If too many wait, the oldest go."""
 
     payloads: tuple[bytes, ...]
 
@@ -169,7 +171,7 @@ class Surrogate:
 
     def on_gossip(self, data: bytes, now: float) -> GossipData | None:
         """Forward a neighbour's gossip unless the same payload arrived recently."""
-        # the hash only finds candidates, so its cost may be bounded; equality decides
+        # The hash only finds candidates, and equality decides. So hashing a prefix is enough.
         key = (len(data), fnv1a_64(data[:_HASHED_LEN]))
         if any(known == data for _, known in self._seen.get(key, ())):
             return None

@@ -1,13 +1,13 @@
-"""Distribution of gossip: to the channels' owners, to neighbours, along the routes to other peers.
+"""The router of gossip: it delivers messages to the owners of channels, and forwards them. Sans-IO.
 
-After a change of the topology, gossip waits for new routes, a tenth of a second at most; data that
-waits for the same channel is merged. Topology itself is one of the channels.
+After a change of the topology, broadcasts and gossip to neighbours wait up to 0.1 s for new routes.
+Data that waits for the same channel is merged. The topology itself is one of the channels.
 
-Messages have no hop count, and while peers have different views of the topology their routes may
-form loops. A message that passes for the first time is never dropped, from whichever neighbour it
-comes: unlike a flooded frame, it may not be sent again.
+Messages have no hop count, and routes may form loops while peers have different views of the
+topology. :class:`LoopGuard` ends such loops. It never drops a message that passes for the first
+time, whichever neighbour it comes from, since its sender may not repeat it.
 
-Source of truth: docs/protocol/mesh.md#loops, docs/protocol/mesh.md#gossip,
+Ref: docs/protocol/mesh.md#loops, docs/protocol/mesh.md#gossip,
 docs/protocol/mesh.md#topology-triggers.
 """
 
@@ -38,22 +38,23 @@ from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.routes import RouteTable
 from weftnet.mesh.topology.topology import CHANNEL
 
-#: Copies of one broadcast that are handled at once. A source may have reasons to repeat itself.
+#: Maximum burst of identical broadcasts that are handled. A source may repeat itself on purpose.
 COPIES_MAX: Final = 4
-#: Longest round of a loop that is detected; a slower one does no harm.
+#: Longest round-trip time of a loop that is detected. A slower loop does no harm.
 ROUND_MAX_S: Final = 2.0
-#: Messages of each kind that are remembered. One in a loop is always among the most recent.
+#: Number of recent broadcasts, and of recent unicasts, that are remembered. A looping message is
+#: always among the most recent ones.
 _MESSAGES_MAX: Final = 4096
 
 SURROGATES_MAX: Final = 64
-#: Most connections of a neighbour that gets all updates of the topology from a hub.
+#: Maximum number of connections of a *leaf*: a neighbour that gets every update of the topology.
 LEAF_CONNECTIONS_MAX: Final = 8
-#: Bytes that a :class:`WholeGossiper` sends in a round of periodic gossip, on average.
+#: Average limit of the bytes that a :class:`WholeGossiper` sends in one round of periodic gossip.
 ROUND_BYTES: Final = 256_000
 
 
 class _Passage(NamedTuple):
-    """The connections by which a unicast came and left, and the time."""
+    """The connections by which a unicast arrived and left, and the time at which it passed."""
 
     came_by: int | None
     left_by: int
@@ -61,26 +62,28 @@ class _Passage(NamedTuple):
 
 
 class LoopGuard:
-    """The hashes of recent broadcasts and unicasts."""
+    """The detection of looping messages, by the hashes of recent broadcasts and unicasts."""
 
     def __init__(self) -> None:
         self._broadcasts = RateLimits(COPIES_MAX, 2 * ROUND_MAX_S, _MESSAGES_MAX)
         self._unicasts: OrderedDict[int, _Passage] = OrderedDict()
 
     def is_looping_broadcast(self, payload: bytes, now: float) -> bool:
-        """Count a copy of a broadcast; return True if there were too many.
+        """Count a copy of a broadcast; return True if there have been too many copies.
 
-        The neighbour proves nothing here, since some channels replace the data at every hop.
+        The connection by which a copy arrives is no evidence of a loop, since some channels replace
+        the data at every hop.
         """
         return not self._broadcasts.allow(str(hash(payload)), now)
 
     def is_looping_unicast(
         self, payload: bytes, came_by: int | None, left_by: int, now: float
     ) -> bool:
-        """Note a unicast; return True if it has come back, and would leave the same way again.
+        """Record a unicast; return True if it has come back and would leave by the same connection.
 
-        A repetition by its source comes by the same connection as before. Where a message has
-        entered a loop, it comes by another one. ``came_by`` is None for our own messages.
+        If the source repeats a message, the copy arrives by the same connection as before. At the
+        node where a message entered a loop, the copy arrives by another connection. ``came_by`` is
+        None for this node's own messages.
         """
         key = hash(payload)
         before = self._unicasts.get(key)
@@ -99,7 +102,7 @@ class LoopGuard:
 
 
 class GossipRouter:
-    """The channels of this router, and their traffic over its connections.
+    """The gossip channels of this node, and the routing of their messages over its connections.
 
     ``divert`` gets each unicast and broadcast that is about to go to a neighbour; see
     :meth:`weftnet.mesh.gossip.detours.Detours.divert`.
@@ -199,7 +202,7 @@ class GossipRouter:
         self._choose(channel, self._ourself, None, data)
 
     def relay(self, channel: str, source: PeerName, data: GossipData) -> None:
-        """Forward a broadcast of ``source`` along its route, unless it is our own come back."""
+        """Forward a broadcast along the route of ``source``, unless this node is the source."""
         if source != self._ourself:
             self._choose(channel, source, None, data)
 
@@ -232,7 +235,7 @@ class GossipRouter:
         return [name for name in chosen if name not in digests]
 
     def _affordable_neighbours(self, owner: WholeGossiper) -> list[PeerName]:
-        """Choose random neighbours, but no more than ROUND_BYTES suffice for."""
+        """Choose random neighbours; sending them the state costs about ROUND_BYTES at most."""
         chosen = self._routes.random_neighbours(self._rng)
         if chosen and (share := ROUND_BYTES / owner.state_len()) < len(chosen):
             return self._rng.sample(chosen, int(share + self._rng.random()))
@@ -245,7 +248,7 @@ class GossipRouter:
                 connection.queue.add_gossip(channel, data)
 
     def send_waiting(self) -> None:
-        """Send the gossip that waited for new routes, by the routes that there are now."""
+        """Send the gossip that has waited for new routes, using the current routes."""
         self.routes_pending = False
         if (own := self.topology.take_own_update()) is not None:
             for connection in self._local:
@@ -260,7 +263,7 @@ class GossipRouter:
             self._choose(channel, source, exclude, data)
 
     def send_backups(self) -> None:
-        """Send a few neighbours the records that they should have got from the origins."""
+        """Send a few neighbours a backup copy of the records that their origins sent to them."""
         for name, data in self.topology.take_backups(self._rng).items():
             self._queue(CHANNEL, data, [name])
 
@@ -271,7 +274,7 @@ class GossipRouter:
         return features is not None and Feature.UPDATES in features.extra
 
     def _is_leaf(self, neighbour: PeerName) -> bool:
-        """Return whether a neighbour has so few connections that all its peers may pass it over."""
+        """Return whether a neighbour has so few connections that random gossip may miss it."""
         peer = self._peers.get(neighbour)
         count = len(peer.neighbours) if peer else 0
         return 0 < count <= LEAF_CONNECTIONS_MAX and 2 * count < len(self._local)
@@ -300,8 +303,11 @@ class GossipRouter:
                 connection.queue.add_gossip(channel, data)
 
     def _forward(self, destination: PeerName, payload: bytes, conn: int | None, now: float) -> bool:
-        """Queue a unicast that came by the connection ``conn``, None for our own."""
-        connection = self._local.get(destination)  # a neighbour may be newer than the routes
+        """Queue a unicast for its next hop; return False if it has no route or the queue is full.
+
+        ``conn`` is the connection by which the unicast arrived, or None if it is this node's own.
+        """
+        connection = self._local.get(destination)  # The routes may not have a new neighbour yet.
         if connection is None:
             hop = self._routes.gossip_hop(destination)
             connection = self._local.get(hop) if hop is not None else None

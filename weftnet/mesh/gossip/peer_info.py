@@ -1,9 +1,10 @@
-"""What a peer says about itself on the channel ``WeftPeers``, and the messages of that channel.
+"""The information that each peer publishes about itself, and the messages of ``WeftPeers``.
 
-Records and messages are MessagePack maps, and unknown keys are ignored. A record is passed on in
-its owner's bytes, so keys of later releases cross this node.
+Records and messages are MessagePack maps, and unknown keys are ignored. A node forwards a record
+exactly as its owner encoded it, so keys of later releases pass through this node unchanged.
+:mod:`weftnet.mesh.gossip.directory` owns the channel.
 
-Source of truth: docs/protocol/mesh.md#peer-information.
+Ref: docs/protocol/mesh.md#peer-information.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ CHANNEL: Final = "WeftPeers"
 RECORD_LEN_MAX: Final = 2048
 ADDRESSES_MAX: Final = 8
 STREAMS_MAX: Final = 16
-#: Most records in one message.
+#: Maximum number of records in one message.
 RECORDS_MAX: Final = 256
 MESSAGE_LEN_MAX: Final = (RECORDS_MAX + 1) * RECORD_LEN_MAX
 
@@ -31,10 +32,11 @@ _Key = Annotated[bytes, msgspec.Meta(max_length=32)]
 
 
 class PeerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The record of one run of a peer; ``number`` grows with every change in that run.
+    """The information about one run of a peer. ``number`` grows with every change in that run.
 
-    ``addresses`` are packed, and the peer listens on ``port`` at each. ``prefix`` is its IPv6
-    prefix for containers, ``node`` the name of its Kubernetes Node, ``mtu`` that of its bridge.
+    ``addresses`` are packed IP addresses, and the peer listens on ``port`` at each of them.
+    ``prefix`` is its IPv6 prefix for containers. ``node`` is the name of its Kubernetes Node.
+    ``mtu`` is the MTU of its bridge.
     """
 
     name: Annotated[bytes, msgspec.Meta(min_length=NAME_LEN, max_length=NAME_LEN)]
@@ -46,21 +48,22 @@ class PeerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     prefix: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f:./]{0,49}\Z")] = ""
     node: str = ""
     mtu: _Short = 0
-    #: For these two see docs/protocol/floods.md#messages.
+    #: For ``groups`` and ``lan``, see docs/protocol/floods.md#messages.
     groups: bytes | None = None
     lan: bool = False
-    #: The peer repairs records by comparing digests.
+    #: True if the peer repairs these records by comparing digests.
     digests: bool = False
-    #: The neighbours with which it exchanges frames over TCP.
+    #: The names of the neighbours with which the peer exchanges frames over TCP.
     streams: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=STREAMS_MAX)] = ()
-    #: While a network with host keys is unlocked: its public root key, and the peer's host key.
+    #: The public root key, and the peer's own host key. Both are set only in an unlocked network.
     root: _Key = b""
     key: _Key = b""
     #: See docs/protocol/mesh.md#records-of-nodes. It is left out if the record has no room for it.
     pods: bytes = b""
-    #: The names, joined, of absent peers that it reaches by retained connections; as many as fit.
+    #: The concatenated names of peers that have left the topology, but that this peer still reaches
+    #: by retained connections. The list is truncated to fit the record.
     retained: bytes = b""
-    #: The peer's release, from 0.6.0 on. It is only shown: nodes decide by features.
+    #: The peer's release, from 0.6.0 on. It is only displayed, since nodes decide by features.
     release: str = ""
 
     @property
@@ -75,7 +78,7 @@ class PeerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Record(NamedTuple):
-    """A peer's information, in its own bytes too, and the ``IP:port`` that it has offered."""
+    """A peer's information, decoded and as the peer encoded it, with each ``IP:port`` it offers."""
 
     name: PeerName
     info: PeerInfo
@@ -101,10 +104,11 @@ class Record(NamedTuple):
 
 
 class Message(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A unicast. ``ask`` requests the receiver's record, or with ``all`` every one that it has.
+    """A unicast on the channel ``WeftPeers``.
 
-    Without ``ask``, ``all`` marks the response to such a request. ``digest``, ``buckets`` and
-    ``repair`` are the steps of a comparison (:mod:`weftnet.mesh.gossip.digests`).
+    ``ask`` requests the receiver's own record; together with ``all``, it requests every record that
+    the receiver has. ``all`` without ``ask`` marks the response to such a request. ``digest``,
+    ``buckets`` and ``repair`` are the steps of a comparison (:mod:`weftnet.mesh.gossip.digests`).
     """
 
     records: Annotated[tuple[msgspec.Raw, ...], msgspec.Meta(max_length=RECORDS_MAX)] = ()
@@ -135,7 +139,7 @@ _MESSAGE: Final = msgspec.msgpack.Decoder(Message)
 
 @functools.lru_cache(maxsize=16)
 def _shared(features: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the same object for equal features, which thousands of peers have."""
+    """Return one shared object for equal lists of features, since thousands of peers have them."""
     return features
 
 

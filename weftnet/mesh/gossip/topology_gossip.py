@@ -1,6 +1,6 @@
-"""The topology as a gossip channel: which records are sent, and which neighbours need them.
+"""The gossip channel of the topology: which peers' records go to which neighbours. Sans-IO.
 
-Source of truth: docs/protocol/mesh.md#merging-updates, docs/protocol/mesh.md#sending-gossip.
+Ref: docs/protocol/mesh.md#merging-updates, docs/protocol/mesh.md#sending-gossip.
 """
 
 from __future__ import annotations
@@ -19,25 +19,27 @@ from weftnet.mesh.gossip.gossip import GossipData
 from weftnet.mesh.topology.peers import Merge, Peers
 from weftnet.mesh.topology.routes import NAME_ORDER
 
-#: Records in one round of periodic topology gossip.
+#: Maximum number of other peers' records in one round of periodic gossip.
 PART_RECORDS: Final = 64
-#: Time after which a record that was left to its origin goes to two neighbours all the same.
+#: Delay after which two neighbours get a backup copy of a record that its origin sent to them.
 BACKUP_DELAY_S: Final = 1.0
-#: So few neighbours in common with the origin get its record at once: waiting would save little.
+#: If at most this number of neighbours is shared with a record's origin, they get the record at
+#: once, since leaving it to the origin would save little.
 _COMMON_FEW: Final = 4
 _UPDATE_BYTES: Final = 1024 * 1024
 
 
 class TopologyData(msgspec.Struct, frozen=True):
-    """The gossip of topology: names whose records are read at the moment of sending."""
+    """Queued topology gossip: the names of peers whose records are read when they are sent."""
 
     peers: Peers
     names: frozenset[PeerName]
 
     def encode(self) -> list[bytes]:
-        """Encode updates of about a megabyte at most: one message cannot hold a thousand peers.
+        """Encode the records as updates of about 1 MiB, since 1,000 peers exceed one message.
 
-        Between two updates the receiver may collect peers, so the nearest are sent first.
+        The nearest peers are sent first, because the receiver may drop unreachable peers between
+        two updates.
         """
         if len(self.names) == 1:
             return [update] if (update := self.peers.encode(self.names)) else []
@@ -59,25 +61,25 @@ class TopologyData(msgspec.Struct, frozen=True):
         return batches
 
     def merge(self, other: GossipData) -> GossipData:
-        """Join the names of both."""
+        """Return gossip about the peers of both this data and ``other``."""
         if not isinstance(other, TopologyData):
             raise AssertionError("topology merges with topology only")
         return TopologyData(self.peers, self.names | other.names)
 
 
 class TopologyGossiper:
-    """The owner of the topology channel; :meth:`take_merges` returns the results of its updates.
+    """The owner of the topology channel. :meth:`take_merges` returns the results of its updates.
 
-    Newer records are collected until :meth:`take_updates`. Several neighbours send the same ones
-    meanwhile, and do not get them back.
+    Newer records are collected until :meth:`take_updates` is called. In the meantime, several
+    neighbours usually send the same record, and it is not sent back to them.
 
-    In a full mesh a join changes every record. So a record is not forwarded to the neighbours of
-    its origin if, by ``updates_all``, the origin sends it to them itself. One of these connections
-    may be dead, which :meth:`take_backups` makes up for.
+    In a full mesh, a peer that joins changes every record. So a record is not forwarded to the
+    neighbours of its origin if ``updates_all`` says that the origin sends it to them itself. One of
+    the origin's connections may be dead, so :meth:`take_backups` later supplies a few copies.
 
-    An update about a peer is held back while no connection leads to the peer. Weave Net forwards
-    it, so that the last record of a dead peer circulates for ever between routers that have
-    collected the peer and take the record for new.
+    An update about a peer is held back while no connection leads to that peer. Weave Net forwards
+    such updates. There, the last record of a dead peer circulates for ever, since each router drops
+    the peer and then takes its record for a new one.
     """
 
     def __init__(self, peers: Peers, updates_all: Callable[[PeerName], bool]) -> None:
@@ -85,10 +87,10 @@ class TopologyGossiper:
         self._peers = peers
         self._merges: list[Merge] = []
         self._cursor: PeerName | None = None
-        #: The peers whose records are to be passed on, each with the neighbours that have it.
+        #: The peers whose records must be forwarded, each with the neighbours that already have it.
         self._updates: dict[PeerName, set[PeerName]] = {}
         self._held: list[PeerName] = []
-        #: The peers whose records were left to their origin, each with the neighbours passed over.
+        #: The peers whose records were left to their origin, each with the skipped neighbours.
         self._backups: dict[PeerName, frozenset[PeerName]] = {}
 
     @property
@@ -102,17 +104,17 @@ class TopologyGossiper:
         return bool(self._updates)
 
     def add_updates(self, names: Iterable[PeerName]) -> None:
-        """Note records that no neighbour is known to have."""
+        """Queue the records of these peers for forwarding; no neighbour is known to have them."""
         for name in names:
             self._updates[name] = set()
 
     def take_own_update(self) -> TopologyData | None:
-        """Return gossip about this peer if its record has changed; it is for all neighbours."""
+        """Return this node's own record for all its neighbours; None if it has not changed."""
         name = self._peers.ourself.name
         return None if self._updates.pop(name, None) is None else self.data([name])
 
     def take_updates(self) -> dict[PeerName, TopologyData]:
-        """Return, for each neighbour that may lack any of the newer records, gossip about these."""
+        """Return, for each neighbour, gossip with the newer records that the neighbour may lack."""
         if not self._updates and not self._held:
             return {}
         updates = {name: set[PeerName]() for name in self._held} | self._updates
@@ -125,7 +127,8 @@ class TopologyGossiper:
                 continue
             lacking = self._peers.ourself.neighbours - senders
             common = lacking & origin.neighbours
-            # a few connections that are not established may be dead; many mean a start or a stop
+            # If a few of the origin's connections are not established, they may be dead, so do not
+            # rely on them. If many are not, the origin is only starting or stopping.
             if len(common - origin.neighbours_established) <= _COMMON_FEW:
                 common &= origin.neighbours_established
             if len(common) > _COMMON_FEW and self._updates_all(name):
@@ -136,10 +139,10 @@ class TopologyGossiper:
         return {neighbour: self.data(names) for neighbour, names in needed.items()}
 
     def take_backups(self, rng: random.Random) -> dict[PeerName, TopologyData]:
-        """Return the records that were left to their origins, each for two neighbours.
+        """Return backup copies of the records that were left to their origins, by neighbour.
 
-        One is the next by name, so that in a full mesh every peer gets a second copy. The other is
-        random, in case many in a row have missed the record.
+        Each record goes to two neighbours. One is the next by name, so that every peer of a full
+        mesh gets a second copy. The other is random, in case many consecutive peers missed it.
         """
         ourself, reachable = self._peers.ourself, self._peers.reachable()
         ring = sorted(ourself.neighbours_established, key=NAME_ORDER)
@@ -161,13 +164,12 @@ class TopologyGossiper:
                     self._updates[name].add(neighbour)
 
     def next_part(self, rng: random.Random) -> GossipData:
-        """Return the periodic gossip: all records of a small mesh; of a large one a few and ours.
+        """Return this round's gossip: all records, or in a large mesh PART_RECORDS and our own.
 
-        Weave Net always sends all records, so the number of bytes grows with the cube of the number
-        of peers, since the length of a record grows with its peer's connections. Changes are sent
-        at once; periodic gossip only repairs what a peer has missed. Every neighbour starts at
-        another place of the table, so that one round of all neighbours still covers nearly all
-        records.
+        Weave Net always sends all records. Its traffic grows with the cube of the number of peers,
+        since a record also grows with its peer's connections. Changes are sent at once anyway, so
+        periodic gossip only has to repair what a peer has missed. Each node starts at a random
+        place in the table, so one round of all neighbours still covers nearly all records.
         """
         names = sorted(self._peers.reachable(), key=NAME_ORDER)
         if len(names) <= PART_RECORDS:

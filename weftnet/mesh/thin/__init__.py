@@ -1,1 +1,1 @@
-"""The thin mesh: the few connections that a node has among many peers."""
+"""The thin mesh: in a large network, each node connects to only a few of its peers."""

@@ -1,6 +1,8 @@
-"""The four circular orders of all peers, by SHA-256 of the round and the name.
+"""The four circular orders of all peers, in each of which a node connects to the next peer.
 
-Source of truth: docs/protocol/mesh.md#thin-mesh.
+A peer's position in an order is the SHA-256 of the order's number and the peer's name.
+
+Ref: docs/protocol/mesh.md#thin-mesh.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ def distance(one: PeerName, two: PeerName) -> int:
 
 
 class Orders:
-    """The other peers in each order, beginning after this one."""
+    """The other peers in each order, beginning with the peer that follows this node."""
 
     def __init__(self, ourself: PeerName) -> None:
         self._ourself = ourself
@@ -46,7 +48,7 @@ class Orders:
         self._orders: list[list[tuple[int, PeerName]]] = [[] for _ in range(ROUNDS)]
 
     def update(self, names: frozenset[PeerName]) -> bool:
-        """Set the peers, which include this one; return True if they have changed."""
+        """Set the names of all peers, including this node; return True if they have changed."""
         gone, new = self._names - names, names - self._names
         self._names = names
         for order, entries in enumerate(self._orders):

@@ -1,9 +1,10 @@
-"""The connections that a thin mesh gives up, and the channel ``WeftThin`` on which both ends agree.
+"""The choice of the connections that a thin mesh closes, and its channel ``WeftThin``. Sans-IO.
 
-Each end announces what it needs the connection for, whenever that changes. So a connection
-stays while the two see different topologies, or have different limits, and is not dialled again.
+Each end announces what it needs a connection for, whenever that changes. A connection is closed
+only if neither end needs it for the mesh. So it stays open while the two ends see different
+topologies or have different limits, instead of being closed by one end and redialled by the other.
 
-Source of truth: docs/protocol/mesh.md#surplus-connections.
+Ref: docs/protocol/mesh.md#surplus-connections.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peers import Peers
 
 CHANNEL: Final = "WeftThin"
-#: Most connections that a node keeps only because one end was given the other as a peer.
+#: Maximum number of connections that are kept only because one end is the other's configured peer.
 GIVEN_MAX: Final = 4
 #: Pause between searches in the topology; it doubles while they find nothing to close.
 _PAUSE_S: Final = 0.25
@@ -33,16 +34,16 @@ _CLOSES_MAX: Final = 64
 
 
 class Need(enum.Enum):
-    """What one end needs a connection for; the value is the message."""
+    """What one end needs a connection for. The value is the message on the wire."""
 
     MESH = b"\0"
-    #: Only as the connection to a configured peer.
+    #: The connection is needed only because it leads to a configured peer.
     GIVEN = b"\1"
     NONE = b"\2"
 
 
 class Surplus(UnicastOnly):
-    """The needs of both ends, by connection number. ``on_change`` is called after a message."""
+    """The needs of both ends of each connection. ``on_change`` is called after each message."""
 
     def __init__(self, peers: Peers, local: LocalPeer, on_change: Callable[[float], None]) -> None:
         #: The time at which :meth:`take` has to be called again.
@@ -52,7 +53,7 @@ class Surplus(UnicastOnly):
         self._on_change = on_change
         self._ours: dict[int, Need] = {}
         self._theirs: dict[int, Need] = {}
-        #: The connections that the last search has left, and the topology that it has seen.
+        #: The unneeded connections at the last search, and the generation of the topology then.
         self._left: set[int] = set()
         self._generation = -1
         self._searched_at = -math.inf
@@ -93,16 +94,16 @@ class Surplus(UnicastOnly):
         return taken
 
     def _unneeded(self) -> list[Connection]:
-        """List the connections that no end needs, and those of configured peers over the limit."""
+        """List the connections that neither end needs, and configured ones beyond GIVEN_MAX."""
         unneeded: list[Connection] = []
         given: list[Connection] = []
         room = GIVEN_MAX
-        for each in self._local:  # the oldest first
+        for each in self._local:  # The oldest connection comes first.
             ours, theirs = (side.get(each.ident, Need.MESH) for side in (self._ours, self._theirs))
             if Need.MESH in (ours, theirs):
                 continue
             if ours is Need.GIVEN and each.outbound:
-                room -= 1  # our own user's choice, however many these are
+                room -= 1  # Always keep a connection that this node dialled to a configured peer.
             elif Need.GIVEN in (ours, theirs):
                 given.append(each)
             else:
@@ -112,7 +113,7 @@ class Surplus(UnicastOnly):
     # --- the channel -----------------------------------------------------------------------------
 
     def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
-        """Note a neighbour's need. One that we do not know keeps the connection."""
+        """Record a neighbour's need. An unknown value counts as a need for the mesh."""
         if (connection := self._local.get(source)) is not None:
             known = (each for each in Need if data.startswith(each.value))
             self._theirs[connection.ident] = next(known, Need.MESH)

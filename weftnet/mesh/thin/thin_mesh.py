@@ -3,17 +3,18 @@
     peers ─▶ Orders ─▶ Successors ─▶ targets for the dialer
                             └─ with ConfiguredPeers ─▶ our need of each connection ─▶ Surplus
 
-In each order, the node seeks its successor: the next peer that it can reach. A peer that cannot be
-dialled is passed over. It is dialled again now and then, while the connection to the peer after it
-stays.
+In each of four circular orders, the node connects to its *successor*: the next peer that it can
+reach. A peer that cannot be dialled is skipped. The node dials that peer again now and then, and
+meanwhile keeps its connection to the peer after it.
 
-Peers that are never thin, by their release or their options, take no part in the orders. They dial
-everybody, and none of their connections is closed.
+Some peers are never thin, because of their release or their options. They take no part in the
+orders. They dial all peers, and none of their connections is closed.
 
-A thousand nodes may have the same configured peer, or each of them all others. Such a peer is
-*relayed*: it counts as connected while it is in the topology, and is dialled otherwise.
+A thousand nodes may have the same configured peer, or each node may have all others as configured
+peers. Such a peer is *relayed*: it counts as connected while it is in the topology, and is dialled
+only when it is not.
 
-Source of truth: docs/protocol/mesh.md#configured-peers-in-a-thin-mesh,
+Ref: docs/protocol/mesh.md#configured-peers-in-a-thin-mesh,
 docs/protocol/mesh.md#successors, docs/protocol/mesh.md#thin-mesh.
 """
 
@@ -45,10 +46,10 @@ from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peer import Peer
 from weftnet.mesh.topology.peers import Peers
 
-#: The successors and predecessors of a node, and the connections that it keeps for users.
+#: Usual maximum of neighbours: the successors, the predecessors, and the configured peers.
 NEIGHBOURS_MAX: Final = 2 * ROUNDS + GIVEN_MAX
 
-#: The share of the limit below which the mesh becomes full again.
+#: The mesh becomes a full mesh again when it shrinks below this fraction of the limit.
 FULL_AGAIN: Final = 0.75
 #: Peers of each order whose addresses are cached, to find the mesh again after a partition.
 CACHED_PER_ORDER: Final = 8
@@ -56,9 +57,9 @@ CACHED_PER_ORDER: Final = 8
 #: The first and the longest pause before an address that has failed is dialled again.
 RETRY_S: Final = 10.0
 RETRY_MAX_S: Final = 600.0
-#: Time after which a pending connection is passed over; the other family has had its turn by then.
+#: Time after which a pending connection is skipped. It allows for a try of the other family.
 PENDING_S: Final = 2 * SILENT_S
-#: Most peers of one order that are tried, and most that are looked at.
+#: Maximum number of peers in one order that are tried, and that are examined.
 _TRIES_MAX: Final = 8
 _WALK_MAX: Final = 256
 #: After this many failures in an order, only peers that another node has dialled are tried.
@@ -66,7 +67,7 @@ _BLIND_TRIES: Final = 2
 
 
 class ConfiguredPeers:
-    """The configured peers by their texts. Of more than ``limit``, none has to be a neighbour."""
+    """The configured peers in a thin mesh. If they exceed ``limit``, none need be a neighbour."""
 
     def __init__(self, peers: Peers, local: LocalPeer, dialer: Dialer, limit: int) -> None:
         #: The configured peers that are not to be dialled.
@@ -76,11 +77,11 @@ class ConfiguredPeers:
         self._dialer = dialer
         self._limit = limit
         self._neighbours: dict[str, PeerName] = {}
-        #: The peers at the addresses of the others; None for those that the topology lacks.
+        #: For each other configured peer, the peer at its address; None if the topology has none.
         self._located: dict[str, PeerName | None] = {}
 
     def given_up(self, name: PeerName) -> None:
-        """Record that the connection to a peer was given up."""
+        """Record that the connection to a peer was closed as surplus."""
         self.relayed |= {text: name for text, each in self._neighbours.items() if each == name}
 
     def added(self, texts: Iterable[str]) -> None:
@@ -143,7 +144,7 @@ class ConfiguredPeers:
 
 
 class _Failure(NamedTuple):
-    """The failures at an address. ``uid`` is the run of its peer, None until that is looked up."""
+    """The failures at an address. ``uid`` is the UID of its peer, or None if not known yet."""
 
     uid: int | None
     retry_at: float
@@ -153,7 +154,7 @@ class _Failure(NamedTuple):
 class Choice(msgspec.Struct):
     """The neighbours to keep, and the addresses to dial with their peers.
 
-    ``is_settled``: no order waits for a connection. At ``due`` the choice has to be made again.
+    ``is_settled`` is True if no order waits for a connection. ``due`` is the time to choose again.
     """
 
     neighbours: set[PeerName] = set()
@@ -179,9 +180,9 @@ class Successors:
         self._orders = orders
         self._addrs_of = addrs_of
         self._failures: dict[str, _Failure] = {}
-        #: The addresses that the present choice has looked at.
+        #: The addresses that the current choice has examined.
         self._seen: set[str] = set()
-        #: True if the last choice has met a failure; those of other targets do not count.
+        #: True if the last choice met a failed address. Failures of other targets do not count.
         self._has_passed_over = False
 
     def failed(self, addr: str, now: float) -> None:
@@ -203,12 +204,13 @@ class Successors:
         return choice
 
     def _walk(self, names: Iterator[PeerName], choice: Choice, now: float) -> bool:
-        """Choose the first of ``names`` that is or may become a neighbour; False if none does."""
+        """Choose the first of ``names`` that is or may become a neighbour; return False if none."""
         if self._local.limit_reached():
             return False
         tries = 0
         for name in names:
-            # where few peers can be dialled, all orders would lead to the same one
+            # After a failure, skip the successors of other orders. If few peers can be dialled, all
+            # orders would otherwise lead to the same peer.
             if (tries or self._has_passed_over) and name in choice.neighbours:
                 continue
             if (connection := self._local.get(name)) is not None:
@@ -231,12 +233,12 @@ class Successors:
         return False
 
     def _dial(self, peer: Peer, addrs: list[str], choice: Choice, now: float) -> bool:
-        """Make targets of the addresses that are due; return True if one has never failed."""
+        """Add the peer's due addresses to the targets; return True if any has never failed."""
         has_hope = False
         self._seen.update(addrs)
         of_neighbours = {each.addr for each in self._local}
         for addr in addrs:
-            if addr in of_neighbours:  # a NAT forwards the port to another peer
+            if addr in of_neighbours:  # A NAT forwards this port to another peer.
                 self._failures[addr] = _Failure(peer.uid, math.inf, RETRY_MAX_S)
             if addr in self._full_peers:
                 continue
@@ -254,7 +256,7 @@ class Successors:
     def _keep_next_neighbour(
         self, order: int, choice: Choice, not_thin: AbstractSet[PeerName]
     ) -> None:
-        """Let the next of the present neighbours stand in for the successor in an order."""
+        """Use the next of the present neighbours as the successor in an order."""
         ourself = self._peers.ourself
         if free := ourself.neighbours_established - not_thin - choice.neighbours:
             choice.neighbours.add(min(free, key=lambda name: ahead(ourself.name, name, order)))
@@ -276,7 +278,7 @@ def _has_been_dialled(peer: Peer) -> bool:
 
 
 class ThinMesh:
-    """This node's part in a thin mesh. ``on_change`` asks for a new :meth:`plan`."""
+    """This node's decisions in a thin mesh. ``on_change`` requests a new :meth:`plan`."""
 
     def __init__(
         self,
@@ -290,7 +292,7 @@ class ThinMesh:
     ) -> None:
         self.is_thin = False
         self.surplus = Surplus(peers, local, on_change)
-        #: The most peers of a full mesh; 0 if it is never thin.
+        #: The maximum number of peers in a full mesh; 0 if this node is never thin.
         self.limit = options.full_mesh_limit if options.may_be_thin else 0
         self._peers = peers
         self._local = local
@@ -321,11 +323,11 @@ class ThinMesh:
         return bool(self.limit) and not any(announced)
 
     def weight(self) -> Weight:
-        """Return the weight of links. That of a thin mesh puts the tree on links to successors."""
+        """Return the weight function of the spanning tree. In a thin mesh it prefers successors."""
         return distance if self.is_thin else checksum
 
     def plan(self, now: float) -> ThinTargets | None:
-        """Announce our need of each connection; return the targets, None in a full mesh."""
+        """Announce what each connection is needed for; return the targets, None in a full mesh."""
         size, was_thin = len(self._peers), self.is_thin
         self.is_thin = 0 < self.limit < size or (was_thin and size >= FULL_AGAIN * self.limit)
         if not self.is_thin:
@@ -344,8 +346,9 @@ class ThinMesh:
         near = self._peers.ourself.neighbours
         self._declare(choice.neighbours if choice.is_settled else near, given)
         self._cache_reserve()
-        # They have no direct paths, and cannot dial us behind NAT. If they are many, an overloaded
-        # mesh may only have made them seem old.
+        # Dial the peers that are never thin: they have no direct paths, and cannot dial a node
+        # behind NAT. But skip them if they are many, since an overloaded mesh may only have delayed
+        # their information, which makes them look like legacy peers.
         unconnected = not_thin - near if len(not_thin) <= self.limit else ()
         return ThinTargets(self._targets(unconnected) | choice.targets, self._given.relayed.keys())
 
@@ -363,7 +366,7 @@ class ThinMesh:
             self._successors.failed(addr, now)
 
     def closing(self, connection: Connection, closure: Closure, now: float) -> None:
-        """Record the end of a connection, which is still in its last state."""
+        """Record that a connection is about to be closed. It still has its last state."""
         self.surplus.forget(connection.ident)
         notice = connection.close_notice
         if closure.reason is CloseReason.SURPLUS:

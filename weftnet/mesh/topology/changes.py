@@ -1,13 +1,14 @@
-"""The work after a change of the topology: updates to neighbours, collection of peers, new routes.
+"""The scheduling of the work that follows a change of the topology. Sans-IO.
 
-Each of these waits a little, so that several changes cause it only once. In a large mesh
-new routes are costly, so each calculation is followed by a pause; gossip then takes the old routes.
+That work is to send updates to the neighbours, to collect unreachable peers, and to calculate new
+routes. Each task is deferred a little, so that several changes cause it only once. In a large mesh,
+routes are costly, so each calculation is followed by a pause. Meanwhile gossip uses the old routes.
 
 The loss of an established connection is urgent, since frames may be lost until all peers know of
-it. The first loss after a quiet time is acted on at once, and only those that follow are deferred,
-as in RFC 8405.
+it. As in RFC 8405, the first loss after a quiet time is handled at once, and only further losses
+are deferred.
 
-Source of truth: docs/protocol/mesh.md#topology-triggers, docs/protocol/mesh.md#routes.
+Ref: docs/protocol/mesh.md#topology-triggers, docs/protocol/mesh.md#routes.
 """
 
 from __future__ import annotations
@@ -23,31 +24,32 @@ from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.routes import DEFERRAL_S, RouteTable
 
 UPDATE_DEFERRAL_S: Final = 1.0
-#: With more neighbours an update is costly, so that about a new connection waits until the
-#: connection is established, but no longer than PENDING_DEFERRAL_S.
+#: With more neighbours than this, an update is costly. The update about a new connection then waits
+#: until the connection is established, but no longer than PENDING_DEFERRAL_S.
 MANY_NEIGHBOURS: Final = 12
 PENDING_DEFERRAL_S: Final = 3.0
-#: With so many neighbours, the least interval between routes that only add links of other peers.
+#: Minimum interval between two calculations of routes if only links between other peers were added.
+#: It applies only with more than MANY_NEIGHBOURS.
 ADDITIONS_INTERVAL_S: Final = 0.4
-#: The wait after a first loss. Connections that end together still make one update.
+#: Delay after a first loss, so that connections that end together cause only one update.
 URGENT_S: Final = 0.01
-#: Least interval between updates about this peer's own losses.
+#: Minimum interval between two updates about the loss of this node's own connections.
 LOSS_INTERVAL_S: Final = 0.25
 COLLECT_DELAY_S: Final = 1.0
-#: The pause after a calculation of routes, as a multiple of its CPU time, and the longest one.
+#: The pause after a calculation of routes as a multiple of its CPU time, and the longest pause.
 PAUSE_FACTOR: Final = 9
 PAUSE_MAX_S: Final = 5.0
 
 
 class _BackOff:
-    """The times of an urgent task: at once after a quiet time, else every ``interval_s``."""
+    """The schedule of an urgent task: at once after a quiet time, else every ``interval_s``."""
 
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s
         self._due = -math.inf
 
     def next_time(self, now: float) -> float:
-        """Return the time at which the task handles an event of this moment."""
+        """Return the time at which the task is to handle an event that happens now."""
         if self._due <= now:
             self._due = max(now + URGENT_S, self._due + self._interval_s)
         return self._due
@@ -130,7 +132,7 @@ class TopologyChanges:
         During a pause only the gossip is sent, and the result is False.
         """
         before, self._peer_count = self._peer_count, len(self._peers)
-        # the other part may also arrive one peer at a time
+        # The peers of another part of the mesh may arrive all at once, or one at a time.
         has_more = self._peer_count > self._announced_count + len(self._changed)
         if not self._changed or has_more:
             self._announced_count = self._peer_count - len(self._changed)
@@ -153,14 +155,14 @@ class TopologyChanges:
         return is_due
 
     def _essentials(self) -> tuple[int, ...]:
-        """Return numbers that change with any loss, the peers, and either end of our own links."""
+        """Return a fingerprint that changes with any loss, the peer count, or our own links."""
         peers, ourself = self._peers, self._peers.ourself
         near = filter(None, map(peers.get, ourself.neighbours))
         linked = sum(ourself.name in peer.neighbours_established for peer in near)
         return peers.losses, len(peers), ourself.version, linked
 
     def timeout_took(self, cpu_s: float, now: float) -> None:
-        """Begin a pause if the work that took ``cpu_s`` included new routes."""
+        """Begin a pause if the core's last time-out, which took ``cpu_s``, calculated routes."""
         if self._has_calculated:
             self._has_calculated = False
             self._paused_until = now + min(PAUSE_FACTOR * cpu_s, PAUSE_MAX_S)
@@ -169,7 +171,7 @@ class TopologyChanges:
         """Replace a lost short ID, if a legacy peer next to us needs one."""
         if self._peers.next_to_legacy_peer and self._peers.replace_lost_short_id():
             self.update_soon(now)
-            self.recalculate_soon(now)  # the router learns short IDs with the routes
+            self.recalculate_soon(now)  # The router process gets short IDs with the routes.
 
     def collect(self, now: float) -> None:
         """Remove the peers that no connection leads to."""

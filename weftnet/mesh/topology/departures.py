@@ -1,7 +1,7 @@
-"""The time for which a peer's DNS names and endpoints stay after it has left the topology.
+"""The grace period for which a peer's DNS names and endpoints stay after it leaves the topology.
 
-Its frames still arrive while its control restarts, and for as long as a direct path or a retained
-connection works.
+A peer that has left the topology may still be reachable for frames: while its control process
+restarts, and for as long as a direct path or a retained connection works.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ class Departures(Generic[_Peer]):
     """The peers that have left, and whose entries have not expired yet."""
 
     def __init__(self) -> None:
-        #: These peers, each with the end of its grace period.
+        #: The peers that have left, each with the end of its grace period.
         self.leaving: dict[_Peer, float] = {}
-        #: Neighbours that have timed out; the others may learn of it a little later.
+        #: Neighbours that have timed out, each with the time until which that is remembered. Such a
+        #: peer leaves the topology only when its other neighbours have noticed too.
         self._silent: dict[_Peer, float] = {}
 
     def timed_out(self, peer: _Peer, now: float) -> None:

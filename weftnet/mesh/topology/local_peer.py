@@ -1,10 +1,11 @@
-"""This router's own connections, with the rule for duplicates and the connection limit.
+"""This router's own connections, with the rule for duplicates and the connection limit. Sans-IO.
 
-Both ends compute the same UID for a connection, so both keep the same one of two, in whatever order
-the connections arrive. One with host keys stays before one without, then one that both ends trust,
-and of two families IPv4 stays, which legacy peers can see.
+If two peers have two connections, both ends must keep the same one, in whatever order the
+connections arrive. They prefer a connection with host keys, then one that both ends trust, then one
+over IPv4, which legacy peers can see. The last criterion is the lower connection UID, which both
+ends compute alike.
 
-Source of truth: docs/protocol/mesh.md#duplicate-connections.
+Ref: docs/protocol/mesh.md#duplicate-connections.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from weftnet.mesh.topology.peers import Peers
 class Comparison(NamedTuple):
     """The comparison of a new connection with an old one to the same peer.
 
-    ``displaced`` is the old connection if it has to close, with the reason ``duplicate``.
-    ``refused`` is the reason to refuse the new one, None if it may stay.
+    ``displaced`` is the old connection if it must be closed, and ``duplicate`` is the reason for
+    that. ``refused`` is the reason to refuse the new connection, or None if it may stay.
     """
 
     displaced: Connection | None = None
@@ -39,7 +40,7 @@ def _rank(connection: Connection) -> tuple[bool, bool, int, int]:
 
 
 class LocalPeer:
-    """The registered connections, one per peer, which it also enters into our own record."""
+    """The registered connections, one for each neighbour. They are mirrored in our own record."""
 
     def __init__(self, peers: Peers, limit: int) -> None:
         self.limit = limit
@@ -105,7 +106,8 @@ class LocalPeer:
             raise AssertionError("the peer is not known yet")
         name = connection.peer.name
         self._connections[name] = connection
-        # Weave Net dials the address of an outbound connection without looking at it
+        # Report an IPv6 connection as inbound. Weave Net would dial the address of an outbound one
+        # without checking it.
         outbound = connection.outbound and connection.family is Family.IPV4
         self._peers.set_own_connection(
             ConnectionRecord(name, to_topology(connection.addr), outbound, established)

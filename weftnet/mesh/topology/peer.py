@@ -1,7 +1,8 @@
-"""The record of one peer, as it is gossiped, and our references to it.
+"""The topology record of one peer, as it is gossiped.
 
-We change only our own record; every other one is a copy of its owner's.
-Source of truth: docs/protocol/mesh.md#identity, docs/protocol/mesh.md#topology.
+A node changes only its own record. Every other record is a copy of what its owner has published.
+
+Ref: docs/protocol/mesh.md#identity, docs/protocol/mesh.md#topology.
 """
 
 from __future__ import annotations
@@ -31,10 +32,12 @@ Connections = Mapping[PeerName, ConnectionRecord]
 class Peer(msgspec.Struct):
     """A router of the mesh.
 
-    With UID 0, version 0 and no nickname it is a placeholder: other records mention the peer, but
-    its own has not arrived. ``short_id`` is None for a peer without one. ``references`` counts our
-    connections to the peer, which protect the record from collection. ``encoded`` caches the
-    encoded connections, ``encoded_summary`` the encoded rest together with its values.
+    A peer with UID 0, version 0 and no nickname is a placeholder: other records mention the peer,
+    but its own record has not arrived. ``short_id`` is None for a peer without one. ``references``
+    counts this node's connections to the peer, which protect the record from collection.
+
+    ``encoded`` caches the encoded connections. ``encoded_summary`` caches the encoding of the other
+    fields, together with the values from which it was made.
     """
 
     name: PeerName
@@ -54,7 +57,7 @@ class Peer(msgspec.Struct):
         self.connections = connections
         self.neighbours = frozenset(connections)
         pending = [name for name, each in connections.items() if not each.established]
-        # usually one set serves as both
+        # Usually all connections are established, and both attributes then share one set.
         self.neighbours_established = (
             self.neighbours.difference(pending) if pending else self.neighbours
         )

@@ -1,21 +1,23 @@
-"""The table of all known peers: merging of topology updates, collection, short IDs.
+"""The table of all known peers, into which topology updates are merged. Sans-IO.
 
-Rules:
-- Only we change our own record. If an update has a record with our name and another UID, we raise
-  our version above that record's, or the mesh would keep the other record.
-- Of two records of a peer the higher version is the newer; with equal versions the higher UID.
-  Placeholders stand for peers that other records mention, but whose own has not arrived.
-- An update is merged whole or, when any part of it is damaged, not at all.
-- Peers that no chain of connections leads to are collected, unless one of our connections refers to
-  them.
-- In a large mesh we replace a lost short ID only next to a legacy peer. With other peers the kernel
-  can forward on direct paths, which need none.
+The table keeps these rules:
 
-Short IDs are 12-bit random numbers that stand for peers in VXLAN datagrams. Several peers may claim
-the same number; the one with the lowest name owns it. A router that loses its short ID chooses
-another. Only the fast path uses the numbers, sleeve does not.
+- Only this node changes its own record. If an update has a record with this node's name and another
+  UID, the node raises its version above that record's. Otherwise the mesh would keep that record.
+- Of two records of a peer, the one with the higher version is newer; if the versions are equal, the
+  one with the higher UID.
+- A peer that other records mention, but whose own record has not arrived, gets a *placeholder*.
+- An update is merged as a whole. If any part of it is damaged, nothing is merged.
+- A peer to which no chain of connections leads is *collected* (removed), unless one of this node's
+  connections refers to it.
 
-Source of truth: docs/protocol/mesh.md#short-ids, vectors ``peer_names.json``,
+A *short ID* is a random 12-bit number that identifies a peer in VXLAN datagrams. Only the fast path
+uses short IDs; sleeve does not. If several peers claim the same number, the one with the lowest
+name owns it, and the others choose a new one. In a large mesh, a node chooses a new one only if it
+has a legacy peer as a neighbour. To other peers, the kernel can forward on direct paths, which need
+no short ID.
+
+Ref: docs/protocol/mesh.md#short-ids, vectors ``peer_names.json``,
 docs/protocol/mesh.md#peer-registration, docs/protocol/mesh.md#topology; vectors
 ``topology_gossip.json``.
 """
@@ -44,13 +46,14 @@ from weftnet.mesh.topology.topology import (
 SHORT_IDS: Final = 1 << SHORT_ID_BITS
 _DRAWS: Final = 10
 
-#: Among more peers, a new short ID is often one that another peer chooses at the same moment.
+#: With more peers than this, a new short ID often collides with one that another peer has just
+#: chosen.
 COMPETING_PEERS_MAX: Final = SHORT_IDS // 2
 VERSION_END: Final = (1 << 64) - 1
 
 
 class ShortIDs:
-    """The peers that claim each number, in ascending order."""
+    """For each short ID, the peers that claim it, in ascending order of their names."""
 
     def __init__(self) -> None:
         self._claims: dict[int, list[PeerName]] = {}
@@ -85,11 +88,12 @@ class ShortIDs:
 
 
 class Merge(msgspec.Struct, frozen=True):
-    """The result of an update: ``names`` of all peers in it, ``changed`` those that were newer.
+    """The result of merging an update.
 
-    ``self_modified``: our own record changed and has to be sent. ``other_selves`` are records with
-    our name and another UID. ``current`` are the peers whose record in the update is the one that
-    we have now.
+    ``names`` are all peers in the update, and ``changed`` those whose records were newer.
+    ``current`` are the peers whose record in the update equals the one in the table now.
+    ``self_modified`` is True if this node's own record has changed, and must be sent.
+    ``other_selves`` are records with this node's name and another UID.
     """
 
     names: frozenset[PeerName] = frozenset()
@@ -100,14 +104,14 @@ class Merge(msgspec.Struct, frozen=True):
 
 
 class Collected(msgspec.Struct, frozen=True):
-    """The result of a collection: the removed peers; ``self_modified`` if our record changed."""
+    """The peers that a collection has removed, and whether it changed this node's own record."""
 
     removed: tuple[Peer, ...] = ()
     self_modified: bool = False
 
 
 class Peers:
-    """The table of peers, which always includes this one (``ourself``)."""
+    """The table of peers, which always includes this node as ``ourself``."""
 
     def __init__(self, ourself: Peer, rng: random.Random) -> None:
         self.ourself = ourself
@@ -120,9 +124,9 @@ class Peers:
         self.identities = 0
         #: Number of merged records that have withdrawn an established connection.
         self.losses = 0
-        #: During a drain, our connections in their real state.
+        #: During a drain, this node's connections in their real state; otherwise None.
         self._drained: Connections | None = None
-        #: The peers that merged records have newly reported as silent, until they are taken.
+        #: The peers that merged records have newly reported as silent. The reader clears this set.
         self.suspects: set[PeerName] = set()
         self._reached: tuple[int, frozenset[PeerName]] = (-1, frozenset())
         self._rng = rng
@@ -157,10 +161,10 @@ class Peers:
         return peer
 
     def acquire_or_add(self, newcomer: Peer) -> tuple[Peer, bool]:
-        """Do as :meth:`acquire`, but add an unknown peer as ``newcomer``.
+        """Acquire a peer as :meth:`acquire` does; if it is unknown, add ``newcomer`` first.
 
-        A known record stays as it is: an introduction never overwrites it. The second result is
-        True if our own record changed, since the newcomer took our short ID.
+        An introduction never overwrites a known record. The second result is True if this node's
+        own record has changed, because the newcomer has taken its short ID.
         """
         if (peer := self.acquire(newcomer.name)) is not None:
             return peer, False
@@ -172,7 +176,7 @@ class Peers:
         return newcomer, lost and self._reassign_short_id()
 
     def release(self, peer: Peer) -> None:
-        """Count one reference less."""
+        """Release one reference to a peer."""
         peer.references -= 1
 
     # --- our own record --------------------------------------------------------------------------
@@ -192,7 +196,7 @@ class Peers:
         )
 
     def set_draining(self, *, draining: bool) -> bool:
-        """Report none of our connections as established, or end that; return True for a change."""
+        """Begin or stop reporting our connections as not established; return True on a change."""
         if draining == (self._drained is not None):
             return False
         connections = self._own_connections()
@@ -230,7 +234,7 @@ class Peers:
         """
         records = decode_update(update)
         names = frozenset([record.summary.name for record in records])
-        # most records are known, and need no further work
+        # Most records are known already, and need no further work.
         current: list[PeerName] = []
         others: list[PeerRecord] = []
         for record in records:
@@ -246,7 +250,7 @@ class Peers:
         return Merge(names, frozenset(changed), self_modified, tuple(other_selves), tuple(current))
 
     def _merge(self, records: list[PeerRecord]) -> tuple[set[PeerName], bool, list[Summary]]:
-        """Take the newer records; return ``changed``, ``self_modified`` and ``other_selves``."""
+        """Merge the newer records; return ``changed``, ``self_modified`` and ``other_selves``."""
         lists = [self._list_to_read(record) for record in records]
         mentioned = {record.name for record in records}
         for connections in lists:
@@ -273,7 +277,8 @@ class Peers:
                 record.name in unknown or _is_newer(record.summary, peer)
             ):
                 continue
-            unknown -= {record.name}  # a second record of one update is compared with the first
+            # If the update has a second record of this peer, that one must be newer to count.
+            unknown -= {record.name}
             lost_short_id |= self._replace(peer, record.summary, connections)
             peer.encoded = record.encoded
             changed.add(record.name)
@@ -304,12 +309,12 @@ class Peers:
         if record.version < ours.version:
             return False
         if ours.version == VERSION_END:
-            return False  # there is no higher version
+            return False  # There is no higher version.
         ours.version = min(record.version + 1, VERSION_END)
         return True
 
     def _replace(self, peer: Peer, record: Summary, connections: Connections) -> bool:
-        """Copy a record; return True if its peer took our short ID."""
+        """Copy a record into the table; return True if its peer has taken our short ID."""
         if (peer.uid, peer.nick, peer.short_id) != (record.uid, record.nick, record.short_id):
             self.identities += 1
         peer.version, peer.uid, peer.nick = record.version, record.uid, record.nick
@@ -341,7 +346,7 @@ class Peers:
         return not owned and self._reassign_short_id()
 
     def _reassign_short_id(self) -> bool:
-        """Choose another short ID for us; return False if all are taken, or we do without."""
+        """Choose a new short ID for this node; return False if all are taken or none is needed."""
         if len(self._by_name) > COMPETING_PEERS_MAX and not self.next_to_legacy_peer:
             return False
         chosen = self.short_ids.choose(self._rng)
@@ -358,17 +363,17 @@ class Peers:
     # --- collection ------------------------------------------------------------------------------
 
     def reachable(self) -> frozenset[PeerName]:
-        """Return the names of all peers that a chain of connections leads to from here, with ours.
+        """Return the names of this node and of all peers to which a chain of connections leads.
 
-        Connections of any state count, in the direction in which they were reported. Peers without
-        a record may be among the names.
+        Connections of any state count, in the direction in which they were reported. The result may
+        include peers without a record.
         """
         if self._reached[0] != self.generation:
             self._reached = (self.generation, frozenset(self.outwards()))
         return self._reached[1]
 
     def outwards(self) -> list[PeerName]:
-        """List the :meth:`reachable` peers so that each comes after one that leads to it."""
+        """List the :meth:`reachable` peers breadth-first, so that the nearest come first."""
         found = [self.ourself.name]
         reached = set(found)
         for name in found:

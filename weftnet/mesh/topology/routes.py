@@ -1,14 +1,15 @@
-"""Unicast and broadcast routes over the topology: one table for gossip, one for frames.
+"""The unicast and broadcast routes over the topology: one table for gossip, and one for frames.
 
 Every peer computes the same breadth-first tree from the same topology, so that each broadcast
-reaches each peer exactly once. This requires that all peers keep one rule: *inside a level peers
-are processed in ascending name order*. Frames use the graph of connections that both ends report as
-established (:meth:`Graph.established`); gossip uses all (:meth:`Graph.all_connections`).
+reaches each peer exactly once. This requires that all peers keep one rule: *within a level, peers
+are processed in ascending order of their names*. Frames use the connections that both ends report
+as established (:meth:`Graph.established`). Gossip uses all (:meth:`Graph.all_connections`).
 
-Tables are made at their first use after :meth:`RouteTable.recalculate`; so are their broadcast
-routes, for all sources at once. A table whose graph has stayed the same is kept.
+A table is computed lazily, at its first use after :meth:`RouteTable.recalculate`. Its broadcast
+routes are computed at their own first use, for all sources at once. A table is kept if its graph
+has not changed.
 
-Source of truth: docs/protocol/mesh.md#random-neighbours, docs/protocol/mesh.md#routes, vectors
+Ref: docs/protocol/mesh.md#random-neighbours, docs/protocol/mesh.md#routes, vectors
 ``routes.json``.
 """
 
@@ -31,7 +32,7 @@ from weftnet.mesh.topology.peers import Peers
 _NO_PEERS: Final[frozenset[PeerName]] = frozenset()
 #: Sort key for ascending names; comparing the name objects themselves is many times slower.
 NAME_ORDER: Final = operator.attrgetter("octets")
-#: In a set of targets this bit stands for ourselves, and each further one for a neighbour.
+#: A set of targets is a bit mask. This bit is this node, and each higher bit is one neighbour.
 _US: Final = 1
 
 #: For each peer, the other ends of some of its connections.
@@ -78,11 +79,11 @@ class Graph(msgspec.Struct, frozen=True):
 
 
 class LinkIndex:
-    """A graph as seen from the other ends of its connections.
+    """The reverse index of a graph, which is updated incrementally.
 
-    ``leading_to[x]`` are the peers with a connection to x, ``mutual[x]`` those of them to which x
-    has one too. An update reads only the peers that have changed. Usually both ends report a
-    connection, and then one set serves for all.
+    ``leading_to[x]`` are the peers that report a connection to x. ``mutual[x]`` are those of them
+    to which x reports a connection too. An update reads only the peers that have changed. Usually
+    both ends report a connection, and the graph and both indexes then share one set.
     """
 
     def __init__(self) -> None:
@@ -91,9 +92,9 @@ class LinkIndex:
         self._reported: Adjacency = {}
 
     def update(self, reported: Adjacency) -> Self:
-        """Follow the graph to its new state, which the caller must not change afterwards."""
+        """Update the index to a new state of the graph, which the caller must not change later."""
         before, self._reported = self._reported, reported
-        # a record's set of neighbours is always replaced as a whole, so identity shows a change
+        # A record's set of neighbours is always replaced as a whole, so a new object is a change.
         changed = [name for name, ends in reported.items() if before.get(name) is not ends]
         changed += [name for name in before if name not in reported]
         toggled: defaultdict[PeerName, list[PeerName]] = defaultdict(list)
@@ -124,7 +125,7 @@ def unicast_routes(graph: Graph, ourself: PeerName) -> dict[PeerName, PeerName]:
         following: list[PeerName] = []
         for peer in sorted(level, key=NAME_ORDER):
             if len(first_hop) == len(graph.neighbours):
-                return first_hop  # nothing left to reach; saves O(n^2) in a full mesh
+                return first_hop  # All peers are reached. Stopping saves O(n^2) in a full mesh.
             for neighbour in graph.of(peer).difference(first_hop):
                 first_hop[neighbour] = neighbour if peer == ourself else first_hop[peer]
                 following.append(neighbour)
@@ -137,24 +138,25 @@ def broadcast_routes(
 ) -> dict[PeerName, frozenset[PeerName]]:
     """Return, for every known source, the neighbours to which we forward its broadcasts.
 
-    The result is empty for a source that cannot reach us. ``leading_to`` is that of the graph's
-    :class:`LinkIndex`, if the caller has one.
+    The result is empty for a source that cannot reach us. ``leading_to`` is the attribute of the
+    graph's :class:`LinkIndex`, if the caller has one.
 
-    A neighbour is ours in the tree of a source unless the tree has reached it when it is our turn.
-    So the source must be nearer to us than to the neighbour, and than to its *rivals*: the peers
-    that lead to it and have lower names than ours.
+    In the tree of a source, a neighbour is our child unless the tree has already reached it when it
+    is our turn. So the source must be nearer to us than to the neighbour. It must also be nearer to
+    us than to the neighbour's *rivals*: the peers that lead to it and have lower names than ours.
     """
     if leading_to is None:
         leading_to = LinkIndex().update(graph.neighbours).leading_to
     direct = leading_to.get(ourself, _NO_PEERS) | {ourself}
-    # the spokes of a hub miss nearly all of its neighbours, for which the bits below are faster
+    # Take the shortcut only in a dense graph. At the hub of a star, each spoke lacks nearly all of
+    # the hub's neighbours, and the bit masks below are faster.
     dense = len(direct) ** 2 <= 2 * sum(map(len, graph.neighbours.values()))
     if dense and all(name in direct or not ends for name, ends in graph.neighbours.items()):
         return _routes_of_adjacent_sources(graph, ourself, leading_to)
     bits = {name: _US << place for place, name in enumerate(graph.of(ourself), 1)}
     around = _NO_PEERS.union(*map(leading_to.__getitem__, bits))
     lower = frozenset(peer for peer in around if peer.octets < ourself.octets)
-    # in a full mesh all neighbours have the same rivals, if each counts among its own
+    # Count each neighbour among its own rivals. In a full mesh, all then have the same rivals.
     by_rivals: defaultdict[frozenset[PeerName], int] = defaultdict(int)
     for neighbour, bit in bits.items():
         by_rivals[lower & (leading_to[neighbour] | {neighbour})] |= bit
@@ -163,7 +165,7 @@ def broadcast_routes(
         for peer in peers:
             targets[peer] = targets.get(peer, 0) | bit
     near = _targets_as_near_as_us(graph, leading_to, targets)
-    # thousands of sources share a few results
+    # Thousands of sources share a few results, so build each result only once.
     hops = {
         taken: frozenset(name for name, bit in bits.items() if not taken & bit)
         for taken in set(near.values())
@@ -175,7 +177,7 @@ def broadcast_routes(
 def _routes_of_adjacent_sources(
     graph: Graph, ourself: PeerName, leading_to: Adjacency
 ) -> dict[PeerName, frozenset[PeerName]]:
-    """Do as :func:`broadcast_routes` where each peer with any connection has one to us."""
+    """Compute :func:`broadcast_routes` if every peer that has connections is adjacent to us."""
     ours = graph.of(ourself) - {ourself}
     lower = frozenset(peer for peer in graph.neighbours if peer.octets < ourself.octets)
     rivals = functools.cache(lambda name: lower & leading_to[name])
@@ -194,7 +196,8 @@ def _targets_as_near_as_us(
     """Return, for each peer that reaches us, the bits of the targets that are no farther from it.
 
     The bits spread against the direction of the connections, one hop in each round. A peer is
-    settled by the round that brings it ours, so few rounds touch it, however long the paths are.
+    finished in the round in which our own bit reaches it. So only a few rounds touch each peer,
+    however long the paths are.
     """
     unsettled = dict.fromkeys(graph.neighbours, 0) | targets
     settled: dict[PeerName, int] = {}
@@ -214,15 +217,15 @@ def _targets_as_near_as_us(
                     fresh[peer] = unsettled[peer] = known | bits
                     incomplete -= known | bits == all_bits
             if not incomplete:
-                break  # saves O(n^2) in a full mesh
+                break  # Stopping here saves O(n^2) in a full mesh.
     return settled
 
 
 def broadcast_parents(graph: Graph, ourself: PeerName) -> dict[PeerName, PeerName]:
     """Return, by source, the neighbour from which we get its broadcasts; ``graph`` is symmetric.
 
-    Of the neighbours on a shortest path that is the one with the lowest name. The queue begins in
-    this order and keeps it, so the first neighbour to reach a source is the right one.
+    That is the neighbour with the lowest name among those on a shortest path. The queue begins in
+    the order of names and keeps that order, so the first neighbour to reach a source is correct.
     """
     queue = sorted(graph.of(ourself) - {ourself}, key=NAME_ORDER)
     parents = {name: name for name in (ourself, *queue)}
@@ -237,9 +240,9 @@ def broadcast_parents(graph: Graph, ourself: PeerName) -> dict[PeerName, PeerNam
 
 
 class _Table:
-    """The unicast routes, and the broadcast routes from their first use on.
+    """The routes of one graph. The broadcast routes are computed at their first use.
 
-    ``index`` follows the graph from one table to the next; a symmetric graph needs none.
+    ``index`` is reused from one table to the next. A symmetric graph needs none.
     """
 
     def __init__(self, graph: Graph, ourself: PeerName, index: LinkIndex | None = None) -> None:

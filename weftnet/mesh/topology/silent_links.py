@@ -1,9 +1,10 @@
-"""Established connections whose datagrams have stopped, as our record reports them. Sans-IO.
+"""The *silent* connections: established ones whose datagrams have stopped. Sans-IO.
 
-Such a connection stays open and in the record, but not as established. So all routers, old ones
-too, send frames around it, while none takes the peer for gone and forgets its DNS names.
+A silent connection stays open, and this node's record still lists it, but not as established. So
+all routers, including older ones, send frames around it. Yet no router concludes that the peer is
+gone and forgets its DNS names.
 
-Source of truth: docs/protocol/echoes.md#silent-connections.
+Ref: docs/protocol/echoes.md#silent-connections.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ from weftnet.mesh.topology.routes import NAME_ORDER, RouteTable
 
 
 class SilentLinks:
-    """The router's verdicts on our connections, and those of other peers. Events go to ``out``."""
+    """The silent connections of this node, and the suspects that other peers report.
+
+    Events go into ``out``.
+    """
 
     def __init__(
         self,
@@ -37,7 +41,10 @@ class SilentLinks:
     def set(
         self, connection: Connection, now: float, *, silent: bool, held_down: bool = False
     ) -> None:
-        """Withdraw or restore a connection. ``held_down``: it works, but is not trusted yet."""
+        """Withdraw a connection from the routes of frames, or restore it.
+
+        ``held_down`` means that the connection works again, but is used only as a last resort.
+        """
         if connection.state is not ConnectionState.ESTABLISHED:
             return
         self._held_down = [each for each in self._held_down if each is not connection]
@@ -58,9 +65,9 @@ class SilentLinks:
                 self._changes.update_now(now)
 
     def report_suspects(self) -> None:
-        """Have the neighbours probed that other peers have found silent.
+        """Request a probe of each neighbour that another peer has found silent.
 
-        Otherwise frames would try the links of a dead host one after the other.
+        Otherwise frames would try the links to a dead host one after the other.
         """
         suspects, self._peers.suspects = self._peers.suspects, set()
         for name in sorted(suspects, key=NAME_ORDER):

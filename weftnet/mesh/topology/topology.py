@@ -1,12 +1,13 @@
-"""Topology updates: peer records and their connection lists as one gob stream.
+"""The wire format of topology updates: the peers' records and connection lists as one gob stream.
 
-Each peer has a ``peerSummary`` struct and a slice of ``connectionSummary``. Encoding joins the
-cached bytes of the records. Decoding reads a connection list only when it is needed: in a large
-mesh nearly all records that arrive are known already, which the summary shows, and their lists are
-long. A newer list mostly repeats the connections of the last one, so each connection is decoded
-once, and a list is forwarded in the bytes in which it came.
+Each peer has a ``peerSummary`` struct and a slice of ``connectionSummary``. The lists are long in a
+large mesh, so this module avoids work on them:
 
-Source of truth: docs/protocol/mesh.md#topology, docs/protocol/mesh.md#merging-updates; vectors
+- Encoding concatenates the cached bytes of the records. A list is forwarded as it was received.
+- Decoding reads a list only if the summary shows that the record is new. Nearly all are known.
+- A newer list mostly repeats the previous one, so decoded connections are cached.
+
+Ref: docs/protocol/mesh.md#topology, docs/protocol/mesh.md#merging-updates; vectors
 ``topology_gossip.json``.
 """
 
@@ -51,7 +52,7 @@ _CONNECTION_FIELDS: Final = (
 _LIST_TYPES: Final = gob.define_slice(_LIST, _CONNECTION) + gob.define_struct(
     _CONNECTION, "connectionSummary", _CONNECTION_FIELDS
 )
-#: A connection as all routers encode it: name, address with its length, flags, end.
+#: The usual encoding of a connection: the name, the address with its length, the flags, the end.
 _USUAL_CONNECTION: Final = re.compile(
     rb"\x01\x06.{6}\x01[\x01-\x7f][ -~]{1,127}+(?:\x01\x01\x01\x01|[\x01\x02]\x01|)\x00", re.DOTALL
 )
@@ -63,7 +64,7 @@ _FLAGS: Final = {
     b"\2\1\0": (False, True),
     b"\1\1\1\1\0": (True, True),
 }
-#: Enough for the connections of a full mesh of 120.
+#: The size of the cache of connections, which suffices for a full mesh of 120 peers.
 _CACHED_CONNECTIONS: Final = 8192
 _TRUE: Final = gob.encode_uint(1)
 
@@ -78,8 +79,8 @@ class Summary(NamedTuple):
     short_id: int | None
 
 
-#: The last summary of each peer, and its bytes: in a stable mesh the same ones arrive again and
-#: again. The key is the first field, which has the name.
+#: The last summary of each peer, encoded and decoded. In a stable mesh, the same summaries arrive
+#: again and again. The key is the first encoded field, which contains the peer's name.
 _summaries: dict[bytes, tuple[bytes, Summary]] = {}
 _KEY_LEN: Final = 2 + NAME_LEN
 _SUMMARY_LEN_MAX: Final = 512
@@ -91,7 +92,7 @@ class PeerRecord(msgspec.Struct):
     summary: Summary
     stream: gob.Decoder
     raw_list: gob.RawValue
-    #: The list as we would encode it, if :meth:`connections` has found it in that form.
+    #: The encoded list, if :meth:`connections` has found it in the form that this node would write.
     encoded: bytes | None = None
 
     @property
@@ -100,7 +101,9 @@ class PeerRecord(msgspec.Struct):
         return self.summary.name
 
     def connections(self, known: Peer | None = None) -> Connections:
-        """Decode the connection list; return it by remote name. ``known`` has the previous one.
+        """Decode the connection list, and return the connections by the remote peer's name.
+
+        ``known`` is the peer's previous record, if there is one.
 
         Raises:
             RemoteProtocolError: the value is not a connection list.
@@ -122,7 +125,7 @@ class PeerRecord(msgspec.Struct):
                 raise RemoteProtocolError("topology: connection address too long")
             found[remote] = ConnectionRecord(
                 remote,
-                _shared(addr) if outbound else addr,  # only listening addresses repeat
+                _shared(addr) if outbound else addr,  # Only listening addresses recur.
                 outbound,
                 _field(item, "Established", False),
             )
@@ -130,7 +133,7 @@ class PeerRecord(msgspec.Struct):
 
 
 def _read_extended_list(body: bytes, known: Peer | None) -> Connections | None:
-    """Decode a list that adds one connection to the known one, as after a join; else None."""
+    """Decode a list that appends one connection to the known list; return None for any other."""
     if known is None or known.encoded is None or len(body) <= len(known.encoded):
         return None
     count = len(known.connections)
@@ -197,7 +200,7 @@ def _encode_record(peer: Peer) -> tuple[bytes, bytes]:
     return peer.encoded_summary[1], peer.encoded
 
 
-@functools.lru_cache(maxsize=256)  # our own, of which a change leaves all but one
+@functools.lru_cache(maxsize=256)  # After a change of our own record, all but one are the same.
 def _encode_connection(record: ConnectionRecord) -> bytes:
     return gob.encode_fields(
         (

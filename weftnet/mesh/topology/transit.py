@@ -1,4 +1,4 @@
-"""Whether the frames that this peer relays could take another route."""
+"""The check whether the frames that this node relays could take another route."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from typing import Final
 from weftnet.base.names import PeerName
 from weftnet.mesh.topology.peers import Peers
 
-#: Time for which a stopping router relays after it has withdrawn its links.
+#: Time for which a stopping router goes on relaying frames after it has withdrawn its links.
 DRAIN_S: Final = 1.0
 
 
 def can_be_bypassed(peers: Peers) -> bool:
-    """Return whether two neighbours have no link to each other, but a route that avoids us.
+    """Return whether any two neighbours lack a direct link, but have a route that avoids this node.
 
-    Otherwise a drain gains nothing, as in a full mesh or at the hub of a star.
+    If not, draining this node gains nothing, as in a full mesh or at the hub of a star.
     """
     ourself = peers.ourself.name
     left = _linked(peers, ourself)
