@@ -90,7 +90,9 @@ class HostMoves:
         """Change a container's routes and resolver; return its record as it is to be stored."""
         if (joined := self._on_bridge.networks.joined.get(move.subnet)) is None:
             return record
-        hops = replace(move, new=joined.number).hops(self._plan)  # the host may have moved again
+        hops = replace(move, new=joined.ring_address).hops(
+            self._plan
+        )  # the host may have moved again
         try:
             with self._host.files.netns(record.netns) as netns:
                 if netns.ident == record.netns_id:

@@ -85,7 +85,7 @@ def test_tables_that_are_nearly_full(tmp_path: Path) -> None:
         "entries  allocs\n00000384 0000ffff\n00000384 00000001\n"
     )
     found = list(kernel_tables(settings, proc))
-    assert [(each.what, each.entries, each.is_small) for each in found] == [
+    assert [(each.what, each.entries, each.is_nearly_full) for each in found] == [
         ("IPv4 neighbours", 3, False),
         ("IPv6 neighbours", 900, True),
         ("connections", 65000, True),

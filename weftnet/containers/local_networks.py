@@ -121,7 +121,7 @@ class NetworkReferences:
                 found[address] = None
                 joined = self._joined.joined.get(network.subnet)
                 if joined is not None and not network.internal:
-                    number = network.gateway or joined.number
+                    number = network.gateway or joined.ring_address
                     found[address] = (
                         number if address.version == 4 else self.mapping.plan.mapped(number)
                     )

@@ -461,10 +461,12 @@ class Endpoints:
         if network is None or not (joined := self._on_bridge.networks.joined.get(network.subnet)):
             return False
         if setup.host is not None:
-            self._table.configure(endpoint, replace(setup, host=joined.number))
-        elif stored not in (None, joined.number, network.gateway):
+            self._table.configure(endpoint, replace(setup, host=joined.ring_address))
+        elif stored not in (None, joined.ring_address, network.gateway):
             versions = frozenset(each.version for each in record.addresses)
-            taken_over = replace(setup, host=joined.number, former_host=stored, defaults=versions)
+            taken_over = replace(
+                setup, host=joined.ring_address, former_host=stored, defaults=versions
+            )
             self._table.configure(endpoint, taken_over)
         return endpoint.setup != setup
 

@@ -264,7 +264,7 @@ def _kernel_tables() -> Iterator[Check]:
     for table in kernel_tables():
         detail = table.detail
         yield either(
-            not table.is_small,
+            not table.is_nearly_full,
             table.what,
             detail,
             detail,

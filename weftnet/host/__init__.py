@@ -1,7 +1,9 @@
-"""The node's changes to its host: packet filter, addresses of the bridge, checks and clean-up.
+"""Everything that a node changes on its host: the packet filter and the bridge's addresses.
 
-All code here works on the network namespace in which it runs. :mod:`weftnet.host.service` combines
-the parts for the daemon. Source of truth: docs/protocol/packet-filter.md#layout,
-#exposed-addresses, docs/protocol/packet-filter.md#tables, #bridged-frames,
-docs/operate/service.md#start-and-stop.
+The package also checks the host's settings and routes, and guards joined LANs against loops. All
+its code acts on the network namespace in which it runs. :mod:`weftnet.host.service` combines the
+parts for the daemon.
+
+Ref: docs/protocol/packet-filter.md#layout, #exposed-addresses,
+docs/protocol/packet-filter.md#tables, #bridged-frames, docs/operate/service.md#start-and-stop.
 """

@@ -1,9 +1,10 @@
-"""Parsing of addresses in the user's notation.
+"""Parses the address arguments of commands such as ``weft expose`` and ``weft attach``.
 
 The forms are ``10.2.1.1/24``, ``ip:10.2.1.1/24``, ``net:10.2.1.0/24`` and ``net:default``.
-Addresses and subnets may be of either family; :mod:`weftnet.ipam.mapping` finds their numbers.
+Addresses and subnets may be IPv4 or IPv6. :mod:`weftnet.ipam.mapping` translates them into ring
+addresses, which are the IPv4 addresses that the IPAM ring records.
 
-Source of truth: docs/reference/scripting.md#output.
+Ref: docs/reference/scripting.md#output.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class FromSubnet(msgspec.Struct, frozen=True):
     """A request for any address of a subnet; None stands for the default subnet.
 
     ``pool`` is the part of the subnet to which a container's address is limited, if any.
-    ``preferred`` are taken first if they are free.
+    The ``preferred`` addresses are tried first.
     """
 
     subnet: Network | None
@@ -55,7 +56,7 @@ def parse_specs(texts: list[str]) -> list[AddressSpec]:
 
 
 def parse_spec(text: str) -> AddressSpec:
-    """Parse one address. Raises as :func:`parse_specs`."""
+    """Parse one address. Raises the same errors as :func:`parse_specs`."""
     if text == "net:default":
         return FromSubnet(None)
     if text.startswith("net:"):
@@ -86,7 +87,8 @@ def parse_cidr(text: str) -> Interface:
 def is_host_address(cidr: Interface) -> bool:
     """Return whether an interface can be given this address.
 
-    The kernel makes the link-local IPv6 address itself, and ``::/8`` has the IPv4-mapped ones.
+    Link-local IPv6 addresses are refused because the kernel assigns them itself. ``::/8`` is
+    refused because it contains the IPv4-mapped addresses.
     """
     ip = cidr.ip
     if isinstance(ip, IPv6Address) and (ip.is_link_local or ip.packed[0] == 0):

@@ -1,12 +1,12 @@
-"""The state of the network's bridge in the kernel: addresses, settings and the port to the router.
+"""Reads and repairs the kernel state of the overlay's bridge and of its port to the router.
 
-The router creates the bridge and its port, and maintains their MAC, MTU, state, neighbour timing,
-``accept_ra`` and multicast snooping. This module sets what only the packet filter and the
-host need: bridged frames pass iptables and ip6tables on this one bridge, spanning tree is off, and
-so is hairpin mode on the port to the router. Every function blocks on netlink and works in the
-network namespace of its calling thread.
+The router process creates the bridge and the port. It maintains their MAC, MTU, link state,
+neighbour timers, ``accept_ra`` and multicast snooping. This module maintains the other settings: it
+makes bridged packets traverse iptables and ip6tables on this one bridge, turns spanning tree off,
+and turns hairpin mode off on the port to the router. Every function blocks on netlink and acts on
+the network namespace of its calling thread.
 
-Source of truth: docs/protocol/packet-filter.md#layout, docs/reference/host.md#bridge-settings,
+Ref: docs/protocol/packet-filter.md#layout, docs/reference/host.md#bridge-settings,
 docs/protocol/packet-filter.md#exposed-addresses.
 """
 
@@ -38,20 +38,23 @@ from weftnet.linux.settings.router_port import settings_to_change
 #: The name of a family's packet filter in the settings of bridges.
 FILTERS: Final = {Family.IPV4: "iptables", Family.IPV6: "ip6tables"}
 _SETTINGS: Final = Path("/proc/sys/net/bridge")
-#: Mark of IPv4 addresses that come from the network's address range: the kernel's IFA_PROTO field.
-#: ``ip -json addr`` does not show it, and kernels before 5.18 do not keep it.
+#: The value of the kernel's IFA_PROTO field that marks an IPv4 address from the allocation range.
+#: ``ip -json addr`` does not show the field, and kernels before 5.18 do not store it.
 OF_THE_RANGE: Final = 0x77
 
 
 class BridgeState(msgspec.Struct, frozen=True):
     """The current state of the bridge.
 
-    ``index`` changes when the bridge is deleted and recreated. ``nf_call`` is true if bridged
-    packets pass iptables, by the bridge's own setting or by that of all bridges; ``nf_call6`` says
-    the same of ip6tables. ``port_hairpin`` is None if there is no port to the router.
-    ``port_wrong`` lists settings that keep frames from that port, each written as iproute2 would
-    correct it. ``addresses`` are all of IPv4, then those of IPv6 that a node has exposed.
-    ``of_range`` holds those that are marked as coming from the network's address range.
+    Attributes:
+        index: the interface index, which changes when the bridge is deleted and recreated.
+        nf_call: whether bridged packets traverse iptables, by this bridge's or the global setting.
+        nf_call6: the same for ip6tables.
+        port_hairpin: the hairpin mode of the port to the router, or None if there is no such port.
+        port_wrong: the settings that keep frames from reaching that port, each given as the
+            iproute2 arguments that would correct it.
+        addresses: all IPv4 addresses, followed by the IPv6 addresses that a node has exposed.
+        of_range: the addresses that are marked as coming from the allocation range.
     """
 
     index: int
@@ -73,7 +76,10 @@ class BridgeState(msgspec.Struct, frozen=True):
         return self.nf_call if family is Family.IPV4 else self.nf_call6
 
     def has(self, address: Interface) -> bool:
-        """Return whether the bridge has an address; one of IPv6 is only in its widest subnet."""
+        """Return whether the bridge has an address.
+
+        A link can have an IPv6 address with only one prefix length, so a shorter prefix counts too.
+        """
         return any(each == address or covers(each, address) for each in self.addresses)
 
 
@@ -145,9 +151,9 @@ def predecessor(port: str = PORT) -> Predecessor:
 def repair(
     bridge: str, state: BridgeState, families: Iterable[Family] = (Family.IPV4,), port: str = PORT
 ) -> list[str]:
-    """Correct the settings of the bridge, whose state is ``state``; describe the changes.
+    """Correct the bridge's settings, given its current ``state``. Return a text for each change.
 
-    Bridged packets of ``families`` are to pass the packet filter.
+    ``families`` are the families whose bridged packets must traverse the packet filter.
 
     Raises:
         NetlinkError: the kernel refused.
@@ -171,7 +177,7 @@ def repair(
 
 
 def ignore_link_local(index: int) -> None:
-    """Keep a bridge from learning from LLDP and the like, which no rule of the bridge sees.
+    """Stop a bridge from learning MACs from link-local frames such as LLDP, which bypass its rules.
 
     Raises:
         NetlinkError: the kernel refused.
@@ -197,7 +203,7 @@ def refuse_advertisements_by(indexes: Iterable[int]) -> None:
 
 
 def covers(there: Interface, address: Interface) -> bool:
-    """Return whether ``there`` is the same IPv6 address, in the same subnet or a wider one."""
+    """Return whether ``there`` is the IPv6 ``address`` with the same or a shorter prefix."""
     is_same = Family.of(address) is Family.IPV6 and there.ip == address.ip
     return is_same and there.network.prefixlen <= address.network.prefixlen
 

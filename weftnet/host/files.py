@@ -1,17 +1,19 @@
-"""Access to the host's files and processes, also from within a container.
+"""Gives access to the host's files and processes, even if the node runs in a container.
 
-Outside of a container paths need no translation. A node in a container has the host's root mounted
-somewhere, and also the host's /proc, since its own shows only its own processes. A path that a
-container runtime or an operator names is a path of the host. A path below ``/proc`` is looked up in
-the directory ``proc``, any other in ``root``, and symbolic links are followed as on the host.
+The paths that a container runtime or an operator gives to the node are paths of the host. Outside a
+container they need no translation. A node in a container has the host's root directory mounted
+somewhere. It also has the host's /proc mounted, because its own /proc shows only its own processes.
+:class:`HostFiles` looks up a path below ``/proc`` in the host's /proc, and any other path in the
+host's root. It follows symbolic links as the host would.
 
 Files of the network namespace, such as ``/proc/sys/net`` and ``/sys/class/net``, need no
 translation: the node runs in the host's network namespace, so its own files show the host's state.
 
-dockerd may have a mount namespace of its own, as in Ubuntu's snap. The host then has only an empty
-file where Docker has mounted a container's network namespace, which is opened below dockerd's root.
+dockerd may have a mount namespace of its own, as in Ubuntu's snap. Where Docker has mounted a
+container's network namespace, the host then sees only an empty file. In that case the namespace is
+opened through dockerd's root directory.
 
-Source of truth: docs/reference/commands.md#weft-launch (``--proc-path``, ``--host-root``),
+Ref: docs/reference/commands.md#weft-launch (``--proc-path``, ``--host-root``),
 docs/protocol/docker.md#dockers-mount-namespace.
 """
 
@@ -34,7 +36,8 @@ from weftnet.options.common import PROC
 _LINKS_MAX: Final = 40
 #: The form of Docker's ``SandboxKey``, below any ``--exec-root``.
 _SANDBOX_KEY: Final = re.compile("/.*/netns/[0-9a-f]{12}")
-#: dockerd's default, and the snap's. Unlike its API, the file is there while it starts containers.
+#: dockerd's PID file: the default path, and the snap's. The file is used instead of the API because
+#: the API is not yet available while a starting dockerd restarts its containers.
 _DOCKER_PID_FILES: Final = ("/var/run/docker.pid", "/run/snap.docker/docker.pid")
 _PID_LEN_MAX: Final = 16
 
@@ -80,27 +83,27 @@ class HostFiles(msgspec.Struct, frozen=True):
         """
         if not path.startswith("/") or (not self.root and self.proc == PROC):
             return path
-        done: list[str] = []
-        left = path.split("/")[::-1]
+        resolved: list[str] = []
+        remaining = path.split("/")[::-1]
         links = 0
-        while left:
-            part = left.pop()
+        while remaining:
+            part = remaining.pop()
             if part in ("", "."):
                 continue
             if part == "..":
-                done[-1:] = []
+                resolved[-1:] = []
                 continue
-            done.append(part)
-            if done == ["proc"]:  # the kernel itself resolves links in /proc
-                return "/".join([self.proc, *left[::-1]])
-            target = _target("/".join([self.root, *done]))
+            resolved.append(part)
+            if resolved == ["proc"]:  # the kernel itself resolves links in /proc
+                return "/".join([self.proc, *remaining[::-1]])
+            target = _target("/".join([self.root, *resolved]))
             if target is not None:
                 links += 1
                 if links > _LINKS_MAX:
                     raise ConfigError(f"{path}: too many symbolic links")
-                done = [] if target.startswith("/") else done[:-1]
-                left += target.split("/")[::-1]
-        return "/".join([self.root, *done]) or "/"
+                resolved = [] if target.startswith("/") else resolved[:-1]
+                remaining += target.split("/")[::-1]
+        return "/".join([self.root, *resolved]) or "/"
 
     def netns(self, path: str) -> Netns:
         """Open the network namespace at this path of the host, or of its dockerd.
@@ -117,7 +120,8 @@ class HostFiles(msgspec.Struct, frozen=True):
                     return Netns.open(path, at=HostFiles(root, self.proc).path(path))
                 except (NetnsError, NetnsGoneError):
                     continue
-                except PlatformError as err:  # to callers, still a namespace that may yet appear
+                # Raise NetnsError, so that callers still expect that the namespace may appear.
+                except PlatformError as err:
                     raise NetnsError(
                         f"{path} is not mounted here, and below {root}: {err}"
                     ) from err
@@ -128,7 +132,7 @@ class HostFiles(msgspec.Struct, frozen=True):
         for path in _DOCKER_PID_FILES:
             with suppress(OSError, ValueError):
                 process = Path(self.proc, str(int(self.read(path, _PID_LEN_MAX) or b"")))
-                if process.stat().st_uid == 0:  # the id in a stale file may be any user's by now
+                if process.stat().st_uid == 0:  # A stale PID may now be another user's process.
                     yield f"{process}/root"
 
     def read(self, path: str, most: int) -> bytes | None:

@@ -1,6 +1,8 @@
-"""The veth pair that joins another bridge of the host to the network's bridge.
+"""Creates the veth pair by which ``weft attach-bridge`` joins another bridge to the overlay's.
 
-Source of truth: docs/reference/host.md#names, docs/protocol/packet-filter.md#joined-bridges.
+:mod:`weftnet.host.lans.joined_lans` then watches the pair for loops.
+
+Ref: docs/reference/host.md#names, docs/protocol/packet-filter.md#joined-bridges.
 """
 
 from __future__ import annotations
@@ -22,11 +24,11 @@ from weftnet.linux.settings.interfaces import guard_host_end
 
 OUR_END: Final = "vethwebl"
 THEIR_END: Final = "vethwebg"
-#: States of a port. LISTENING is the only state without forwarding that lasts when another port
-#: changes.
+#: States of a bridge port. A port is blocked by setting it to LISTENING, because that is the only
+#: non-forwarding state that the kernel keeps when another port changes.
 LISTENING: Final = uapi.BR_STATE_LISTENING
 FORWARDING: Final = uapi.BR_STATE_FORWARDING
-#: The kernel passes a change of carrier on to the bridge within a second.
+#: Maximum wait for the bridge to see a port's carrier. The kernel normally takes at most a second.
 _CARRIER_S: Final = 5.0
 _SUFFIX_LEN: Final = 7
 _OURS: Final = "weft launch creates it, --weave-bridge names another"
@@ -45,9 +47,10 @@ def type_of_bridge(bridge: str) -> str:
 
 
 def without_forward_delay(index: int, bridge: str) -> Request:
-    """Return the request that keeps the kernel from making a listening port forward.
+    """Return the request that keeps the kernel from moving a listening port on to forwarding.
 
-    A port's timer starts when it comes up, and a later change of the delay does not stop it.
+    Send it before the port comes up. The port's timer starts at that moment, and a later change of
+    the delay does not stop the timer.
     """
     return req.set_bridge(index, bridge, BridgeOption.FORWARD_DELAY, 0)
 
@@ -55,8 +58,9 @@ def without_forward_delay(index: int, bridge: str) -> Request:
 def join_bridges(bridge: str, other: str, *, blocked: bool = False) -> str:
     """Join ``other`` to ``bridge`` if they are not joined yet; return the port on ``bridge``.
 
-    A new port that is ``blocked`` forwards nothing until the running node has tested it. Otherwise
-    it forwards until the node notices it, and a broadcast storm in a loop delays that.
+    With ``blocked``, a new port forwards nothing until the running node has tested it for loops.
+    Without, the port forwards at once. If it makes a loop, the resulting broadcast storm delays the
+    node in noticing that.
 
     Raises:
         BridgeMissingError: one of the bridges does not exist, or ``other`` is down.
@@ -91,7 +95,8 @@ def join_bridges(bridge: str, other: str, *, blocked: bool = False) -> str:
         if pair is None:
             mtu = min(ours.mtu, theirs.mtu)
             host.one(req.make_veth_pair(*names, mtu=mtu))
-        host.one(without_forward_delay(ours.index, bridge), errno.ERANGE)  # as with spanning tree
+        # The kernel refuses a delay of 0 with ERANGE while spanning tree is on.
+        host.one(without_forward_delay(ours.index, bridge), errno.ERANGE)
         try:
             port = _plug(host, names[0], ours)
             if blocked and pair is None and ours.up:
@@ -124,7 +129,10 @@ def _plug(host: RouteSocket, name: str, bridge: Link) -> Link:
 
 
 def _block(host: RouteSocket, port: Link, far_end: str) -> None:
-    """Make a port only listen, while its far end is on no bridge. A state needs a carrier."""
+    """Set a port to LISTENING before its far end is put on a bridge.
+
+    The kernel sets a port's state only if the port has a carrier, so bring the far end up first.
+    """
     guard_host_end(far_end)
     host.one(req.set_up(port.peer_index, far_end))
     deadline = time.monotonic() + _CARRIER_S

@@ -1,12 +1,11 @@
-"""Checks of host settings that a node needs but does not change.
+"""Checks the host settings that a node needs but does not change: forwarding, IPv6, table sizes.
 
-Two kinds of the kernel's tables grow with the number of containers. For each address family the
-whole machine, containers included, has one table of neighbours; when it is full, further containers
-cannot be reached. Conntrack entries are counted per network namespace, bridged ones for the host;
-when that table is full, packets of new connections are dropped.
+Two kinds of kernel table grow with the number of containers. There is one neighbour table for each
+address family, shared by the host and all its containers. When that table is full, further
+containers cannot be reached. Conntrack entries are counted per network namespace, and those of
+bridged traffic count for the host. When that table is full, packets of new connections are dropped.
 
-Source of truth: docs/reference/host.md#bridge-settings,
-docs/protocol/packet-filter.md#kernel-facts.
+Ref: docs/reference/host.md#bridge-settings, docs/protocol/packet-filter.md#kernel-facts.
 """
 
 from __future__ import annotations
@@ -24,8 +23,9 @@ from weftnet.linux.settings.ipv6 import ipv6_problem, setting_name
 from weftnet.linux.settings.sysctl import NET, read
 
 _PROC: Final = Path("/proc/thread-self/net")
-#: Family → file with the counters of the table, which covers the whole machine and exists only in
-#: the first network namespace, and file with the neighbours of one namespace.
+#: Two files for each family's neighbour table. The first has the counters for the whole machine,
+#: but exists only in the initial network namespace. The second is the fallback, and lists the
+#: neighbours of this namespace only.
 _NEIGHBOURS: Final = {"ipv4": ("stat/arp_cache", "arp"), "ipv6": ("stat/ndisc_cache", "")}
 _CONNECTIONS: Final = "netfilter/nf_conntrack"
 #: Fraction of the limit above which a table is too small.
@@ -36,8 +36,8 @@ _LIMIT_MIN: Final = 8192
 class KernelTable(msgspec.Struct, frozen=True):
     """A table of the kernel.
 
-    ``what`` names its content; it holds ``entries`` of at most ``limit`` entries. The last of
-    ``settings`` is the sysctl with the limit; the others should be half as large.
+    ``what`` names its content. It has ``entries`` entries, and may have ``limit``. The last item of
+    ``settings`` is the sysctl for the limit. Any other items should be set to half of the limit.
     """
 
     what: str
@@ -46,7 +46,7 @@ class KernelTable(msgspec.Struct, frozen=True):
     settings: tuple[str, ...]
 
     @property
-    def is_small(self) -> bool:
+    def is_nearly_full(self) -> bool:
         """True if the table is nearly full."""
         return self.entries >= self.limit * _FULL
 
@@ -67,7 +67,7 @@ class KernelTable(msgspec.Struct, frozen=True):
 def kernel_tables(settings: Path = NET, proc: Path = _PROC) -> Iterator[KernelTable]:
     """Read all tables whose size and limit this kernel shows."""
     for family, (counters, listing) in _NEIGHBOURS.items():
-        limit = _number(settings / family / "neigh/default/gc_thresh3")
+        limit = _read_int(settings / family / "neigh/default/gc_thresh3")
         lines = (read(proc / counters) or "").splitlines()
         if len(lines) > 1:
             entries = int(lines[1].split()[0], 16)
@@ -79,13 +79,13 @@ def kernel_tables(settings: Path = NET, proc: Path = _PROC) -> Iterator[KernelTa
             setting = f"net.{family}.neigh.default.gc_thresh"
             name = f"IP{family.removeprefix('ip')} neighbours"
             yield KernelTable(name, entries, limit, (f"{setting}2", f"{setting}3"))
-    count = _number(settings / f"{_CONNECTIONS}_count")
-    limit = _number(settings / f"{_CONNECTIONS}_max")
+    count = _read_int(settings / f"{_CONNECTIONS}_count")
+    limit = _read_int(settings / f"{_CONNECTIONS}_max")
     if count is not None and limit:  # 0: no limit
         yield KernelTable("connections", count, limit, ("net.netfilter.nf_conntrack_max",))
 
 
-def _number(path: Path) -> int | None:
+def _read_int(path: Path) -> int | None:
     text = read(path)
     return int(text) if text is not None and text.isdigit() else None
 
@@ -98,10 +98,10 @@ def sysctl(name: str, settings: Path = NET) -> str | None:
 def closed_forwarding(
     bridge: str, families: Collection[Family], settings: Path = NET, proc: Path = forwarding.PROC
 ) -> Iterator[tuple[str, str, str]]:
-    """Yield settings that keep the host from forwarding, with what each stops and its remedy.
+    """Yield each sysctl that keeps the host from forwarding, with its effect and a remedy.
 
-    A program may switch IPv4 forwarding off for one interface: the bridge, or that of a default
-    route.
+    IPv4 forwarding can also be switched off for a single interface, so the bridge and the
+    interfaces of the default routes are checked too.
     """
     for family in families:
         if changes := forwarding.forwarding_changes(family, bridge, settings, proc):
@@ -126,7 +126,8 @@ def warnings_of(
 ) -> list[NodeWarning]:
     """Return a warning with its remedy for each setting that is wrong for the families in use.
 
-    Forwarding matters only if the host ``routes`` for containers; frames are bridged without it.
+    Forwarding is checked only if ``routes`` is true, which means that the host routes for its
+    containers. Bridging works without forwarding.
     """
     closed = closed_forwarding(bridge, families if routes else (), settings, proc)
     found = [
@@ -145,5 +146,5 @@ def warnings_of(
             table.settings[-1],
         )
         for table in kernel_tables(settings)
-        if table.is_small
+        if table.is_nearly_full
     ]

@@ -1,13 +1,15 @@
-"""Check of the overlay's address ranges against networks that this host already reaches.
+"""Checks that the overlay's address ranges do not overlap networks that this host already reaches.
 
-Routes count in every table but that of local addresses, except default routes and the pieces into
-which VPNs split them. Routes by the network's own bridge never count, nor do those of the gateways
-that the node adds to the user's bridges. Other routes over a user's bridge are third-party routes,
-even that of another program's address.
+The check considers the routes of all routing tables except the table ``local``. It ignores:
 
-A route that is wider than a range is no conflict: the bridge's route is longer, and wins.
+- default routes, and the large pieces into which VPNs split them;
+- routes through the overlay's own bridge;
+- the routes for the gateway addresses that the node adds to the user's bridges. Any other route
+  through such a bridge counts, even the route for an address that another program has added.
 
-Source of truth: docs/reference/host.md#overlap-check.
+A route that is wider than a range is no conflict, because the bridge's more specific route wins.
+
+Ref: docs/reference/host.md#overlap-check.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ _ROUTE_TYPES: Final = (
     uapi.RTN_THROW,
     uapi.RTN_NAT,
 )
-#: A shorter route is a piece of a default route, as OpenVPN's 0.0.0.0/1 is.
+#: A route with a shorter prefix counts as a piece of a default route, like OpenVPN's 0.0.0.0/1.
 _PREFIX_LEN_MIN: Final = 8
 #: Blocks from which ranges are suggested: private, benchmark (RFC 2544) and unique local (RFC 4193)
 #: ones. The shared block of RFC 6598 is left to Tailscale, NetBird and carriers.
@@ -79,11 +81,15 @@ class HostRoute(msgspec.Struct, frozen=True):
     is_connected: bool = False
 
     def conflicts_with_subnet(self, subnet: Network) -> bool:
-        """Return whether the route conflicts with a custom subnet, or is of a link around it."""
+        """Return whether the route conflicts with a custom subnet.
+
+        Unlike for a range, a wider route conflicts too if it is that of a
+        directly connected network.
+        """
         return self.network.overlaps(subnet) if self.is_connected else self.conflicts_with(subnet)
 
     def conflicts_with(self, range_: Network) -> bool:
-        """Return whether the route takes addresses of a range, or its source is in that range."""
+        """Return whether the route lies within a range, or is wider and has its source in it."""
         if self.network.prefixlen < range_.prefixlen:
             return self.source is not None and self.source in range_
         return self.network.overlaps(range_)
@@ -163,9 +169,9 @@ def check_range(
 
 
 async def check_subnet(subnet: Network, bridge: str, allowed: Sequence[Network]) -> None:
-    """Refuse the custom subnet of a network if it conflicts with a route, but one by ``bridge``.
+    """Refuse a network's custom subnet if it conflicts with a route that is not through ``bridge``.
 
-    So does a subnet inside a network on which the host has an address, such as that of docker0.
+    A subnet inside a directly connected network, such as that of docker0, is refused too.
 
     Raises:
         OverlapError: it conflicts.
@@ -176,7 +182,7 @@ async def check_subnet(subnet: Network, bridge: str, allowed: Sequence[Network])
             continue
         by = f" by {route.device}" if route.device else ""
         other = f"launch the node with --allow-overlap {route.network}"
-        if route.device == GATEWAY_BRIDGE:  # the next one gets another subnet
+        if route.device == GATEWAY_BRIDGE:  # The bridge gets another subnet when it is recreated.
             other = f"run 'docker network rm {GATEWAY_BRIDGE}' while no container uses that bridge"
         raise OverlapError(
             f"the subnet {subnet} overlaps this host's route to {route.network}{by}",
@@ -220,7 +226,7 @@ def free_ranges(
 
 
 def _free(block: Network, prefix_len: int, taken: Sequence[Network]) -> Iterator[Network]:
-    """Yield the free ranges of one block in order; skip each route in one step."""
+    """Yield the free ranges of one block in order, jumping over each network in ``taken``."""
     size = 1 << (block.max_prefixlen - prefix_len)
     start, end = int(block.network_address), int(block.broadcast_address) + 1
     while start + size <= end:

@@ -1,6 +1,9 @@
-"""The warnings of a running node about the host's routes into its ranges and custom subnets.
+"""Watches the host's routes while a node runs, and warns if they overlap the overlay's addresses.
 
-Source of truth: docs/reference/host.md#overlap-check.
+The watched addresses are the allocation range, the IPv6 prefix, and the custom subnets of the
+host's networks. :mod:`weftnet.host.overlap` defines what counts as a conflict.
+
+Ref: docs/reference/host.md#overlap-check.
 """
 
 from __future__ import annotations
@@ -23,9 +26,10 @@ from weftnet.host.route_checks import bridge_subnets, diversion
 from weftnet.linux.event_socket import watch_rtnetlink
 from weftnet.linux.routes import ROUTE_AND_RULE_GROUPS
 
-#: The kernel reports no event for the routes of a device that goes down.
+#: Interval of checks without an event. The kernel sends none for the routes of a link
+#: that goes down.
 _INTERVAL_S: Final = 60.0
-#: The pause after a check, in multiples of its CPU time: a BGP router has a million routes.
+#: After a check, pause for this multiple of its CPU time, since a BGP router has a million routes.
 _PAUSE_FACTOR: Final = 100
 _WARNINGS_MAX: Final = 3
 #: Docker names a bridge after the ID of its network.
@@ -33,14 +37,14 @@ _DOCKER_BRIDGE: Final = re.compile("br-([0-9a-f]{12})")
 
 
 class RangeWatch:
-    """The overlaps of ``ranges`` with the host's routes; those inside ``allowed`` are accepted."""
+    """Warns of routes that overlap ``ranges``, unless they lie inside a network in ``allowed``."""
 
     def __init__(self, ranges: Sequence[Network], bridge: str, allowed: Sequence[Network]) -> None:
         self._ranges = ranges
         self._bridge = bridge
         self._allowed = allowed
         self._warnings: list[NodeWarning] = []
-        #: The custom subnets of the host's networks, with the names of these.
+        #: Custom subnet → name of the network that has it.
         self._custom: dict[Network, str] = {}
         self._checks = Reconciler("check the host's routes", self._check)
 

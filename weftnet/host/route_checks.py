@@ -1,6 +1,6 @@
-"""Checks of the routes that the kernel chooses, to containers and to other hosts. Blocking.
+"""Asks the kernel which routes it would use to containers and to other hosts, and explains faults.
 
-Source of truth: docs/reference/host.md#overlap-check.
+The functions block. Ref: docs/reference/host.md#overlap-check.
 """
 
 from __future__ import annotations
@@ -35,14 +35,16 @@ def bridge_subnets(bridge: str) -> list[Network]:
 
 
 def diversion(subnet: Network, bridge: str, used: Iterable[Address] = ()) -> RouteFault | None:
-    """Ask whether the host reaches a subnet, and the ``used`` addresses in it, by the bridge.
+    """Return a fault if the kernel routes ``subnet`` elsewhere than through ``bridge``.
+
+    The first two addresses of the subnet are tested, and also the ``used`` addresses.
 
     Raises:
         NetlinkError: the kernel refused to show a link.
     """
     with RouteSocket() as host:
         if (link := find_link(host, bridge)) is None or not link.up:
-            return None  # it has no routes, and other checks report it
+            return None  # The bridge has no routes then, and other checks report the cause.
         for address in (*map(ip_address, map(str, islice(subnet.hosts(), 2))), *used):
             path = find_route(str(address))
             if path is None or not (path.local or path.interface == link.index):
@@ -54,7 +56,7 @@ def diversion(subnet: Network, bridge: str, used: Iterable[Address] = ()) -> Rou
 
 
 def underlay_fault(address: Address) -> RouteFault | None:
-    """Return what keeps this host's packets from another host, as far as its routes show it.
+    """Return a fault of this host's routes or links that keeps packets from reaching ``address``.
 
     Raises:
         NetlinkError: the kernel refused to show a link or an address.

@@ -1,9 +1,14 @@
-"""The node's management of its host, as one object that the daemon starts and stops.
+"""The service through which the daemon manages its host: bridge, addresses and packet filter.
 
-Call all methods on the service's own event loop. A stop changes nothing on the host, so containers
-and host stay connected without the daemon. :mod:`weftnet.control.reset` removes everything.
+Other parts of the node pass their desired state to :class:`HostService`, such as the containers and
+their published ports. The service derives the firewall rules from that state and
+keeps them applied.
 
-Source of truth: docs/protocol/packet-filter.md#layout, #exposed-addresses,
+Call all methods on the service's own event loop. Stopping the service changes nothing on the host,
+so containers and host stay connected without the daemon. :mod:`weftnet.control.reset` removes
+everything.
+
+Ref: docs/protocol/packet-filter.md#layout, #exposed-addresses,
 docs/protocol/packet-filter.md#tables, #bridged-frames.
 """
 
@@ -96,7 +101,7 @@ class HostView(msgspec.Struct, frozen=True):
 
 
 class HostSettings(msgspec.Struct, frozen=True):
-    """The command line's settings for the host; ports as in :class:`HostRules`.
+    """The node's options for its host. :class:`HostRules` describes the fields of the same names.
 
     ``no_masq_local`` keeps the source addresses of packets to ranges that this peer owns.
     ``port_security`` makes containers send only with their own addresses. If ``packet_filter`` is
@@ -162,11 +167,12 @@ class HostSettings(msgspec.Struct, frozen=True):
 
 
 class HostService:
-    """The manager of one node's host. Run each object only once.
+    """Manages the host of one node. Each object can be run only once.
 
-    ``addresses`` is None if allocation is off; only fixed addresses can then be exposed.
-    ``unknown`` are addresses of the bridge that are outside of the range and have no record.
-    ``state`` keeps what the allocator does not record across a reboot.
+    ``addresses`` is the allocator, or None if allocation is off. Only fixed addresses can then be
+    exposed. ``unknown`` are addresses on the bridge that are outside the range and that the
+    allocator has no record of. ``state`` stores the details of exposed addresses that must survive
+    a reboot and that the allocator does not record.
     """
 
     def __init__(
@@ -227,9 +233,9 @@ class HostService:
         #: Emitted at the start, and when links or addresses of the host have changed.
         self.links_changed = Signal[[]]()
         self.links_changed.connect(self.addresses.reconcile_soon)
-        #: The result of :meth:`has_lan` may have changed.
+        #: Emitted when the result of :meth:`has_lan` may have changed.
         self.lans_changed = Signal[[]]()
-        #: The result of :meth:`can_isolate` may have changed.
+        #: Emitted when the result of :meth:`can_isolate` may have changed.
         self.filter_changed = self._reconciler.missing_changed
         #: Number of settings of the bridge that had to be corrected.
         self.bridge_changes = 0
@@ -242,7 +248,7 @@ class HostService:
         async with anyio.create_task_group() as tasks:
             if self.settings.filters_packets:
                 await tasks.start(self._reconciler.run)
-            elif self.settings.packet_filter:  # switched off by the variable alone
+            elif self.settings.packet_filter:  # Only IPTABLES_BACKEND=none has switched it off.
                 await uninstall(self.settings.bridge)
                 log.info("packet filter not managed", extra=kv(reason=BACKEND_VARIABLE))
             try:
@@ -258,7 +264,9 @@ class HostService:
             task_status.started()
 
     def set_local_ranges(self, ranges: Iterable[tuple[int, int]]) -> None:
-        """Set the address ranges (start, end; end exclusive) that this peer owns; applied soon.
+        """Set the address ranges (start, end; end exclusive) that this peer owns.
+
+        Like the other setters, this returns at once, and the rules are updated in the background.
 
         Does nothing without ``no_masq_local``.
         """
@@ -267,13 +275,13 @@ class HostService:
             self._rules.request()
 
     def set_ports(self, ports: Ports) -> None:
-        """Set the containers by the host ends of their links; applied soon."""
+        """Set the host's containers, keyed by the name of each one's bridge port."""
         self._ports = dict(ports)
         self.addresses.set_ports(self._ports)
         self._rules.request()
 
     def set_stored_ports(self, ports: Ports) -> None:
-        """Set the containers of the previous process, whose rules hold until :meth:`set_ports`."""
+        """Set the previous process's containers, to keep their rules until :meth:`set_ports`."""
         self._ports = dict(ports)
 
     def set_networks(
@@ -283,7 +291,7 @@ class HostService:
         closed: frozenset[IPv4Address] = frozenset(),
         absent: Collection[Network] = (),
     ) -> None:
-        """Set the networks of all hosts, as for :meth:`Isolation.of`; applied soon."""
+        """Set the networks of all hosts. :meth:`Isolation.of` describes the arguments."""
         if self._universe is not None:
             isolation = Isolation.of(
                 self.settings.plan, self._universe, enforced, others, closed, absent
@@ -294,9 +302,9 @@ class HostService:
 
     @asynccontextmanager
     async def admitting(self, name: str, port: Port) -> AsyncIterator[None]:
-        """Apply the rules of a member of isolated networks, for a block that creates its port.
+        """Apply a container's isolation rules before the ``with`` block creates its bridge port.
 
-        They go with the block, unless :meth:`set_ports` has named the port by then.
+        The rules are removed when the block ends, unless :meth:`set_ports` now includes the port.
 
         Raises:
             ConfigError: the node does not manage the packet filter.
@@ -325,7 +333,7 @@ class HostService:
             self._rules.request()
 
     def set_published(self, ports: Iterable[Published], source: str = "") -> None:
-        """Set all published ports of one source, such as a runtime; applied soon."""
+        """Replace all published ports of one source, such as a container runtime."""
         if (desired := tuple(ports)) != self._publisher.desired.get(source, ()):
             self._publisher.desired[source] = desired
             self._rules.request()
@@ -333,7 +341,7 @@ class HostService:
     def expect_dockers_ports(self) -> None:
         """Make the node's accept rules in third-party chains exclude Docker's published ports.
 
-        The change is applied soon, and always before such a port is translated.
+        The change is applied in the background, but always before such a port gets its DNAT rule.
         """
         self._has_docker = True
         self._rules.request()
@@ -357,13 +365,13 @@ class HostService:
         await self._require_parts(needed, "publish", "ports on all addresses")
 
     def add_outbound(self, subnets: Iterable[Network]) -> None:
-        """Add open subnets for whose containers the host routes unexposed; applied soon."""
+        """Give the containers in these open subnets outbound access, without exposing the host."""
         if (wanted := tuple(dict.fromkeys((*self._outbound, *subnets)))) != self._outbound:
             self._outbound = wanted
             self._rules.request()
 
     def set_routers(self, neighbours: Iterable[tuple[str, int]]) -> None:
-        """Set the addresses and ports of the neighbours' routers; applied soon."""
+        """Set address and port of each neighbour's router, which containers may not reach."""
         usual = self.settings.router_port
         routers = tuple(sorted({each for each in neighbours if each[1] not in (0, usual, 0xFFFF)}))
         if routers != self._routers:
@@ -379,7 +387,7 @@ class HostService:
         return any(port.role is not Role.GUEST for port in self._other_ports)
 
     async def rules_applied(self) -> None:
-        """Wait until the node's own rules have been applied; for ever if they never are."""
+        """Wait until the node's own rules have been applied. There is no timeout."""
         await self._reconciler.wait_applied(self.settings.bridge)
 
     def protection_problem(self) -> str:
@@ -394,7 +402,7 @@ class HostService:
         return self.settings.filters_packets and Part.BRIDGE not in self._missing()
 
     async def require_rules(self, *, up_to_date: bool = False) -> None:
-        """Return only if the node's own rules are applied; after a failure, try again first.
+        """Ensure that the node's own rules are applied. If the last attempt failed, retry now.
 
         With ``up_to_date``, also wait for the rules of the latest ports.
 
@@ -441,7 +449,7 @@ class HostService:
         ):
             found.append(NodeWarning(WarningCode.PACKET_FILTER_FAILED, text, _UNSECURED))
         found += missing_parts.warnings(self._missing())
-        for deny in dict.fromkeys(one for each in firewalls.values() for one in each.denies):
+        for deny in dict.fromkeys(deny for each in firewalls.values() for deny in each.denies):
             text = f"packet filter: {deny.chain}: {deny.detail}"
             found.append(NodeWarning(WarningCode.PACKET_FILTER_DENY, text, deny.remedy))
         if any(each.has_conflict for each in firewalls.values()):
@@ -486,7 +494,7 @@ class HostService:
         return frozenset() if own is None else own.missing
 
     async def _require_parts(self, parts: Set[Part], operation: str, subject: str) -> None:
-        """Raise NftError if the applied rules do without one of these parts of nftables."""
+        """Raise NftError if the kernel lacks any of these parts of nftables."""
         if self._missing() & parts:
             await self._reconciler.firewalls[self.settings.bridge].probe_missing()
         if missing := self._missing() & parts:
@@ -512,7 +520,10 @@ class HostService:
         return [each for each in Family if each in used]
 
     def _local_ranges(self) -> tuple[Network, ...]:
-        """Return the owned ranges and their mapped ranges; the next process reads the numbers."""
+        """Return the owned ranges, and their mapped IPv6 ranges if there is a prefix.
+
+        The IPv4 ranges are included even without IPv4, because the next process reads them back.
+        """
         plan, owned = self.settings.plan, self._owned or ()
         return owned if plan.prefix is None else (*owned, *map(plan.mapped, owned))
 
@@ -528,7 +539,7 @@ class HostService:
             has_docker=self._has_docker,
             ports={**self._ports, **self._admitted},
             isolation=self._isolation,
-            network_addresses=tuple(one for each in joined for one in each.own),
+            network_addresses=tuple(address for each in joined for address in each.own),
             anycast=tuple(filter(None, (each.network.gateway for each in joined if each.anycast))),
             outbound=self._outbound,
             other_routers=self._routers,
@@ -543,23 +554,27 @@ class HostService:
                 await self._reconciler.apply(replace(self._desired_rules(), published=published))
 
     async def _apply_bridge(self, bridge: str) -> None:
-        """Apply the rules of any bridge; containers on the user's must not reach routers either."""
+        """Apply the rules of the node's bridge or of a bridge that the user created.
+
+        A user's bridge needs rules too, so that its containers cannot reach the routers' ports.
+        """
         if bridge == self.settings.bridge:
             await self._apply_own()
         elif self.settings.filters_packets:
             rules = HostRules(
                 bridge,
                 tuple(self._routed(bridge)),
-                control_ports=(),  # the node's own table closes these
+                control_ports=(),  # The table of the node's own bridge already protects them.
                 router_port=self.settings.router_port,
                 pods_to_router=self.settings.pods_to_router,
             )
             await self._reconciler.apply(rules)
 
     async def _read_previous(self) -> dict[Interface, bool | None]:
-        """Take over the inputs of the previous process's rules before these are replaced.
+        """Read back the state in the previous process's rules, before those rules are replaced.
 
-        Return the bridge's addresses, and whether each is masqueraded; None if nft cannot be run.
+        Return the bridge's addresses, each mapped to whether it is masqueraded. That value is None
+        if the rules cannot be read.
         """
         present: tuple[Interface, ...] = ()
         try:
@@ -590,7 +605,7 @@ class HostService:
         await watch_rtnetlink(name, groups, request_check, pause_s=_DEBOUNCE_S, program=())
 
     async def _check_bridge(self) -> None:
-        """Repair the bridge. Its addresses and ports are kept even if a setting is refused."""
+        """Repair the bridge, and report its state to the subscribers even if the repair fails."""
         has_new_links, self._has_new_links = self._has_new_links, False
         try:
             await run_in_thread(self._repair_bridge)
@@ -638,7 +653,11 @@ def make_host(
     read_use: ReadUse,
     announce_to_peers: AnnounceToPeers,
 ) -> HostService:
-    """Make a node's host service. Call it before ``ipam`` runs and records the bridge's numbers."""
+    """Create a node's host service.
+
+    Call this before ``ipam`` runs. The allocator then records the bridge's addresses, after which
+    the unknown ones can no longer be told apart.
+    """
     settings = HostSettings.of(options, plan, control_ports)
     if ipam is None:
         return HostService(
@@ -648,9 +667,9 @@ def make_host(
     identity = records.identity()
     is_same_range = identity is not None and identity.universe == universe
     unknown = [
-        IPv4Interface((one.addr, one.prefix_len))
-        for one in ring_addresses_on_bridge(options.bridge, plan, universe)
-        if not universe.contains(one.addr) and not (is_same_range and records.ident_at(one.addr))
+        IPv4Interface((each.addr, each.prefix_len))
+        for each in ring_addresses_on_bridge(options.bridge, plan, universe)
+        if not universe.contains(each.addr) and not (is_same_range and records.ident_at(each.addr))
     ]
     host = HostService(
         settings, ipam, unknown, state, read_use=read_use, announce_to_peers=announce_to_peers
@@ -662,9 +681,11 @@ def make_host(
 def ring_addresses_on_bridge(
     bridge: str, plan: AddressPlan, universe: Range, gateways: Container[int] = ()
 ) -> list[Allocation]:
-    """Read the numbers that the node's bridge has, which the allocator needs at its start.
+    """Return the ring addresses on the node's bridge, which the allocator needs at its start.
 
-    The ``gateways`` of isolated networks are every host's, unless this one is exposed at them.
+    A ring address is the IPv4 address under which IPAM records an address of either family. The
+    ``gateways`` of isolated networks are left out, because every host has them. A gateway is
+    included only if this host is exposed at that address.
     """
     state = bridges.read(bridge)
     found = dict.fromkeys(

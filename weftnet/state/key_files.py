@@ -10,7 +10,7 @@ Only root can read the files. They are kept outside the state file for two reaso
 must read them while the running node has the state file locked. And an earlier release must still
 be able to open the state file after a rollback.
 
-Source of truth: docs/reference/host.md#host-keys.
+Ref: docs/reference/host.md#host-keys.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The one owner of the addresses of bridges; CNI, the API and Kubernetes send it requests.
+"""Owns the host's addresses on bridges. CNI, the API and Kubernetes send their requests here.
 
-:mod:`.core` has the desired state and yields :mod:`.actions`, which :mod:`.reconciler` performs.
-:mod:`.networks` has the host's addresses in isolated networks.
+:mod:`.core` holds the desired state and yields :mod:`.actions`, which :mod:`.reconciler` performs.
+:mod:`.isolated` manages the host's addresses in isolated networks.
 
-Source of truth: docs/protocol/packet-filter.md#exposed-addresses, docs/protocol/cni.md#gateway.
+Ref: docs/protocol/packet-filter.md#exposed-addresses, docs/protocol/cni.md#gateway.
 """

@@ -1,4 +1,8 @@
-"""The actions that the core yields. The shell sends back each result or WeftError."""
+"""The I/O actions that :mod:`.core` yields and :mod:`.reconciler` performs.
+
+The reconciler sends each action's result back into the generator, or throws a WeftError into it. A
+*ring address* is the IPv4 address under which IPAM records an address of either family.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ class Action(msgspec.Struct, frozen=True):
     """One observation or change of the kernel, the allocator or the state file."""
 
 
-#: The actions of one request, and its result.
+#: A generator that yields the actions of one request, and returns the request's result.
 Steps = Generator[Action, Any, _T]
 
 
@@ -31,17 +35,17 @@ class Use(enum.Enum):
 
 
 class ReadBridge(Action, frozen=True):
-    """Return the BridgeState of the node's bridge or None, and why it has no IPv6 or None."""
+    """Return a pair: the node's BridgeState or None, and the reason why IPv6 is off or None."""
 
 
 class ReadGateways(Action, frozen=True):
-    """Return bridge and address of all marked gateways."""
+    """Return bridge and address of each gateway that a node has added to a user's bridge."""
 
 
 class ReadUse(Action, frozen=True):
-    """Return the :class:`Use` of a number by the containers on the node's bridge."""
+    """Return whether containers on the node's bridge route through a ring address, as a Use."""
 
-    number: IPv4Address
+    ring_address: IPv4Address
 
 
 class Add(Action, frozen=True):
@@ -59,7 +63,7 @@ class Remove(Action, frozen=True):
 
 
 class ApplyRules(Action, frozen=True):
-    """Bring the packet filter of a bridge up to date. It retries by itself after a failure."""
+    """Update the packet filter of a bridge. A failed update is retried in the background."""
 
     bridge: str
 
@@ -79,20 +83,20 @@ class Log(Action, frozen=True):
 
 
 class Lookup(Action, frozen=True):
-    """Return the numbers that an ident holds in a subnet."""
+    """Return the ring addresses that an ident holds in a subnet."""
 
     ident: str
     subnet: IPv4Network = IPv4Network("0.0.0.0/0")
 
 
 class IsOwned(Action, frozen=True):
-    """Return whether a number is in this peer's part of the ring."""
+    """Return whether a ring address is in this peer's part of the ring."""
 
-    number: IPv4Address
+    ring_address: IPv4Address
 
 
 class Allocate(Action, frozen=True):
-    """Return the number that an ident holds in a subnet, or a new one."""
+    """Return the ring address that an ident holds in a subnet, allocating one if necessary."""
 
     ident: str
     subnet: IPv4Network
@@ -100,21 +104,21 @@ class Allocate(Action, frozen=True):
 
 
 class Claim(Action, frozen=True):
-    """Record a number for the node's bridge; ``confirmed`` waits for the peer that owns it."""
+    """Claim a ring address for the node's bridge. With ``confirmed``, wait for its owning peer."""
 
-    number: IPv4Interface
+    ring_address: IPv4Interface
     confirmed: bool = False
 
 
 class Release(Action, frozen=True):
-    """Free a number of an ident, or reassign it ``to`` another ident."""
+    """Free a ring address of an ident, or reassign it to the ident ``to``."""
 
     ident: str
-    number: IPv4Address
+    ring_address: IPv4Address
     to: str = ""
 
 
 class Wait(Action, frozen=True):
-    """Perform an action that may need consensus. Only here do other requests run in between."""
+    """Perform an action that may wait for other peers. Other requests can run only during this."""
 
     action: Allocate | Claim

@@ -1,13 +1,20 @@
-"""The addresses that the host's bridges should have, and all decisions about them; no I/O.
+"""Decides which addresses the host's bridges should have. Sans-IO.
 
-- An *exposed* address is on the node's bridge, and connects host and overlay. A number of the range
-  and its mapped IPv6 address are exposed and hidden together.
-- A *retained* number was hidden while containers still route through it. Another container with
-  that number would receive their outbound packets, so it stays allocated under a separate ident.
-- A *gateway* is on a bridge that the user created. It is restored while that bridge has containers.
+The methods are generators that yield :mod:`.actions`, which :mod:`.reconciler` performs. Terms:
 
-An address is recorded, added, and given rules, in this order, and its record is the last to go. So
-after a crash at any step, the next start finds the record and exposes the address again.
+- A *ring address* is the IPv4 address under which IPAM records an address of either family.
+- An *exposed* address is on the node's bridge, and connects the host to the overlay. To
+*hide* it is
+  to remove it. A ring address and its mapped IPv6 address are exposed and hidden together.
+- A *retained* ring address was hidden while containers still use it as their gateway. If a new
+  container got that address, it would receive their outbound packets. So the address stays
+  allocated, under a separate ident.
+- A *gateway* is an address on a bridge that the user created. The node restores it for as long as
+  that bridge has containers.
+
+An address is first recorded in the allocator, then added to the bridge, and then given its rules.
+On removal, the record goes last. So after a crash at any step, the next start finds the record and
+exposes the address again.
 """
 
 from __future__ import annotations
@@ -43,11 +50,11 @@ from weftnet.ipam.idents import EXPOSE_IDENT, GATEWAY_IDENT, expose_ident
 from weftnet.ipam.mapping import AddressMapping, ring_address_of
 from weftnet.linux.errors import BridgeMissingError
 
-#: The setting with what the allocator does not record: IPv6 addresses that are not mapped, and the
-#: choice not to masquerade.
+#: Key of the setting that stores what the allocator does not record: the exposed IPv6 addresses
+#: that are not mapped from the range, and the addresses that are exposed without masquerade.
 _EXPOSED: Final = "exposed"
-#: By IP version, the setting with a word ``<bridge>=<address>`` for each gateway. Earlier releases
-#: read only the first, and only IPv4 in it.
+#: Keys of the settings that list the gateways as ``<bridge>=<address>``, by IP version. There are
+#: two because earlier releases read the first one and expect only IPv4 in it.
 _GATEWAYS: Final = {4: "gateways", 6: "gateways6"}
 SETTINGS: Final = (_EXPOSED, *_GATEWAYS.values())
 
@@ -59,8 +66,8 @@ class AddressCore:
     """The desired addresses of all bridges; ``own`` is the node's bridge.
 
     ``mapping`` is None if allocation is off. ``unknown`` are addresses of the bridge that are
-    outside of the range and have no record. Run :meth:`start` first, and then the steps of one
-    request at a time, up to their end or to a :class:`.actions.Wait`.
+    outside the range and have no record. Run :meth:`start` first. After that, run one request at a
+    time, and switch to another only when the request ends or yields :class:`.actions.Wait`.
     """
 
     def __init__(
@@ -73,12 +80,13 @@ class AddressCore:
         #: at its last check. None means unknown.
         self.ports: Ports | None = None
         self.last_seen: BridgeState | None = None
-        #: For each attach in progress, the numbers released since it began. It may have chosen one
-        #: as gateway. A later attach cannot, so a busy node still frees the number.
+        #: For each attach in progress, the ring addresses that were released since it began. The
+        #: attach may have chosen one of them as its gateway, so they are retained until it ends.
+        #: Attaches that begin later do not count, so even a busy node frees them eventually.
         self.attaches: dict[object, set[IPv4Address]] = {}
         #: Whether each exposed address is masqueraded, in the order of exposure.
         self.exposed: dict[Interface, bool] = {}
-        #: The same for each bridge: the addresses that need rules.
+        #: For each bridge, the addresses that need rules, and whether each is masqueraded.
         self.routed = {own: self.exposed}
         #: The exposed addresses whose rules have been applied.
         self.ready: set[Interface] = set()
@@ -98,13 +106,13 @@ class AddressCore:
     def start(
         self, settings: Mapping[str, str], present: Mapping[Interface, bool | None]
     ) -> Steps[None]:
-        """Load the settings; keep ``present`` addresses exposed, so that their rules stay.
+        """Load the settings, and treat the ``present`` addresses as exposed to keep their rules.
 
-        Where ``present`` does not say whether an address is masqueraded, the settings decide.
+        ``present`` maps each address to whether it is masqueraded. For None, the settings decide.
         """
         for word in " ".join(settings.get(name, "") for name in _GATEWAYS.values()).split():
             bridge, _, address = word.partition("=")
-            with suppress(ValueError):  # a damaged one is found again on its bridge
+            with suppress(ValueError):  # Skip a damaged entry. It is found again on its bridge.
                 self._stored_gateways.add((bridge, ip_interface(address)))
         self._gateways |= self._stored_gateways
         try:
@@ -123,8 +131,10 @@ class AddressCore:
         done: list[Interface] = []
         for spec in specs:
             if isinstance(spec, FromSubnet):
-                number = yield from self.allocate(self.own, self._subnet(spec), None, masquerade)
-                done += self._mapping.addresses(number)
+                ring_address = yield from self.allocate(
+                    self.own, self._subnet(spec), None, masquerade
+                )
+                done += self._mapping.addresses(ring_address)
                 continue
             known = (*self.exposed, *(yield do.Lookup(EXPOSE_IDENT)))
             for each in self._mapping.addresses(spec.address):
@@ -136,16 +146,16 @@ class AddressCore:
     def allocate(
         self, bridge: str, subnet: IPv4Network, timeout_s: float | None, masquerade: bool = True
     ) -> Steps[IPv4Interface]:
-        """Give a bridge a number of a subnet, and return the number."""
+        """Allocate a ring address in ``subnet``, add it to a bridge, and return it."""
         is_own = bridge == self.own
         held = (yield from self.reclaim(subnet)) if is_own else set()
         ident = expose_ident("" if is_own else bridge)
-        number: IPv4Interface = yield do.Wait(do.Allocate(ident, subnet, timeout_s))
+        ring_address: IPv4Interface = yield do.Wait(do.Allocate(ident, subnet, timeout_s))
         if is_own:
-            yield from self._expose_recorded(number, masquerade, held)
+            yield from self._expose_recorded(ring_address, masquerade, held)
         else:
-            yield from self.add(bridge, number)
-        return number
+            yield from self.add(bridge, ring_address)
+        return ring_address
 
     def claim(self, address: Interface, masquerade: bool, confirmed: bool = False) -> Steps[None]:
         """Record and expose a specific address."""
@@ -159,8 +169,9 @@ class AddressCore:
     def add(self, bridge: str, address: Interface, masquerade: bool = True) -> Steps[None]:
         """Give a bridge an address without the allocator."""
         if bridge == self.own:
-            # a gateway in the IPv6 subnet of another IPAM must not return after a reboot
-            yield from self._expose(address, masquerade, store=bool(self._number_ip(address)))
+            # Store only addresses that have a ring address. Any other is a gateway in the IPv6
+            # subnet of another IPAM plugin, and must not be restored after a reboot.
+            yield from self._expose(address, masquerade, store=bool(self._ring_ip(address)))
             return
         for each in self._mapping.addresses(address):
             yield do.Add(bridge, each)
@@ -174,7 +185,8 @@ class AddressCore:
             yield do.ApplyRules(bridge)
         elif address in self.exposed:
             yield from self._apply_rules()
-        elif (yield from self._is_present(address)):  # else it was hidden, and may be released
+        # An address that is no longer on the bridge was hidden meanwhile, and may be free again.
+        elif (yield from self._is_present(address)):
             yield from self.add(bridge, address)
 
     def hide(self, specs: Iterable[AddressSpec]) -> Steps[list[Interface]]:
@@ -194,9 +206,9 @@ class AddressCore:
         yield from self._withdraw(siblings, address)
 
     def reclaim(self, subnet: IPv4Network) -> Steps[set[IPv4Address]]:
-        """Give the bridge a retained number of a subnet in which it holds no other.
+        """Reassign a retained ring address in ``subnet`` to the bridge, unless it has one there.
 
-        Return the numbers that the bridge held before.
+        Return the ring addresses that the bridge held before.
         """
         held = {each.ip for each in (yield do.Lookup(EXPOSE_IDENT))}
         retained = [each.ip for each in (yield do.Lookup(GATEWAY_IDENT)) if each.ip in subnet]
@@ -205,7 +217,10 @@ class AddressCore:
         return held
 
     def release(self, ring_address: IPv4Address) -> Steps[None]:
-        """Free a number of the bridge; retain it if it may be in use and this peer allocates it."""
+        """Free a ring address of the bridge.
+
+        Retain it instead if this peer owns it and containers may still route through it.
+        """
         for released in self.attaches.values():
             released.add(ring_address)
         if (yield do.IsOwned(ring_address)) and not (yield from self._is_unused(ring_address)):
@@ -233,7 +248,7 @@ class AddressCore:
     def reconcile_exposed(self) -> Steps[None]:
         """Restore the exposed addresses; then remove outdated ones that no container needs.
 
-        Outdated are addresses of a former range, and IPv4 on a network that has become IPv6-only.
+        An address is outdated if it is from a former range, or is IPv4 on a now IPv6-only network.
         """
         is_restored = self._index and not self.differs(self.last_seen)
         if is_restored and all(map(self._is_current, self.exposed)):
@@ -248,7 +263,9 @@ class AddressCore:
         marked = (each for each in self.exposed if each in state.of_range or self._in_range(each))
         outdated = [each for each in marked if not self._is_current(each)]
         used = [each.ip for port in self.ports.values() for each in port.addresses]
-        self._outdated = {one for one in outdated if any(each in one.network for each in used)}
+        self._outdated = {
+            address for address in outdated if any(ip in address.network for ip in used)
+        }
         ranges = " or ".join(map(str, self._mapping.plan.networks(self._mapping.universe)))
         for each in outdated:
             if each not in self._outdated:
@@ -256,7 +273,7 @@ class AddressCore:
                 yield from self._withdraw([each], each, reason)
 
     def reconcile_retained(self) -> Steps[None]:
-        """Free the retained numbers that no container routes through any more."""
+        """Free the retained ring addresses that no container routes through any more."""
         retained = (yield do.Lookup(GATEWAY_IDENT)) if self._may_have_retained else []
         self._may_have_retained = bool(retained)
         for each in retained:
@@ -280,17 +297,19 @@ class AddressCore:
             raise failure
 
     def replace_refused(self, refused: Iterable[IPv4Interface], *, at_once: bool) -> Steps[None]:
-        """Replace numbers that their peer has allocated to another owner (Weave Net's issue 3620).
+        """Replace the ring addresses that their owning peer has allocated to someone else.
 
-        The ring may not have arrived yet, so a refusal counts only if it still stands at the next
-        call, or with ``at_once``.
+        This is Weave Net's issue 3620. The current ring may not have arrived yet, so an address is
+        replaced only if it was also refused at the previous call, or if ``at_once`` is true.
         """
         before, self._refused = self._refused, set(refused)
         subnets: dict[IPv4Network, bool] = {}
-        for number in self._refused if at_once else self._refused & before:
-            lost = [each for each in self.exposed if self._number_ip(each) == number.ip]
+        for ring_address in self._refused if at_once else self._refused & before:
+            lost = [each for each in self.exposed if self._ring_ip(each) == ring_address.ip]
             subnets |= {self._mapping.subnet(each.network): self.exposed[each] for each in lost}
-            yield from self._withdraw(lost, number, "a peer has allocated it to another owner")
+            yield from self._withdraw(
+                lost, ring_address, "a peer has allocated it to another owner"
+            )
         for subnet, masquerade in subnets.items():
             try:
                 yield from self.allocate(self.own, subnet, _REPLACE_S, masquerade)
@@ -346,7 +365,10 @@ class AddressCore:
             yield from self._apply_rules()
 
     def _wanted(self, state: BridgeState, held: list[IPv4Interface]) -> dict[Interface, bool]:
-        """Return what is exposed, on the bridge or recorded, as mapped by the current plan."""
+        """Return the addresses that the bridge should have, each with whether it is masqueraded.
+
+        These are the exposed, present and recorded addresses, in the families that are now in use.
+        """
         plan, wanted = self._mapping.plan, dict(self.exposed)
         for address in state.addresses:
             wanted.setdefault(address, True)
@@ -362,10 +384,10 @@ class AddressCore:
             if Family.IPV6 not in plan.families or plan.ring_address(each) is None:
                 del wanted[each]
         present = [(self._mapping.ring_address(each), each.version) for each in wanted]
-        for number in filter(None, (*(each for each, _ in present), *held)):
-            for each in self._mapping.addresses(number):
-                if (number, each.version) not in present:
-                    wanted[each] = number.ip not in plain
+        for ring_address in filter(None, (*(each for each, _ in present), *held)):
+            for each in self._mapping.addresses(ring_address):
+                if (ring_address, each.version) not in present:
+                    wanted[each] = ring_address.ip not in plain
         return wanted
 
     def _served(self) -> dict[str, set[int]]:
@@ -377,9 +399,10 @@ class AddressCore:
         return served
 
     def _restore_gateways(self, marked: set[tuple[str, Interface]]) -> Steps[NetlinkError | None]:
-        """Add missing gateways to their bridges and to ``marked``; forget those of idle bridges.
+        """Add missing gateways to their bridges and to ``marked``.
 
-        Return the kernel's last refusal, which must not keep other bridges from being repaired.
+        Forget the gateways of bridges without containers. Return the last netlink error instead of
+        raising it, so that the other bridges are still repaired.
         """
         served, failure = self._served(), None
         for bridge, versions in served.items() if served != self._last_served else ():
@@ -417,7 +440,7 @@ class AddressCore:
     def _expose_recorded(
         self, address: Interface, masquerade: bool, held_before: Collection[IPv4Address]
     ) -> Steps[None]:
-        """Expose an address after the wait for its record; undo a new record on failure."""
+        """Expose an address that was just allocated or claimed. On failure, free a new record."""
         ring_address = ring_address_of(address.ip)
         if ring_address not in {each.ip for each in (yield do.Lookup(EXPOSE_IDENT))}:
             # the address may have another owner by now
@@ -455,7 +478,8 @@ class AddressCore:
     ) -> Steps[None]:
         """Remove addresses and their rules, and then the record of ``recorded``.
 
-        The record stays while its number is exposed in a nested subnet or in the other family.
+        The record stays if its ring address is still exposed in a nested subnet or
+        the other family.
         """
         had_rules, failure = self.exposed.keys() & addresses, None
         yield from self._remove(addresses, reason)
@@ -464,10 +488,10 @@ class AddressCore:
                 yield from self._apply_rules()
         except WeftError as err:
             failure = err
-        number = self._number_ip(recorded)
-        if self._allocates and number and not self._is_exposed(number):
+        ring_address = self._ring_ip(recorded)
+        if self._allocates and ring_address and not self._is_exposed(ring_address):
             with suppress(NotHeldError):
-                yield from self.release(number)
+                yield from self.release(ring_address)
         if failure:
             raise failure
 
@@ -482,7 +506,9 @@ class AddressCore:
                 yield do.Log(WARNING, "address removed from the bridge", fields)
             elif was_exposed:
                 yield do.Log(INFO, "address hidden", kv(addr=str(each)))
-        for other in self.exposed:  # the bridge had only the widest of nested IPv6 subnets
+        # A link has an IPv6 address with only one prefix length. If the same address is still
+        # exposed with another length, add it back.
+        for other in self.exposed:
             if other.version == 6 and any(each.ip == other.ip for each in addresses):
                 yield do.Add(self.own, other, self._in_range(other))
 
@@ -521,7 +547,7 @@ class AddressCore:
         return state is not None and address in state.addresses
 
     def _is_unused(self, ring_address: IPv4Address) -> Steps[bool]:
-        """Return True only if it is certain that neither bridge nor containers use a number."""
+        """Return whether it is certain that neither the bridge nor a container uses an address."""
         may_be_chosen = any(ring_address in released for released in self.attaches.values())
         if self.ports is None or may_be_chosen or self._is_exposed(ring_address):
             return False
@@ -532,16 +558,18 @@ class AddressCore:
             raise ConfigError("IP address allocation must be enabled to use 'net:'")
         return self._mapping.subnet(spec.subnet or self._mapping.default_subnet)
 
-    def _number_ip(self, address: Interface) -> IPv4Address | None:
+    def _ring_ip(self, address: Interface) -> IPv4Address | None:
         ring_address = self._mapping.ring_address(address)
         return None if ring_address is None else ring_address.ip
 
     def _is_exposed(self, ring_address: IPv4Address) -> bool:
-        return ring_address in map(self._number_ip, self.exposed)
+        return ring_address in map(self._ring_ip, self.exposed)
 
     def _in_range(self, address: Interface) -> bool:
-        number = self._number_ip(address)
-        return self._allocates and number is not None and number in self._mapping.universe
+        ring_address = self._ring_ip(address)
+        return (
+            self._allocates and ring_address is not None and ring_address in self._mapping.universe
+        )
 
     def _is_current(self, address: Interface) -> bool:
         """Return whether an address fits the network's range and families, if it has a range."""
@@ -549,7 +577,10 @@ class AddressCore:
         return fits or not self._allocates
 
     def _with_siblings(self, address: Interface) -> list[Interface]:
-        """List the exposed addresses of the same number, IPv4 first, or else only ``address``."""
+        """List the exposed addresses that share the ring address of ``address``, IPv4 first.
+
+        If there are none, return only ``address``.
+        """
         ring_address = self._mapping.ring_address(address)
         same = [
             each

@@ -1,12 +1,16 @@
-"""The host's addresses in isolated networks: one of its own in each, and anycast gateways.
+"""Manages the host's addresses in isolated networks.
 
-The allocator's record of a number is the only stored state. An address is recorded, given rules,
-and added, in this order, and is removed in the reverse order.
+In each such network that it has containers on, the host has an address of its own. If the network
+was created with a gateway address, every host also has that address, as an *anycast gateway*.
 
-The host's own address yields to a container that needs it. The host then takes another one, or in a
-full subnet has only the anycast gateway's, which does not reach other hosts.
+The only stored state is the allocator's record of the host's *ring address*, which is the IPv4
+address under which IPAM records both families. An address is first recorded, then given its rules,
+and then added to the bridge. It is removed in the reverse order.
 
-Source of truth: docs/protocol/packet-filter.md#addresses-in-named-networks.
+If a container needs the host's own address, the host *moves* to another one. In a full subnet the
+host keeps only the anycast gateway's address, from which it cannot reach other hosts.
+
+Ref: docs/protocol/packet-filter.md#addresses-in-named-networks.
 """
 
 from __future__ import annotations
@@ -53,34 +57,39 @@ log = logging.getLogger(__name__)
 _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
 #: The pauses before each attempt to resolve the new holder of a gateway address.
 _RESOLVE_S: Final = (0.0, 0.1, 0.4, 0.6, 1.0, 1.0, 2.0)
-#: The waits for an address: of a peer that responds, and for a hold-down or a silent peer.
+#: Timeouts for an allocation. The brief one suffices if the peers respond. The patient one also
+#: covers the hold-down of a freed address, or a peer that does not respond.
 _BRIEF_S, _PATIENT_S = 0.5, 6.0
 
 
 class Move(msgspec.Struct, frozen=True):
-    """A change of the host's number in the network with this subnet."""
+    """A change of the host's ring address in the network with this subnet."""
 
     subnet: IPv4Network
     old: IPv4Address
     new: IPv4Address
 
     def hops(self, plan: AddressPlan) -> dict[Address | None, Address]:
-        """Return the new address for the former one of each family."""
+        """Map the host's former address to its new one, in each family."""
         old, new = (plan.addresses(IPv4Interface(each)) for each in (self.old, self.new))
-        return {one.ip: other.ip for one, other in zip(old, new, strict=True)}
+        return {before.ip: after.ip for before, after in zip(old, new, strict=True)}
 
 
 class Joined(msgspec.Struct, frozen=True):
-    """The host in a network: its number, the addresses for that, and those of the gateway."""
+    """The host's addresses in one network.
+
+    ``own`` is the ring address in each family that is in use. ``anycast`` is the network's anycast
+    gateway in each family, and is empty if there is none.
+    """
 
     network: NamedNetwork
-    number: IPv4Address
+    ring_address: IPv4Address
     own: tuple[Interface, ...]
     anycast: tuple[Address, ...]
 
     @staticmethod
     def of(network: NamedNetwork, ring_address: IPv4Address, plan: AddressPlan) -> Joined:
-        """Return what a host with this number has in a network."""
+        """Return the addresses that a host with this ring address has in ``network``."""
         own = plan.addresses(IPv4Interface((int(ring_address), network.subnet.prefixlen)))
         gateway = _anycast(network)
         shared = () if gateway is None else plan.addresses(IPv4Interface(gateway))
@@ -88,8 +97,8 @@ class Joined(msgspec.Struct, frozen=True):
 
     @property
     def addresses(self) -> tuple[Interface, ...]:
-        """All that the bridge has for the network."""
-        if self.number == self.network.gateway:
+        """All addresses that the bridge has for the network."""
+        if self.ring_address == self.network.gateway:
             return self.own
         return (*self.own, *map(ip_interface, self.anycast))
 
@@ -97,7 +106,8 @@ class Joined(msgspec.Struct, frozen=True):
 class NetworkAddresses:
     """The addresses of ``bridge`` in isolated networks.
 
-    ``announce`` tells neighbours that addresses are at a MAC address; None is the bridge's.
+    ``announce`` sends a gratuitous ARP or neighbour advertisement for some addresses. Its second
+    argument is the MAC to announce, or None for the bridge's own.
     """
 
     def __init__(
@@ -112,21 +122,24 @@ class NetworkAddresses:
         self._plan = mapping_of(allocator).plan
         self._apply_rules = apply_rules
         self._announce = announce
-        #: The isolated networks that the host has, and those in which it has a number, by subnet.
+        #: The isolated networks that the host has, by subnet.
         self._networks: dict[IPv4Network, NamedNetwork] = {}
+        #: Those of the networks in which the host has an address.
         self.joined: dict[IPv4Network, Joined] = {}
-        #: The entries of ``joined`` that rules and bridge have, and that bridge's interface index.
+        #: The entries of ``joined`` that are applied to the rules and to the
+        #: bridge with ``_index``.
         self._ready: dict[IPv4Network, Joined] = {}
         self._index = 0
         self._has_addresses = True
         self._withdrawn: set[Address] = set()
         self._has_withdrawn = Trigger()
         self._lock = anyio.Lock()
-        #: They reroute the host's containers during a move, while the bridge has both addresses.
+        #: Callbacks that reroute the containers during a move, while the bridge has both addresses.
         self.followers: list[Callable[[Move], Awaitable[None]]] = []
         self._moving = anyio.Lock()
-        #: The number that the host is leaving, and the subnets that had no number left for it.
+        #: The ring address that the host is moving away from.
         self._leaving: IPv4Address | None = None
+        #: The subnets that had no free address for the host.
         self._full: set[IPv4Network] = set()
 
     def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
@@ -139,13 +152,13 @@ class NetworkAddresses:
         return self._networks.keys() - self._ready.keys()
 
     def is_gateway(self, ring_address: IPv4Address) -> bool:
-        """Return whether a number is the given gateway of one of these networks."""
+        """Return whether a ring address is the configured gateway of one of these networks."""
         return any(each.gateway == ring_address for each in self._networks.values())
 
     async def join(
         self, network: NamedNetwork, ip_range: IPv4Network | None, timeout_s: float | None
     ) -> IPv4Address:
-        """Give the host its addresses in a network; return its own number."""
+        """Give the host its addresses in a network, and return its ring address."""
         name, allocator = network.name, self._allocator
         if allocator is None or not network.isolated:
             raise ConfigError(f'the network "{name}" is not isolated; expose the host in it')
@@ -155,15 +168,15 @@ class NetworkAddresses:
         async with self._lock:
             self._has_addresses = True
             latest, held = self._networks.get(subnet), await self._held()
-            one = self._match(held).get(subnet)
-            if latest is None or latest.name != name or one is None:
+            joined = self._match(held).get(subnet)
+            if latest is None or latest.name != name or joined is None:
                 raise RequestCancelledError(f'the network "{name}" was removed meanwhile')
-            if self._ready.get(subnet) != one or self._index != index_of(self._bridge):
+            if self._ready.get(subnet) != joined or self._index != index_of(self._bridge):
                 with anyio.CancelScope(shield=True):
                     await self._update(held)
         if not network.internal:
             self._enable_forwarding()
-        return one.number
+        return joined.ring_address
 
     async def _allocate(
         self,
@@ -172,7 +185,10 @@ class NetworkAddresses:
         pool: IPv4Network,
         timeout_s: float | None,
     ) -> None:
-        """Allocate a number, or note that the anycast gateway has to do. Raises AllocationError."""
+        """Allocate a ring address, or mark the subnet as full if it has an anycast gateway.
+
+        Raises AllocationError.
+        """
         if _anycast(network) is None:
             await allocator.allocate(NETWORK_IDENT, pool, timeout_s=timeout_s)
             return
@@ -180,7 +196,8 @@ class NetworkAddresses:
             try:
                 await allocator.allocate(NETWORK_IDENT, pool, timeout_s=wait_s)
             except NoAddressError as err:
-                # the ring may still show free addresses of a peer that has none
+                # The ring's counts may be stale and show free addresses at a peer that has none. So
+                # do not wait again for a subnet that was already found to be full.
                 if isinstance(err, PoolExhaustedError) or network.subnet in self._full:
                     break
             else:
@@ -188,10 +205,11 @@ class NetworkAddresses:
         self._full.add(network.subnet)
 
     async def move(self, old: IPv4Address) -> None:
-        """Give up a number, and reroute the containers that use it.
+        """Give up the ring address ``old``, and reroute the containers that use it.
 
         Raises:
-            WeftError: no other number is free, or a container cannot be rerouted. The number stays.
+            WeftError: no other address is free, or a container cannot be rerouted. The host then
+                keeps ``old``.
         """
         if (allocator := self._allocator) is None:
             return
@@ -212,19 +230,19 @@ class NetworkAddresses:
             await self._update(await self._held())
         if (joined := self.joined.get(subnet)) is not None:
             for follow in self.followers:
-                await follow(Move(subnet, old, joined.number))
-            fields = kv(network=joined.network.name, addr=joined.number, former=old)
+                await follow(Move(subnet, old, joined.ring_address))
+            fields = kv(network=joined.network.name, addr=joined.ring_address, former=old)
             log.info("the host has left its address to a container", extra=fields)
 
     async def serve_contests(self) -> None:
         """Move whenever a container of any host needs this host's address, until cancelled."""
         while self._allocator is not None:
-            number = await self._allocator.next_contested()
+            ring_address = await self._allocator.next_contested()
             try:
-                await self.move(number)
+                await self.move(ring_address)
             except WeftError as err:
                 log.warning(
-                    "cannot leave an address to a container", extra=kv(addr=number, err=err)
+                    "cannot leave an address to a container", extra=kv(addr=ring_address, err=err)
                 )
                 await anyio.sleep(_BRIEF_S)
 
@@ -241,14 +259,15 @@ class NetworkAddresses:
     async def reconcile(self, ports: Ports | None) -> None:
         """Restore missing addresses, and release those of networks that the host no longer has.
 
-        An address stays while one of ``ports`` is in its subnet, and while these are unknown.
+        An address is kept while any container in ``ports`` is in its subnet, or if
+        ``ports`` is None.
         """
         async with self._lock:
             if not (self._networks or self._has_addresses) or not index_of(self._bridge):
                 return
             held = await self._held()
             left = await self._update(held)
-            unused = set(held) - {each.number for each in self.joined.values()}
+            unused = set(held) - {each.ring_address for each in self.joined.values()}
             if ports is None or not unused:
                 return
             subnets = {each.network for port in ports.values() for each in port.addresses}
@@ -256,14 +275,16 @@ class NetworkAddresses:
             await self._release(unused)
 
     async def release(self, ring_addresses: Collection[IPv4Address]) -> None:
-        """Give up numbers; the next container of their networks makes the host take others."""
+        """Give up ring addresses. The next attach to their networks allocates new ones."""
         async with self._lock:
             await self._release(ring_addresses)
 
     async def announce_holders(self) -> None:
-        """Point neighbour caches to the holder of each withdrawn gateway, until cancelled.
+        """Announce the new holder of each anycast gateway that the host gave up, until cancelled.
 
-        The holder has announced itself while the packet filter kept that from this host.
+        The host gives up a gateway when a container or an exposed host takes that address. The new
+        holder's own announcement was dropped by this host's packet filter, so the neighbour caches
+        of the local containers must be corrected.
         """
         async with anyio.create_task_group() as tasks:
             while True:
@@ -272,8 +293,9 @@ class NetworkAddresses:
                     tasks.start_soon(self._announce_holder, self._withdrawn.pop())
 
     async def _announce_holder(self, gateway: Address) -> None:
-        with suppress(NetlinkError):  # the caches also expire
-            await run_in_thread(kernel.forget_neighbour, self._bridge, gateway)  # an earlier holder
+        with suppress(NetlinkError):  # After a failure, the stale cache entries expire anyway.
+            # Remove the cache entry of any earlier holder.
+            await run_in_thread(kernel.forget_neighbour, self._bridge, gateway)
             for pause_s in _RESOLVE_S:
                 await anyio.sleep(pause_s)
                 mac = await run_in_thread(kernel.resolve, self._bridge, gateway)
@@ -289,27 +311,34 @@ class NetworkAddresses:
         return [each.ip for each in found]
 
     def _match(self, held: list[IPv4Address]) -> dict[IPv4Network, Joined]:
-        """Find the oldest number in each network."""
+        """Assign the ``held`` ring addresses to their networks. Of several, the oldest is used."""
         held = [each for each in held if each != self._leaving]
         lengths = {each.subnet.prefixlen for each in self._networks.values()}
-        numbers = {(int(one) >> 32 - bits, bits): one for one in held[::-1] for bits in lengths}
+        by_prefix = {
+            (int(address) >> 32 - bits, bits): address for address in held[::-1] for bits in lengths
+        }
         found = {}
         for subnet, network in self._networks.items():
             bits = network.subnet.prefixlen
-            number = numbers.get((int(network.subnet.network_address) >> 32 - bits, bits))
-            if number := number or (_anycast(network) if subnet in self._full else None):
+            ring_address = by_prefix.get((int(network.subnet.network_address) >> 32 - bits, bits))
+            if ring_address := ring_address or (
+                _anycast(network) if subnet in self._full else None
+            ):
                 known = self.joined.get(subnet)
-                if known is None or (known.network, known.number) != (network, number):
-                    known = Joined.of(network, number, self._plan)
+                if known is None or (known.network, known.ring_address) != (network, ring_address):
+                    known = Joined.of(network, ring_address, self._plan)
                 found[subnet] = known
         return found
 
     async def _update(self, held: list[IPv4Address]) -> set[Interface]:
-        """Make rules and bridge agree with the records; return the addresses of no network."""
+        """Make the rules and the bridge agree with the ``held`` ring addresses.
+
+        Return the bridge's addresses that are still held but are not in use for any network.
+        """
         index, joined = index_of(self._bridge), self._match(held)
         wanted = {address for each in joined.values() for address in each.addresses}
         present = await run_in_thread(kernel.read, self._bridge)
-        spare = set(held) - {each.number for each in joined.values()}
+        spare = set(held) - {each.ring_address for each in joined.values()}
         left = {each for each in present - wanted if ring_address_of(each.ip) in spare}
         self._has_addresses = bool(held or present)
         if gone := present - wanted - left:
@@ -354,14 +383,14 @@ def _anycast(network: NamedNetwork) -> IPv4Address | None:
 
 
 def _settings(network: NamedNetwork) -> NamedNetwork:
-    """Leave out what changes with other hosts, and does not concern this one's addresses."""
+    """Return ``network`` without the fields that describe other hosts, which do not matter here."""
     return msgspec.structs.replace(
         network, foreign_addresses=frozenset(), hosts=frozenset(), foreign_ranges=()
     )
 
 
 def ring_addresses_in_networks(bridge: str, plan: AddressPlan, universe: Range) -> list[Allocation]:
-    """Read the host's own numbers from the bridge, in case that the state file was lost."""
+    """Read the host's own ring addresses from the bridge, in case the state file was lost."""
     own = (each for each in kernel.read(bridge) if not kernel.is_anycast(each))
     return [
         Allocation(int(each), each.network.prefixlen, NETWORK_IDENT, is_container=False)

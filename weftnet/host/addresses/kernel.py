@@ -1,8 +1,9 @@
-"""The netlink calls that add, remove and list the addresses of bridges, with their marks.
+"""The netlink calls that add, remove and list the addresses of bridges.
 
-A gateway on a bridge of the user's has the label ``<bridge>:weft``. The kernel keeps the label
-exactly as long as the address, and any program on the host can read it. An IPv6 address has no
-label, and is marked by its metric (:class:`weftnet.linux.addresses.Mark`).
+The node marks the addresses that it adds, so that it can recognise them later. An IPv4 gateway on a
+user's bridge gets the label ``<bridge>:weft``. The kernel keeps the label exactly as long as the
+address, and any program on the host can read it. IPv6 addresses have no labels, so they are marked
+by their metric (:class:`weftnet.linux.addresses.Mark`).
 
 Every function blocks, and raises NetlinkError if the kernel refuses.
 """
@@ -58,7 +59,7 @@ def remove_exposed(bridge: str, address: Interface) -> None:
         before = _list_ipv4(host, index)
         gone = (errno.EADDRNOTAVAIL, errno.ENXIO, errno.EOPNOTSUPP)  # the address, or all of IPv6
         host.one(req.delete_address(index, address), *gone)
-        # with the first address of a subnet the kernel removes the others, too
+        # Deleting the primary address of a subnet also deletes its secondaries, so restore them.
         after = _list_ipv4(host, index)
         for other, of_range in before.items():
             if other != address and other not in after:
@@ -76,7 +77,7 @@ def _put_ipv4(host: RouteSocket, index: int, address: Interface, of_range: bool)
 
 
 def _add_ipv6(index: int, address: IPv6Interface, mark: Mark) -> bool:
-    """Add an address, which a link can have with one prefix length only: the shortest stays."""
+    """Add an IPv6 address. A link can have it with only one prefix length, so keep the shortest."""
     with RouteSocket() as host:
         found = list_addresses(host, index)
         same = next((each for each in found if each.address.ip == address.ip), None)
@@ -86,7 +87,7 @@ def _add_ipv6(index: int, address: IPv6Interface, mark: Mark) -> bool:
             return False
         if same is not None:
             host.one(req.delete_address(index, same.address), errno.EADDRNOTAVAIL)
-        else:  # it may be a network's anycast gateway so far
+        else:  # The link may have the address as a /128, as the anycast gateway of a network.
             host.one(req.delete_address(index, IPv6Interface(address.ip)), errno.EADDRNOTAVAIL)
         host.one(add_marked(index, address, mark))
         return True
@@ -117,7 +118,8 @@ def add_gateway(bridge: str, address: Interface) -> bool:
         label = bridge[: _LABEL_LEN_MAX - len(_MARK)] + _MARK
         add = req.add_address(link.index, address, label)
         if (link.index, address, False) in there:
-            # with the first address of a subnet the kernel would remove the others, too
+            # Do not replace it if the subnet has other addresses, which the kernel
+            # might delete too.
             if sum(each.network == address.network for _, each, _ in there) > 1:
                 return False
             host.one(req.delete_address(link.index, address), errno.EADDRNOTAVAIL)

@@ -1,4 +1,9 @@
-"""The shell of :mod:`.core`: it alone adds, removes, allocates and releases bridge addresses."""
+"""Performs the I/O for :mod:`.core`, which decides which addresses the host's bridges should have.
+
+:class:`BridgeAddresses` takes the requests of CNI, the API and Kubernetes, and reconciles in the
+background. No other code adds, removes, allocates or releases the addresses of bridges.
+:mod:`.core` defines the terms *exposed*, *retained* and *ring address*.
+"""
 
 from __future__ import annotations
 
@@ -63,9 +68,10 @@ AnnounceToPeers = Callable[[], Awaitable[None]]
 class BridgeAddresses:
     """The addresses of all bridges; ``own`` and ``unknown`` are as for :class:`AddressCore`.
 
-    ``apply_rules`` updates the packet filter of a bridge, and ``require_rules`` raises while the
-    node's own is not applied. Requests are idempotent and may overlap. A request can be cancelled
-    only while it waits for the allocator, since address, rules and record belong together.
+    ``apply_rules`` updates the packet filter of a bridge. ``require_rules`` raises if the packet
+    filter of the node's own bridge is not applied. Requests are idempotent and may overlap. A
+    request can be cancelled only while it waits for the allocator, so that an address, its rules
+    and its record stay consistent.
 
     Requests raise:
         ConfigError: the address does not fit the node's settings, or the state cannot be written.
@@ -91,11 +97,12 @@ class BridgeAddresses:
         self.routed: Mapping[str, Mapping[Interface, bool]] = self._core.routed
         self.warnings = self._core.warnings
         self._read_use = read_use
-        #: The node's bridge has lost an address, whose number is not released yet.
+        #: Emitted when an address was removed from the node's bridge, before its
+        #: record is released.
         self.removed = Signal[[]]()
         self.networks = NetworkAddresses(own, allocator, partial(apply_rules, own), self._announce)
         self._subnet_routes = SubnetRoutes(own)
-        self._of_runtime: set[IPv4Network] = set()
+        self._runtime_subnets: set[IPv4Network] = set()
         self._allocator = allocator
         self._state = state
         self._apply_rules = apply_rules
@@ -130,20 +137,21 @@ class BridgeAddresses:
         timeout_s: float | None = _JOIN_S,
         fixed: Collection[IPv4Address] = (),
     ) -> IPv4Address:
-        """Make the host the gateway of its containers on an isolated network; return its number.
+        """Make the host the gateway of its containers on an isolated network.
 
-        The host moves away from the numbers ``fixed``, which a container is about to claim.
+        Return the host's ring address there. ``fixed`` are addresses that a container is about to
+        claim. If the host has one of them, it moves to another address.
         """
         await self._require_rules()
-        number = await self.networks.join(network, ip_range, timeout_s)
-        if number in fixed:
-            await self.networks.move(number)
-            return self.networks.joined[network.subnet].number
-        return number
+        ring_address = await self.networks.join(network, ip_range, timeout_s)
+        if ring_address in fixed:
+            await self.networks.move(ring_address)
+            return self.networks.joined[network.subnet].ring_address
+        return ring_address
 
     async def take_subnets(self, subnets: set[IPv4Network]) -> None:
         """Set the subnets of a runtime's networks, and update the routes for them at once."""
-        self._of_runtime = subnets
+        self._runtime_subnets = subnets
         try:
             await self._route_subnets()
         except WeftError:  # the round reports it
@@ -156,15 +164,18 @@ class BridgeAddresses:
     async def allocate(
         self, bridge: str, subnet: IPv4Network, timeout_s: float | None
     ) -> IPv4Interface:
-        """Give a bridge a number of a subnet, and return the number."""
+        """Allocate a ring address in ``subnet``, add it to a bridge, and return it."""
         return await self._grant(bridge, self._core.allocate(bridge, subnet, timeout_s))
 
     async def claim(self, ring_address: IPv4Interface) -> None:
-        """Expose a number once the peer that owns it has agreed."""
+        """Expose a ring address once the peer that owns it has agreed."""
         await self._grant(self.own, self._core.claim(ring_address, masquerade=True, confirmed=True))
 
     async def route(self, bridge: str, address: IPv4Interface) -> None:
-        """Wait for the rules of an address on a bridge; for a known one, not for other requests."""
+        """Wait until the rules for an address on a bridge are applied.
+
+        If the address is already known, the call does not wait for other requests.
+        """
         if bridge != self.own and address in self.routed.get(bridge, ()):
             await self._apply_rules(bridge)
         elif bridge != self.own or address not in self._core.ready:
@@ -175,15 +186,15 @@ class BridgeAddresses:
         return await self._drive(self._core.hide(specs))
 
     async def hide_address(self, address: Interface) -> None:
-        """Hide one address, also if it is not exposed."""
+        """Hide one address. Its record is released even if the address is not exposed."""
         await self._drive(self._core.hide_address(address))
 
     async def reclaim(self, subnet: IPv4Network) -> None:
-        """Take back a retained number before a client allocates for the bridge by itself."""
+        """Reassign a retained address to the bridge, before a client allocates for the bridge."""
         await self._drive(self._core.reclaim(subnet))
 
     async def release(self, ring_address: IPv4Address) -> None:
-        """Release only the record of a number, which is retained while it is in use."""
+        """Release only the record of a ring address. It is retained while containers use it."""
         await self._drive(self._core.release(ring_address))
 
     # Observations and reconciliation -------------------------------------------------------------
@@ -197,9 +208,10 @@ class BridgeAddresses:
 
     @contextmanager
     def attaching(self) -> Iterator[None]:
-        """Retain the numbers that are hidden during the block.
+        """Mark an attach as in progress. Addresses that are hidden meanwhile stay allocated.
 
-        The block must span from the choice of a gateway until ``read_use`` finds the route.
+        The ``with`` block must begin before the attach chooses its gateway, and must last until
+        ``read_use`` can see the container's route.
         """
         key = object()
         self._core.attaches[key] = set()
@@ -211,7 +223,7 @@ class BridgeAddresses:
             self._attached.notify_all()
 
     async def until_attached(self) -> None:
-        """Wait for the blocks of :meth:`attaching` that have begun."""
+        """Wait until all :meth:`attaching` blocks that are now in progress have ended."""
         begun = set(self._core.attaches)
         while not begun.isdisjoint(self._core.attaches):
             await self._attached.wait()
@@ -252,7 +264,7 @@ class BridgeAddresses:
     async def _route_subnets(self) -> None:
         """Route the subnets of the host's networks that no address of the bridge covers."""
         exposed = [each.network for each in self.routed[self.own]]
-        subnets = self.networks.unjoined() | (self._of_runtime - self.networks.joined.keys())
+        subnets = self.networks.unjoined() | (self._runtime_subnets - self.networks.joined.keys())
         if self._allocator is not None and Family.IPV4 in self._allocator.plan.families:
             await self._subnet_routes.set(
                 {one for one in subnets if not any(map(one.overlaps, exposed))}
@@ -273,12 +285,15 @@ class BridgeAddresses:
                 await self._rounds.run()
 
     async def _watch_conflicts(self) -> None:
-        """Poll for refused numbers, apart from the rounds: a replacement may wait for peers."""
+        """Replace the ring addresses that a peer has refused because it allocated them elsewhere.
+
+        This is a separate task from the rounds, because a replacement may have to wait for peers.
+        """
         while True:
             before = set(self._refused(NETWORK_IDENT))
             await anyio.sleep(_CONFLICTS_S)
             for each in before.intersection(self._refused(NETWORK_IDENT)):
-                with suppress(WeftError):  # the refusal stands until the next check
+                with suppress(WeftError):  # The next check sees the refusal again.
                     await self._leave_refused(each.ip)
             steps = self._core.replace_refused(self._refused(), at_once=False)
             try:
@@ -287,7 +302,7 @@ class BridgeAddresses:
                 log.warning("address of the bridge not released", extra=kv(err=str(err)))
 
     async def _leave_refused(self, ring_address: IPv4Address) -> None:
-        """Give up a number in a network even if the host cannot move, since a peer has it too."""
+        """Give up an address that a peer has allocated too, even if the host cannot move."""
         try:
             await self.networks.move(ring_address)
         except WeftError as err:
@@ -304,7 +319,10 @@ class BridgeAddresses:
     # Actions -------------------------------------------------------------------------------------
 
     async def _grant(self, bridge: str, steps: Steps[_T]) -> _T:
-        """Run a request for an address, which must not open an unprotected host to the overlay."""
+        """Run a request that adds an address.
+
+        Require the node's rules first, so that an unprotected host is never opened to the overlay.
+        """
         if bridge == self.own:
             await self._require_rules()
         granted = await self._drive(steps)
@@ -340,10 +358,11 @@ class BridgeAddresses:
                 return await run_in_thread(bridges.read, self.own), ipv6_problem(self.own)
             case do.ReadGateways():
                 return await run_in_thread(kernel.list_gateways)
-            case do.ReadUse(number) if self.networks.is_gateway(number):
-                return Use.UNUSED  # never allocated, and anycast again once it is released
-            case do.ReadUse(number):
-                return await self._read_use(number) if self._read_use else Use.UNKNOWN
+            case do.ReadUse(ring_address) if self.networks.is_gateway(ring_address):
+                # The allocator never hands out this address. Once released, it is anycast again.
+                return Use.UNUSED
+            case do.ReadUse(ring_address):
+                return await self._read_use(ring_address) if self._read_use else Use.UNKNOWN
             case do.Add(self.own, address, of_range):
                 is_new = await run_in_thread(kernel.add_exposed, self.own, address, of_range)
                 self._announce([address.ip])
@@ -361,17 +380,17 @@ class BridgeAddresses:
                 log.log(level, message, extra=fields)
             case do.Lookup(ident, subnet):
                 return await allocator.lookup(ident, subnet) if allocator else []
-            case do.IsOwned(number) if allocator:
-                return allocator.owns(number)
+            case do.IsOwned(ring_address) if allocator:
+                return allocator.owns(ring_address)
             case do.Allocate(ident, subnet, timeout_s) if allocator:
                 allocator.check_subnet(ident, subnet)
                 return await allocator.allocate(ident, subnet, timeout_s=timeout_s)
             case do.Claim(cidr, confirmed) if allocator:
                 await allocator.claim(EXPOSE_IDENT, cidr, no_error_on_unknown=not confirmed)
-            case do.Release(ident, number, "") if allocator:
-                await allocator.free(ident, number)
-            case do.Release(ident, number, to) if allocator:
-                await allocator.reassign(ident, number, to)
+            case do.Release(ident, ring_address, "") if allocator:
+                await allocator.free(ident, ring_address)
+            case do.Release(ident, ring_address, to) if allocator:
+                await allocator.reassign(ident, ring_address, to)
             case _:
                 raise AssertionError(f"cannot perform {action}")
         return None
@@ -387,10 +406,10 @@ class BridgeAddresses:
             log.debug("address not announced", extra=kv(err=str(err)))
             return
         own = Mac(sock.getsockname()[4])
-        # the Ethernet source stays the bridge's, or routers would learn that ``at`` is on this host
+        # Keep the bridge's MAC as the Ethernet source, or routers would learn that ``at`` is here.
         frames = (announcement(at or own, each) for each in addresses)
         self._announcer.announce(
-            self.own, sock, (one[:6] + own.octets + one[12:] for one in frames)
+            self.own, sock, (frame[:6] + own.octets + frame[12:] for frame in frames)
         )
 
 

@@ -1,8 +1,9 @@
-"""Routes to the subnets of networks that have no container on this host.
+"""Adds on-link routes to the subnets of networks that have no container on this host yet.
 
-Docker chooses a subnet for a new bridge among those to which the host has no on-link route.
+The routes reserve the subnets. When Docker chooses a subnet for a new bridge, it avoids those to
+which the host has an on-link route.
 
-Source of truth: docs/protocol/packet-filter.md#addresses-in-named-networks.
+Ref: docs/protocol/packet-filter.md#addresses-in-named-networks.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from weftnet.linux.links import find_link
 from weftnet.linux.policy_routing import TableRoute, change, own_routes
 from weftnet.linux.rtnetlink import RouteSocket
 
-#: Worse than that of the host's address in a network, and of an operator's route.
+#: A high metric, so that the route of the host's own address or an operator's route takes priority.
 _METRIC: Final = 2048
 
 

@@ -1,9 +1,9 @@
-"""Ports of the network's bridge that the node did not create for its containers.
+"""Tracks the ports of the overlay's bridge that the node did not create for its containers.
 
-These are the veth pairs of ``weft attach-bridge``, and all other ports that
-users and programs have added: a network device, a VLAN, a veth pair created by hand, a container or
-virtual machine of other software. Ports for the node's containers are left out, so thousands of
-them cost nothing here. These functions block on netlink; call them from a worker thread.
+These are the veth pairs of ``weft attach-bridge``, and all ports that users or other programs have
+added: a network device, a VLAN, a veth pair created by hand, or a container or virtual machine of
+other software. The ports of the node's own containers are left out, so thousands of them cost
+nothing here. The functions block on netlink, so call them from a worker thread.
 """
 
 from __future__ import annotations
@@ -56,10 +56,11 @@ class Role(Enum):
 class BridgePort(msgspec.Struct, frozen=True):
     """A port of the bridge.
 
-    For the veth pair to a joined bridge, ``far`` is the index of its far end, and ``other`` the
-    bridge that has the far end as a port, "" if none has. ``through`` is true if the far end
-    forwards, which spanning tree may delay. ``vlans`` are those that the other bridge lets pass
-    there, with 0 for untagged frames, or None if it passes everything.
+    The last four fields apply only to the veth pair to a joined bridge. ``far`` is the index of the
+    pair's far end. ``other`` is the bridge that the far end is a port of, or "". ``through``
+    is true once the far end forwards, which spanning tree may delay. ``vlans`` are the VLANs
+    that the other bridge allows on the far end, with 0 for untagged frames, or None if it
+    does not filter VLANs.
     """
 
     index: int
@@ -107,8 +108,8 @@ class BridgePorts:
                 return None
             known = each.index in self.ports or each.index in self.stacked
             joins = each.master == self.index and not _is_own(each.name)
-            stands = each.lower in (self.index, *self.stacked) and not _is_own(each.name)
-            if self.index and (known or joins or stands):
+            is_stacked = each.lower in (self.index, *self.stacked) and not _is_own(each.name)
+            if self.index and (known or joins or is_stacked):
                 found.add(each.index)
             if each.index in near_ends:
                 found.add(near_ends[each.index])
@@ -203,7 +204,7 @@ def _port(host: RouteSocket, link: Link) -> BridgePort:
         return BridgePort(
             link.index, link.name, Role.JOIN, link.forwards, link.peer_index, name, through, vlans
         )
-    # container software gives its veth pairs such names
+    # Container runtimes call the host end "veth..." and put the other end in another namespace.
     is_guest = link.peer_nsid is not None and link.name.startswith(_PAIRED)
     role = Role.GUEST if is_guest or link.kind == _TUN else Role.UPLINK
     return BridgePort(link.index, link.name, role, link.forwards)
@@ -223,8 +224,8 @@ def _vlans(host: RouteSocket, port: int, bridge: int) -> frozenset[int] | None:
         if _LINK.unpack_from(each, HEADER.size)[1] == port
     )
     vlans = (
-        struct.unpack("=HH", one)
-        for key, one in each_attribute(members)
+        struct.unpack("=HH", value)
+        for key, value in each_attribute(members)
         if key == uapi.IFLA_BRIDGE_VLAN_INFO
     )
     return frozenset(0 if flags & _UNTAGGED else vid for flags, vid in vlans)

@@ -1,8 +1,8 @@
-"""Loop prevention on the ports by which LANs are joined to the network.
+"""Detects and breaks forwarding loops through the LANs and bridges that are joined to the overlay.
 
-:mod:`weftnet.host.lans.loop_guard` decides; this module has the sockets and changes the kernel's
-state. One task waits for all descriptors together: changes of links, and probes that arrive by the
-ports or from the router.
+:mod:`weftnet.host.lans.loop_guard` explains the probing and decides which ports may forward. This
+module does the I/O: it sends and receives the probes, and sets the ports' states in the kernel. One
+task waits on all descriptors: for link changes, and for probes from the LANs or from the router.
 """
 
 from __future__ import annotations
@@ -41,16 +41,16 @@ _PAUSE_S: Final = 0.01
 _RETRY_S: Final = 1.0
 #: First byte of a MAC that belongs to no vendor; the rest is random.
 _LOCAL_MAC: Final = b"\x06"
-#: The limit of VLANs to send probes in; a host on a LAN can invent any number of them.
+#: Maximum number of VLANs to send probes in. A host on a LAN could make up any number of VLANs.
 _VLANS_MAX: Final = 32
-#: How long a loop that the node must not break is reported after its last probe.
+#: How long a loop through a port that the user added is reported after the last returned probe.
 _REPORT_S: Final = 10.0
 _TYPE_OFFSET: Final = 12
 #: Room for a few frames. In a loop thousands arrive each second, and one of them is enough.
 _BUFFER_LEN: Final = 8192
 _FRAME_LEN_MAX: Final = 256
 _FRAMES_MAX: Final = 32
-#: First bytes of the destination of broadcasts, and of multicast of IPv6.
+#: First byte of the destination MAC of a broadcast, and of an IPv6 multicast.
 _TO_ALL: Final = (0xFF, 0x33)
 #: tpacket_auxdata: status, 12 bytes, tag, 2 bytes. The kernel delivers a frame without its tag.
 _AUX: Final = struct.Struct("=I12xHxx")
@@ -80,9 +80,9 @@ def _program(known: Iterable[int]) -> list[Instruction]:
 class ProbeSocket:
     """A packet socket that receives probes even on a port that does not forward.
 
-    The socket is bound to all types of frames. One for the probes' type alone would receive nothing
-    there, since the bridge takes the frames first. Besides probes it receives the broadcasts of
-    VLANs that are not ``known`` yet.
+    The socket is bound to all EtherTypes. A socket bound only to the probes' type would receive
+    nothing on a bridge port, because the bridge consumes the frames first. The socket also receives
+    broadcasts in VLANs that are not ``known`` yet, so that the caller can discover those VLANs.
 
     Raises:
         OSError: the interface is gone, or the process lacks the privilege.
@@ -123,7 +123,7 @@ class ProbeSocket:
     def frames(self) -> Iterator[tuple[bytes, int]]:
         """Yield up to 32 frames that have arrived, without waiting.
 
-        Each has the number of its VLAN, 0 for an untagged frame.
+        Each frame comes with its VLAN ID, which is 0 for an untagged frame.
         """
         for _ in range(_FRAMES_MAX):
             try:
@@ -141,8 +141,7 @@ class ProbeSocket:
 class JoinedLans:
     """The task that watches joined LANs.
 
-    ``on_ports`` is called when the bridge has gained or lost a port that :class:`BridgePorts`
-    holds.
+    ``on_ports`` is called when the set of ports in :class:`BridgePorts` has changed.
     """
 
     def __init__(self, bridge: str, on_ports: Callable[[BridgePorts], None]) -> None:
@@ -152,7 +151,7 @@ class JoinedLans:
         self._guard = LoopGuard(b"")
         self._mac = _LOCAL_MAC + secrets.token_bytes(5)
         self._sockets: dict[int, ProbeSocket] = {}
-        #: The VLANs that were in use on a LAN or in the network, the latest last.
+        #: The VLANs that were seen on a LAN or on the overlay, in the order of their discovery.
         self._vlans: list[int] = []
         #: Indexes of links to read again; None stands for all.
         self._stale: set[int] | None = None
@@ -167,7 +166,7 @@ class JoinedLans:
         """Watch until cancelled; never fails. A bridge that is joined after the start is tested."""
         with LinkEvents() as links, select.epoll() as poll, closing(self):
             poll.register(links, select.EPOLLIN)
-            await self._refresh(poll)  # the ports that forward now are taken as tested
+            await self._refresh(poll)  # Ports that already forward at the start are not tested.
             task_status.started()
             await keep_running("watch joined LANs", partial(self._watch, links, poll))
 
@@ -192,7 +191,7 @@ class JoinedLans:
         self._sockets.clear()
 
     def warnings(self) -> list[NodeWarning]:
-        """Describe the loops that were found, with remedies; peers appear by their names."""
+        """Return a warning with a remedy for each loop. Other hosts are given by peer name."""
         found: list[NodeWarning] = []
         now_s = time.monotonic()
         for index, port in self._ports.ports.items():
@@ -226,7 +225,8 @@ class JoinedLans:
             if probe.phase is Phase.JOINED:
                 here = None if ours is None else self._ports.ports.get(ours.index)
                 names.add(probe.peer.hex(":") if here is None else f"{here.name} of this host")
-        # Weave Net sends no probes, but this host's router knows by which peer the probe returned
+        # Weave Net sends no probes, so such a host cannot be named here. But our router has learned
+        # the probe's source MAC from that peer, and 'weft report' shows which peer it is.
         unknown = f"another host (in 'weft report' the one with the MAC {self._mac.hex(':')})"
         return " and ".join(sorted(names)) or unknown
 

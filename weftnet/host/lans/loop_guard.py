@@ -1,19 +1,23 @@
-"""Prevention of loops through LANs: the choice of connections that may forward. Sans-IO.
+"""Decides which connections between a LAN and the overlay may forward without a loop. Sans-IO.
 
-Two hosts that join the same LAN to the network make a loop: LAN, host, network, host, LAN. Every
-broadcast frame would circulate in it without end. So each connection regularly sends a probe
-(:mod:`weftnet.host.lans.loop_probe`) into its LAN. A probe that returns by another path than the
-LAN, usually from the router, proves a loop, whatever program the other host runs.
+A *connection* here is a bridge port that leads to a LAN. If two hosts join the same LAN to the
+overlay, they make a loop: LAN, first host, overlay, second host, LAN. Every broadcast frame would
+circulate forever. So each connection regularly sends a probe (:mod:`weftnet.host.lans.loop_probe`)
+into its LAN. If the probe returns by another path, usually from the router, there is a loop. This
+works whichever software the other host runs.
 
-- A new connection forwards nothing until no probe has returned for TEST_S. If other connections to
-  the same LAN forward, or rank before it, it waits longer, TEST_LONGEST_S at most: the peers may
-  still be connecting.
-- If probes return to a connection that forwards, it stops if another connection to that LAN ranks
-  before it. Otherwise it waits for the others to stop, and stops itself if they do not.
-- A stopped connection continues to send probes, and is tested again once none has returned for
-  HOLD_S.
+Connections to the same LAN see each other's probes, and rank themselves by age, oldest first.
 
-A port that the user has added to the bridge is never stopped, only reported; the veth pairs of
+- A new connection starts to forward only after TEST_S in which no probe has returned. If another
+  connection to the LAN forwards, or is being tested and ranks first, the new one waits up to
+  TEST_LONGEST_S. The two hosts may not be connected over the overlay yet.
+- If probes return to a connection that forwards, it stops at once if a forwarding
+connection to that
+  LAN ranks before it. Otherwise it waits for the other connections to stop, and stops if
+  they do not.
+- A stopped connection keeps sending probes. It is tested again once none has returned for HOLD_S.
+
+A port that the user has added to the bridge is only reported, never stopped. The veth pairs of
 joined bridges stop instead.
 """
 
@@ -29,15 +33,16 @@ from weftnet.host.lans.loop_probe import Phase, Probe
 TEST_S: Final = 2.0
 TEST_LONGEST_S: Final = 10.0
 HOLD_S: Final = 5.0
-#: Time between probes while the phase may change soon, and otherwise.
+#: Interval between probes: SOON_S while the phase may be about to change, and STEADY_S otherwise.
 SOON_S: Final = 0.25
 STEADY_S: Final = 1.0
-#: How long a connection in a loop waits for others to stop: if it knows of others, and if not.
+#: How long a connection in a loop waits for other connections to stop before it stops itself. The
+#: first value applies if it has received probes from a forwarding connection, the second if not.
 _OTHERS_YIELD_S: Final = 3.0
 _ALONE_S: Final = 1.0
 #: How long another connection counts as known after its last probe.
 _KNOWN_S: Final = 3.0
-#: The limit of other connections to track, since a host on the LAN can invent any number of them.
+#: Maximum number of other connections to track. A host on the LAN could make up any number of them.
 _OTHERS_MAX: Final = 32
 
 
@@ -52,9 +57,9 @@ class LanConnection(msgspec.Struct):
     since_s: float
     next_probe_s: float
     probed_s: float = 0.0
-    #: Time at which a probe of this connection last returned, None for never, and start of the
-    #: present series of returns.
+    #: Time at which a probe of this connection last returned, or None if none ever has.
     looped_s: float | None = None
+    #: Time at which the current series of returning probes began.
     loop_since_s: float = 0.0
     #: The last probe of each other connection to this LAN, and the time of its arrival.
     others: dict[bytes, tuple[Probe, float]] = msgspec.field(default_factory=dict)
@@ -100,7 +105,7 @@ class LoopGuard:
         return next((each for each in self._connections.values() if each.ident == ident), None)
 
     def delay(self, index: int, now_s: float) -> None:
-        """Start a running test again, since the LAN cannot be reached yet."""
+        """Restart the test of a port that is being tested, because its LAN is not reachable yet."""
         connection = self._connections.get(index)
         if connection is not None and connection.phase is Phase.TESTING:
             connection.since_s = now_s
@@ -136,13 +141,13 @@ class LoopGuard:
 
     # ---------------------------------------------------------------------------------------------
 
-    def _probe(self, each: LanConnection, now_s: float) -> Probe:
-        return Probe(each.phase, self.peer, each.joined_ms, each.ident, now_s)
+    def _probe(self, connection: LanConnection, now_s: float) -> Probe:
+        return Probe(connection.phase, self.peer, connection.joined_ms, connection.ident, now_s)
 
-    def _loops(self, each: LanConnection, now_s: float) -> bool:
-        """Return whether a stoppable connection forwards although a probe returned lately."""
-        recent = each.looped_s is not None and now_s - each.looped_s < HOLD_S
-        return recent and each.phase is Phase.JOINED and each.stoppable
+    def _loops(self, connection: LanConnection, now_s: float) -> bool:
+        """Return whether a stoppable connection forwards although a probe returned recently."""
+        recent = connection.looped_s is not None and now_s - connection.looped_s < HOLD_S
+        return recent and connection.phase is Phase.JOINED and connection.stoppable
 
     def _note_other(self, here: LanConnection, probe: Probe, now_s: float) -> None:
         if probe.ident not in here.others and len(here.others) >= _OTHERS_MAX:
@@ -168,22 +173,26 @@ class LoopGuard:
             sender.enter(Phase.REFUSED, now_s)
 
     def _yields(self, sender: LanConnection, sent_s: float, now_s: float) -> bool:
-        joined = [each for each in sender.recent_probes(now_s) if each.phase is Phase.JOINED]
+        joined = [
+            connection
+            for connection in sender.recent_probes(now_s)
+            if connection.phase is Phase.JOINED
+        ]
         own_rank = self._probe(sender, now_s).rank
-        if any(each.rank < own_rank for each in joined):
+        if any(connection.rank < own_rank for connection in joined):
             return True
         timeout_s = _OTHERS_YIELD_S if joined else _ALONE_S
         return sent_s - sender.loop_since_s >= timeout_s
 
-    def _advance(self, each: LanConnection, now_s: float) -> None:
-        if each.phase is Phase.REFUSED and now_s - (each.looped_s or 0.0) >= HOLD_S:
-            each.enter(Phase.TESTING, now_s)
-        if each.phase is not Phase.TESTING or now_s - each.since_s < TEST_S:
+    def _advance(self, connection: LanConnection, now_s: float) -> None:
+        if connection.phase is Phase.REFUSED and now_s - (connection.looped_s or 0.0) >= HOLD_S:
+            connection.enter(Phase.TESTING, now_s)
+        if connection.phase is not Phase.TESTING or now_s - connection.since_s < TEST_S:
             return
-        own_rank = self._probe(each, now_s).rank
+        own_rank = self._probe(connection, now_s).rank
         before_us = any(
             other.phase is Phase.JOINED or (other.phase is Phase.TESTING and other.rank < own_rank)
-            for other in each.recent_probes(now_s)
+            for other in connection.recent_probes(now_s)
         )
-        if not before_us or now_s - each.since_s >= TEST_LONGEST_S:
-            each.enter(Phase.JOINED, now_s)
+        if not before_us or now_s - connection.since_s >= TEST_LONGEST_S:
+            connection.enter(Phase.JOINED, now_s)

@@ -8,13 +8,14 @@
     | all  |      | 88b5 |     | 1       |       |      | ms        |       | µs      |      |
     +------+------+------+-----+---------+-------+------+-----------+-------+---------+------+
 
-The probe is a broadcast frame, since such frames circulate in a loop. Hosts ignore its type, which
-IEEE 802 reserves for local experiments. No interface has its source address, so switches do not
-learn a wrong port for any device. ``ident`` is random: by this a sender recognises its own probes
-when they return. ``sent at`` is the sender's own clock and has no meaning for others.
+The probe is a broadcast frame, because such frames circulate in a loop. Hosts ignore its EtherType,
+which IEEE 802 reserves for local experiments. Its source MAC belongs to no interface, so switches
+do not learn a wrong port for any device. ``ident`` is a random value by which the sender
+recognises its own probes when they return. ``sent at`` is the sender's own clock, and means
+nothing to other hosts.
 
-A switch may pass some VLANs only, or only tagged frames. So the probe is also sent with the tag of
-each VLAN that is in use: 8100 and the VLAN's number then precede the type.
+A switch may pass only some VLANs, or only tagged frames. So the probe is also sent in each VLAN
+that is in use, with an 802.1Q tag before the type.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class Probe(msgspec.Struct, frozen=True):
 
     @property
     def rank(self) -> tuple[int, bytes, bytes]:
-        """The rank among the connections to one LAN: the lowest may stay. All nodes agree on it."""
+        """The rank among the connections to one LAN, on which all nodes agree. The lowest wins."""
         return (self.joined_ms, self.peer, self.ident)
 
     def frame(self, source: bytes, vlan: int = 0) -> bytes:
