@@ -243,11 +243,10 @@ def test_a_deletion_from_before_the_clock_was_set_back_reaches_those_who_missed_
 @pytest.mark.parametrize("has_prefix", [None, True], ids=["IPv4", "IPv6"])
 def test_a_wrong_clock_is_reported_until_its_next_right_message(has_prefix: bool | None) -> None:
     ours = SimulatedDnsPeer(US, ONE, has_prefix=has_prefix)
-    ours.channel.sender = lambda: ONE
     wire, name = ours.channel.wire, WEB._replace(addr=ours.table.numbers.start + 1)
     for skew_s in (900, -1200, 0, 901):  # all but the first message are known by their digest
         message = wire.encode_message(NOW + skew_s, wire.encode_entries([(name, NEW)]))
-        ours.channel.on_gossip(message, 0.0)
+        ours.channel.on_gossip_from(ONE, message, 0.0)
         assert ours.channel.skews() == ({ONE: skew_s} if abs(skew_s) > 900 else {})
     assert name in ours.table
     ours.clock.now += channel.SKEW_SHOWN_S

@@ -112,8 +112,6 @@ class NameChannel:
     ) -> None:
         self.wire = wire
         self.table = NameTable(int(peers.ourself.name), wire.family)
-        #: Returns the neighbour that has sent the gossip which is being merged.
-        self.sender: Callable[[], PeerName | None] = lambda: None
         #: Number of messages that were not valid.
         self.damaged = 0
         self._has_path = has_path
@@ -233,7 +231,11 @@ class NameChannel:
 
     def on_gossip(self, data: bytes, _now: float) -> GossipData | None:
         """Merge a neighbour's table; return the updates in it."""
-        return self._merge_table(data, self.sender())
+        return self._merge_table(data, None)
+
+    def on_gossip_from(self, sender: PeerName, data: bytes, _now: float) -> GossipData | None:
+        """Merge a table as :meth:`on_gossip` does, and record if the sender's clock is wrong."""
+        return self._merge_table(data, sender)
 
     def _merge_table(self, data: bytes, sender: PeerName | None) -> GossipData | None:
         if (message := self._read(data, sender, skips_known=True)) is None:

@@ -103,8 +103,9 @@ class WholeGossiper(Protocol):
 class SenderGossiper(Protocol):
     """The owner of a channel that needs to know whose gossip it is merging."""
 
-    #: Returns the neighbour that has sent the gossip; set when the owner is registered.
-    sender: Callable[[], PeerName | None]
+    def on_gossip_from(self, sender: PeerName, data: bytes, now: float, /) -> GossipData | None:
+        """Merge the state of the neighbour ``sender``; this is called instead of ``on_gossip``."""
+        ...
 
 
 class WithoutGossip:

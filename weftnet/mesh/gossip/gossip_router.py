@@ -128,18 +128,20 @@ class GossipRouter:
         self._routes = routes
         self._rng = rng
         self._channels: dict[str, Gossiper] = {CHANNEL: self.topology}
+        #: The owners that need the sender of gossip. An ``isinstance`` for each message is slow.
+        self._needing_sender: dict[str, SenderGossiper] = {}
         self._surrogates: dict[str, Surrogate] = {}
         self._waiting: dict[tuple[str, PeerName | None, PeerName | None], GossipData] = {}
         self._overflowed: list[Connection] = []
         self._loops = LoopGuard()
-        self._sender: PeerName | None = None
 
     def register(self, channel: str, gossiper: Gossiper) -> None:
         """Make ``gossiper`` the owner of ``channel``."""
         self._surrogates.pop(channel, None)
         self._channels[channel] = gossiper
+        self._needing_sender.pop(channel, None)
         if isinstance(gossiper, SenderGossiper):
-            gossiper.sender = lambda: self._sender
+            self._needing_sender[channel] = gossiper
 
     def take_overflowed(self) -> list[Connection]:
         """Return the connections whose send queue was found full since the last call."""
@@ -173,8 +175,11 @@ class GossipRouter:
             if data is not None:
                 self.relay(channel, envelope.source, data)
             return
-        self._sender = envelope.source
-        if (data := owner.on_gossip(envelope.data, now)) is not None:
+        if (needs_sender := self._needing_sender.get(channel)) is not None:
+            data = needs_sender.on_gossip_from(envelope.source, envelope.data, now)
+        else:
+            data = owner.on_gossip(envelope.data, now)
+        if data is not None:
             self._choose(channel, None, envelope.source, data)
         elif channel == CHANNEL and self.topology.has_updates:
             self.topology.note_sender(envelope.source)
