@@ -1,7 +1,8 @@
-"""The advice about a host that does not respond, shared by warnings, ping and the allocator.
+"""Builds the advice that an operator gets about a host that does not respond.
 
-Such a host is often alive, behind a closed port. So every remedy begins with a check that changes
-nothing. A command that removes the host comes last, after "only if", and with its danger.
+Warnings, ``weft ping`` and the address allocator all use these texts. Such a host is often alive,
+and only its port is closed. Every remedy therefore begins with a check that changes nothing. A
+command that removes the host comes last, after the words "only if", and its danger is named.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ DOUBLE_ALLOCATION: Final = "addresses that are still in use there would be alloc
 
 
 def check_host(port: int | str = "", *, has_refused: bool = False) -> str:
-    """Return the first advice; ``has_refused`` is true if the host has refused a connection."""
+    """Return the harmless check that begins a remedy.
+
+    ``has_refused`` is true if the host has refused a connection.
+    """
     where = f"TCP port {port}" if port else "the nodes' port"
     if has_refused:
         return (
@@ -29,7 +33,7 @@ def check_host(port: int | str = "", *, has_refused: bool = False) -> str:
 
 
 def if_gone(action: str) -> str:
-    """Return the last advice, for an action that frees a host's addresses."""
+    """Return the end of a remedy: an ``action`` that frees a host's addresses, and its danger."""
     return f"only if the host is gone for good, {action}, since {DOUBLE_ALLOCATION}"
 
 

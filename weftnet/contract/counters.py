@@ -1,4 +1,4 @@
-"""All counters of the data path in the C header's order: exported names and their meanings.
+"""Lists the counters of the data path, with their exported names, in the order of the C header.
 
 A test keeps this list equal to ``native/include/weft_counters.h``. Names that begin with ``drop_``
 are reasons for which a frame or datagram was dropped.
@@ -11,7 +11,7 @@ from typing import Final, Self
 
 
 class Counter(StrEnum):
-    """A counter; its value is the exported name, ``meaning`` a line that explains it to users."""
+    """A counter. Its value is the exported name, and ``meaning`` explains it to users."""
 
     meaning: str
 

@@ -6,7 +6,11 @@ import msgspec
 
 
 class DriverView(msgspec.Struct, frozen=True, rename="pascal"):
-    """Whether the driver has its sockets and Docker's events, and the names of its networks."""
+    """The state of the Docker driver.
+
+    ``listening`` is true if the driver's sockets are open, and ``connected`` if the driver receives
+    Docker's events. ``networks`` lists the names of the driver's networks.
+    """
 
     listening: bool
     connected: bool

@@ -1,13 +1,13 @@
-"""The features by which peers tell each other what they can do. Nodes never compare versions.
+"""Lists the features by which peers announce what they can do. Nodes never compare versions.
 
 The comment on a feature begins with the first release that has it, and ends with what a node does
 for a peer that lacks it. Weave Net lacks all of them.
 
-The first group are keys of the feature map, which only the two ends of a connection exchange. The
-second are listed in a peer's record (:meth:`weftnet.mesh.interface.Mesh.offer`), which reaches all
-peers. Releases before 0.3.0 have no record.
+The features of the first group are keys of the feature map, which only the two ends of a connection
+exchange. The features of the second group are listed in a peer's record, which gossip spreads to
+all peers (:meth:`weftnet.mesh.interface.Mesh.offer`). Releases before 0.3.0 have no such record.
 
-Source of truth: docs/protocol/mesh.md#features, docs/protocol/mesh.md#peer-information.
+Ref: docs/protocol/mesh.md#features, docs/protocol/mesh.md#peer-information.
 """
 
 from __future__ import annotations
@@ -31,26 +31,27 @@ class Feature(enum.StrEnum):
     #: 0.4.0. The peer suppresses second copies of floods. Without it, old and new routes do not
     #: overlap, so a change of routes may lose frames.
     OVERLAP = "WeftOverlap"
-    #: 0.4.0. The peer sends each change of its topology to all its neighbours. Without it, such
-    #: changes are forwarded to those neighbours too.
+    #: 0.4.0. The peer sends each change of its topology to all its neighbours. Without it, a node
+    #: that receives such a change forwards the change to the peer's other neighbours too.
     UPDATES = "WeftUpdates"
     #: 0.4.0. The peer answers echo requests. Without it, only heartbeats detect a dead link.
     ECHO = "WeftEcho"
-    #: 0.4.0. The peer takes frames over TCP. Without it, a link has no fallback for blocked UDP.
+    #: 0.4.0. The peer accepts frames over TCP. Without it, a link has no fallback for blocked UDP.
     STREAMS = "WeftStream"
-    #: 0.6.0. The peer has trusted subnets, and keeps a trusted connection before any other; its
-    #: record lists the feature too. Without it, trust has no part in the choice of a connection.
+    #: 0.6.0. The peer has trusted subnets, and prefers a trusted connection to any other; its
+    #: record lists the feature too. Without it, trust does not affect the choice of a connection.
     TRUSTED = "WeftTrusted"
 
     # --- in a peer's record ----------------------------------------------------------------------
 
     #: 0.3.0. The peer opens direct paths. Without it, frames to a distant peer are relayed.
     PATHS = "WeftPaths"
-    #: 0.3.0. The peer may be part of a thin mesh. Without it, the peer keeps all its connections,
-    #: and thin nodes dial it.
+    #: 0.3.0. The peer may be part of a thin mesh, in which each node connects to only a few others.
+    #: Without it, the peer keeps all its connections, and the nodes of a thin mesh dial it.
     THIN = "WeftThin"
-    #: 0.3.0. The peer's router takes directed frames. Without it, requests for the peer's addresses
-    #: are flooded, and so is all multicast.
+    #: 0.3.0. The peer's router accepts directed frames, which are ARP requests or multicast sent
+    #: only to the peers concerned. Without it, ARP requests and neighbour solicitations for the
+    #: peer's addresses are flooded, and all multicast is flooded too.
     FLOODS = "WeftFloods"
     #: 0.4.0. The peer forwards gossip around a stalled relay. Without it, the peer takes no part in
     #: detours.
@@ -59,8 +60,8 @@ class Feature(enum.StrEnum):
     PING = "WeftPing"
     #: 0.4.0. The peer reads deltas of the IPAM ring. Without it, the peer gets the whole ring.
     RING_DELTAS = "WeftRing"
-    #: 0.4.0. The peer replicates networks by name. Without it, the peer only forwards the records,
-    #: and is named as a host whose endpoints are not listed.
+    #: 0.4.0. The peer replicates the records of networks by name. Without it, the peer only
+    #: forwards these records, and listings name it as a host whose endpoints are missing.
     NETWORKS = "WeftNetworks"
     #: 0.4.0. The peer does not filter bridged frames, so every node warns that it breaks isolation.
     #: Without it, there is no such warning.
@@ -73,6 +74,6 @@ class Feature(enum.StrEnum):
     WITHDRAWALS = "WeftWithdrawals"
     #: 0.5.0. The peer knows custom subnets. Without it, the node warns while a network has one.
     CUSTOM_SUBNETS = "WeftSubnets"
-    #: 0.5.0. The peer relays requests to join. Without it, the peer keeps its tokens after a
-    #: revocation, so the response to one names it if it is an admin.
+    #: 0.5.0. The peer relays requests to join. Without it, the peer's tokens stay valid after a
+    #: revocation, so the response to a revocation names the peer if it is an admin.
     JOIN = "WeftJoin"

@@ -1,6 +1,10 @@
-"""What control and router agree on to limit floods.
+"""Constants and the table format that control and the router share in order to limit floods.
 
-Source of truth: docs/protocol/floods.md; native/include/weft_floods.h.
+In a large network, a router sends ARP requests, neighbour solicitations and multicast only to the
+peers concerned, as *directed frames*. It finds these peers in its *table of receivers*, which
+control fills.
+
+Ref: docs/protocol/floods.md; native/include/weft_floods.h.
 """
 
 from __future__ import annotations
@@ -8,15 +12,16 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final
 
-#: The destination of directed frames. A captured frame for it only teaches the router its source.
+#: The destination MAC of directed frames. If the router captures a frame for this address from the
+#: bridge, it only learns the frame's source MAC, and does not forward the frame.
 DIRECTED_MAC: Final = b"\x03weft\0"
-#: Most groups in a peer's record; with more the peer listens to all.
+#: Maximum number of multicast groups in a peer's record. A peer with more asks for all multicast.
 GROUPS_MAX: Final = 256
 _IPV4_MAX: Final = 0xFFFFFFFF
 
 
 class Receives(IntEnum):
-    """The kinds of entries in the router's table of receivers, as ``WN_RECEIVER_…``."""
+    """The kinds of entries in the router's table of receivers; the C code has ``WN_RECEIVER_…``."""
 
     PEER = 1
     LAN = 2
@@ -26,7 +31,10 @@ class Receives(IntEnum):
     TOKEN = 6
 
     def entry(self, peer: bytes, key: int = 0) -> bytes:
-        """Encode an entry; ``key`` is a group's last 32 bits, or an address of either family."""
+        """Encode an entry of this kind for a peer.
+
+        ``key`` is the last 32 bits of a multicast group, or an IPv4 or IPv6 address.
+        """
         if self >= Receives.ADDRESS and key <= _IPV4_MAX:
             key |= 0xFFFF << 32
         return (self << 128 | key).to_bytes(17) + peer

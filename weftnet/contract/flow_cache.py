@@ -1,4 +1,7 @@
-"""The flow cache as the report has it, and the text that status, doctor and web UI make of that."""
+"""Formats the state of the flow cache for the JSON report, and for status, doctor and web UI.
+
+The flow cache forwards established TCP and UDP flows by BPF, past the bridge and the packet filter.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +10,16 @@ from typing import Any, Final
 
 from weftnet.contract.ipc import RouterReport
 
-#: A port is hooked, and so appears in the report, once its container has sent this much: more than
-#: ARP, neighbour discovery and multicast reports of a new interface amount to.
+#: Number of bytes that a container must send before the cache is attached to its bridge port. Only
+#: then does the port appear in the report. The ARP, neighbour discovery and multicast reports of a
+#: new interface amount to fewer bytes.
 BUSY_BYTES: Final = 4096
-#: Most ports whose reason a summary names.
+#: Maximum number of refused ports for which a summary gives the reason.
 _PORTS_NAMED: Final = 3
 
 
 def record(report: RouterReport | None) -> dict[str, Any] | None:
-    """Return the report's ``FlowCache``; None without a router, or with one of an older release."""
+    """Return the report's ``FlowCache`` object, or None if the router is absent or too old."""
     if report is None or (cache := report.flow_cache) is None:
         return None
     return {
@@ -33,7 +37,7 @@ def record(report: RouterReport | None) -> dict[str, Any] | None:
 
 
 def summary(cache: Mapping[str, Any]) -> str:
-    """Summarise a :func:`record` in a line, which is not escaped."""
+    """Summarise a :func:`record` in one line. The caller must escape the text for its output."""
     if not cache["Enabled"]:
         return f"disabled: {cache['Reason']}"
     text = f"enabled, {cache['Flows']} flows, {cache['Packets']} packets"

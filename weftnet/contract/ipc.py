@@ -1,14 +1,17 @@
-"""The control link: all messages between router and control, and their framing.
+"""Defines the messages and the framing of the control link between a node's two processes.
 
-Control listens on a Unix stream socket, the router dials. Each message is a 4-byte big-endian
-length followed by one msgpack-encoded tagged struct. The router sends :class:`RouterHello` first;
-control responds with a :class:`Snapshot` and then sends :class:`Delta` messages whose ``seq`` grows
-by one. After a gap the router asks for a new snapshot with :class:`NeedSnapshot`. The router may
-send events at any time. Both ends treat undecodable bytes as
-:class:`~weftnet.base.errors.RemoteProtocolError`: the link is closed and dialled again, and the
-router keeps forwarding with the state that it has.
+The router process forwards frames, and the control process gives it peers, connections and routes.
+Control listens on a Unix stream socket, and the router dials. Each message is a 4-byte big-endian
+length followed by one msgpack-encoded tagged struct.
 
-This module does no I/O. See docs/internals/architecture.md.
+The router sends :class:`RouterHello` first. Control responds with a :class:`Snapshot`, and then
+sends :class:`Delta` messages whose ``seq`` grows by one. If the router sees a gap in ``seq``, it
+asks for a new snapshot with :class:`NeedSnapshot`. The router may send events at any time.
+
+Both ends treat undecodable bytes as a :class:`~weftnet.base.errors.RemoteProtocolError`. The link
+is then closed and dialled again, and the router keeps forwarding with the state that it has.
+
+Sans-IO. See docs/internals/architecture.md, and docs/reference/glossary.md for the terms.
 """
 
 from __future__ import annotations
@@ -28,13 +31,13 @@ SCHEMA_VERSION: Final = 5
 MESSAGE_LEN_MAX: Final = 64 * 1024 * 1024
 _HEADER: Final = struct.Struct("!I")
 
-#: Peer names travel as their 6 bytes, MACs likewise.
+#: A peer name or a MAC address, which a message holds as 6 bytes.
 NameBytes = bytes
 _Uint32 = Annotated[int, msgspec.Meta(ge=0, le=0xFFFFFFFF)]
 
 
 def is_trusted(addr: str, subnets: Collection[str]) -> bool:
-    """Return whether datagrams that are restricted to ``subnets``, if any, may use an address."""
+    """Return whether ``addr`` is in one of the trusted ``subnets``. No subnets means no limit."""
     return not subnets or any(ip_address(addr) in ip_network(each) for each in subnets)
 
 
@@ -45,7 +48,7 @@ def _without_key(message: msgspec.Struct) -> str:
 
 
 class Peer(msgspec.Struct, frozen=True, tag=False, gc=False):
-    """A router of the mesh, neighbour or not; this node's own is one too.
+    """A router of the mesh. It may be a neighbour, a distant peer, or this node's own router.
 
     ``short_id`` is the peer's number in VXLAN datagrams, -1 if the peer has none.
     """
@@ -56,12 +59,13 @@ class Peer(msgspec.Struct, frozen=True, tag=False, gc=False):
 
 
 class PathGrant(msgspec.Struct, frozen=True, tag=False):
-    """The conditions under which control has agreed on a path or a connection.
+    """The conditions under which control has agreed to a direct path or a connection.
 
-    The router only stores them, and reports them to the next control.
+    The router only stores the grant, and reports it to the next control process after a restart.
 
-    ``proof`` is a salted hash of own name and password, or with ``peer_key``, the peer's host key,
-    of own name and host key. ``to_owner``: the peer owned addresses.
+    ``proof`` is a salted hash of this node's name and its password. If ``peer_key``, the peer's
+    host key, is set, the hash covers this node's name and its host key instead. ``to_owner`` is
+    true if the peer owned addresses at the time of the grant.
     """
 
     salt: bytes
@@ -74,48 +78,63 @@ class PathGrant(msgspec.Struct, frozen=True, tag=False):
 
 
 class Connection(msgspec.Struct, frozen=True, tag=False):
-    """A link to a neighbour that datagrams may use.
+    """A connection to a neighbour, as the router needs it in order to exchange datagrams.
 
-    ``addr`` is an IP address and ``port`` the UDP port; "" and 0 when the neighbour dialled and its
-    address is to be learned from its first heartbeat. ``uid`` is the connection UID in heartbeats;
-    ``outbound`` is True if this node dialled. ``source`` is our own address that the neighbour
-    dialled, or that we dialled from. Datagrams leave from this address, since firewalls and NAT on
-    the path may let nothing else through ("": from any). The router leaves it when the host's
-    routes change.
+    Addresses:
 
-    ``mtu`` is the upper limit that control sets for the overlay MTU (largest inner IP packet,
-    bytes); with 0 the router finds the MTU itself. ``stack_frag`` says that the underlay is known
-    to pass IP fragments.
+    - ``addr``, ``port``: the neighbour's IP address and UDP port. They are "" and 0 if the
+      neighbour dialled. The router then learns them from the neighbour's first heartbeat.
+    - ``source``: our own address that the neighbour dialled, or that we dialled from; "" for any.
+      Datagrams leave from this address, since firewalls and NAT on the path may let nothing else
+      through. The router stops using the address when the host's routes change.
+    - ``remote``: the neighbour's address on the TCP connection. An earlier release sends "".
 
-    ``conn`` is control's number of the mesh connection; another number is another connection with
-    its own state. 0 is a static link: in use at once, without heartbeats. ``heard_us``: the
-    neighbour has confirmed over TCP that it received one of our heartbeats. ``established`` and
-    ``acked`` keep the progress of an unencrypted connection across a restart of the router: the
-    earlier router had established the connection, and had acknowledged one of the neighbour's
-    heartbeats.
+    Identity and progress:
 
-    ``fast``: both ends speak Weave's fast datapath, so that the kernel may forward frames over
-    VXLAN; ``fast_heard_us``: the neighbour has received one of our heartbeats there;
-    ``fast_offer``: the neighbour's message about IPsec (:mod:`weftnet.crypto.esp`), b"" before it
-    arrives. ``bridge_loses``: the neighbour is a Weave Net router, whose bridge drops packets that
-    are too long and sends no error; ``bridge_mtu`` is that bridge's likely MTU, 0 for no limit.
-    ``not_offered`` says why this node has not offered the fast datapath; "" if it has.
+    - ``uid``: the connection UID in heartbeats.
+    - ``outbound``: True if this node dialled.
+    - ``conn``: control's number for the mesh connection. A different number means a different
+      connection with its own state. 0 is a static link, which is used at once, without heartbeats.
+    - ``heard_us``: the neighbour has confirmed over TCP that it received one of our heartbeats.
+    - ``established``, ``acked``: the previous router process had established the connection, and
+      had acknowledged one of the neighbour's heartbeats. These two fields preserve the progress of
+      an unencrypted connection across a restart of the router.
 
-    ``overlaps``: the neighbour uses old and new routes at once, and suppresses duplicates.
+    Packet size:
 
-    ``trusted`` are the subnets because of which a network with a password sends these datagrams
-    unencrypted. No address outside these subnets may be used.
+    - ``mtu``: control's upper limit for the overlay MTU, which is the size of the largest inner IP
+      packet in bytes. With 0, the router finds the MTU itself.
+    - ``stack_frag``: the underlay is known to pass IP fragments.
+    - ``bridge_loses``: the neighbour is a Weave Net router, whose bridge drops packets that are too
+      long and sends no error. ``bridge_mtu`` is that bridge's likely MTU, or 0 for no limit.
 
-    ``cipher`` is a label of :class:`weftnet.crypto.ciphers.Cipher` ("none", "secretbox",
-    "aes-256-gcm") and ``key`` its 32 bytes, empty without encryption; ``repr`` does not show the
-    key. ``renews_keys``: the neighbour renews keys. The router reads ``key`` only when the
-    connection begins, and control replaces it by random bytes after the first renewal.
+    Fast path:
 
-    ``echoes``: the neighbour answers echo requests.
-    ``streams``: both ends offer frames over TCP. ``standby``: UDP is blocked, and frames reach the
-    neighbour by another connection's stream, so this one waits for UDP without a time-out.
-    ``remote`` is the neighbour's address on the TCP connection; "" from an earlier release.
-    ``grant`` is None from an earlier release too, whose connections are retained only briefly.
+    - ``fast``: both ends support Weave's fast datapath, so the kernel may forward frames by VXLAN.
+    - ``fast_heard_us``: the neighbour has received one of our VXLAN heartbeats.
+    - ``fast_offer``: the neighbour's IPsec offer (:mod:`weftnet.crypto.esp`); b"" until it arrives.
+    - ``not_offered``: why this node has not offered the fast datapath; "" if it has.
+
+    Encryption:
+
+    - ``cipher``: a label of :class:`weftnet.crypto.ciphers.Cipher`: "none", "secretbox" or
+      "aes-256-gcm".
+    - ``key``: the cipher's key of 32 bytes, or empty without encryption. ``repr`` does not show it.
+      The router reads the key only when the connection begins. After the first key renewal, control
+      replaces the key by random bytes.
+    - ``renews_keys``: the neighbour renews keys.
+    - ``trusted``: the trusted subnets, if they are the reason why a network with a password leaves
+      these datagrams unencrypted. The connection must not use any address outside these subnets.
+    - ``grant``: see :class:`PathGrant`. An earlier release sends None, and the router then retains
+      the connection only briefly after it has lost control.
+
+    Other capabilities:
+
+    - ``overlaps``: the neighbour uses old and new routes at once, and suppresses duplicates.
+    - ``echoes``: the neighbour answers echo requests.
+    - ``streams``: both ends offer to send frames over a TCP stream if UDP is blocked.
+    - ``standby``: UDP is blocked, and frames reach the neighbour through the stream of another
+      connection. This connection therefore waits for UDP without a time-out.
     """
 
     peer: NameBytes
@@ -149,7 +168,7 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
 
     @property
     def family(self) -> Family:
-        """The family of all its datagrams. Over IPv6, ``addr`` or ``source`` must be set."""
+        """The IP family of the connection's datagrams. IPv6 needs ``addr`` or ``source`` set."""
         return Family.of(self.addr or self.source)
 
     def trusts(self, addr: str) -> bool:
@@ -170,9 +189,9 @@ class UnicastRoute(msgspec.Struct, frozen=True, tag=False, gc=False, omit_defaul
 
 
 class BroadcastRoute(msgspec.Struct, frozen=True, tag=False, gc=False):
-    """The neighbours ``via`` to which frames that the peer ``src`` floods are passed on.
+    """The neighbours ``via`` to which this router forwards the frames that the peer ``src`` floods.
 
-    Only those that come from the neighbour ``parent`` are; b"": from any.
+    Only frames that arrive from the neighbour ``parent`` are forwarded; b"" means any neighbour.
     """
 
     src: NameBytes
@@ -181,24 +200,22 @@ class BroadcastRoute(msgspec.Struct, frozen=True, tag=False, gc=False):
 
 
 class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
-    """The complete state that the router needs; replaces its earlier state.
+    """The complete state that the router needs. It replaces the router's earlier state.
 
-    ``seq`` is the number of this state. ``is_encrypted`` says that future connections may be
-    encrypted, so MTUs must leave room for that. ``allows_unencrypted`` says that future connections
-    may be unencrypted.
-
-    The neighbours in ``cut`` had a connection that was aborted, not closed. Their routers may
-    still run, even if there is no new connection yet. ``young``: control has only just started, so
-    the same holds for all neighbours that the snapshot does not name.
-    ``fast_path_off_reason`` says why the fast path is disabled for all neighbours; "" if it is not.
-
-    ``paths``: control negotiates direct paths. In a network with a password, these may be
-    unencrypted only between addresses of the subnets ``trusted``.
-
-    ``drains``: control knows :class:`Leaving`.
-
-    The peers in ``revoked`` get no frame and none is taken from them, whatever else the router has
-    retained or holds. ``mixed``: the network has host keys, but also peers without encryption.
+    - ``seq``: the sequence number of this state.
+    - ``is_encrypted``: future connections may be encrypted, so MTUs must leave room for that.
+    - ``allows_unencrypted``: future connections may be unencrypted.
+    - ``cut``: the neighbours whose connection was aborted rather than closed. Their routers may
+      still be running, even if there is no new connection yet.
+    - ``young``: control has only just started. The router then treats every neighbour that the
+      snapshot does not name as if it were in ``cut``.
+    - ``fast_path_off_reason``: why the fast path is off for all neighbours; "" if it is on.
+    - ``paths``: control negotiates direct paths. In a network with a password, a path may be
+      unencrypted only between addresses of the subnets in ``trusted``.
+    - ``drains``: control understands the message :class:`Leaving`.
+    - ``revoked``: the peers with which the router must exchange no frames, even if it has retained
+      a connection, a path or a route to them.
+    - ``mixed``: the network has host keys, but also has peers without encryption.
     """
 
     seq: int
@@ -221,10 +238,11 @@ class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
 
 
 class Delta(msgspec.Struct, frozen=True, tag="delta"):
-    """A change from state ``seq - 1`` to ``seq``, applied as one.
+    """A change from state ``seq - 1`` to state ``seq``, which the router applies atomically.
 
-    Peers and connections are added, or replaced by name; routes and ``revoked``, when not None,
-    replace the whole table. ``cut``: as in a snapshot.
+    Each peer and connection is added, or replaces the one with the same name. ``unicast``,
+    ``broadcast`` and ``revoked`` each replace their whole table, unless they are None. ``cut`` has
+    the same meaning as in a :class:`Snapshot`.
     """
 
     seq: int
@@ -239,7 +257,10 @@ class Delta(msgspec.Struct, frozen=True, tag="delta"):
 
 
 class Candidate(msgspec.Struct, frozen=True, tag=False):
-    """An address at which a peer may be reachable; ``own``: it is the host's, and not a NAT's."""
+    """An address at which a peer may be reachable.
+
+    ``own`` is true if the address belongs to the peer's host, and false if it belongs to a NAT.
+    """
 
     addr: str
     port: int
@@ -247,11 +268,15 @@ class Candidate(msgspec.Struct, frozen=True, tag=False):
 
 
 class PathVerdicts(msgspec.Struct, frozen=True, tag="path verdicts"):
-    """The paths that stay without their peer in the topology, and those that end, with the reason.
+    """Control's decisions about the direct paths to peers that are missing from the topology.
 
-    ``ended`` may name retained connections too. ``held`` are the peers that other routers reach by
-    a retained connection, so that routes to them stay. ``kept`` and ``held`` apply until the next
-    such message, or the next link.
+    - ``kept``: the peers whose paths stay open.
+    - ``ended``: the peers whose paths must close, each with the reason. It may also name retained
+      connections, which the router still uses although their TCP connection is gone.
+    - ``held``: the peers that other routers reach over a retained connection. The router keeps its
+      routes to these peers.
+
+    ``kept`` and ``held`` apply until the next such message, or until the control link is reopened.
     """
 
     kept: frozenset[NameBytes] = frozenset()
@@ -260,10 +285,11 @@ class PathVerdicts(msgspec.Struct, frozen=True, tag="path verdicts"):
 
 
 class OpenPath(msgspec.Struct, frozen=True, tag="path"):
-    """A direct path that both controls have agreed on. From here on it is the router's alone.
+    """A direct path that the control processes of both ends have agreed on.
 
-    ``outbound``: this node made the offer. ``vni_in`` is the VNI that we chose, ``vni_out`` the
-    peer's. The other fields are as in :class:`Connection`.
+    After this message the router maintains the path by itself. ``outbound`` is true if this node
+    made the offer. ``vni_in`` is the VNI that we chose, and ``vni_out`` is the VNI that the peer
+    chose. The other fields are as in :class:`Connection`.
     """
 
     peer: NameBytes
@@ -290,7 +316,10 @@ class PathRefused(msgspec.Struct, frozen=True, tag="no path"):
 
 
 class OpenStream(msgspec.Struct, frozen=True, tag="stream"):
-    """A stream for a connection. Its socket comes along by SCM_RIGHTS, and has this ``inode``."""
+    """A TCP stream for the frames of a connection.
+
+    Control passes the stream's socket by SCM_RIGHTS, and ``inode`` identifies that socket.
+    """
 
     peer: NameBytes
     conn: int
@@ -310,10 +339,11 @@ class FloodSettings(msgspec.Struct, frozen=True, tag=False):
 
 
 class FloodUpdate(msgspec.Struct, frozen=True, tag="floods"):
-    """The settings for floods, None to limit none, and a change of the table of receivers.
+    """The settings for limiting floods, and a change to the router's table of receivers.
 
-    ``removed`` and ``added`` are sorted entries (see :mod:`weftnet.contract.floods`); ``replace``
-    removes all others. Settings and table last only as long as the link.
+    If ``settings`` is None, the router floods without limits. ``removed`` and ``added`` are sorted
+    table entries (see :mod:`weftnet.contract.floods`). With ``replace``, all other entries are
+    removed. The router discards the settings and the table when the control link closes.
     """
 
     settings: FloodSettings | None
@@ -332,8 +362,8 @@ class ReportRequest(msgspec.Struct, frozen=True, tag="report?"):
 class RouterHello(msgspec.Struct, frozen=True, tag="hello"):
     """The router's first message. ``instance`` is a random number for each start of the process.
 
-    ``paths``, ``floods``: the router's release knows direct paths, and :class:`FloodUpdate`.
-    ``streams``: it knows :class:`OpenStream`.
+    The flags say what the router's release supports: ``paths`` stands for direct paths, ``floods``
+    for :class:`FloodUpdate`, and ``streams`` for :class:`OpenStream`.
     """
 
     schema: int
@@ -356,7 +386,10 @@ class NeedSnapshot(msgspec.Struct, frozen=True, tag="snapshot?"):
 
 
 class PathMtuChanged(msgspec.Struct, frozen=True, tag="pmtu"):
-    """A new overlay MTU towards ``peer``: ``mtu`` bytes (underlay path MTU ``pmtu_bytes``)."""
+    """An event: the overlay MTU towards ``peer`` is now ``mtu`` bytes.
+
+    ``pmtu_bytes`` is the path MTU of the underlay.
+    """
 
     peer: NameBytes
     mtu: int
@@ -364,17 +397,22 @@ class PathMtuChanged(msgspec.Struct, frozen=True, tag="pmtu"):
 
 
 class OverlayMessage(msgspec.Struct, frozen=True, tag="overlay"):
-    """A control message of the sleeve side of a mesh connection.
+    """A message that two neighbouring routers exchange over the TCP connection of the mesh.
+
+    Control passes these messages on in both directions. Sent to the router, the message is what the
+    neighbour has sent. Sent to control, it is what control must send to the neighbour. ``kind`` is
+    the message's sub-tag, and ``data`` holds the bytes after the sub-tag.
+
+    If ``overlay`` is "sleeve", kind 1 means "heartbeat received", 2 "fragments received" and 3
+    "path MTU verified". Control does not pass kind 1 to the router, but sets
+    ``Connection.heard_us`` instead. Kinds 2 and 3 acknowledge probes that the router repeats, so
+    the loss of one such message is harmless.
+
+    If ``overlay`` is "fastdp", the message is about VXLAN. The router sends kind 0 when it has
+    received a heartbeat, and kind 2 when heartbeats no longer arrive. It learns of the neighbour's
+    acknowledgement from ``Connection.fast_heard_us``.
 
     Ref: docs/protocol/sleeve.md#control-messages.
-
-    To the router it is what the neighbour sent over TCP, to control what the neighbour is to
-    be sent. ``kind`` is the sub-tag (1 heartbeat received, 2 fragments received, 3 path MTU
-    verified), ``data`` the bytes after the sub-tag. Kind 1 is not sent to the router, since the
-    state has it (``heard_us``). The others acknowledge tests, which are repeated, so that one of
-    them may get lost. ``overlay`` "fastdp" is the VXLAN side: it sends 0 for a heartbeat received
-    and 2 when heartbeats no longer arrive, and it too learns of the neighbour's acknowledgement
-    from the state.
     """
 
     peer: NameBytes
@@ -387,8 +425,9 @@ class OverlayMessage(msgspec.Struct, frozen=True, tag="overlay"):
 class OverlayEstablished(msgspec.Struct, frozen=True, tag="established"):
     """An event: the neighbour has acknowledged our heartbeat, so frames may use this connection.
 
-    It is repeated with ``key_renewed`` when no router needs the handshake's key any more. That is
-    no message of its own, since an older control would close the link.
+    The router repeats the event with ``key_renewed`` set when the key from the handshake is no
+    longer needed. This is a flag rather than a new message, because an older control process would
+    close the link on a message that it does not know.
     """
 
     peer: NameBytes
@@ -397,7 +436,10 @@ class OverlayEstablished(msgspec.Struct, frozen=True, tag="established"):
 
 
 class OverlayFailed(msgspec.Struct, frozen=True, tag="failed"):
-    """An event: datagrams do not get through. Control closes the connection, shows ``reason``."""
+    """An event: datagrams do not get through.
+
+    Control closes the connection, and shows ``reason`` to the user.
+    """
 
     peer: NameBytes
     conn: int
@@ -405,7 +447,7 @@ class OverlayFailed(msgspec.Struct, frozen=True, tag="failed"):
 
 
 class RemoteAddress(msgspec.Struct, frozen=True, tag="address"):
-    """The address of the neighbour's datagrams, learned from a heartbeat: the first, or changed."""
+    """An event: a heartbeat has revealed the neighbour's UDP address, or a change of it."""
 
     peer: NameBytes
     conn: int
@@ -414,30 +456,38 @@ class RemoteAddress(msgspec.Struct, frozen=True, tag="address"):
 
 
 class PathWanted(msgspec.Struct, frozen=True, tag="path?"):
-    """An event: frames for ``peer`` are relayed. ``failures`` counts failed attempts in a row."""
+    """An event: frames for ``peer`` are relayed, and the router wants a direct path instead.
+
+    ``failures`` counts the consecutive attempts that have failed.
+    """
 
     peer: NameBytes
     failures: int = 0
 
 
 class PathAddress(msgspec.Struct, frozen=True, tag="path address"):
-    """The address to which a direct path or a retained connection leads; "" when it has ended."""
+    """An event that gives the remote address of a direct path or of a retained connection.
+
+    A retained connection is one that the router still uses although its TCP connection is gone.
+    ``addr`` is "" when the path or the connection has ended.
+    """
 
     peer: NameBytes
     addr: str = ""
     port: int = 0
     grant: PathGrant | None = None
-    #: Frames take the path.
+    #: The router forwards frames over the path.
     usable: bool = False
     retained: bool = False
-    #: The peers outside the topology to which held routes lead over a retained connection.
+    #: The peers that are missing from the topology, but that the router still routes to over this
+    #: retained connection.
     behind: tuple[NameBytes, ...] = ()
 
 
 class Listeners(msgspec.Struct, frozen=True, tag="listeners"):
-    """The groups that have listeners on the bridge, by their last 32 bits.
+    """An event: the multicast groups that have listeners on the bridge, by their last 32 bits.
 
-    None stands for all, and ``reason`` then says why.
+    If ``groups`` is None, the host needs all multicast, and ``reason`` says why.
     """
 
     groups: Annotated[tuple[_Uint32, ...], msgspec.Meta(max_length=GROUPS_MAX)] | None
@@ -445,7 +495,11 @@ class Listeners(msgspec.Struct, frozen=True, tag="listeners"):
 
 
 class AddressesClaimed(msgspec.Struct, frozen=True, tag="claimed"):
-    """An event: these addresses of our space were used with other MACs than the derived ones."""
+    """An event: the router has seen addresses of this node's space with unexpected MAC addresses.
+
+    The expected MAC address is the one that is derived from the IP address (see
+    docs/protocol/floods.md#mac-addresses). ``numbers`` holds the IPv4 addresses as integers.
+    """
 
     numbers: tuple[_Uint32, ...]
 
@@ -480,17 +534,22 @@ class RouterReady(msgspec.Struct, frozen=True, tag="ready"):
 
 
 class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
-    """The datagram side of one connection. Counts are since the connection's start.
+    """The router's report on the datagrams of one connection.
 
-    ``state`` is "static", "waiting" (the neighbour's address is not known yet), "pending" (our
-    heartbeats are not acknowledged yet), "established" or "failed". ``pmtu_bytes`` is the
-    underlay's path MTU, 0 while it is unknown. ``rtt_us`` is the round-trip time, median of the
-    last few, 0 before the first (see ``echoes``). ``degraded`` describes a
-    fault that the connection works with ("" if none): no heartbeats for a while, fragments lost, a
-    path MTU below the one that the kernel assumes. ``segments_refused`` is the error with which the
-    kernel refuses UDP GSO (UDP_SEGMENT) on this path, "" if it accepts it. ``overlay`` is "fastdp"
-    while the kernel forwards frames, whose counts are included; else ``not_fast`` says why the
-    kernel does not. It is "tcp" while frames take a stream.
+    All counts begin at the start of the connection.
+
+    - ``state``: "static", "waiting" (the neighbour's address is not known yet), "pending" (our
+      heartbeats are not acknowledged yet), "established" or "failed".
+    - ``pmtu_bytes``: the underlay's path MTU; 0 while it is unknown.
+    - ``rtt_us``: the median of the last few round-trip times; 0 before the first measurement. See
+      also ``echoes``.
+    - ``degraded``: a fault in spite of which the connection works, or "". Examples are missing
+      heartbeats, lost fragments, and a path MTU below the value that the kernel assumes.
+    - ``segments_refused``: the error with which the kernel refuses UDP GSO (UDP_SEGMENT) on this
+      path; "" if the kernel accepts UDP GSO.
+    - ``overlay``: "fastdp" while the kernel forwards the frames, "tcp" while they go over a TCP
+      stream, and otherwise "sleeve". The counts include the frames that the kernel has forwarded.
+    - ``not_fast``: why the kernel does not forward the frames.
     """
 
     peer: NameBytes
@@ -517,26 +576,31 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
     #: The part of ``tx_frames`` and ``rx_frames`` that the kernel forwarded.
     kernel_tx_frames: int = 0
     kernel_rx_frames: int = 0
-    #: Why the flow cache does not take its flows; "" if it does, None if the router does not say.
+    #: Why the flow cache does not handle this connection's flows. It is "" if the cache handles
+    #: them, and None if the router does not report this.
     not_cached: str | None = None
-    #: Of a direct path: the peer's datagrams come through a NAT.
+    #: For a direct path: the peer's datagrams arrive through a NAT.
     nat: bool = False
-    #: ``rtt_us`` is that of echoes, and so of frames. Otherwise it includes both ends' event loops,
-    #: and on a connection an acknowledgement over TCP.
+    #: True if ``rtt_us`` was measured by echoes, and so equals the round-trip time of frames. If
+    #: false, ``rtt_us`` includes the event loops of both ends. On a connection, it then also
+    #: includes an acknowledgement over TCP.
     echoes: bool = False
-    #: The sleeve is given up now, and not lossy; how often it or VXLAN was, in all and recently.
+    #: ``silent``: the sleeve is avoided now because echoes go unanswered, rather than as lossy.
+    #: ``silences`` counts how often the sleeve or VXLAN was given up in total, and ``flaps`` counts
+    #: the recent cases.
     silent: bool = False
     silences: int = 0
     flaps: int = 0
-    #: The share of recent echoes without a response, from 0 to 1, on the overlay that ``overlay``
-    #: names. It is that of round trips, like ping's. None: too few echoes.
+    #: The fraction of recent echoes that got no response, from 0 to 1, on the overlay that
+    #: ``overlay`` names. It counts round trips, as ping does. None means too few echoes.
     loss: float | None = None
-    #: The link has lost a large share for ten seconds, and frames take another route if there is a
-    #: better one. ``degraded`` then says so. Lossy VXLAN beside a sleeve is in ``not_fast`` alone.
+    #: The link has lost a large fraction of its echoes for ten seconds, and frames take another
+    #: route if there is a better one. ``degraded`` then reports the loss. If only VXLAN is lossy
+    #: and the sleeve can replace it, the loss is reported in ``not_fast`` alone.
     lossy: bool = False
-    #: The age of the key that seals datagrams, None if unencrypted, and whether the peer renews
-    #: keys.
+    #: The age of the key that encrypts the datagrams; None if they are unencrypted.
     key_age_s: float | None = None
+    #: The peer renews keys.
     renews_keys: bool = False
 
     @property
@@ -546,11 +610,13 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
 
 
 class FlowCacheReport(msgspec.Struct, frozen=True, tag=False):
-    """The flow cache. ``reason`` says why it is off, "" if it is on.
+    """The router's report on the flow cache.
 
-    By the name of a container's port, ``refused_ports`` says why its flows are not cached, and
-    ``delivered_bytes`` what the cache has put into the container, past the port's own counters.
-    ``ipv6_reason`` says why flows and neighbours of IPv6 are left out.
+    - ``reason``: why the cache is off; "" if it is on.
+    - ``refused_ports``: for a container's bridge port, by name, why its flows are not cached.
+    - ``delivered_bytes``: for each port, the bytes that the cache has delivered to the container.
+      The port's own counters do not include these bytes.
+    - ``ipv6_reason``: why the cache leaves out IPv6 flows and IPv6 neighbours.
     """
 
     reason: str = ""
@@ -571,12 +637,15 @@ class MacReport(msgspec.Struct, frozen=True, tag=False):
 
 
 class RouterReport(msgspec.Struct, frozen=True, tag="report"):
-    """The response to a :class:`ReportRequest`. ``counters`` has every counter by name.
+    """The response to a :class:`ReportRequest`.
 
-    ``joins`` are the kinds of super-frames that the bridge port should take ("tcp4", "tcp6",
-    "udp4", "udp6"), ``joins_refused`` those of them that it has refused and not taken since.
-    ``paths`` are the direct paths that frames take. ``relayed`` has the peers for which a path was
-    wanted, each with the reason why frames do not take one.
+    - ``counters``: every counter, by name.
+    - ``joins``: the kinds of coalesced super-frames that the bridge port should accept ("tcp4",
+      "tcp6", "udp4", "udp6").
+    - ``joins_refused``: the kinds that the port has refused, and has not accepted since.
+    - ``paths``: the direct paths over which frames are forwarded.
+    - ``relayed``: the peers for which the router wanted a direct path, each with the reason why its
+      frames are still relayed.
     """
 
     id: int
@@ -595,7 +664,7 @@ class RouterReport(msgspec.Struct, frozen=True, tag="report"):
     flow_cache: FlowCacheReport | None = None
     paths: tuple[ForwarderReport, ...] = ()
     relayed: dict[NameBytes, str] = {}
-    #: The last error of each failing background task, by its name.
+    #: The last error of each failing background task, by the task's name.
     failing_tasks: dict[str, str] = {}
 
 
@@ -632,8 +701,8 @@ ToControl = (
 _encoder: Final = msgspec.msgpack.Encoder()
 _to_router: Final = msgspec.msgpack.Decoder(ToRouter)
 _to_control: Final = msgspec.msgpack.Decoder(ToControl)
-#: Errors of msgspec for bytes that it cannot decode: its own, and Python's for text that is not
-#: UTF-8 and for values that are nested too deeply.
+#: The errors that msgspec raises for bytes that it cannot decode. Besides its own error, it raises
+#: Python's errors for text that is not UTF-8 and for values that are nested too deeply.
 _UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
@@ -644,9 +713,9 @@ def encode(message: ToRouter | ToControl) -> bytes:
 
 
 class MessageReader:
-    """Splits a byte stream into message bodies; one per link and direction.
+    """Splits a byte stream into message bodies. Each direction of a link needs its own reader.
 
-    It keeps nothing but the unfinished message at the end.
+    The reader buffers only the unfinished message at the end of the stream.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,9 @@
-"""The members of a network with host keys, as the API, status, metrics and the web UI show them."""
+"""Records about the members of a network with host keys, for the API, status, metrics and web UI.
+
+A member is a host whose name and public key are in the network's signed member list. An admin is a
+member that may invite hosts, by giving them a token, and revoke them. A network is *locked* if it
+accepts no host without a listed key.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-#: The digits of a key that listings show, as :func:`weftnet.crypto.host_key.fingerprint` does.
+#: Number of a key's digits that listings show, as :func:`weftnet.crypto.host_key.fingerprint` does.
 KEY_SHOWN_LEN: Final = 20
 #: The likely cause if two hosts have one key, and the remedy.
 CLONE_CAUSE: Final = "as on a cloned disk"
@@ -16,34 +21,37 @@ CLONE_REMEDY: Final = (
     "find out which host is the copy; only there run 'weft reset --force', which disconnects its "
     "containers, and join it with a new token"
 )
-#: The ways to a new admin.
+#: The remedy for a lost admin: the commands that appoint a new admin.
 LOST_ADMIN_REMEDY: Final = (
     "run 'weft admin add --root-key FILE' on any member, or without the root key "
     "'weft admin new-root'"
 )
-#: The digits of a token's ID that listings show.
+#: Number of digits of a token's ID that listings show.
 TOKEN_SHOWN_LEN: Final = 12
 
 
 class Role(StrEnum):
-    """What a host is in the member list, in the order of listings."""
+    """The role of a host in the member list. Listings show the roles in this order."""
 
     ADMIN = "admin"
     MEMBER = "member"
     #: A host with the password that has sent its key, and is not approved yet.
     WAITING = "waiting"
-    #: A peer or an owner of addresses without a key, which keeps the network from being locked.
+    #: A peer or an owner of addresses that has no key. Such a host prevents locking the network.
     KEYLESS = "keyless"
-    #: A host whose admission has ended with its admin, or whose token had ended.
+    #: A former member: the admin that admitted it was removed, or it joined with a token that a
+    #: revocation had already invalidated.
     LAPSED = "lapsed"
     REVOKED = "revoked"
 
 
 class Member(msgspec.Struct, frozen=True, rename="pascal"):
-    """One host. ``key`` is its public key in hex; ``signer`` names who admitted or revoked it.
+    """One host of the member list.
 
-    ``replaced``: it is unreachable, and a later member has its nickname, as after a reinstallation.
-    ``nick_name`` is the nickname with which it joined, and ``renamed_to`` another that it has now.
+    ``key`` is the host's public key in hex. ``signer`` names the admin that admitted or revoked it.
+    ``replaced`` is true if the host is unreachable and a later member has the same nickname, as
+    after a reinstallation. ``nick_name`` is the nickname with which the host joined. If the host
+    has another nickname now, ``renamed_to`` holds the new one.
     """
 
     name: str
@@ -62,7 +70,7 @@ class Member(msgspec.Struct, frozen=True, rename="pascal"):
 
     @property
     def label(self) -> str:
-        """The current nickname, and that of the join if it differs."""
+        """The current nickname, followed by the nickname at the time of joining if that differs."""
         if self.renamed_to and self.nick_name:
             return f"{self.renamed_to} (joined as {self.nick_name})"
         return self.current_nick
@@ -74,8 +82,9 @@ class Member(msgspec.Struct, frozen=True, rename="pascal"):
 class MembersView(msgspec.Struct, frozen=True, rename="pascal"):
     """The member list of one node.
 
-    ``network`` is the public root key in hex, "" where a cluster's Nodes are the list. ``key`` is
-    this host's, and ``tokens`` the number of its tokens that are valid.
+    ``network`` is the public root key in hex. It is "" if the Nodes of a Kubernetes cluster serve
+    as the member list. ``key`` is this host's public key, and ``tokens`` is the number of valid
+    tokens that this host has issued.
     """
 
     network: str
@@ -92,7 +101,7 @@ class MembersView(msgspec.Struct, frozen=True, rename="pascal"):
 
     @property
     def summary(self) -> str:
-        """The line for status."""
+        """The line that ``weft status`` shows about the members."""
         counts = self.counts
         members = counts.pop(Role.MEMBER) + counts.pop(Role.ADMIN)
         others = "".join(f", {count} {role}" for role, count in counts.items() if count)
@@ -100,10 +109,11 @@ class MembersView(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class Invite(msgspec.Struct, frozen=True, rename="pascal"):
-    """A new token. ``options`` are those of ``weft launch`` that all hosts have to share.
+    """A new token, with what the invited host needs in order to join.
 
-    ``root_key_file`` is set if the token's request has made the network's root key.
-    ``needs_password``: without the password, the new host reaches only hosts that have keys.
+    ``options`` are the options of ``weft launch`` that all hosts must share. ``root_key_file`` is
+    set if the request for this token has created the network's root key. ``needs_password`` is true
+    if the new host, without the password, would reach only the hosts that have keys.
     """
 
     token: str
@@ -115,7 +125,10 @@ class Invite(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class TokenState(msgspec.Struct, frozen=True, rename="pascal"):
-    """A token of this host. ``expires_at`` is Unix time; ``state`` is "valid", or why it is not."""
+    """A token that this host has issued.
+
+    ``expires_at`` is Unix time. ``state`` is "valid", or the reason why the token is not valid.
+    """
 
     id: str
     uses: int
@@ -125,9 +138,10 @@ class TokenState(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class Joined(msgspec.Struct, frozen=True, rename="pascal"):
-    """The result of a launch with a token: whether it has changed this host's membership.
+    """The result of a launch with a token.
 
-    ``left`` are the other members of a network that the host has left for it.
+    ``applied`` is true if the token has changed this host's membership. If the host has left
+    another network in order to join, ``left`` lists the other members of that network.
     """
 
     applied: bool
@@ -136,13 +150,15 @@ class Joined(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class Outcome(msgspec.Struct, frozen=True, rename="pascal"):
-    """The result of a change: the ``hosts`` that it is about, and those that did not confirm it.
+    """The result of a change to the member list.
 
-    ``owners`` are the peer names of revoked hosts that still own addresses. ``old_admins`` are
-    of release 0.4, whose tokens a revocation does not end. ``write_error`` says why this host,
-    which enforces the change, could not store it. ``unchanged`` are those of ``hosts`` that were
-    already revoked, or no admins any more. ``connected`` are those of ``owners`` that were
-    reachable until the change.
+    - ``hosts``: the hosts that the change is about.
+    - ``unconfirmed``: the hosts that did not confirm the change.
+    - ``owners``: the peer names of revoked hosts that still own addresses.
+    - ``old_admins``: the admins of release 0.4, whose tokens stay valid after a revocation.
+    - ``write_error``: why this host could not store the change. The host enforces it nevertheless.
+    - ``unchanged``: the ``hosts`` that were already revoked, or were already no longer admins.
+    - ``connected``: the ``owners`` that were reachable until the change.
     """
 
     hosts: tuple[str, ...] = ()

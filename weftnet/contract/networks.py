@@ -1,7 +1,8 @@
-"""Networks by name, as runtimes, packet filter, DNS and API see them.
+"""Describes networks by name to container runtimes, the packet filter, DNS and the API.
 
-Subnets and gateways are in their IPv4 form, from which the address plan maps those of IPv6.
-An interface is on the network whose subnet equals that of its address, prefix length included.
+A network by name is a subnet that has the same name on all hosts. Subnets and gateways are given in
+their IPv4 form, and the address plan derives the IPv6 form from them. An interface belongs to the
+network whose subnet equals the subnet of the interface's address, including the prefix length.
 """
 
 from __future__ import annotations
@@ -16,13 +17,14 @@ from weftnet.base.custom_subnets import Slot
 from weftnet.base.ip import Interface
 from weftnet.base.names import PeerName
 
-#: The network of the default subnet. It has no record, and is not isolated.
+#: The name of the default subnet's network. No record is stored for it, and it is not isolated.
 DEFAULT_NETWORK: Final = "weave"
 #: The file with a copy of the host's networks, next to the control socket.
 NETWORKS_COPY: Final = "networks.json"
 #: The search domain of podman's containers.
 PODMAN_DOMAIN: Final = "dns.podman"
-#: The label by which a container, or a network for all of its own, says that it is a replica.
+#: The label that marks a container as a replica, which may share its name with containers on other
+#: hosts. On a network, the label marks all containers of that network.
 REPLICA_LABEL: Final = "weftnet.replica"
 
 
@@ -32,11 +34,13 @@ def is_replica(labels: Mapping[str, object]) -> bool:
 
 
 class NetworkRequest(msgspec.Struct, frozen=True):
-    """The settings with which a runtime asks for a network; None accepts what the network has.
+    """The settings with which a container runtime asks for a network.
 
-    ``isolated`` is false for a network that an earlier release or Weave Net has created.
-    ``subnet6`` is a custom IPv6 subnet. Only with ``allows_custom`` does a ``subnet`` outside the
-    address range create a network; CNI configurations with such subnets have always been open.
+    A setting of None accepts the value that the network already has. ``isolated`` is false for a
+    network that an earlier release or Weave Net has created. ``subnet6`` is a custom IPv6 subnet.
+
+    A ``subnet`` outside the allocation range creates a network only if ``allows_custom`` is true.
+    The reason is that CNI configurations with such subnets have never been isolated.
     """
 
     name: str
@@ -52,16 +56,18 @@ class NetworkRequest(msgspec.Struct, frozen=True):
 class NamedNetwork(msgspec.Struct, frozen=True):
     """A network, merged from the records of all hosts.
 
-    - ``isolated``: whether the packet filter keeps it apart. Other networks may share addresses.
+    - ``isolated``: whether the packet filter separates the network from others. Networks that are
+      not isolated may share addresses.
     - ``gateway_held``: a container or an exposed host has the address ``gateway``, and routes for
-      all hosts. Otherwise each host responds at that address to its own containers.
+      all hosts. If false, each host responds to its own containers at that address.
     - ``foreign_addresses``: the addresses in the subnet whose interfaces are on no isolated
-      network, and so are no members of this one.
+      network. These interfaces are not members of this network.
     - ``foreign_ranges``: the first and last address of each part of the subnet that no host of the
-      network is known to own. Members exchange no packets with these ranges, because behind a
-      partition another network may have the same subnet. Empty on a host without members.
+      network is known to own. Members exchange no packets with these ranges, because another
+      network may have the same subnet on the far side of a partition. The tuple is empty on a host
+      that has no members of the network.
     - ``hosts``: the peer names of the hosts that have the network.
-    - ``conflict``: why the network takes no new containers, or "".
+    - ``conflict``: why the network accepts no new containers, or "".
     - ``slot``, ``subnet6``: see :mod:`weftnet.base.custom_subnets`.
     """
 
@@ -82,9 +88,10 @@ class NamedNetwork(msgspec.Struct, frozen=True):
 class Endpoint(msgspec.Struct, frozen=True):
     """A container's interface on a network.
 
-    ``container`` is the ID, ``label`` the name for people, and ``names`` are the DNS names by which
-    other containers of the network find this one, in lower case and without a final dot.
-    ``unique``: the runtime allows the label only once on its host, and the container is no replica.
+    ``container`` is the container's ID, and ``label`` is its readable name. ``names`` are the DNS
+    names by which other containers of the network find this container, in lower case and without a
+    final dot. ``unique`` is true if the runtime allows the label only once on its host, and the
+    container is not a replica.
     """
 
     network: str

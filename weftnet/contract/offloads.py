@@ -1,8 +1,9 @@
-"""Texts for status and report about the offloads that the kernel accepts or refuses.
+"""Builds the texts of status and report about the offloads that the kernel accepts or refuses.
 
-The router coalesces frames for the bridge (status calls that "joined") and sends datagrams by UDP
-GSO, which saves most of the work. Where the kernel refuses an offload, it gets packets one by one:
-nothing is lost, but bulk traffic is slower.
+The router uses two offloads, which save most of its work. It coalesces the frames that it writes to
+the bridge (status calls these frames "joined"), and it sends datagrams by UDP GSO. If the kernel
+refuses an offload, the router sends the packets one by one. Nothing is lost in that case, but bulk
+traffic is slower.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
-"""The two overlays: names, ports, and the sub-tags of their control messages.
+"""Defines the names, ports and message sub-tags of the overlays, the encapsulations of frames.
 
-The router and its neighbours exchange these messages; control passes them on and reads some itself.
-Source of truth: docs/protocol/sleeve.md#special-frames, docs/protocol/sleeve.md#vxlan-heartbeats.
+There are two overlays: the sleeve and the fast datapath. The routers of two neighbours exchange
+control messages about each overlay, and the sub-tag gives the kind of such a message. The control
+process passes these messages on, and reads some of them itself.
+
+Ref: docs/protocol/sleeve.md#special-frames, docs/protocol/sleeve.md#vxlan-heartbeats.
 """
 
 from __future__ import annotations
@@ -15,14 +18,15 @@ HEARTBEAT_ACK: Final = 1
 FRAGMENTS_ACK: Final = 2
 MTU_ACK: Final = 3
 
-#: The sleeve's sub-tags for sending its datagrams over TCP as the last resort
-#: (docs/protocol/paths.md#stream-messages).
+#: The sub-tags that manage a *stream*, a TCP connection over which the sleeve sends its datagrams
+#: as a last resort (docs/protocol/paths.md#stream-messages).
 STREAM_REQUEST: Final = 32
 STREAM_TICKET: Final = 33
 STREAM_LEAVE: Final = 34
 STREAM_RETIRE: Final = 35
-#: The overlay that reports name for a stream. Its messages are not sent to the neighbour: they give
-#: control the state of a connection's stream. A lost stream is replaced, a closed one is not.
+#: The overlay name that reports show for a stream. Messages with this name are not sent to the
+#: neighbour. They report the state of a connection's stream to control, which replaces a lost
+#: stream but not a closed one.
 TCP: Final = "tcp"
 STREAM_OPEN: Final = 0
 STREAM_CLOSED: Final = 1
@@ -36,32 +40,33 @@ FAST_ACK: Final = 0
 FAST_OFFER: Final = 1
 #: Heartbeats have stopped.
 FAST_SILENCE: Final = 2
-#: The VXLAN port is the sleeve's plus this.
+#: The VXLAN port is the sleeve's port plus this offset.
 VXLAN_PORT_STEP: Final = 1
-#: The first and the longest pause before a host without the fast path is checked again.
+#: The first and the longest interval at which a host without the fast path checks for it again.
 FAST_RETRY_S: Final = (1.0, 30.0)
-#: The MTU of Weave Net's bridge and containers with the fast datapath, unless it has WEAVE_MTU.
+#: The MTU of Weave Net's bridge and containers with the fast datapath, unless WEAVE_MTU is set.
 WEAVE_NET_MTU: Final = 1376
 
-#: In the place of an overlay, this marks the messages about echoes (docs/protocol/echoes.md)
-#: between a router and its own control, which earlier releases ignore. To control their kind is a
-#: :class:`LinkState`, and to the router :data:`SUSPECT`.
+#: This name takes the place of an overlay name in messages about echoes (docs/protocol/echoes.md).
+#: They pass only between a router and its own control process, and earlier releases ignore them.
+#: In a message to control, the kind is a :class:`LinkState`. In a message to the router, the kind
+#: is :data:`SUSPECT`.
 ECHO: Final = "WeftEcho"
 #: Another router has found the neighbour silent.
 SUSPECT: Final = 16
 
 
 class LinkState(enum.IntEnum):
-    """What echoes say about a link; the values are those of ``WN_LINK_``."""
+    """The state of a link according to echoes; the values equal the C constants ``WN_LINK_``."""
 
-    #: It is not watched, or its first response is awaited.
+    #: The link is not probed, or the first response has not arrived yet.
     UNKNOWN = 0
     ALIVE = 1
     SILENT = 2
-    #: It responds again, but its hold-down is not over.
+    #: The link responds again, but its hold-down time is not over.
     HELD = 3
 
     @property
     def is_given_up(self) -> bool:
-        """True if frames take another route, if there is one."""
+        """True if frames avoid the link whenever another route exists."""
         return self >= LinkState.SILENT

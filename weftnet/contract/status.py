@@ -1,8 +1,10 @@
-"""Connections, paths and peers as status and report show them. A record is its JSON.
+"""Defines the records of connections, paths and peers that status and report show.
 
-Keys, their order and their nulls are released, so a new field goes last. It needs a default, since
-the CLI also decodes the records of older nodes. None stands for a value that is unknown or does
-not apply. Source of truth: docs/reference/scripting.md#status-texts.
+Each record is encoded directly as JSON. The keys, their order and their null values are a released
+interface, so a new field must go last. A new field also needs a default, since the CLI decodes the
+records of older nodes too. None stands for a value that is unknown or does not apply.
+
+Ref: docs/reference/scripting.md#status-texts.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ def _key(field: str) -> str:
 
 
 class _Record(msgspec.Struct, frozen=True, rename=_key):
-    """A struct with the keys of Weave Net's style."""
+    """A struct whose JSON keys are in Pascal case, as in Weave Net."""
 
 
 class _OfPeer(_Record, frozen=True):
@@ -53,7 +55,7 @@ class _OfPeer(_Record, frozen=True):
 
     @property
     def peer(self) -> PeerName:
-        """The name, parsed."""
+        """The peer's name as a :class:`PeerName`."""
         return PeerName(bytes.fromhex(self.name.replace(":", "")))
 
     @property
@@ -71,7 +73,10 @@ class LinkRecord(_OfPeer, frozen=True):
 
 
 class PeerRecord(_OfPeer, frozen=True):
-    """A router and its connections. Numbers are None for a peer of a peers file."""
+    """A peer and its connections.
+
+    ``uid``, ``short_id`` and ``version`` are None for a peer that comes from a peers file.
+    """
 
     uid: int | None = None
     short_id: int | None = None
@@ -80,12 +85,18 @@ class PeerRecord(_OfPeer, frozen=True):
 
 
 class ConnectionRecord(_Record, frozen=True):
-    """A connection of this node, or (``name`` None) a target that it is not connected to.
+    """A connection of this node, or a target address to which the node is not connected.
 
-    ``state`` is "established" or "pending"; for targets "connecting" (first attempt), "retrying"
-    (attempt in progress after a failure), "failed" (waits after a failure) or "waiting" (for its
-    first attempt). The first five fields are Weave Net's. ``mtu`` is the overlay's, ``path_mtu``
-    the underlay's. The router's measurements are as in ``ipc.ForwarderReport``.
+    For a connection, ``state`` is "established" or "pending". For a target, ``name`` is None, and
+    ``state`` is one of these:
+
+    - "waiting": the first attempt has not begun.
+    - "connecting": the first attempt is in progress.
+    - "failed": an attempt has failed, and the next has not begun.
+    - "retrying": an attempt is in progress after a failure.
+
+    The first five fields are the same as in Weave Net. ``mtu`` is the MTU of the overlay, and
+    ``path_mtu`` is the path MTU of the underlay. ``ipc.ForwarderReport`` explains the measurements.
     """
 
     address: str
@@ -111,7 +122,8 @@ class ConnectionRecord(_Record, frozen=True):
     error: str | None = None
     retry_at: str | None = None
     loss: float | None = None
-    #: In place of ``rtt_ms`` with a peer without echoes: the time until it acknowledges a probe.
+    #: The time until the peer acknowledges a probe. It replaces ``rtt_ms`` if the peer does not
+    #: answer echoes.
     ack_ms: float | None = None
     #: Messages are encrypted and datagrams are not, since both ends trust the other's subnet.
     trusted: bool | None = None
@@ -124,7 +136,7 @@ class ConnectionRecord(_Record, frozen=True):
     def of_peer(
         cls, peer: PeerName, nick: str, address: str, state: str, *, outbound: bool, **more: Any
     ) -> Self:
-        """Return a connection as control knows it, without the router's measurements."""
+        """Return the record of a connection, without the router's measurements."""
         plain: dict[str, Any] = {"overlay": "sleeve", "encrypted": False, "trusted": False}
         return cls(address, outbound, state, name=str(peer), nick=nick, **plain | more)
 
@@ -132,7 +144,7 @@ class ConnectionRecord(_Record, frozen=True):
     def of_target(
         cls, address: str, state: str, error: str | None, retry_at_s: float | None
     ) -> Self:
-        """Return a target. The words of ``info`` are those of Weave Net 2.8.1 mesh/status.go."""
+        """Return a target's record; ``info`` is worded as in Weave Net 2.8.1 mesh/status.go."""
         retry_at = None if retry_at_s is None else rfc3339(retry_at_s)
         when = retry_at.replace("T", " ").replace("Z", " +0000 UTC") if retry_at else "never"
         infos = {"failed": f"{error or ''}, retry: {when}", "waiting": f"until: {when}"}
@@ -168,7 +180,7 @@ class DirectPath(_Record, frozen=True):
 
 
 class Route(enum.StrEnum):
-    """The kinds of paths. An idle peer would be relayed, but nobody has frames for it."""
+    """How frames reach a peer. ``IDLE`` means that they would be relayed, but there are none."""
 
     CONNECTION = "connection"
     DIRECT = "direct"
@@ -178,7 +190,11 @@ class Route(enum.StrEnum):
 
 
 class PeerPath(_OfPeer, frozen=True):
-    """The path to one peer. ``via`` is the next hop of a relay; a neighbour has a connection."""
+    """The path to one peer.
+
+    ``via`` is the next hop of relayed frames. ``is_neighbour`` is true if this node has a
+    connection to the peer.
+    """
 
     route: Route
     via: str | None = None
@@ -219,7 +235,8 @@ class ForwarderRecord(_OfPeer, frozen=True):
 class Restart(_Record, frozen=True):
     """An unplanned restart of ``control``, the ``router`` or the whole ``node``.
 
-    ``time`` is that of the process's end, and ``reason`` ends a sentence about the process.
+    ``time`` is when the process ended. ``reason`` completes a sentence that begins with
+    :attr:`subject`.
     """
 
     process: str
@@ -228,10 +245,10 @@ class Restart(_Record, frozen=True):
 
     @property
     def subject(self) -> str:
-        """The process, as a sentence names it."""
+        """The name of the process, as the subject of a sentence."""
         return self.process if self.process == "control" else f"the {self.process}"
 
 
 def rfc3339(moment_s: float) -> str:
-    """Format a moment (s since 1970) as ``2026-11-22T20:23:10Z``."""
+    """Format a Unix time in seconds as ``2026-11-22T20:23:10Z``."""
     return f"{dt.datetime.fromtimestamp(int(moment_s), tz=dt.UTC):%Y-%m-%dT%H:%M:%SZ}"

@@ -160,9 +160,10 @@ class WarningCode(StrEnum):
 class NodeWarning(msgspec.Struct, frozen=True, rename="pascal"):
     """One occurrence of a warning.
 
-    ``text`` says what is wrong on this node, and ``remedy`` what to do about it here; commands in
-    either are in single quotes. ``subject`` names the port or peer concerned, for programs.
-    ``about`` has the hosts at which the cause may lie, by peer name or else address, for metrics.
+    ``text`` says what is wrong on this node, and ``remedy`` says what to do about it. Both put
+    commands in single quotes. ``subject`` names the port or peer concerned, for use by programs.
+    ``about`` lists the hosts at which the cause may lie, for use in metrics. Each host is given by
+    its peer name, or by its address if the name is unknown.
     """
 
     code: WarningCode
@@ -176,7 +177,7 @@ class NodeWarning(msgspec.Struct, frozen=True, rename="pascal"):
 
     @property
     def line(self) -> str:
-        """The sentence with the code under which the manual explains it."""
+        """Text and remedy, followed by the code under which the manual explains the warning."""
         return f"{self} [{self.code}]"
 
     def record(self) -> dict[str, str]:

@@ -1,4 +1,5 @@
-"""The control process of a node: its wiring, membership, and the link to the router.
+"""The control process of a node, which manages peers, addresses, DNS, containers and packet filter.
 
-No frame and no datagram passes through this process.
+This package wires these subsystems together, and gives the router process its connections and
+routes. The router forwards the containers' frames; they do not pass through the control process.
 """

@@ -46,8 +46,9 @@ if TYPE_CHECKING:
 class Part(NamedTuple):
     """A task of the control process, which runs until it is cancelled.
 
-    ``awaited``: the next part starts only when ``run`` has reported its start by ``task_status``.
-    ``stop`` is called before the tasks are cancelled. Parts start and stop in the same order.
+    If ``awaited`` is true, the next part starts only after ``run`` has reported its own start
+    through ``task_status``. At shutdown, ``stop`` is called before the tasks are cancelled. Parts
+    start and stop in the same order.
     """
 
     run: Callable[..., Any]
@@ -56,7 +57,7 @@ class Part(NamedTuple):
 
 
 class SubsystemViews(NamedTuple):
-    """The part of :class:`NodeView` that comes from subsystems; None for each that a node lacks."""
+    """The fields of :class:`NodeView` that come from subsystems; None for an absent subsystem."""
 
     plan: AddressPlan = IPV4_ONLY
     members: MembersView | None = None
@@ -82,7 +83,7 @@ class Control(abc.ABC):
         on_router_message: Callable[[RouterJoined | OverlayEvent], None] | None = None,
     ) -> None:
         self.options = options
-        #: The router has become ready (True), or is gone (False).
+        #: Emits True when the router has become ready, and False when the router is gone.
         self.router_changed = Signal[[bool]]()
         self.link = LinkServer(snapshot, self.router_changed.emit, on_router_message)
         self.restarts = RestartLog(options.control_socket)

@@ -1,11 +1,18 @@
-"""The life of the control process, which serves one router and the HTTP API.
+"""Starts, runs and stops the control process, which serves one router and the HTTP API.
 
-Order of the start: signals are caught → options, password and state are read → sockets are bound →
-the parts start (:meth:`weftnet.control.control.Control.parts`) → READY. Every error in the user's
-input is found before READY and ends the process with one line.
+The process starts in this order:
 
-SIGHUP rereads the peers file, SIGTERM and SIGINT stop. Besides the usual notifications the variable
-X_WEFT_ROUTER says "ready" or "gone" of the router X_WEFT_ROUTER_PID, for the supervisor.
+1. It installs its signal handlers.
+2. It reads the options, the password and the stored state.
+3. It binds its sockets.
+4. It starts its tasks (:meth:`weftnet.control.control.Control.parts`).
+5. It sends READY by sd_notify.
+
+Every error in the user's input is found before READY, and ends the process with a one-line message.
+SIGHUP makes the process reread the peers file. SIGTERM and SIGINT stop the process.
+
+Besides the usual sd_notify variables, the supervisor gets two more: X_WEFT_ROUTER is "ready" or
+"gone", and X_WEFT_ROUTER_PID is the process ID of the router concerned.
 """
 
 from __future__ import annotations
@@ -37,7 +44,8 @@ from weftnet.state.store import state_path
 
 ROUTER_VARIABLE: Final = "X_WEFT_ROUTER"
 
-#: Makes the control of one kind of node, and puts on the stack what has to be closed at the end.
+#: Creates the :class:`Control` for one kind of node. It pushes everything that must be closed at
+#: shutdown onto the exit stack.
 MakeControl = Callable[[ControlOptions, contextlib.ExitStack], Control]
 
 
@@ -94,12 +102,14 @@ async def _run(options: ControlOptions, kind: MakeControl) -> None:
                 control.reload()
                 notifier.ready(_status(control))
             notifier.stopping()
-            control.restarts.control_stops()  # a slow stop may end with SIGKILL
+            # Record the stop now, because a slow shutdown may end with SIGKILL.
+            control.restarts.control_stops()
             for part in parts:
                 if part.stop is not None:
                     await part.stop()
             tasks.cancel_scope.cancel()
-        if control.link.core.ready is None:  # weft launch stops the router first
+        # If the router is gone, the whole node is stopping: weft launch stops the router first.
+        if control.link.core.ready is None:
             await run_in_thread(delete_flows, options.port)
         control.stopped()
 

@@ -1,23 +1,26 @@
-"""Control's part of limited floods: this peer's groups, and the router's table of receivers.
+"""Gives the router what it needs to limit floods, and publishes this host's multicast groups.
 
-A peer's record lists the groups that its host listens to. Every change is broadcast, and any
-container can cause one. So the record may list more than the host listens to, up to all groups, but
-never less.
+In a large network, the router sends ARP requests, neighbour solicitations and multicast only to the
+peers concerned. It finds them in its *table of receivers*. This module builds that table from the
+IPAM ring, from the peers' lists of addresses that they use but do not own, and from the peers'
+gossiped records. The router gets only the entries that have changed. Most changes of the ring
+affect only the counts of free addresses, and cause no work here.
 
-The router snoops these groups, but a listener whose firewall drops queries reports only when it
-joins. A new router has missed that report, and a running one forgets it when the listener's MAC
-address expires. So control reads the kernel's lists in the containers' namespaces before it first
-lists the host's groups, and before it takes a group off that list.
+A peer's record lists the multicast groups that its host listens to. Every change of a record is
+broadcast, and any container can cause a change, so changes are rate-limited. The record may
+therefore list more groups than the host listens to, or ask for all multicast. It never lists fewer.
 
-The table of receivers is made from the ring, the address lists and the peers' records. The router
-gets only the entries that have changed. Most changes of the ring are of free counts, and cost
-nothing here.
+The router learns the groups by IGMP and MLD snooping. However, a listener whose firewall drops
+queries sends a report only when it joins a group. A new router has missed that report, and a
+running router forgets the report when the listener's MAC address expires. Control therefore also
+reads the kernel's group lists in the containers' namespaces. It does so before it first publishes
+the host's groups, and before it removes a group from the record.
 
-The channel ``WeftFloods`` has one message, a unicast from the donor of a range to its new owner. It
-lists the parts that nobody has ever used, each as its first and last address of 32 bits,
-big-endian.
+The gossip channel ``WeftFloods`` has one message, a unicast from the donor of an address range to
+the range's new owner. The message lists the parts of the range that nobody has ever used. Each part
+is given as its first and last address, in 32 bits each, big-endian.
 
-Source of truth: docs/protocol/floods.md#messages, docs/protocol/floods.md#groups-in-the-kernel.
+Ref: docs/protocol/floods.md#messages, docs/protocol/floods.md#groups-in-the-kernel.
 """
 
 from __future__ import annotations
@@ -67,31 +70,35 @@ RANGES_MAX: Final = 512
 _GROUP: Final = struct.Struct("!I")
 _RANGE: Final = struct.Struct("!II")
 
-#: So many joins are published at once, and one more after each interval.
+#: A token bucket limits the changes that add groups to the record. It allows ``BURST`` changes at
+#: once, and one more after each ``INTERVAL_S``.
 BURST: Final = 8
 INTERVAL_S: Final = 10.0
-#: Shortest time between two changes that take groups away.
+#: Minimum interval between two changes that remove groups from the record.
 NARROWING_S: Final = 30.0
 
-#: None stands for all groups.
+#: Multicast groups, each as the last 32 bits of its address. None stands for all groups.
 Groups = frozenset[int] | None
 
 _K = TypeVar("_K")
 _V = TypeVar("_V")
-#: Addresses that peers use but do not own, by the peer's number and the form of its list.
+#: The addresses that peers use but do not own. The key is the peer's name as an integer, together
+#: with the format number of the peer's list.
 Lists = Mapping[tuple[int, int], frozenset[int]]
 
-#: Flooded requests per second of all nodes together, and the least that one node may flood.
+#: Number of address requests that all nodes together may flood per second.
 FLOODS_PER_S: Final = 4000
+#: Lower bound for one node's share of that rate.
 FLOODS_PER_S_MIN: Final = 2
-#: Pause after a round for each peer, since a round may compare all records.
+#: Pause after each reconciliation, per peer, since a reconciliation may compare all peers' records.
 _PAUSE_PER_PEER_S: Final = 0.00005
 _NO_SNOOPING: Final = "--no-multicast-snooping is set"
 _STARTING: Final = Listeners(None, "the router is starting")
 
 log = logging.getLogger(__name__)
 
-#: Time between readings while they add something: the router notices no leave of such a group.
+#: Interval for rereading the kernel's lists while they contain groups that the router has not
+#: snooped. The router would not notice when the last listener leaves such a group.
 REREAD_S: Final = scaled(60.0)
 _UNREAD: Final = Listeners(None, "the groups of its containers are being read")
 _TOO_MANY: Final = Listeners(None, "containers have joined too many groups")
@@ -99,12 +106,12 @@ _LINK_SCOPE: Final = 2
 
 
 def encode_groups(groups: Iterable[int]) -> bytes:
-    """Encode the groups for a record."""
+    """Encode multicast groups for this peer's record."""
     return b"".join(map(_GROUP.pack, sorted(groups)))
 
 
 def decode_groups(data: bytes | None) -> set[int] | None:
-    """Decode the groups of a record; None stands for all, also if the list is malformed."""
+    """Decode the groups of a record. Return None (all groups) if they are absent or malformed."""
     if data is None or len(data) % _GROUP.size or len(data) > GROUPS_MAX * _GROUP.size:
         return None
     return {group for (group,) in _GROUP.iter_unpack(data)}
@@ -116,14 +123,18 @@ def encode_unused(ranges: Sequence[Range]) -> bytes:
 
 
 def decode_unused(data: bytes) -> list[Range]:
-    """Decode ranges of unused addresses; a malformed message has none."""
+    """Decode ranges of unused addresses. Return an empty list if the message is malformed."""
     if len(data) % _RANGE.size or len(data) > RANGES_MAX * _RANGE.size:
         return []
     return [Range(first, last + 1) for first, last in _RANGE.iter_unpack(data) if first <= last]
 
 
 class JoinedGroups:
-    """The listeners on ``bridge``. ``other_ports`` lists its ports that are no attachments."""
+    """Adds the multicast groups in the kernel's lists to the groups that the router has snooped.
+
+    It covers ``bridge`` itself and the containers that are attached to it. ``other_ports`` returns
+    the bridge's ports that do not belong to an attachment.
+    """
 
     def __init__(
         self,
@@ -143,17 +154,17 @@ class JoinedGroups:
             "read the multicast groups of its containers", self._reread, interval_s=self._interval_s
         )
         self.run = self._readings.run
-        #: The interfaces whose first reports the router may have missed; None for all.
+        #: Indexes of the interfaces whose first reports the router may have missed; None for all.
         self._older: frozenset[int] | None = None
 
     def router_started(self) -> None:
-        """Note the interfaces that are older than a router that has begun to forward."""
+        """Record which interfaces already exist when a router begins to forward."""
         self._older = None
         with suppress(OSError):
             self._older = frozenset(index for index, _ in socket.if_nameindex())
 
     def complete(self, snooped: Listeners) -> Listeners:
-        """Take what the router has snooped, and return it together with the kernel's groups."""
+        """Record the router's snooped groups, and return their union with the kernel's groups."""
         if snooped.groups is None:
             self._snooped = None
             return snooped
@@ -190,7 +201,8 @@ class JoinedGroups:
                 self._attachments.host.files.netns(record.netns) as netns,
             ):
                 if netns.ident == record.netns_id:
-                    # on all interfaces, since a listener may use one that is stacked on ours
+                    # Read the groups of all interfaces in the namespace, since a listener may use
+                    # an interface that is stacked on ours.
                     groups |= netns.run(_groups)
                     unread.remove(record.host_ifname)
         older = self._older
@@ -212,7 +224,10 @@ def _united(listeners: Listeners, more: Iterable[int]) -> Listeners:
 
 
 def _groups(interface: int | None = None) -> set[int]:
-    """Return the last 32 bits of the caller's groups; at most one more than a record can list."""
+    """Return the groups joined in the current network namespace, by their last 32 bits.
+
+    Reading stops when it has found one group more than a record can list.
+    """
     found: set[int] = set()
     for index, group in itertools.takewhile(lambda _: len(found) <= GROUPS_MAX, joined_groups()):
         if interface in (None, index) and _is_beyond_link(group):
@@ -221,22 +236,25 @@ def _groups(interface: int | None = None) -> set[int]:
 
 
 def _is_beyond_link(group: bytes) -> bool:
-    """Return False for the groups that are always flooded."""
+    """Return False for groups of link-local or smaller scope, which are always flooded."""
     return group[:3] != b"\xe0\0\0" if len(group) == 4 else group[1] & 0xF > _LINK_SCOPE
 
 
 class OwnGroups:
-    """The groups to publish. Call :meth:`update` again at ``deadline``."""
+    """Decides which groups this peer's record lists, and limits the rate of changes.
+
+    The caller must call :meth:`update` again at ``deadline``.
+    """
 
     def __init__(self) -> None:
         self.published: Groups = None
         self.deadline = math.inf
         self._narrow_at = -math.inf
         #: The time at which the whole burst is available again.
-        self._rested_at = -math.inf
+        self._refilled_at = -math.inf
 
     def update(self, wanted: Groups, now: float) -> None:
-        """Follow the groups that the host listens to, as closely as the rate allows."""
+        """Bring ``published`` as close to the ``wanted`` groups as the rate limits allow."""
         if wanted is None:
             self.published = None
         elif self.published is not None and not wanted <= self.published:
@@ -246,21 +264,21 @@ class OwnGroups:
         self.deadline = math.inf if wanted == self.published else self._narrow_at
 
     def _widen(self, wanted: frozenset[int], now: float) -> None:
-        rested_at = max(self._rested_at, now) + INTERVAL_S
-        if rested_at - now <= BURST * INTERVAL_S:
-            self.published, self._rested_at = wanted, rested_at
+        refilled_at = max(self._refilled_at, now) + INTERVAL_S
+        if refilled_at - now <= BURST * INTERVAL_S:
+            self.published, self._refilled_at = wanted, refilled_at
         else:
             self.published, self._narrow_at = None, now + NARROWING_S
 
 
 class Receivers:
-    """The sources of the table as the router has them, and the changes that it lacks."""
+    """Tracks the inputs of the router's table of receivers, and collects the changes to send."""
 
     def __init__(self, ring: Iterable[Entry]) -> None:
         self._owners: dict[int, int] = {}
         self._peers: Mapping[PeerName, PeerInfo] = {}
         self._lists: Lists = {}
-        #: Entry → True if it was added, False if it was removed.
+        #: The entries that have changed: True if an entry was added, False if it was removed.
         self._changes: dict[bytes, bool] = {}
         for entry in ring:
             self._set_owner(entry.token, entry.peer)
@@ -277,19 +295,19 @@ class Receivers:
         return removed, b"".join(entry for entry, is_added in changes if is_added)
 
     def apply(self, change: Change) -> None:
-        """Follow a change of the ring."""
+        """Update the table for a change of the IPAM ring."""
         for token in list(self._owners) if change.reset else change.tokens_gone:
             self._set_owner(token, None)
         for entry in change.entries:
             self._set_owner(entry.token, entry.peer)
 
     def set_peers(self, peers: Mapping[PeerName, PeerInfo]) -> None:
-        """Follow the records of the other peers; the mapping is kept, not copied."""
+        """Update the table from the other peers' records. The mapping is kept, not copied."""
         self._compare(self._peers, peers, _of_peer)
         self._peers = peers
 
     def set_lists(self, lists: Lists) -> None:
-        """Follow the lists of the channel ``WeftOutside``; the mapping is kept, not copied."""
+        """Update the table from the lists of ``WeftOutside``. The mapping is kept, not copied."""
         self._compare(self._lists, lists, _of_list)
         self._lists = lists
 
@@ -328,7 +346,7 @@ def _of_list(key: tuple[int, int], addresses: frozenset[int]) -> set[bytes]:
 
 
 class FloodService:
-    """The flood limits of one node; ``ipam`` is None without a range."""
+    """Limits the floods of one node. ``ipam`` is None if the node has no allocation range."""
 
     def __init__(
         self,
@@ -350,16 +368,16 @@ class FloodService:
         self._changed = Trigger()
         self._is_large = self._has_old_peers = False
         self._records_changed = self._lists_changed = True
-        #: Whether the connected router can limit floods; None without one.
+        #: Whether the connected router can limit floods; None while no router is connected.
         self._router_can_limit: bool | None = None
-        #: The state in that router; both None while it floods everything.
+        #: The settings and the table that the router has. Both are None while it floods everything.
         self._settings: FloodSettings | None = None
         self._receivers: Receivers | None = None
         self._listeners = _STARTING
         self.joined = JoinedGroups(
             options.bridge, containers.attachments, host.other_ports, self._changed.set
         )
-        #: The router's listeners together with those that the kernel lists.
+        #: The groups that the router has snooped, together with the groups in the kernel's lists.
         self._all_listeners = _STARTING
         self._groups = OwnGroups()
         self._mesh.offer(Feature.FLOODS)
@@ -395,12 +413,12 @@ class FloodService:
     # --- inputs ----------------------------------------------------------------------------------
 
     def _directory_changed(self) -> None:
-        """Follow a change of the peers' records."""
+        """Schedule a reconciliation, because a peer's record has changed."""
         self._records_changed = True
         self._changed.set()
 
     def _set_router(self, can_limit: bool | None) -> None:
-        """Follow the router's link: whether a new one can limit floods, or None when it is lost."""
+        """Reset the state when a router connects, or disconnects (``can_limit`` is then None)."""
         self._router_can_limit = can_limit
         self._settings = self._receivers = None
         self._listeners = _STARTING
@@ -409,7 +427,7 @@ class FloodService:
         self._changed.set()
 
     def _handle_router_event(self, event: Listeners | AddressesClaimed) -> None:
-        """Take what the router has seen on the bridge."""
+        """Handle the router's report of multicast listeners or used addresses on the bridge."""
         if isinstance(event, AddressesClaimed):
             self._macs.forget(event.numbers)
         elif self._settings is not None and self._settings.snoops:
@@ -441,7 +459,7 @@ class FloodService:
             await self._changed.wait(None if wait_s == math.inf else max(0.0, wait_s))
 
     def reconcile(self) -> None:
-        """Bring router and record in line with the inputs."""
+        """Update the router's settings and table, and this peer's record, from the inputs."""
         limit, count = self._options.flood_limit, len(self._mesh.peers)
         self._is_large = limit > 0 and count > (limit * 3 // 4 if self._is_large else limit)
         if self._is_large and self._router_can_limit:
@@ -487,7 +505,8 @@ class FloodService:
             snoops=not self._why_not_snooping(),
         )
         if self._ipam is None:
-            return settings  # no address has a known host, so a rate limit would hit all requests
+            # Without IPAM, no address has a known host, so a rate limit would hit all requests.
+            return settings
         start, end = cidr_of(self._ipam.universe).range
         prefix = self._plan.prefix
         return msgspec.structs.replace(
@@ -523,7 +542,8 @@ class FloodService:
             "the bridge is joined to a LAN": self._has_lan(),
             "another policy controller may drop IGMP and MLD": self._options.expect_npc,
             "the network has old routers": self._has_old_peers,
-            # the packet filter then keeps the reports of isolated networks from the router
+            # In that case the packet filter keeps the multicast reports of isolated networks from
+            # reaching the router.
             "it has IPv6 in a user namespace": self._plan.prefix and in_user_namespace(),
         }
         return next((reason for reason, applies in reasons.items() if applies), "")

@@ -1,10 +1,10 @@
-"""Control's HTTP servers: the API, and the status and metrics endpoints.
+"""Runs the HTTP servers of the control process: the API, and the status and metrics endpoints.
 
-Their sockets listen from the start. The first connection loads the server and its application, as
-in socket activation, so that forwarding does not wait for them.
+The sockets listen from the start. As in socket activation, a server and its application are loaded
+only when the first connection arrives, so that loading them does not delay forwarding.
 
-An address that cannot be opened refuses only a first launch. A node that has run before, and the
-metrics port of a pod, get a warning, and the address is tried again.
+If an address cannot be opened, the first launch of a node fails. A node that has run before only
+warns, and keeps retrying the address. A pod whose metrics port is taken also warns and retries.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ log = logging.getLogger(__name__)
 
 
 class HttpServers:
-    """The servers of one node. Their sockets are put on ``resources``.
+    """The HTTP servers of one node. Their sockets are closed when ``resources`` is closed.
 
     Raises:
         ConfigError: an address is malformed, or a first launch cannot open it.
@@ -131,7 +131,7 @@ class HttpServers:
                 if is_mistake or (self._is_first_launch and not is_excused):
                     raise
                 if is_metrics_taken and tcp and tcp.port in self._status_ports:
-                    continue  # the status server has the metrics too
+                    continue  # The status server on that port serves the metrics too.
                 self._closed[kind, address] = err
                 log.warning("cannot listen; retrying", extra=kv(err=err))
             else:
@@ -155,7 +155,7 @@ class HttpServers:
             return ApiServer(app, self._api_shares)
         if kind == "status":
             return ApiServer(build_status_app(self._observe), self._monitoring_shares)
-        # one application for all ports, since it paces its responses
+        # All metrics ports share one application, because the application limits its response rate.
         self._metrics_app = self._metrics_app or build_metrics_app(self._observe)
         return ApiServer(self._metrics_app, self._monitoring_shares)
 
@@ -190,5 +190,5 @@ async def _until_connected(sockets: list[socket.socket]) -> None:
         tasks.cancel_scope.cancel()
 
     async with anyio.create_task_group() as tasks:
-        for each in sockets:
-            tasks.start_soon(watch, each)
+        for listener in sockets:
+            tasks.start_soon(watch, listener)

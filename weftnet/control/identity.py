@@ -1,14 +1,22 @@
-"""The choice of this node's peer name.
+"""Chooses the peer name of this node.
 
-The first of these names counts: the user's ``--name``; the MAC of the bridge, if it exists, since
-the node or Weave router that ran here before gave the bridge its name; the stored name; a random
-one, which is then stored. Cloned hosts share their machine ids, so a name is made of those only for
-a host that takes the place of a Weave router and has been restarted since. Such a host gets the
-name that Weave Net gave it, by which the other peers know what it owns.
+The node takes the first of these names that exists:
 
-    SHA-256( "9oBJ0Jmip-" | machine-id file | product UUID file ), 6 bytes, as they are in the files
+1. The name that the user gave with ``--name``.
+2. The MAC address of an existing bridge. The node or Weave Net router that ran here before has set
+   that address to its own peer name.
+3. The name in the state file.
+4. A random name, which is then stored.
 
-Source of truth: docs/operate/service.md#start-and-stop, docs/protocol/mesh.md#peer-names, vectors
+Weave Net derives the name from the host's machine IDs, but cloned hosts share these IDs. Weftnet
+therefore derives a name only on a host that replaces a Weave Net router and has been rebooted
+since, so that the bridge is gone. That host needs its old name, because the other peers have
+recorded its addresses under that name. The derived name is the first 6 bytes of this hash, which
+covers the unmodified contents of both files:
+
+    SHA-256( "9oBJ0Jmip-" | machine-id file | product UUID file )
+
+Ref: docs/operate/service.md#start-and-stop, docs/protocol/mesh.md#peer-names, vectors
 ``peer_names.json``.
 Ref: Weave Net 2.8.1 net/uuid.go.
 """
@@ -61,13 +69,13 @@ def bridge_mac(bridge: str, net: Path = Path("/sys/class/net")) -> PeerName | No
 
 
 def weave_name(files: HostFiles) -> PeerName:
-    """Compute the name that Weave Net gives this host, from the ids of its system and its board.
+    """Compute the name that Weave Net gives this host, from its machine ID and its product UUID.
 
     Raises:
         ConfigError: the host has no such ids, or they cannot be read.
     """
     machine_id = _first(files, MACHINE_IDS)
-    # a container that lacks the host's /sys sees the same board in its own
+    # A container without a mount of the host's /sys finds the same product UUID in its own /sys.
     uuid = _first(files if Path(files.path("/sys")).is_dir() else HostFiles(), UUIDS)
     if machine_id is not None and machine_id.strip() in (b"", b"uninitialized"):
         raise ConfigError(f"--adopt: {MACHINE_IDS[0]} of this host is empty; give --name")
@@ -99,7 +107,7 @@ def random_name(rng: random.Random | None = None) -> PeerName:
 
 
 def _unicast(octets: bytes) -> PeerName:
-    """Return the octets as a name, with the bits of a unicast MAC that no manufacturer assigned."""
+    """Return the octets as a peer name that is a locally administered unicast MAC address."""
     return PeerName(bytes([(octets[0] & ~_MULTICAST) | _LOCAL, *octets[1:]]))
 
 
@@ -111,7 +119,7 @@ def assign_name(
 ) -> PeerName:
     """Choose the name of this host and store it; ``given`` is the user's ``--name``.
 
-    ``fresh`` makes a name for a host without one: :func:`weave_name` where Weave Net ran.
+    ``fresh`` makes a name for a host that has none. After Weave Net it is :func:`weave_name`.
 
     Raises:
         ConfigError: ``fresh`` raises it; ``given`` is a multicast address and was not this host's
@@ -134,10 +142,10 @@ def choose_name(
     stored: PeerName | None,
     fresh: Callable[[], PeerName],
 ) -> PeerName:
-    """Return the name by the module's rules; ``fresh`` makes one when there is none.
+    """Return the first available name, in the order given at the top of this module.
 
-    A bridge cannot have a multicast MAC. So a name that was once given with the multicast bit is
-    recognised by its other bits.
+    ``fresh`` makes a name if there is none. A bridge cannot have a multicast MAC address. If the
+    stored name has the multicast bit, it therefore matches the bridge when its other bits do.
     """
     if given is not None:
         return given

@@ -1,10 +1,16 @@
-"""The history of derived MAC addresses: kept in step with the ring, and sent with donations.
+"""Maintains the history of which MAC addresses this node's IP addresses were used with.
 
-The history is stored at a clean stop, with the versions of this peer's pieces of the ring. Every
-allocation raises such a version. So the history is void if any other run has allocated since, be it
-one that crashed or one of a release that gives containers random MAC addresses.
+A container normally gets a MAC address that is *derived* from its IP address. In a large network,
+the node need not announce a new container if the IP address was never used, or was last used with
+the derived MAC address. The history records these addresses. This module updates the history when
+the IPAM ring changes. When the node donates addresses, it sends the unused ones to the new owner.
 
-Source of truth: docs/protocol/floods.md#mac-addresses.
+A clean stop stores the history, together with a hash of this peer's entries in the ring. Every
+allocation raises the version of such an entry. The stored history is therefore discarded if another
+run has allocated addresses since. That run may have crashed, or may have been of a release that
+gives containers random MAC addresses.
+
+Ref: docs/protocol/floods.md#mac-addresses.
 """
 
 from __future__ import annotations
@@ -41,7 +47,7 @@ class _Stored(msgspec.Struct, frozen=True):
 
 
 class HistoryKeeper(UnicastOnly):
-    """The owner of the channel ``WeftFloods``."""
+    """Loads, updates and stores the history, and serves the gossip channel ``WeftFloods``."""
 
     def __init__(
         self, containers: ContainerService, ipam: IpamService, mesh: Mesh, store: StateStore
@@ -61,13 +67,13 @@ class HistoryKeeper(UnicastOnly):
         ipam.ranges_changed.connect(self._set_owned)
 
     def save(self) -> None:
-        """Store the history for the next run, which can do without it."""
+        """Store the history for the next run. Ignore a failure, since the history is optional."""
         stored = _Stored(self._fingerprint(), self._macs.history())
         with suppress(ConfigError):
             self._store.set_setting(_SETTING, msgspec.json.encode(stored).decode())
 
     def _set_owned(self, ranges: list[Range]) -> None:
-        """Follow this peer's space; notify new owners of the unused addresses in their parts."""
+        """Record the ranges that this peer owns, and send donated unused ranges to their owners."""
         if not (lost := RangeSet(self._macs.set_owned(ranges))):
             return
         by_owner: defaultdict[int, list[Range]] = defaultdict(list)
@@ -80,7 +86,7 @@ class HistoryKeeper(UnicastOnly):
                 self._channel.send(name, encode_unused(parts))
 
     def _committed(self, change: Change) -> None:
-        if change.reset or change.tokens_gone:  # another ring has replaced ours
+        if change.reset or change.tokens_gone:  # Another ring has replaced ours.
             self._macs.restore(History(), ())
         elif not self._has_ring and self._mesh.options.name in (change.seeds or ()):
             untouched = 1 if change.allocations else 0
@@ -104,5 +110,5 @@ class HistoryKeeper(UnicastOnly):
     # --- the channel -----------------------------------------------------------------------------
 
     def on_unicast(self, _source: PeerName, data: bytes, _now: float) -> None:
-        """Take a donor's list of unused addresses, which arrives before its donation."""
+        """Record a donor's list of unused addresses, which arrives before the donation itself."""
         self._macs.add_unused(decode_unused(data))

@@ -1,4 +1,4 @@
-"""The control plane of a node in a mesh: this module makes its subsystems and connects them.
+"""Makes and connects the subsystems that form the control plane of a node in a mesh.
 
 The constructor of :class:`MeshControl` checks the options, opens the state file, inspects the host,
 and restores the allocator with the addresses that it found in use. Each subsystem has one method
@@ -6,8 +6,8 @@ and restores the allocator with the addresses that it found in use. Each subsyst
 tasks. The finished subsystems go into one :class:`~weftnet.control.subsystems.Subsystems`
 record, from which the API gets its services and views.
 
-A subsystem receives all its dependencies in its constructor, and calls those made before it
-directly. It reaches a subsystem that is made later either by a signal, or by a method of
+A subsystem receives all its dependencies in its constructor. It calls the subsystems that were made
+before it directly. To reach a subsystem that is made later, it uses either a signal, or a method of
 :class:`MeshControl` that it is given as a callback.
 
 Ref: docs/internals/architecture.md#patterns.
@@ -108,7 +108,7 @@ class Stage(enum.IntEnum):
 class MeshControl(Control):
     """A node in a mesh. ``ipam`` is None without an address range.
 
-    The constructor blocks. Whatever has to be closed at the end is put on ``resources``.
+    The constructor blocks. It pushes everything that must be closed at shutdown onto ``resources``.
 
     Raises:
         ConfigError: an option or the state is invalid.
@@ -195,7 +195,7 @@ class MeshControl(Control):
             plane.streams.opened.connect(link.send_stream)
 
     def _add_password_record(self) -> None:
-        """Record whether the node encrypts: now, or as soon as the disk takes the change."""
+        """Record on disk whether the node encrypts. If the write fails, add a task that retries."""
 
         def save() -> None:
             PasswordRecord(self.options.db_prefix).save(self.mesh.node.may_encrypt)
@@ -237,8 +237,13 @@ class MeshControl(Control):
         options, plan, mesh = self.options, self.plan, self.mesh
         own: list[Settings] = []
         if allocation is not None and not options.kubernetes:
-            # The allocator can restore addresses of custom subnets only if it knows their slots.
-            used = (plan.ring_subnet(one.network) for each in found.alive for one in each.addresses)
+            # The allocator can restore addresses of custom subnets only if it knows their slots,
+            # which are the parts of the allocation range that stand for these subnets in the ring.
+            used = (
+                plan.ring_subnet(address.network)
+                for record in found.alive
+                for address in record.addresses
+            )
             stored.recover({cidr_of(each) for each in used if each})
             own = [each.claim.settings for each in stored.own_claims()]
             fill_plan(plan, own)
@@ -306,7 +311,7 @@ class MeshControl(Control):
     def _add_range_watch(self, allocation: IpamSettings | None) -> RangeWatch | None:
         options, networks = self.options, self.networks
         if allocation is None or networks is None:
-            return None  # a pod checks its range itself, and gives the advice for a cluster
+            return None  # A pod checks its range itself, and gives advice that suits a cluster.
         ranges = self.plan.ranges(IPv4Network(str(allocation.universe)))
         watch = RangeWatch(ranges, options.bridge, parse_allowed(options.allow_overlap or ()))
         watch.set_networks(networks.own())
@@ -405,7 +410,8 @@ class MeshControl(Control):
             host.set_networks(networks.enforced(), others, closed.addresses, networks.custom.absent)
 
         registry.changed.connect(attachment_changed)
-        # Connect this last, because each feature that a subsystem offers changes the directory.
+        # Connect this signal last. It fires whenever a peer's record changes, and each feature that
+        # a subsystem offers changes this node's own record.
         self.mesh.signals.directory_changed.connect(networks.peers_changed)
         networks.announce_filter(host.can_isolate())
         host.filter_changed.connect(lambda: networks.announce_filter(host.can_isolate()))
@@ -463,12 +469,12 @@ class MeshControl(Control):
         """Return the bridge's MTU; 0 without a router."""
         return 0 if self.link.core.ready is None else self.link.core.ready.mtu
 
-    # --- what other kinds of control replace -----------------------------------------------------
+    # --- methods that subclasses override --------------------------------------------------------
 
     def _open_members(
         self, options: ControlOptions, mesh: MeshService, _store: StateStore
     ) -> MemberSource | None:
-        """Give the mesh its member list, if it has one; return the list's owner."""
+        """Give the mesh its member list, and return the list's source; None without host keys."""
         return open_members(options, mesh, self._until_applied, self._owner_names)
 
     def _container_mtu(self) -> int:
@@ -480,7 +486,7 @@ class MeshControl(Control):
         return None
 
     async def _announce_addresses(self) -> None:
-        """Wait until peers know of this host's new addresses, which only network policy needs."""
+        """Wait until peers know this host's new addresses. Only network policy needs this wait."""
         await anyio.lowlevel.checkpoint_if_cancelled()
 
     def _is_duplicate(self, record: Attachment, was_duplicate: bool) -> bool:  # noqa: ARG002
@@ -500,7 +506,7 @@ class MeshControl(Control):
         networks = self.containers.attachments.host.files.path(str(NETWORKS))
         return self._cni_service(Path(networks), None, None)
 
-    # --- callbacks by which a subsystem reaches one that is made after it ------------------------
+    # --- callbacks through which a subsystem reaches another that is made later ------------------
 
     def _container_at(self, peer: PeerName, addr: int) -> str:
         if self.networks is None:
@@ -511,9 +517,10 @@ class MeshControl(Control):
         return await gateway_use(self.containers.attachments, self.options.bridge, ring_address)
 
     def _router_answers(self) -> bool:
-        """Return whether the router by itself notifies senders of the host that a container is on.
+        """Return whether the router itself shows senders which host a silent container is on.
 
-        The router cannot do so while a neighbour runs Weave Net, whose floods may bypass it.
+        The router does that by reverse ARP while it limits floods. It cannot do so while a
+        neighbour runs Weave Net, whose floods may bypass the router.
         """
         neighbours = self.link.core.snapshot.connections
         return self._floods.is_active and not any(each.bridge_loses for each in neighbours)
@@ -522,7 +529,7 @@ class MeshControl(Control):
         ring = () if self.ipam is None else self.ipam.allocator.durable_ring
         return {entry.peer for entry in ring}
 
-    # --- inside ----------------------------------------------------------------------------------
+    # --- helpers ---------------------------------------------------------------------------------
 
     async def _until_applied(self) -> None:
         """Wait until a router has applied the present state."""
@@ -601,15 +608,17 @@ class MeshControl(Control):
 
 
 def cni_problem(router_ready: bool, ipam: IpamService | None, mesh: Mesh) -> Problem | None:
-    """Return the problem with serving containers; None if containers can be added.
+    """Return the problem that prevents adding containers, or None if there is none.
 
-    ``ipam`` is None if addresses come from elsewhere. Runtimes and the pod's readiness ask
-    every few seconds, so no view of all peers is built. See docs/protocol/cni.md#other-commands.
+    ``ipam`` is None if the addresses come from elsewhere. Runtimes and the pod's readiness probe
+    ask every few seconds, so this function avoids building a view of all peers.
+
+    Ref: docs/protocol/cni.md#other-commands.
     """
     if not router_ready:
         return Problem(Code.UNAVAILABLE, "the router is not ready", is_grave=True)
     peers = len(mesh.peers)
-    # A silent connection counts too: a healthy node stays ready if its only neighbour stops.
+    # A silent connection counts too, so a healthy node stays ready if its only neighbour stops.
     connected = any(one.state == "established" or one.is_silent for one in mesh.connections())
     if peers > 1 and not connected:
         return Problem(Code.LIMITED, f"none of the {peers - 1} other peers is connected")

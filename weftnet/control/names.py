@@ -1,4 +1,4 @@
-"""The DNS service of a node, made from its options and connected to the node's containers."""
+"""Builds the DNS service of a node from its options, and connects it to the node's containers."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ _DOCKER_BRIDGE: Final = "docker0"
 class Containers:
     """The node's attached containers, as the DNS service sees them.
 
-    ``scopes`` has the records of all attachments. Those on other bridges than ``bridge`` are
-    left out, since other hosts do not reach them.
+    ``scopes`` provides the records of all attachments. Attachments on a bridge other than
+    ``bridge`` are left out, since other hosts cannot reach them.
     """
 
     def __init__(self, scopes: Scopes, bridge: str, sockets: Iterable[Path]) -> None:
@@ -56,7 +56,7 @@ class Containers:
         self._sockets = tuple(sockets)
 
     def attached(self, idents: Idents) -> dict[str, Attached]:
-        """Return those of these containers that are attached, by their ids."""
+        """Return the addresses and interfaces of each attached container in ``idents``, by ID."""
         found: dict[str, Attached] = {}
         for record in self._records(idents):
             if record.bridge == self._bridge and record.mac:
@@ -72,7 +72,10 @@ class Containers:
     def announce(
         self, idents: Idents, names: ShortNames, ended: Collection[str]
     ) -> dict[tuple[str, int], str]:
-        """Announce their endpoints; return the isolated networks, by container and address."""
+        """Announce the endpoints of the containers in ``idents``, except those in ``ended``.
+
+        Return a map from container and address to the network's name, for isolated networks only.
+        """
         if (networks := self._scopes.networks) is None:
             return {}
         endpoints, isolated = [], {}
@@ -80,7 +83,7 @@ class Containers:
             if record.bridge != self._bridge or not record.mac or record.container in ended:
                 continue
             for endpoint in self._scopes.endpoints(record):
-                # weft dns-add and dns-remove can give the addresses of an interface different names
+                # With weft dns-add and dns-remove, an interface's addresses can differ in names.
                 by_names: dict[tuple[str, ...], list[Interface]] = {}
                 network = networks.get(endpoint.network)
                 for address in endpoint.addresses:
@@ -96,10 +99,10 @@ class Containers:
         return isolated
 
     def names_of(self, ident: str) -> tuple[str, ...]:
-        """Return the names of an attached container: those of CNI, its pod, or its runtime."""
+        """Return an attached container's names, from its CNI record, its pod or its runtime."""
         records = list(self._records([ident]))
         if all(map(is_endpoint, records)):
-            return ()  # the Docker driver names it
+            return ()  # The Docker driver provides the names of its containers.
         if given := tuple(name for record in records for name in CniRecord.of(record).names):
             return given
         for record in records:
@@ -111,7 +114,7 @@ class Containers:
         return () if ident.startswith(HOST_PREFIX) else (ident,)
 
     def runs(self, ident: str) -> bool | None:
-        """Return whether a container of Docker or podman runs; None: unknown."""
+        """Return whether a Docker or podman container is running, or None if that is unknown."""
         state = runtime_state(self._sockets, ident)
         return None if state is State.UNKNOWN else state is State.RUNNING
 
@@ -120,7 +123,8 @@ def runtime_dns(record: Attachment) -> RuntimeDns:
     """Return the DNS settings that CNI or podman has stored with an attachment."""
     stored = CniRecord.of(record)
 
-    def listed(key: str) -> tuple[str, ...]:  # a configuration's "dns" is stored unchecked
+    # The "dns" object of a CNI configuration is stored unchecked, so its values may have any type.
+    def listed(key: str) -> tuple[str, ...]:
         found = stored.dns.get(key)
         return tuple(map(str, found)) if isinstance(found, list) else ()
 
@@ -141,9 +145,9 @@ def make_names(
     filters: bool,
     has_path: HasPath,
 ) -> NameService | None:
-    """Make the DNS service; None if DNS is disabled.
+    """Make the DNS service, or return None if DNS is disabled.
 
-    The host's endpoints are announced also without DNS.
+    The endpoints of this host's containers are announced to the peers even if DNS is disabled.
 
     Raises:
         ConfigError: an option is wrong, or the stored names cannot be read.
@@ -151,7 +155,8 @@ def make_names(
     settings = parse_names(options, options.bridge, options.docker_bridge)
     files = containers.attachments.host.files
     host = Containers(scopes, options.bridge, sockets_of(files))
-    RewriteTables(dns_table_name(options.bridge)).delete()  # of a killed run, or a saved ruleset
+    # Delete the tables that a killed run has left, or that a saved ruleset has restored.
+    RewriteTables(dns_table_name(options.bridge)).delete()
     if options.no_dns:
         announce = partial(host.announce, names={}, ended=())
         _follow_containers(containers, announce)
@@ -172,7 +177,7 @@ def make_names(
 
 
 def _follow_containers(containers: ContainerService, changed: Callable[[Idents], object]) -> None:
-    """Call ``changed`` for the containers whose records change, or whose ports go or return."""
+    """Call ``changed`` when a container's record changes, or its bridge port goes or returns."""
 
     def of_keys(keys: Collection[Key] | None) -> None:
         changed(None if keys is None else {container for container, _ in keys})
@@ -182,7 +187,7 @@ def _follow_containers(containers: ContainerService, changed: Callable[[Idents],
 
 
 def watch_unmanaged(names: LocalNames, liveness: Liveness, sockets: list[Path]) -> Watches[str]:
-    """Let names end with their containers, if other programs have attached these."""
+    """Watch the containers that other programs have attached, and drop their names at their end."""
 
     async def forget(verdict: Verdict[str]) -> bool:
         await names.forget(verdict.key)

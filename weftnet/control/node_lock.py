@@ -1,7 +1,8 @@
-"""The lock on this host's node, which one ``weft launch`` holds and a standby may wait for.
+"""Provides the lock that allows only one node per host, and lets a standby node wait for its turn.
 
-A Weave Net router takes no lock. Where one is to be replaced, a node may run as soon as the
-router's port is free.
+The running ``weft launch`` holds the lock. A *standby* is a second node that waits to replace the
+running one. A Weave Net router takes no such lock, so a standby that is to replace such a router
+also waits until the router's port is free.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ _POLL_S: Final = 0.05
 class NodeLock:
     """The exclusive right to run a node on this host, as a context manager.
 
-    With ``standby`` the node waits for that right in :meth:`wait`; without it, to enter the context
-    is an error while another node runs. ``replaces`` is the address and port of a Weave Net router
-    that may still run here. ``note`` is that of :class:`RunLock`.
+    With ``standby``, the node waits for that right in :meth:`wait`. Without ``standby``, entering
+    the context fails while another node runs. ``replaces`` is the address and port of a Weave Net
+    router that may still be running here. ``note`` is passed to :class:`RunLock`.
     """
 
     def __init__(
@@ -54,7 +55,7 @@ class NodeLock:
         self._lock.erase_note()
 
     def is_taken(self) -> bool:
-        """Return whether this node stands by and another one still runs here."""
+        """Return whether this node is a standby, and another node or router still runs here."""
         return self._standby and (self.is_held() or not self._port_is_free())
 
     def is_held(self) -> bool:
@@ -62,7 +63,7 @@ class NodeLock:
         return self._lock.holder() is not None
 
     async def wait(self) -> None:
-        """Wait until this node may run; no other node can stand by meanwhile."""
+        """Wait until this node may run. Meanwhile, no other node can become the standby."""
         if not self._standby:
             return
         await self._standby_lock.wait()
@@ -72,18 +73,19 @@ class NodeLock:
         self._standby_lock.release()
 
     def is_wanted(self) -> bool:
-        """Return whether another node stands by."""
+        """Return whether a standby is waiting for the lock."""
         with contextlib.suppress(ConfigError):
             return self._standby_lock.holder() is not None
         return False
 
     def leave(self) -> None:
-        """Release the lock, so that the node that stands by can start."""
+        """Release the lock, so that the standby can start."""
         self._lock.release()
 
     def take_back(self) -> bool:
-        """Take the lock again after :meth:`leave`, if no other node has it or stands by."""
-        # in this order, since a standby releases its own lock only when it has the node's
+        """Retake the lock after :meth:`leave`. Return False if another node holds or awaits it."""
+        # The order of the two checks matters. A standby releases the standby lock only after it has
+        # taken the node's lock, so one of the checks always sees it.
         if self.is_wanted() or self.is_held():
             return False
         try:

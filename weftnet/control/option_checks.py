@@ -1,6 +1,6 @@
-"""The mistakes in a node's options that show without its state and without a change to the host.
+"""Checks a node's options, as far as that needs neither the state file nor a change to the host.
 
-A standby and ``weft set`` find them here, before the running node is stopped.
+A standby node and ``weft set`` run these checks before the running node is stopped.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def check_options(options: ControlOptions) -> None:
     parse_http_addrs(options.http_addr)
     parse_http_addrs(options.status_addr, "--status-addr")
     parse_http_addrs(options.metrics_addr, "--metrics-addr")
-    if options.static is not None:  # the other options do not apply
+    if options.static is not None:  # With a peers file, the remaining options do not apply.
         return
     check_names(options)
     for peer in options.peers or ():
@@ -46,6 +46,7 @@ def check_options(options: ControlOptions) -> None:
 
 
 def _check_addresses(options: ControlOptions) -> None:
-    if options.ipalloc_range is None:  # only the state file knows the range around the subnet
+    if options.ipalloc_range is None:
+        # The range then comes from the state file, so the default subnet cannot be checked here.
         options = replace(options, ipalloc_range=DEFAULT_RANGE, ipalloc_default_subnet="")
     parse_allocation(options, in_cluster=options.kubernetes)

@@ -1,17 +1,23 @@
-"""Sources of the deployment's password, whose bytes go into session keys unchanged.
+"""Reads and checks the network's password, whose bytes go into the session keys unchanged.
 
-The first source that exists counts: ``--password-file``; the variable WEAVE_PASSWORD; a systemd
-credential called ``weave-password``. An empty variable means no password, as in Weave Net; an empty
-file is an error, since it is never intended. The variable counts with the newline at its end, if it
-has one, as in Weave Net; the end of a file's line does not count, nor do empty lines.
+The password comes from the first of these sources that exists:
+
+1. The file that ``--password-file`` names.
+2. The variable WEAVE_PASSWORD.
+3. The systemd credential ``weave-password``.
+
+As in Weave Net, an empty variable means no password, and a newline at the end of the variable is
+part of the password. In a file, the line ending and any empty lines are ignored. An empty file is
+an error, since it is never intended.
 
 During a password rotation, ``--old-password-file`` or else WEAVE_PASSWORD_OLD holds the previous
-one. Nothing here logs, prints or puts a password into a message.
+password. Nothing here logs or prints a password, or puts one into a message.
 
-A node that has had a password or host keys starts with neither only with ``--no-password``.
+A node that has had a password or host keys refuses to start without either, unless the user gives
+``--no-password``.
 
-Source of truth: docs/protocol/mesh.md#session-key,
-docs/reference/commands.md#weft-launch, docs/operate/security.md.
+Ref: docs/protocol/mesh.md#session-key, docs/reference/commands.md#weft-launch,
+docs/operate/security.md.
 """
 
 from __future__ import annotations
@@ -35,17 +41,21 @@ from weftnet.state.password_record import PasswordRecord
 VARIABLE: Final = SECRETS[0]
 OLD_VARIABLE: Final = SECRETS[1]
 CREDENTIAL: Final = "weave-password"
-#: For files. A cluster that already has a shorter password can be joined with the variable.
+#: Minimum length in bytes of a password in a file. To join a cluster that already has a shorter
+#: password, use the variable instead.
 LENGTH_MIN: Final = 8
 _LENGTH_MAX: Final = 4096
-#: Leaves room for a byte order mark, and for empty lines around the password.
+#: Maximum file size. It leaves room for a byte order mark and for empty lines around the password.
 _FILE_LEN_MAX: Final = 2 * _LENGTH_MAX
-#: One handshake lets a stranger guess offline, at the speed of SHA-256.
+#: A shorter password counts as guessable. One handshake lets an attacker test guesses offline, at
+#: the speed of SHA-256.
 _STRONG_LEN: Final = 20
+#: Minimum number of distinct three-character substrings that do not occur in ``_SEQUENCES``.
 _TRIPLES_MIN: Final = 12
 _SEQUENCES: Final = "abcdefghijklmnopqrstuvwxyz 01234567890 qwertyuiopasdfghjklzxcvbnm"
 GENERATOR: Final = "openssl rand -base64 32"
-#: From the manuals of earlier releases; a well-known example; the command in place of its output.
+#: Passwords that anyone can read: two examples from the manuals of earlier releases, a well-known
+#: example, and the generator command itself, pasted in place of its output.
 _PUBLISHED: Final = (
     "choose a long random password",
     "one password for all hosts",
@@ -77,9 +87,9 @@ class Password(NamedTuple):
 def take_password(
     file: Path | None, environ: MutableMapping[str, str], old_file: Path | None = None
 ) -> Password:
-    """Return the password as :func:`find_password` does, and remove the variables.
+    """Return the password as :func:`find_password` does, together with the old password.
 
-    Programs that this process starts later do not get them.
+    Both variables are removed from ``environ``, so that child processes do not inherit them.
 
     Raises:
         ConfigError: :func:`find_password` raises it, or there is only an old password.
@@ -102,7 +112,7 @@ def take_password(
         old = _read(old_file, "--old-password-file", shared=_shared(old_file))
         if old.value == found.value:
             raise ConfigError("--old-password-file: it holds the same password as --password-file")
-    except ConfigError as err:  # as when the file was removed after the rotation
+    except ConfigError as err:  # For example, the file was removed after the rotation.
         text = f"the old password is not accepted: {err}"
         unused = NodeWarning(WarningCode.OLD_PASSWORD, text, "correct or remove the option")
         return Password(found.value, (*found.warnings, unused))
@@ -132,7 +142,8 @@ def check_password(
 ) -> None:
     """Check that a node runs unencrypted only if the user intends that.
 
-    ``was_encrypted`` is evidence of an earlier password besides the node's record.
+    ``was_encrypted`` is true if the caller knows of an earlier password, even if the node's own
+    :class:`PasswordRecord` is missing.
 
     Raises:
         StartRefusedError: the password is missing, would not be used, or contradicts an option.
@@ -205,7 +216,10 @@ def forgotten_password(*, in_pod: bool) -> StartRefusedError:
 
 
 def is_guessable(value: bytes) -> bool:
-    """Return whether a password is short, repetitive or published. Others may be weak, too."""
+    """Return whether a password is short, repetitive or published.
+
+    A password that passes this check may still be weak.
+    """
     text = value.decode(errors="replace").strip().lower()
     for phrase in _PUBLISHED:
         text = re.sub(r"[\W_]*".join(re.findall(r"\w+", phrase)), "", text)
@@ -217,7 +231,10 @@ def is_guessable(value: bytes) -> bool:
 
 
 def _guessable(value: bytes, subject: str) -> tuple[NodeWarning, ...]:
-    """Warn of a guessable password. Every local user may read this, so it names no reason."""
+    """Return a warning if the password is guessable.
+
+    Every local user can read the warning, so it does not say which check has failed.
+    """
     if not is_guessable(value):
         return ()
     text = f"{subject} can be guessed: it is shorter than {_STRONG_LEN} characters, "
@@ -230,7 +247,7 @@ def _shared(file: Path) -> bool:
     try:
         return bool(stat.S_IMODE(file.stat().st_mode) & (stat.S_IRGRP | stat.S_IROTH))
     except OSError:
-        return False  # the attempt to read the file gives the reason
+        return False  # The attempt to read the file will report the error.
 
 
 def _read(file: Path, source: str, *, shared: bool) -> Password:

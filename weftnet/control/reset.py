@@ -1,12 +1,12 @@
-"""Removal of everything that a node has created on its host: links, filters, rules and IPsec state.
+"""Removes everything that a node has created on its host: links, filters, rules and IPsec state.
 
 This works without a running node. ``weft reset``, ``hand-back`` and ``kube-uninstall`` share the
-steps of :func:`remove`, and differ in what they :class:`Keep`.
+steps of :func:`remove`, and differ only in what they keep (:class:`Keep`).
 
-Kernel settings stay, since other programs may rely on them by now. Links of another bridge stay,
-and so do third-party tables and chains.
+Kernel settings are not restored, since other programs may have come to rely on them. The links of
+another bridge are left alone, and so are third-party tables and chains.
 
-Source of truth: docs/operate/service.md#start-and-stop.
+Ref: docs/operate/service.md#start-and-stop.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ PREFIX: Final = "vethwe"
 
 
 class Keep(enum.Flag):
-    """What stays on a host, mostly for Weave Net."""
+    """The things that a removal leaves on the host, mostly for use by Weave Net."""
 
     NOTHING = 0
     #: Weave Net's own rules, ipsets and IPsec state.
@@ -47,7 +47,7 @@ class Keep(enum.Flag):
     CONTAINERS = enum.auto()
     #: All links, since a Weave Net router already uses them.
     LINKS = enum.auto()
-    #: The bridge's zone in firewalld, which a container cannot reach.
+    #: The bridge's zone in firewalld. A node that runs in a container cannot reach firewalld.
     ZONE = enum.auto()
 
 
@@ -65,13 +65,15 @@ def clean(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
 
 async def remove(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
     """Remove what a node has created for a bridge, like :func:`clean` but on an event loop."""
-    # links before rules: without its rules, Weave Net's datapath would forward frames unencrypted
+    # Remove the links before the rules. Without its rules, Weave Net's datapath would forward
+    # frames unencrypted.
     steps: list[Callable[[], Awaitable[list[str]]]] = [
         partial(run_in_thread, _remove_flow_filters, bridge),
         partial(run_in_thread, _remove_links, bridge, keep),
         partial(remove_rules, bridge, keep_zone=Keep.ZONE in keep),
     ]
-    if bridge == DEFAULT_BRIDGE and Keep.WEAVE_NET not in keep:  # its rules do not name a bridge
+    # Weave Net's rules do not name a bridge, so only a reset of the default bridge removes them.
+    if bridge == DEFAULT_BRIDGE and Keep.WEAVE_NET not in keep:
         steps += [partial(leftovers.remove_ipsec, bridge), partial(leftovers.remove_rules, bridge)]
     removed: list[str] = []
     errors: list[PlatformError] = []
@@ -86,9 +88,10 @@ async def remove(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
 
 
 def _remove_flow_filters(bridge: str) -> list[str]:
-    """Remove a killed router's filters from uplinks, and from the bridge's ports, which may stay.
+    """Remove the flow cache's filters that a killed router has left on uplinks and bridge ports.
 
-    A running router of another bridge attaches those of its uplinks again.
+    The ports need this because they may be kept. If the router of another bridge is running, it
+    attaches the filters of its uplinks again.
     """
     with netlink("remove filters of", bridge) as ip:
         found = find_link(ip, bridge)
@@ -111,11 +114,12 @@ def _remove_links(bridge: str, keep: Keep) -> list[str]:
         if datapath is not None and kind_of(datapath) == openvswitch.KIND:
             names.insert(0, FAST_DATAPATH)
         for name in names:
-            # a link may be gone already: with one end of a pair the kernel removes the other
+            # A link may be gone already, since the kernel removes both ends of a pair together.
             if (link := find_link(ip, name)) is not None:
                 remove_link(ip, link)
                 removed.append(name)
-    # Weave Net would take these for exposed addresses, if the bridge stays
+    # Remove the networks' addresses from the bridge. If the bridge stays, Weave Net would mistake
+    # them for exposed addresses.
     network_addresses.remove(bridge, network_addresses.read(bridge))
     network_addresses.remove_stale_labels()
     for port in _vxlan_ports(removed):
@@ -124,7 +128,7 @@ def _remove_links(bridge: str, keep: Keep) -> list[str]:
 
 
 def _vxlan_ports(links: Iterable[str]) -> list[int]:
-    """Find the UDP ports of killed routers: only these leave their VXLAN devices."""
+    """Return the UDP ports in the names of VXLAN devices, which only a killed router leaves."""
     ends = (each.removeprefix(VXLAN.format("")) for each in links)
     return [int(each) for each in ends if each.isdecimal()]
 
@@ -134,7 +138,7 @@ def _remove_ipsec(port: int) -> None:
     try:
         Ipsec(port).close()
     except NetlinkError as err:
-        if err.errno != errno.EPROTONOSUPPORT:  # a kernel without IPsec has none to remove
+        if err.errno != errno.EPROTONOSUPPORT:  # A kernel without IPsec has no state to remove.
             raise
 
 
@@ -148,7 +152,7 @@ def _ours(links: list[Any], bridge: str) -> Iterator[str]:
     for index, link in by_index.items():
         if not names[index].startswith(PREFIX):
             continue
-        # the far end of a veth pair between joined bridges is a port of the other bridge
+        # Ignore the far end of a veth pair between joined bridges: it is the other bridge's port.
         ends = [each for each in (index, _peer(link)) if each in by_index]
         near = [each for each in ends if not names[each].startswith(THEIR_END)]
         masters = {_master(by_index[each]) for each in near} - {0}

@@ -1,18 +1,21 @@
-"""The record of a node's unplanned restarts, in files next to the control socket.
+"""Records a node's unplanned restarts in files next to the control socket, and warns of loops.
 
-Whoever restarts a process records its end in ``control.exits``, ``router.exits`` or ``node.exits``:
-the supervisor, or a unit's ``ExecStopPost=``. A line has the seconds since 1970, and then systemd's
-``$SERVICE_RESULT``, ``$EXIT_CODE`` and ``$EXIT_STATUS``:
+The supervisor, or the ``ExecStopPost=`` command of a systemd unit, records the end of a process in
+``control.exits``, ``router.exits`` or ``node.exits``. Each line holds the Unix time, followed by
+systemd's ``$SERVICE_RESULT``, ``$EXIT_CODE`` and ``$EXIT_STATUS``:
 
     1799096412.25 signal killed KILL
 
-The kubelet and Docker record nothing. So ``control.running`` exists until control is asked to stop,
-and a control that finds that file without a later line adds one. The state file's crash mark cannot
-serve for that: it outlasts a boot, and a full disk keeps it.
+The kubelet and Docker restart a node without recording anything. To detect these restarts, control
+creates ``control.running`` at its start, and removes the file when it is asked to stop. If the next
+control process finds the file, and no exit was recorded since, it adds a line itself. The crash
+mark in the state file cannot serve this purpose, because that mark survives a reboot, and cannot be
+cleared on a full disk.
 
 ``control.error`` and ``router.error`` say why that process could not start, for ``weft doctor``.
+All these files are only informational, so no method raises an error.
 
-The record only informs, so no method fails. Ref: systemd.exec(5), "Environment Variables".
+Ref: systemd.exec(5), "Environment Variables".
 """
 
 from __future__ import annotations
@@ -31,19 +34,20 @@ from weftnet.contract.status import Restart, rfc3339
 from weftnet.contract.warnings import NodeWarning, WarningCode
 
 _PROCESSES: Final = ("node", "control", "router")
-#: The lines of each file, as in the units.
+#: Maximum number of lines in each file. The systemd units apply the same limit.
 _LINES_MAX: Final = 20
 _SHOWN_S: Final = 24 * 3600.0
-#: Two restarts of a process that are further apart are no loop.
+#: Maximum interval between two restarts of a process that count as a restart loop.
 _LOOP_S: Final = 600.0
-#: The least time after which a loop counts as ended; otherwise twice its period.
+#: A loop counts as ended when no restart has followed for twice its period, but at least this long.
 _QUIET_S: Final = 60.0
-#: Twice the longest delay between two attempts to start a process.
+#: Maximum age of a start error that is still reported. This is twice the longest delay between two
+#: attempts to start a process.
 _ERROR_S: Final = 20.0
 
 
 class Exit(NamedTuple):
-    """The end of a process, with the words of its line."""
+    """The end of a process, as one line of an ``.exits`` file records it."""
 
     at_s: float
     process: str
@@ -72,14 +76,14 @@ class Exit(NamedTuple):
 
 
 class RestartLog:
-    """The files of the node with this control socket."""
+    """Reads and writes the restart files in the directory of ``control_socket``."""
 
     def __init__(self, control_socket: Path) -> None:
         self._directory = control_socket.parent
         self._running = self._directory / "control.running"
 
     def add(self, process: str, status: int, *, has_hung: bool) -> None:
-        """Record the end of a child, by its exit status or minus the signal that killed it."""
+        """Record the end of a child. ``status`` is its exit status, or a negated signal number."""
         words = ["exit-code", "exited", str(status)]
         if status < 0:
             words = ["watchdog" if has_hung else "signal", "killed", str(-status)]
@@ -93,7 +97,7 @@ class RestartLog:
             self._error_path(process).write_text(text, encoding="utf-8", errors="replace")
 
     def error(self, process: str) -> str:
-        """Return why the last attempt to start a process has failed; "" if it is long ago."""
+        """Return why the last attempt to start a process failed, or "" if none failed recently."""
         path = self._error_path(process)
         with suppress(OSError):
             if time.time() - path.stat().st_mtime < _ERROR_S:
@@ -101,18 +105,19 @@ class RestartLog:
         return ""
 
     def control_started(self) -> None:
-        """Mark control as running, and record an end of the previous one that nobody has."""
+        """Mark control as running, and record the previous process's end if nobody else has."""
         with suppress(OSError, ValueError):
             began_s = float(self._running.read_text(encoding="ascii"))
             if not any(each.at_s >= began_s for each in self._exits("node", "control")):
-                # a supervisor that has survived would have recorded it
+                # A surviving supervisor would have recorded the end. If this node has a supervisor,
+                # the whole node must therefore have died.
                 is_supervised = os.environ.get("NOTIFY_SOCKET", "").startswith(RECEIVER_PREFIX)
                 self._append("node" if is_supervised else "control", "unknown")
         with suppress(OSError):
             self._running.write_text(str(time.time()), encoding="ascii")
 
     def control_stops(self) -> None:
-        """Note that control ends on purpose."""
+        """Record that control is stopping on purpose."""
         with suppress(OSError):
             self._running.unlink()
 
@@ -147,7 +152,7 @@ class RestartLog:
                     yield Exit(float(at_s), process, *words)
 
     def _append(self, process: str, *words: str) -> None:
-        """Add a line, without a flush: a slow disk must not delay the restart."""
+        """Append a line. The file is not synced, since a slow disk must not delay the restart."""
         lines = [*self._lines(process), " ".join((str(time.time()), *words))][-_LINES_MAX:]
         new = self._path(process).with_suffix(".exits.new")
         with suppress(OSError):
@@ -159,7 +164,10 @@ class RestartLog:
 
 
 def restart_warnings(exits: Sequence[Exit], now_s: float) -> Iterator[NodeWarning]:
-    """Warn of each process that is restarted again and again, until its next exit is overdue."""
+    """Yield a warning for each process that is in a restart loop.
+
+    The warning ends when the next exit of the loop is overdue (see ``_QUIET_S``).
+    """
     for process in _PROCESSES:
         own = [each for each in exits if each.process == process]
         periods: list[float] = []

@@ -1,6 +1,6 @@
-"""What a node's state has that Weave Net cannot take over at a rollback.
+"""Lists the parts of a node's state that are lost when the host rolls back to Weave Net.
 
-Source of truth: docs/migrate/hosts.md#roll-back.
+Ref: docs/migrate/hosts.md#roll-back.
 """
 
 from __future__ import annotations

@@ -1,18 +1,20 @@
-"""The lock by which only one ``weft launch`` runs on a host, on a file next to the control socket.
+"""Provides the file locks that allow only one ``weft launch`` per host, and serialise commands.
 
-``weft launch`` holds a POSIX record lock on ``launch.lock`` for its life. The kernel releases the
-lock with the process, however that ends, and names the holder to any process that queries it. So
-there is no stale pid, and the file may stay. Child processes do not inherit the lock. Only root may
-open the file: a lock that anybody could take would let anybody keep the node from starting.
+``weft launch`` holds a POSIX record lock on ``launch.lock``, next to the control socket, as long as
+it runs. The kernel releases the lock when the process ends for any reason, and reports the holder's
+pid to any process that asks. There is therefore no stale pid, and the file need not be removed.
+Child processes do not inherit the lock. Only root may open the file, because any user who could
+take the lock could keep the node from starting.
 
-One more ``weft launch --standby`` may wait for that lock. Meanwhile it holds ``standby.lock``, by
-which the running node knows that another one takes over when it ends.
+One ``weft launch --standby`` may wait for that lock. While it waits, it holds ``standby.lock``. The
+running node checks that lock to learn whether a standby is ready to take over.
 
-The holder writes its pid and a note into the file, so that a second launch can compare its options.
-A node that is stopped erases them, so a note without a holder shows that the node has died.
+The holder writes its pid and a *note* into the file. The note lets a second launch compare its
+options with those of the running node. A node that is stopped on purpose erases the note, so a note
+without a holder shows that the node has died.
 
-Two further locks in that directory make commands take turns: :data:`CHANGE_NAME` and
-:data:`REPLACE_NAME`. Their files exist only while they are held.
+Two further locks in the same directory serialise commands: :data:`CHANGE_NAME` and
+:data:`REPLACE_NAME`. Their files exist only while the locks are held.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ from weftnet.linux.lock_holder import lock_holder
 
 LOCK_NAME: Final = "launch.lock"
 STANDBY_NAME: Final = "standby.lock"
-#: Held by ``weft control`` as a service of its own, for the sake of its note.
+#: Held by ``weft control`` when it runs as a separate service, only in order to leave a note.
 CONTROL_NAME: Final = "control.lock"
 #: Held by a command while it changes the stored options and the node.
 CHANGE_NAME: Final = "change.lock"
@@ -45,7 +47,7 @@ _OPTION: Final = "--control-socket"
 
 
 def already_running(pid: int | None) -> ConfigError:
-    """Return the error for a launch next to the node with this pid."""
+    """Return the error for a launch while the node with this pid is already running."""
     remedy = "remove its container first" if in_container(pid) else "stop it with weft stop"
     return ConfigError(f"already running (pid {pid}); {remedy}")
 
@@ -89,7 +91,7 @@ class RunLock:
             if not isinstance(err, BlockingIOError | PermissionError):  # EAGAIN, EACCES
                 raise self._no_access(err) from err
             raise already_running(pid) from None
-        with suppress(OSError):  # a full disk must not keep the node from starting
+        with suppress(OSError):  # A full disk must not keep the node from starting.
             os.ftruncate(self._fd, 0)
             os.write(self._fd, f"{os.getpid()} {self._note}".encode() if self._note else b"")
 
@@ -103,7 +105,11 @@ class RunLock:
             await anyio.sleep(_POLL_S)
 
     def _try(self) -> bool:
-        """Take the lock unless another process holds it. Raises as :meth:`wait`."""
+        """Try to take the lock. Return False if another process holds it.
+
+        Raises:
+            ConfigError: the file cannot be created.
+        """
         if self.holder() is not None:
             return False
         try:
@@ -116,7 +122,9 @@ class RunLock:
 
     @contextmanager
     def in_turn(self, waiting: Callable[[int], None]) -> Iterator[None]:
-        """Hold the lock for a block, and leave no file. ``waiting`` gets the pid of a holder.
+        """Hold the lock during a ``with`` block, and remove its file afterwards.
+
+        If another process holds the lock, call ``waiting`` with its pid, and then wait.
 
         Raises:
             ConfigError: the file cannot be created.
@@ -159,13 +167,13 @@ class RunLock:
             os.close(os.open(self.path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
 
     def forget(self) -> None:
-        """Remove the files of all locks, which show other commands that a node was launched here.
+        """Remove the lock files, so that other commands no longer see that a node ran here.
 
         Raises:
-            ConfigError: another process holds the lock, or this one has no access to the file.
+            ConfigError: another process holds the lock, or this process cannot access the file.
         """
         for name in (STANDBY_NAME, CONTROL_NAME):
-            with suppress(ConfigError):  # its holder still needs the file
+            with suppress(ConfigError):  # If the lock is held, its holder still needs the file.
                 RunLock(self.path, name)._remove()
         self._remove()
 
@@ -195,7 +203,11 @@ class RunLock:
             os.close(fd)
 
     def note(self) -> str:
-        """Return the holder's note; "" if it has left none. Raises as :meth:`holder`."""
+        """Return the holder's note, or "" if it has left none.
+
+        Raises:
+            ConfigError: :meth:`holder` raises it.
+        """
         try:
             pid, _, note = self.path.read_text(errors="replace").partition(" ")
         except OSError:

@@ -1,4 +1,4 @@
-"""The warning that the file of settings has changed since the node's launch."""
+"""Warns if the node's settings file has changed since the node was launched."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _READ_S: Final = 1.0
 
 
 class SettingsCheck:
-    """Compares the settings of a launch with their file, whenever status is requested."""
+    """Compares the settings at launch with the settings file, whenever status is requested."""
 
     def __init__(self, launched: Settings | None) -> None:
         self._launched = launched
@@ -28,7 +28,7 @@ class SettingsCheck:
         self._is_reading = False
 
     async def warnings(self) -> list[NodeWarning]:
-        """Return the warning, if any; on a disk that hangs, the last result."""
+        """Return the warning, if there is one. If the disk hangs, return the previous result."""
         with anyio.move_on_after(_READ_S):
             await self._reads.join(None)
         return self._found
@@ -38,7 +38,8 @@ class SettingsCheck:
             return
 
         def read() -> None:
-            self._is_reading = True  # beyond a time-out, so that one thread waits at most
+            # The flag stays set after a time-out, so that at most one thread waits for the disk.
+            self._is_reading = True
             try:
                 self._found = _compare(launched)
             finally:
@@ -53,7 +54,7 @@ def _compare(launched: Settings) -> list[NodeWarning]:
         content = Path(path).read_bytes()
     except FileNotFoundError:
         content = b""
-    except OSError:  # the start has warned of a file that only systemd may read
+    except OSError:  # If only systemd may read the file, the node has warned of that at its start.
         return []
     try:
         file = EnvFile(content, path)

@@ -1,7 +1,8 @@
-"""The control plane of a node with a peers file, the same table of the network on every host.
+"""Implements the control plane of a node whose peers are fixed by a peers file (``--static``).
 
-Such a node has no mesh, no state and no containers. A bad file fails the start. On a reload a bad
-file is logged, and the old table stays.
+The file is a table of all peers, and is the same on every host. Such a node has no mesh, no state
+and no containers. An invalid file makes the start fail. If the file is invalid at a reload, the
+node logs the error and keeps the old table.
 """
 
 from __future__ import annotations
@@ -37,12 +38,14 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-#: Above this many peers a full mesh is not spelled out peer by peer in reports.
+#: Maximum number of peers in a full mesh for which reports list the links of every peer.
 FULL_MESH_LISTED_MAX: Final = 100
 
 
 class StaticControl(Control):
-    """A node of the peers file at ``path``: the entry with its name, or else with its nickname.
+    """A node that takes its peers from the file at ``path``.
+
+    The node finds its own entry by its peer name, or else by its nickname.
 
     Raises:
         ConfigError: the file is invalid, or has no entry for this node.
@@ -63,7 +66,8 @@ class StaticControl(Control):
                     "peers send to another port than this router listens on",
                     extra=kv(addr=join_host_port(addr, port), port=options.port),
                 )
-        with suppress(ConfigError):  # a record that stays only asks for --no-password again
+        # If the record cannot be cleared, the next start merely needs --no-password again.
+        with suppress(ConfigError):
             PasswordRecord(options.db_prefix).save(False)
         super().__init__(options, snapshot_of(self._table, ourself))
 
@@ -72,7 +76,7 @@ class StaticControl(Control):
         return [api]
 
     def services(self) -> Services:
-        """Return the only services, those of ``weft ping`` and ``weft doctor``."""
+        """Return the services of ``weft ping`` and ``weft doctor``; this node has no others."""
         from weftnet.api.app import Services
         from weftnet.control.ping.service import PingService
         from weftnet.control.proofs.service import prove
@@ -81,7 +85,7 @@ class StaticControl(Control):
         return Services(ping=pings.ping, prove=partial(prove, pings.look, None))
 
     def membership(self, report: RouterReport | None) -> Membership:
-        """Return the table."""
+        """Return the peers and connections of the peers file."""
         return membership(self._table, self.link.core.snapshot, report)
 
     def summary(self) -> str:
@@ -105,7 +109,7 @@ class StaticControl(Control):
 
 
 def membership(table: StaticPeers, snapshot: Snapshot, report: RouterReport | None) -> Membership:
-    """Return the table for the API; a link is established once datagrams arrived over it."""
+    """Convert the table for the API. A link counts as established once a datagram has arrived."""
     receiving = {each.peer for each in (report.forwarders if report else ()) if each.rx_datagrams}
     nicks = {peer.name.octets: peer.nick for peer in table.peers}
     by_octets = {peer.name.octets: peer for peer in table.peers}

@@ -1,4 +1,4 @@
-"""The subsystems of a node in a mesh, and what the HTTP API gets from them.
+"""Holds the subsystems of a node in a mesh, and presents them to the HTTP API.
 
 :mod:`weftnet.control.mesh_control` makes the subsystems and fills one :class:`Subsystems` record.
 This module derives from that record the services that the API calls and the views that the status
@@ -76,7 +76,7 @@ class Subsystems:
         """Return the state of all subsystems, taken at one moment."""
         known = None
         if (networks := self.networks) is not None:
-            await networks.until_stored()  # the status must not show what a crash would lose
+            await networks.until_stored()  # The status must not show what a crash would lose.
             known = KnownNetworks(networks.networks(), dict(networks.endpoints()))
         host = self.host.view()
         sources = (networks, self.range_watch, self.docker)
@@ -125,7 +125,7 @@ class Subsystems:
         from weftnet.members.commands import MemberCommands
 
         if not isinstance(self.members, MemberService):
-            return None  # in Kubernetes, the cluster's Nodes are the members
+            return None  # There are no host keys, or the Nodes of a cluster are the members.
         return MemberCommands(self.members, shared.words(self.options))
 
     @cached_property
@@ -149,7 +149,7 @@ class Subsystems:
             return None
 
         async def remove(name: str) -> None:
-            # This comes first, because it refuses while a container of any runtime is attached.
+            # This call comes first, because it fails while a container of any runtime is attached.
             await attached.remove(name)
             if self.docker is not None:
                 await self.docker.remove_network(name)

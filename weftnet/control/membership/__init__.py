@@ -1,1 +1,1 @@
-"""The routers of the network, from a mesh or from a peers file."""
+"""Determines a node's peers, connections and routes, either from the mesh or from a peers file."""

@@ -1,11 +1,14 @@
-"""The node's configured peers: those that the user has given, and its inviter.
+"""Manages the node's configured peers: the addresses that the user has given, and the inviter's.
 
-The node begins with the stored ones if it resumes or has crashed, and else with the given ones.
-With a signed member list or trusted subnets it stores which peer it has met at each address. So it
-leaves out the peers that are former members, and recognises the second address of a neighbour.
+The *inviter* is the host through which this host has joined the network with a token. A node that
+resumes, or that has crashed, begins with the peers in its state file. Otherwise it begins with the
+peers that were given at launch.
 
-Source of truth: docs/protocol/mesh.md#dialling, docs/internals/testing.md#weave-nets-smoke-tests
-(row 175).
+If the node has a signed member list or trusted subnets, it stores which peer it has met at each
+configured address. It uses this record to stop dialling former members, and to recognise the second
+address of a neighbour.
+
+Ref: docs/protocol/mesh.md#dialling, docs/internals/testing.md#weave-nets-smoke-tests (row 175).
 """
 
 from __future__ import annotations
@@ -30,9 +33,9 @@ from weftnet.mesh.lookup import TemporaryLookupError, UnresolvedError, resolve_a
 from weftnet.options.node import MembershipOptions
 from weftnet.state.store import StateStore
 
-#: The setting with the address of the host by which this one has joined.
+#: The name of the setting in the state file that holds the inviter's address.
 INVITER: Final = "inviter"
-#: The setting with the peer that was last met at each configured address.
+#: The name of the setting that records the peer that was last met at each configured address.
 _MET: Final = "configured_names"
 _STORE_AFTER_S: Final = 2.0
 
@@ -40,9 +43,13 @@ log = logging.getLogger(__name__)
 
 
 def store_inviter(store: StateStore, peer: str, port: int) -> str:
-    """Make ``HOST:PORT`` a configured peer at every start, or none for ""; return its text. Blocks.
+    """Store ``peer`` (``HOST:PORT``) as the inviter, which is dialled at every start. Blocks.
 
-    ``port`` is the node's own. Raises ConfigError.
+    An empty ``peer`` removes the inviter. Return the stored text, which omits the port if it equals
+    ``port``, the node's own port.
+
+    Raises:
+        ConfigError: the change could not be stored.
     """
     host, given = split_host_port(peer)
     text = host if given == str(port) else peer
@@ -50,7 +57,7 @@ def store_inviter(store: StateStore, peer: str, port: int) -> str:
         store.set_setting(INVITER, text)
     else:
         store.forget_setting(INVITER)
-    # another member may have been at that address
+    # Forget the peer that was met at that address, since it may have been another member.
     store.set_peer_addresses(
         _MET, {a: n for a, n in store.peer_addresses(_MET).items() if a != peer}
     )
@@ -58,7 +65,7 @@ def store_inviter(store: StateStore, peer: str, port: int) -> str:
 
 
 class ConfiguredPeers:
-    """The owner of the mesh's configured peers. ``changed`` is called after each change."""
+    """Maintains the mesh's list of configured peers. ``changed`` is called after each change."""
 
     def __init__(
         self,
@@ -71,10 +78,11 @@ class ConfiguredPeers:
         self._settings = settings
         self._store = store
         self._changed = changed
-        #: None without a signed member list.
+        #: The names of former members; None without a signed member list.
         self._former: Container[PeerName] | None = None
         self._met = store.peer_addresses(_MET)
-        #: The configured peers that are former members, by their texts.
+        #: The configured peers that are not dialled because they are former members. The key is the
+        #: peer's address as the user gave it.
         self._retired: dict[str, ConfiguredPeer] = {}
         self._members = Reconciler(
             "store the members at its peers' addresses", self._store_met, debounce_s=_STORE_AFTER_S
@@ -83,12 +91,17 @@ class ConfiguredPeers:
     # --- the start -------------------------------------------------------------------------------
 
     async def choose(self) -> list[ConfiguredPeer]:
-        """Return the peers to begin with; some may have no address yet. Raises ConfigError."""
+        """Return the peers to dial at the start. The names of some may not be resolved yet.
+
+        Raises:
+            ConfigError: a given peer is invalid.
+        """
         peers = await self._given()
         inviter, _ = await resolve_all(filter(None, [self._store.setting(INVITER)]), ConfigError)
         taken = {each.text for each in peers}.union(*(each.ips for each in peers))
         peers += (one for one in inviter if taken.isdisjoint((one.text, one.ip)))
-        if (former := self._former) is not None:  # release 0.4 has stored only its neighbours
+        if (former := self._former) is not None:
+            # Release 0.4 stored only its neighbours' addresses, so use these as a fallback.
             known = self._store.neighbours().items()
             self._met = {addr: name for name, addr in known if name not in former} | self._met
         self._mesh.restore_met(self._met)
@@ -97,17 +110,18 @@ class ConfiguredPeers:
 
     async def _given(self) -> list[ConfiguredPeer]:
         given = list(dict.fromkeys(self._settings.peers or ()))
-        # the cluster's API names the peers later, if it responds
+        # A pod without given peers resumes. The cluster's API names its peers later, if it is up.
         resumes = self._settings.resume or (self._settings.kubernetes and not given)
         if not (self._store.crashed() or resumes):
-            # a name that has gone from DNS must not keep a node from serving its containers
+            # A name that has gone from DNS must not keep a node from serving its containers.
             later = UnresolvedError if self._store.has_served() else TemporaryLookupError
             found, errors = await resolve_all(given, later)
             if errors:
                 raise ConfigError(errors[0])
             kept, _ = await resolve_all(self._connected_before(given), ConfigError)
             return [*found, *kept]
-        # the user may have removed peers that were given to the run that crashed
+        # Add only the peers that the previous run was not given, since the user may have removed
+        # some of those during that run.
         before = self._store.given()
         new = [text for text in given if text not in before]
         found, _ = await resolve_all(dict.fromkeys([*self._store.peers(), *new]), ConfigError)
@@ -123,9 +137,10 @@ class ConfiguredPeers:
     # --- commands --------------------------------------------------------------------------------
 
     async def connect(self, peers: list[str], *, replace: bool) -> list[str]:
-        """Add configured peers, or with ``replace`` put them in the place of all others.
+        """Add configured peers. With ``replace``, they replace all other configured peers.
 
-        Returns a sentence for each peer that was refused. With ``replace`` all are taken or none.
+        Return an error message for each peer that was refused. With ``replace``, nothing is changed
+        if any peer is refused.
 
         Raises:
             ConfigError: the change could not be stored; nothing was changed.
@@ -136,7 +151,7 @@ class ConfiguredPeers:
         await self._store_peers([*(() if replace else self.texts()), *(p.text for p in found)])
         if replace:
             self._retired.clear()
-        for peer in found:  # the user may have put another host at a former member's address
+        for peer in found:  # The user may have put another host at a former member's address.
             self._retired.pop(peer.text, None)
             for addr in self._mesh.targets_of(peer):
                 self._met.pop(addr, None)
@@ -159,7 +174,7 @@ class ConfiguredPeers:
         self._changed()
 
     async def set_inviter(self, peer: str) -> None:
-        """Replace the inviter of the running node by ``HOST:PORT``, or by none for "".
+        """Make ``peer`` (``HOST:PORT``) the running node's inviter; "" removes the inviter.
 
         Raises:
             ConfigError: the change could not be stored.
@@ -169,17 +184,18 @@ class ConfiguredPeers:
             await self.forget([before])
         port = self._settings.port
         text = await run_in_thread(store_inviter, self._store, peer, port)
-        self._mesh.add(self._mesh.configured())  # an earlier refusal may have left a long pause
+        # Add the peers again to dial them now, since an earlier refusal may have left a long pause.
+        self._mesh.add(self._mesh.configured())
         if text and not self._mesh.is_configured(host_of(peer)):
             await self.connect([text], replace=False)
 
     def texts(self) -> list[str]:
-        """List the peers as they were given, also former members, for a start that resumes."""
+        """List the peers as the user gave them, including former members, for a later resume."""
         return [*self._mesh.configured_peers(), *self._retired]
 
     async def _store_peers(self, texts: list[str]) -> None:
         def store() -> None:
-            if self._settings.kubernetes:  # a new Node is dialled even on a full disk
+            if self._settings.kubernetes:  # A new Node must be dialled even if the disk is full.
                 self._store.set_or_defer_peers(texts)
             else:
                 self._store.set_peers(texts)
@@ -192,14 +208,14 @@ class ConfiguredPeers:
     # --- former members --------------------------------------------------------------------------
 
     def set_former(self, former: Container[PeerName]) -> None:
-        """Follow the former members, before the mesh closes their connections."""
+        """Update the set of former members. Call this before the mesh closes their connections."""
         if former != self._former:
-            self._observe()  # while they still count as members
+            self._observe()  # Record their addresses while they still count as members.
         self._former = former
         self._reconcile()
 
     def established(self) -> None:
-        """Note that the node may have a further neighbour."""
+        """Schedule an update of the stored peers, because the node may have a new neighbour."""
         if self._former is not None or self._mesh.options.trusted_subnets:
             self._members.request()
 
@@ -224,17 +240,18 @@ class ConfiguredPeers:
             self._changed()
 
     def _observe(self) -> None:
-        """Update which member is at each configured address, by those that are reachable."""
-        if not (peers := [*self._mesh.configured(), *self._retired.values()]):  # before the start
+        """Record which member is at each configured address, judging by the reachable members."""
+        # Before the start, there are no configured peers yet, and the stored record must be kept.
+        if not (peers := [*self._mesh.configured(), *self._retired.values()]):
             return
         mesh, former, met = self._mesh, self._former or (), {}
         members = {name for name in mesh.peers.reachable() if name not in former}
         cached = {addr: name for name, addr in mesh.cached_addresses().items() if name in members}
         dialled = {addr: name for addr, name in mesh.met_at_configured().items() if name in members}
         dialled |= {e.addr: e.peer for e in mesh.connections() if e.outbound and e.peer in members}
-        for addr in (addr for each in peers for addr in mesh.targets_of(each)):
+        for addr in (addr for peer in peers for addr in mesh.targets_of(peer)):
             known = self._met.get(addr)
-            # behind NAT, other hosts may dial from the same address
+            # Prefer the known member, because other hosts behind a NAT may dial from this address.
             seen = known if known in members else cached.get(addr, known)
             if (name := dialled.get(addr, seen)) is not None:
                 met[addr] = name
@@ -243,7 +260,7 @@ class ConfiguredPeers:
             self._members.request()
 
     def _is_former(self, peer: ConfiguredPeer) -> bool:
-        """Return whether a configured peer is one host, and that a former member."""
+        """Return whether a configured peer stands for a single host, which is a former member."""
         names = [self._met[addr] for addr in self._mesh.targets_of(peer) if addr in self._met]
         is_one = len(peer.ips) == len(set(map(Family.of, peer.ips)))
         return bool(names) and is_one and all(name in (self._former or ()) for name in names)

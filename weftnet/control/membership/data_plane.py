@@ -1,9 +1,10 @@
-"""Control's side of the data plane: what passes between the mesh and the router.
+"""Passes state and messages between the mesh, which runs in control, and the router process.
 
-The router gets a snapshot of connections and routes after each change, and neighbours' overlay
-control messages. Its own messages go to the links, the direct paths and the streams.
+After each change, the router gets a snapshot of the connections and routes. It also gets the
+overlay control messages that neighbours send. The router's own messages go to the code that manages
+the connections, the direct paths and the TCP streams.
 
-Source of truth: docs/protocol/sleeve.md#life-of-a-connection.
+Ref: docs/protocol/sleeve.md#life-of-a-connection.
 """
 
 from __future__ import annotations
@@ -40,11 +41,11 @@ log = logging.getLogger(__name__)
 
 
 class DataPlane:
-    """The owner of the router's desired state, and of the ways by which frames may travel.
+    """Maintains the router's desired state, and runs the services for direct paths and streams.
 
-    ``to_router`` is for direct paths; see :class:`~weftnet.control.paths.offers.PathOffers`.
-    ``sealed``: the node begins with a password or host keys. For ``ciphers`` and ``esp`` see
-    :class:`MeshLinks`.
+    ``to_router`` sends messages about direct paths; see
+    :class:`~weftnet.control.paths.offers.PathOffers`. ``sealed`` is true if the node starts with a
+    password or host keys. For ``ciphers`` and ``esp``, see :class:`MeshLinks`.
     """
 
     def __init__(
@@ -97,11 +98,11 @@ class DataPlane:
         return self._links.snapshot()
 
     def set_revoked(self, peers: Iterable[PeerName]) -> None:
-        """Replace the peers that the router has to drop, from the next snapshot on."""
+        """Set the peers whose frames the router must drop, from the next snapshot on."""
         self._links.roster_changed(peers)
 
     def passwords_changed(self) -> None:
-        """Follow a change of the node's passwords."""
+        """Update the router's state after a change of the node's passwords."""
         self._links.passwords_changed()
         self._dirty.set()
 
@@ -111,7 +112,7 @@ class DataPlane:
         self.snapshot_changed.emit(self._links.take_snapshot())
 
     def handle_mesh_event(self, event: events.Event) -> None:
-        """Follow connections, routes and neighbours' messages."""
+        """Handle a change of connections or routes, or a neighbour's message."""
         for service in (self.paths, self.streams, self._fast_offer):
             if service is not None:
                 service.handle_mesh_event(event)
@@ -140,7 +141,7 @@ class DataPlane:
             self._dirty.set()
             return
         if self._dirty.is_set():
-            self.publish()  # the router must know the connection first
+            self.publish()  # The router must know the connection before it gets the message.
         self.overlay_message.emit(message)
 
     def handle_router_message(self, message: RouterJoined | OverlayEvent) -> None:
@@ -153,7 +154,7 @@ class DataPlane:
             if not message.echoes:
                 self._links.restore_silent()
             self._router_seen = True
-            self._links.young = False  # the router has been sent its first snapshot
+            self._links.young = False  # The router has been sent its first snapshot.
             self._dirty.set()
             return
         event = message.event
@@ -176,5 +177,5 @@ class DataPlane:
 
     async def _publish_changes(self) -> None:
         while True:
-            self.publish()  # first, since the previous attempt may have failed
+            self.publish()  # Publish before waiting, since the previous attempt may have failed.
             await self._dirty.wait()

@@ -1,9 +1,10 @@
-"""The offer of the fast datapath to neighbours, which follows what the kernel can do.
+"""Checks whether the kernel supports the fast datapath, and offers it to neighbours if it does.
 
-A check may fail for a passing reason, such as a time-out or a module that is loaded later. So a
-failed check is repeated: that of VXLAN always, that of IPsec while a connection would use ESP.
+The fast datapath needs VXLAN, and encrypted connections also need IPsec. A check may fail for a
+temporary reason, such as a time-out or a module that is loaded later, so failed checks are
+repeated. The VXLAN check is always repeated, and the IPsec check while a connection would use ESP.
 
-Source of truth: docs/protocol/sleeve.md#choice-of-the-overlay.
+Ref: docs/protocol/sleeve.md#choice-of-the-overlay.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ _UNCHECKED: Final = "the kernel's IPsec is not checked yet"
 
 
 class FastOffer:
-    """The checks of the kernel for the node on ``port``; the first is made at once, and blocks.
+    """Checks the kernel for the node on ``port``. The constructor runs the first check, and blocks.
 
-    ``sealed``: the node begins with a password or host keys.
+    ``sealed`` is true if the node starts with a password or host keys.
     """
 
     def __init__(self, links: MeshLinks, port: int, *, sealed: bool) -> None:

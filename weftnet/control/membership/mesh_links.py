@@ -1,20 +1,20 @@
-"""The connections that datagrams may use, as the mesh and the router report them.
+"""Tracks the mesh connections that datagrams may use, and builds the router's desired state.
 
-The mesh reports connections, their session keys and neighbours' acknowledgements of our datagrams;
-the router reports what it received from neighbours and whether its heartbeats were acknowledged.
-This module turns both into the router's desired state (:meth:`MeshLinks.snapshot`) and into
-commands to the mesh.
+The mesh reports connections, their session keys, and neighbours' acknowledgements of our datagrams.
+The router reports what it has received from neighbours, and whether its heartbeats were
+acknowledged. This module turns both inputs into the router's desired state
+(:meth:`MeshLinks.snapshot`) and into commands to the mesh.
 
-A restarted router does not know which sequence numbers were used. So connections with a key are
-closed then and made again. The same goes for connections that were not yet both established and
-acknowledged, since a neighbour acknowledges only one heartbeat. The others continue where they
-were.
+When the router restarts, two kinds of connections are closed and made again. The first kind has a
+key: the new router does not know which sequence numbers were used with that key. The second kind
+was not yet both established and acknowledged: a neighbour acknowledges only one heartbeat, so the
+new router might wait forever. All other connections continue.
 
-The snapshot says which connections were aborted, and whether control has only just started: the
-router then continues with what it has (:mod:`weftnet.router.retention`).
+The snapshot says which connections were aborted, and whether control has only just started. In both
+cases the router keeps using the connections that it has (:mod:`weftnet.router.retention`).
 
-Sans-IO. Source of truth: docs/protocol/sleeve.md#special-frames,
-docs/protocol/sleeve.md#life-of-a-connection, docs/protocol/sleeve.md#choice-of-the-overlay.
+Sans-IO. Ref: docs/protocol/sleeve.md#special-frames, docs/protocol/sleeve.md#life-of-a-connection,
+docs/protocol/sleeve.md#choice-of-the-overlay.
 """
 
 from __future__ import annotations
@@ -63,7 +63,11 @@ OverlayUpdate = OverlayMessage | OverlayEstablished | OverlayFailed | RemoteAddr
 
 @dataclass(slots=True)
 class Link:
-    """The sleeve side of one mesh connection. ``key`` is empty for unencrypted datagrams."""
+    """The datagram state of one mesh connection.
+
+    Most fields are explained at :class:`~weftnet.contract.ipc.Connection`. ``key`` is empty if the
+    datagrams are unencrypted.
+    """
 
     conn: int
     peer: PeerName
@@ -92,8 +96,9 @@ class Link:
     streams: bool = False
     standby: bool = False
     remote: str = ""
-    #: It could use the fast datapath, but this node has not offered that; and the reason.
+    #: The connection could use the fast datapath, but this node did not offer it in the handshake.
     is_withheld: bool = False
+    #: The reason why this node did not offer the fast datapath.
     not_offered: str = ""
     grant: PathGrant | None = None
 
@@ -135,7 +140,7 @@ class Link:
 
 
 class _Topology(NamedTuple):
-    """The parts of a snapshot that grow with the mesh; ``made_of`` shows when they are outdated."""
+    """The cached parts of a snapshot that grow with the mesh. ``made_of`` is the cache key."""
 
     made_of: tuple[int, frozenset[PeerName]]
     peers: tuple[Peer, ...]
@@ -144,10 +149,12 @@ class _Topology(NamedTuple):
 
 
 class MeshLinks:
-    """The sleeve sides by connection number. ``offer`` is this node's value of the cipher feature.
+    """Holds the datagram state of all connections, by connection number.
 
-    ``fast_path_off_reason`` and ``paths`` are those of a :class:`~weftnet.contract.ipc.Snapshot`.
-    ``esp``: the user has chosen the ciphers, so secretbox leads to ESP with any neighbour.
+    ``offer`` lists the ciphers that this node offers. ``fast_path_off_reason`` and ``paths`` are
+    copied into each :class:`~weftnet.contract.ipc.Snapshot`. ``esp`` is true if the user has set
+    the ciphers. A connection that agrees on secretbox then uses ESP with any neighbour, and not
+    only with Weave Net.
     """
 
     def __init__(
@@ -165,12 +172,12 @@ class MeshLinks:
         self._revoked: frozenset[bytes] = frozenset()
         self._fast_path_off_reason = fast_path_off_reason
         self._offer = offer
-        #: Why the kernel has no VXLAN, and no IPsec; None if it is not asked.
+        #: Why the kernel lacks VXLAN, and why it lacks IPsec. None if the kernel was not checked.
         self._kernel_lacks: tuple[str, str] | None = None
         self._links: dict[int, Link] = {}
         #: Neighbours whose connection was aborted since the last snapshot.
         self._aborted: set[PeerName] = set()
-        #: True while the router may still use what it has from control's predecessor.
+        #: True while the router may still use the state from the previous control process.
         self.young = True
         self._unicast: dict[PeerName, PeerName] = {}
         self._broadcast: dict[PeerName, frozenset[PeerName]] = {}
@@ -178,14 +185,15 @@ class MeshLinks:
         self._parents: dict[PeerName, PeerName] = {}
         self._kept: _Topology | None = None
         self._taken: _Topology | None = None
-        #: The peers in the order of their names, as of a value of ``Peers.identities``.
+        #: The peers sorted by name, cached under a value of ``Peers.identities``.
         self._listed: tuple[int, dict[PeerName, Peer]] = (-1, {})
-        self.routes_changed()  # our own broadcasts have no receivers yet, which a report shows
+        # Copy the routes now, so that a report shows our own broadcast route, which is still empty.
+        self.routes_changed()
 
     # --- from the mesh ---------------------------------------------------------------------------
 
     def added(self, event: events.ConnectionAdded) -> bool:
-        """Add a connection; return False, and close it, if sleeve cannot use it."""
+        """Add a connection. If the sleeve cannot use it, close it and return False."""
         try:
             link = self._make(event)
         except RemoteProtocolError as err:
@@ -193,7 +201,7 @@ class MeshLinks:
             return False
         self._links[event.conn] = link
         link.grant = self._grant(link)
-        self._review_offer(link)  # its handshake may have begun before the last check
+        self._review_offer(link)  # The handshake may have begun before the last kernel check.
         return True
 
     def passwords_changed(self) -> None:
@@ -214,9 +222,10 @@ class MeshLinks:
         return link is not None and link.state in (LinkState.ALIVE, LinkState.HELD)
 
     def offer_fast(self, no_vxlan: str, no_ipsec: str) -> None:
-        """Offer the fast datapath, unless there is one of these reasons against it.
+        """Offer the fast datapath, unless ``no_vxlan`` or ``no_ipsec`` gives a reason against it.
 
-        Overlays are agreed in the handshake, so the connections that have missed it are made again.
+        Overlays are agreed in the handshake. A connection whose handshake lacked the offer is
+        therefore closed and made again.
         """
         self._kernel_lacks = no_vxlan, no_ipsec
         if not no_vxlan:
@@ -226,7 +235,7 @@ class MeshLinks:
 
     @property
     def lacks_esp(self) -> bool:
-        """Whether an encrypted connection has missed the offer of the fast datapath."""
+        """Whether any encrypted connection was made without our offer of the fast datapath."""
         return any(link.is_withheld and link.key for link in self._links.values())
 
     def _review_offer(self, link: Link) -> None:
@@ -247,13 +256,13 @@ class MeshLinks:
             self._aborted.add(event.peer)
 
     def roster_changed(self, revoked: Iterable[PeerName]) -> None:
-        """Replace the peers that the router has to drop."""
+        """Set the peers whose frames the router must drop."""
         self._revoked = frozenset(name.octets for name in revoked)
 
     def routes_changed(self) -> bool:
         """Copy the mesh's routes, which apply until the next call.
 
-        Return whether peers or routes of the snapshot may differ from those last taken.
+        Return whether the peers or routes may differ from those of the last :meth:`take_snapshot`.
         """
         before = (self._unicast, self._broadcast, self._parents, self._last_resorts)
         routes = self._mesh.routes
@@ -262,13 +271,14 @@ class MeshLinks:
         self._add_last_resorts()
         if before != (self._unicast, self._broadcast, self._parents, self._last_resorts):
             self._kept = None
-        # built now, so that it counts for the pause after new routes
+        # Build the topology now, so that the time for it counts towards the pause that the mesh
+        # makes after it has computed new routes.
         return self._topology() is not self._taken
 
     def _add_last_resorts(self) -> None:
-        """Keep sending over silent connections to the peers that have no other route.
+        """Add routes over silent connections for the peers that have no other route.
 
-        The neighbour may only pause, or still receive us.
+        A neighbour that does not answer echoes may only have paused, or may still receive from us.
         """
         self._last_resorts = set()
         peers, routed = self._mesh.peers, self._unicast
@@ -278,7 +288,8 @@ class MeshLinks:
         silent = {each.peer for each in links if each.state.is_given_up} & unrouted
         if not silent:
             return
-        # one that wakes up would pass our floods on to distant peers, which have them already
+        # Flood to a silent neighbour only if it has no connection to a distant peer. When it wakes
+        # up, it would forward our floods to such a peer, which has already received them.
         distant = routed.keys() - ourself.neighbours - {ourself.name}
         ends = filter(None, map(peers.get, silent))
         self._broadcast[ourself.name] |= {end.name for end in ends if not end.neighbours & distant}
@@ -288,7 +299,7 @@ class MeshLinks:
                 self._last_resorts.add(name)
 
     def set_standby(self, conns: Container[int]) -> None:
-        """Name the connections that wait for UDP without a time-out."""
+        """Mark the connections that wait for UDP without a time-out, and unmark all others."""
         for link in self._links.values():
             link.standby = link.conn in conns
 
@@ -307,7 +318,8 @@ class MeshLinks:
             link.fast_heard_us = event.kind == FAST_ACK
         if link is not None and event.overlay == FAST and event.kind == FAST_OFFER:
             link.fast_offer = event.data
-            # a neighbour that has begun ESP, as earlier releases always do, would wait in vain
+            # Join in if the neighbour has begun ESP, as earlier releases always do. Otherwise the
+            # neighbour would wait in vain.
             link.fast |= link.cipher is Cipher.SECRETBOX
         if event.overlay != SLEEVE or link is None:
             return None
@@ -327,11 +339,12 @@ class MeshLinks:
         link.bridge_loses = Feature.CIPHERS not in dict(event.features)
         link.overlaps = Feature.OVERLAP in dict(event.features)
         if link.bridge_loses and FAST in event.offered:
-            link.bridge_mtu = WEAVE_NET_MTU  # until a VXLAN heartbeat shows the real one
+            link.bridge_mtu = WEAVE_NET_MTU  # Assumed until a VXLAN heartbeat shows the real MTU.
         if event.key is None and event.encrypted:
             link.trusted = tuple(map(str, self._mesh.options.trusted_subnets))
         if event.outbound:
-            # datagrams go to the port dialled for TCP; a peer that dialled us has to send first
+            # Datagrams go to the port that we dialled for TCP. If the peer has dialled us instead,
+            # its address stays unknown until it sends the first datagram.
             link.addr, link.port = host, port
         if event.key is not None:
             theirs = dict(event.features).get(Feature.CIPHERS)
@@ -339,7 +352,8 @@ class MeshLinks:
             link.cipher = choose(*offers)
             link.key = datagram_key(link.cipher, event.key, event.transcript)
             link.renews_keys = event.renews_keys
-        # ESP is AES-GCM, and a Weftnet node offers only secretbox if its CPU lacks AES instructions
+        # With secretbox, begin ESP only for Weave Net, or if the user has set the ciphers. ESP uses
+        # AES-GCM, and a Weftnet node that offers only secretbox has a CPU without AES instructions.
         begins_esp = link.cipher is Cipher.SECRETBOX and (link.bridge_loses or self._esp)
         if link.cipher is Cipher.NONE or begins_esp:
             link.fast, link.is_withheld = FAST in event.overlays, FAST not in event.ours
@@ -351,13 +365,13 @@ class MeshLinks:
         """Handle a message of the router; return True if the state has to be published again."""
         link = self._links.get(update.conn)
         if link is None:
-            return False  # the connection closed while the message was in flight
+            return False  # The connection closed while the message was in flight.
         match update:
             case OverlayMessage(kind=kind) if update.overlay == ECHO:
                 self._set_state(
                     link, next((each for each in LinkState if each == kind), link.state)
                 )
-                changed = False  # the mesh will report new routes
+                changed = False  # The mesh will report new routes.
             case OverlayMessage(kind=kind, data=data, overlay=overlay):
                 self._mesh.send_overlay_control(link.conn, overlay, kind, data)
                 changed = (overlay, kind) == (SLEEVE, HEARTBEAT_ACK) and not link.acked
@@ -370,7 +384,7 @@ class MeshLinks:
                     link.key, link.is_key_renewed, changed = filler_key(), True, True
             case OverlayFailed(reason=reason):
                 self._mesh.overlay_failed(link.conn, reason)
-                changed = False  # the mesh will report that the connection is gone
+                changed = False  # The mesh will report that the connection is gone.
             case RemoteAddress(addr=addr, port=port):
                 changed = (link.addr, link.port) != (addr, port)
                 link.addr, link.port = addr, port
@@ -383,7 +397,10 @@ class MeshLinks:
             self._mesh.overlay_silent(link.conn, silent=state.is_given_up, held_down=held_down)
 
     def restore_silent(self) -> None:
-        """Restore the silent connections after a rollback, since an earlier release never would."""
+        """Put silent connections back into use after a rollback to a router without echoes.
+
+        Such a router would never report that a connection responds again.
+        """
         for link in list(self._links.values()):
             self._set_state(link, LinkState.UNKNOWN)
 
@@ -396,14 +413,14 @@ class MeshLinks:
     # --- the router's desired state --------------------------------------------------------------
 
     def take_snapshot(self) -> Snapshot:
-        """Return the :meth:`snapshot` to send; an aborted connection is listed in only one."""
+        """Return the :meth:`snapshot` to send, and then clear the list of aborted connections."""
         taken = self.snapshot()
         self._taken = self._kept
         self._aborted.clear()
         return taken
 
     def snapshot(self) -> Snapshot:
-        """Return the current peers, connections and routes, which use existing connections only."""
+        """Return the current peers and connections, and the routes whose connections exist."""
         mesh = self._mesh
         topology = self._topology()
         links = [link for link in self._links.values() if link.peer in mesh.peers]
@@ -430,7 +447,7 @@ class MeshLinks:
         )
 
     def _topology(self) -> _Topology:
-        """Return peers and routes; the same objects until peers, routes or neighbours change."""
+        """Return peers and routes, cached until the peers, routes or neighbours change."""
         peers, ourself = self._mesh.peers, self._mesh.options.name
         near = frozenset(link.peer for link in self._links.values() if link.peer in peers)
         made_of = (peers.identities, near)

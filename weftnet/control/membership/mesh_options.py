@@ -1,4 +1,4 @@
-"""The options of the mesh, made from those that the user has given."""
+"""Builds the options of the mesh from the options that the user has given, and validates them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from weftnet.options.node import MembershipOptions, MeshSettings
 def mesh_options(
     settings: MembershipOptions, name: PeerName, password: Password, ciphers: str
 ) -> MeshOptions:
-    """Make the options of a new run, within the limit of open files.
+    """Build the mesh's options for a new run, with limits that fit the limit of open files.
 
     Raises:
         ConfigError: an option is invalid.
@@ -35,7 +35,7 @@ def mesh_options(
     offered[Feature.TRUSTED] = "true" if trusted_subnets else ""
     chosen = {field: getattr(settings, field) for field in declared(MeshSettings)}
     chosen["conn_limit"] = min(settings.conn_limit or budget.peers, budget.peers)
-    if settings.no_direct_paths:  # a thin mesh would relay most frames
+    if settings.no_direct_paths:  # Without direct paths, a thin mesh would relay most frames.
         chosen["full_mesh_limit"] = 0
     return MeshOptions(
         **chosen,
@@ -51,15 +51,16 @@ def mesh_options(
         discovery=not settings.no_discovery,
         trusted_subnets=trusted_subnets,
         features=tuple((key, value) for key, value in offered.items() if value),
-        # neighbours continue to use the short ID of the previous run
+        # Derive the short ID from the name, since neighbours keep using that of the previous run.
         short_id=zlib.crc32(name.octets) % SHORT_IDS,
-        # a router that outlives this run must not take the next run's connections for ours
+        # Start the connection numbers at random. A router that outlives this control process must
+        # not confuse the connections of the next control process with those of this one.
         first_conn=random.SystemRandom().randrange(1, 1 << 31) << 16,
     )
 
 
 def check_names(settings: MembershipOptions) -> None:
-    """Raise ConfigError for a nickname that is too long, or for peers next to ``--resume``."""
+    """Raise ConfigError if the nickname is too long, or if ``--resume`` is given with peers."""
     if settings.resume and settings.peers:
         raise ConfigError(
             "--resume: uses the peers of the previous run; give none, or leave --resume out"
@@ -72,10 +73,10 @@ def check_names(settings: MembershipOptions) -> None:
 
 
 def parse_host(text: str) -> str:
-    """Parse ``--host``; return the address in its usual spelling, or "" for all.
+    """Parse ``--host``. Return the address in canonical form, or "" for all addresses.
 
     Raises:
-        ConfigError: the text is no address.
+        ConfigError: the text is not an IP address.
     """
     try:
         return text and str(ipaddress.ip_address(text))

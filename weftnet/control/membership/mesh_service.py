@@ -1,12 +1,18 @@
-"""The membership of a node in the mesh: its start and stop, and the signals to other services.
+"""Starts and stops a node's part in the mesh, and signals the mesh's changes to other services.
 
-Start: the state file is opened and the name chosen; peers are resolved; the port is opened; the
-first attempts are made. Only then is anything stored. An error in the user's input ends the start
-with one line: a port in use, a name that another router has, and on a node that has not served
-containers yet a peer's name that does not exist. Other names that do not resolve, as while the host
-boots, are looked up again.
+When the service starts, the state file is already open and the peer name is chosen. The service
+resolves the configured peers, opens the mesh port, and makes the first connection attempts. Only
+then does it record the new run in the state file.
 
-Source of truth: docs/protocol/mesh.md#dialling, docs/operate/service.md#start-and-stop.
+These errors in the user's input end the start with a one-line message:
+
+- The port is in use.
+- Another router has this node's name.
+- A peer's DNS name does not exist, and the node has never served containers.
+
+Any other name that does not resolve, for example while the host boots, is looked up again later.
+
+Ref: docs/protocol/mesh.md#dialling, docs/operate/service.md#start-and-stop.
 """
 
 from __future__ import annotations
@@ -53,14 +59,15 @@ from weftnet.mesh.node import MeshNode
 from weftnet.options.node import MembershipOptions
 from weftnet.state.store import StateStore
 
-#: Longest time that the start waits for the first peers: enough to learn that the name is
-#: taken, on a busy host too. A dial that times out takes longer, and the start continues.
+#: Longest time that the start waits for the first connection attempts. It is enough to learn that
+#: our name is taken, even on a busy host. The start does not wait for a dial to time out.
 FIRST_ATTEMPTS_S: Final = 4.0
 _POLL_S: Final = 0.02
 _STORE_AFTER_S: Final = 2.0
-#: Variable with the ciphers to offer, for tests and comparisons; unset: what this CPU does best.
+#: The variable that sets the ciphers to offer, for tests and comparisons. If it is unset, the node
+#: offers the ciphers that suit its CPU.
 CIPHERS_VARIABLE: Final = "WEFT_CIPHERS"
-#: The setting with the addresses of neighbours outside the trusted subnets.
+#: The name of the setting that stores neighbours' addresses outside the trusted subnets.
 _FALLBACKS: Final = "fallback_addresses"
 
 log = logging.getLogger(__name__)
@@ -72,13 +79,14 @@ class MeshSignals:
     def __init__(self) -> None:
         #: The mesh has begun to dial its peers.
         self.started = Signal[[]]()
-        #: Peers, routes or targets have changed; with the peers that were removed.
+        #: Peers, routes or targets have changed. The argument lists the peers that were removed.
         self.topology_changed = Signal[[tuple[PeerName, ...]]]()
-        #: What a peer says about itself has changed, or the list of legacy peers.
+        #: The record that a peer publishes about itself, or the list of legacy peers, has changed.
         self.directory_changed = Signal[[]]()
-        #: A peer accepted this node (False), or refused it since another has its name (True).
+        #: Emits True if a peer has refused this node because another node has the same name. Emits
+        #: False when a peer has accepted this node.
         self.duplicate_name = Signal[[bool]]()
-        #: The connection to a neighbour has timed out, and its router answers no echoes.
+        #: The connection to a neighbour has timed out, and its router does not answer echoes.
         self.peer_timed_out = Signal[[PeerName]]()
         #: The member list has changed.
         self.roster_changed = Signal[[]]()
@@ -90,8 +98,8 @@ class MeshService:
     """The membership of one node in the mesh, from start to stop.
 
     ``ciphers`` are offered to peers, and ``prefix``, the IPv6 prefix of containers, is announced.
-    ``keys``: a member list follows before the start. For ``to_router`` and ``esp`` see
-    :class:`DataPlane`.
+    ``keys`` is true if the service will be given a member list before it starts. For ``to_router``
+    and ``esp``, see :class:`DataPlane`.
     """
 
     def __init__(
@@ -121,9 +129,9 @@ class MeshService:
         self.configured = ConfiguredPeers(self.node, settings, store, self._emit_topology)
         self.connect, self.forget = self.configured.connect, self.configured.forget
         self.own_addresses = OwnAddresses(self.node, settings.bridge)
-        #: None with ``--host``, which is the source whatever the routes say.
+        #: None with ``--host``, since that address is the source regardless of the host's routes.
         self._own_routes = None if self.node.host else OwnRoutes(self.node)
-        # many connections are established together
+        # Storing is debounced, since many connections are often established at the same time.
         self._neighbours = Reconciler(
             "store its neighbours", self._store_neighbours, debounce_s=_STORE_AFTER_S
         )
@@ -158,7 +166,7 @@ class MeshService:
         The start is complete when the first attempts have ended, or after a timeout.
 
         Raises:
-            ConfigError: the user's input is invalid; see the module.
+            ConfigError: the user's input is invalid; the top of this module lists the cases.
         """
         for warning in self._warnings.of_options():
             log.warning(warning.line)
@@ -182,7 +190,7 @@ class MeshService:
             task_status.started()
 
     def change_password(self, password: Password) -> None:
-        """Continue an encrypted mesh with other passwords."""
+        """Change the passwords of a running mesh, which must already be encrypted."""
         assert password.value is not None
         self._warnings.password_changed(password.warnings)
         self.node.change_passwords(password.value, password.old)
@@ -200,7 +208,7 @@ class MeshService:
         self._store.end_run()
 
     async def _store_neighbours(self) -> None:
-        """Store the neighbours' addresses for a start at which none of the given peers is there."""
+        """Store the neighbours' addresses, for a start at which no configured peer is reachable."""
         await run_in_thread(self._store.set_neighbours, self.node.cached_addresses())
         if self.node.options.trusted_subnets:
             fallbacks = self.node.cached_fallbacks()
@@ -220,7 +228,7 @@ class MeshService:
         """Wait for the first attempts, and refuse to start if a peer has this node's name."""
         with anyio.move_on_after(FIRST_ATTEMPTS_S):
             while peers and self._warnings.name_refusal is None:
-                await anyio.sleep(_POLL_S)  # the core has to make the targets first
+                await anyio.sleep(_POLL_S)  # Sleep first, so that the mesh can create its targets.
                 if not self.node.has_pending_attempts():
                     break
         if self._warnings.name_refusal is not None and peers:
@@ -234,7 +242,7 @@ class MeshService:
         if self._own_routes is not None:
             self._own_routes.handle_mesh_event(event)
         if isinstance(event, events.ConnectionGone):
-            self._gone(event)  # while the data plane still has the connection
+            self._gone(event)  # This must run while the data plane still has the connection.
         self.data_plane.handle_mesh_event(event)
         match event:
             case events.ConnectionAdded():
@@ -244,7 +252,7 @@ class MeshService:
                 self.configured.established()
                 log.info("connection established", extra=kv(conn=conn, peer=peer, addr=addr))
                 self.signals.duplicate_name.emit(False)
-            # a target that is this node leaves one peer less to expect
+            # If a target turns out to be this node itself, there is one peer fewer to expect.
             case events.RoutesChanged() | events.OurselfDialled():
                 self._emit_topology()
             case events.DirectoryChanged():
@@ -264,6 +272,6 @@ class MeshService:
             self.signals.peer_timed_out.emit(event.peer)
 
     def _emit_topology(self, gone: tuple[PeerName, ...] = ()) -> None:
-        # before the peers are added a count of them would be wrong
+        # Emit nothing before the configured peers are added, since a count of them would be wrong.
         if self._peers_known:
             self.signals.topology_changed.emit(gone)

@@ -1,4 +1,4 @@
-"""The mesh as status and reports show it; see weftnet/api/node_view.py."""
+"""Converts the state of the mesh into the records for status and report (api/node_view.py)."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from weftnet.mesh.topology.peer import Connections, Peer
 
 
 class PeerViews:
-    """The records of all peers.
+    """Builds and caches the status records of all peers.
 
-    A large mesh has tens of thousands of connections, so the record of a peer is kept as long as
-    nothing in it changes.
+    A large mesh has tens of thousands of connections, so the records of a peer's connections are
+    reused as long as nothing in them changes.
     """
 
     def __init__(self) -> None:
@@ -60,7 +60,7 @@ class PeerViews:
         self._nicks, self._ports, self._links = nicks, ports, {}
         for peer in mesh.peers:
             known = kept.get(peer.name)
-            # a peer's connections are replaced as a whole, never changed
+            # A test of identity is enough, since a peer's connections are only replaced as a whole.
             if known is None or known[0] is not peer.connections or changed & peer.neighbours:
                 known = peer.connections, tuple(_links(peer, nicks, ports))
             self._links[peer.name] = known
@@ -96,7 +96,7 @@ def membership(mesh: Mesh, warnings: Iterable[NodeWarning], peers: PeerViews) ->
 
 
 def _text_of(name: PeerName) -> str:
-    return sys.intern(str(name))  # shared by all links to that peer
+    return sys.intern(str(name))  # All links to that peer share one string.
 
 
 def _links(
@@ -107,7 +107,8 @@ def _links(
             name=_text_of(name),
             nick=nicks.get(name, ""),
             address=from_topology(record.addr),
-            # the record of an IPv6 connection hides its direction, but the port shows it
+            # The topology does not record the direction of an IPv6 connection. The connection is
+            # outbound if its remote port is the port at which the other peer listens.
             outbound=record.outbound or record.addr.endswith(f"/{ports.get(name)}"),
             established=record.established,
         )
@@ -131,6 +132,6 @@ def _connection(own: ConnectionStatus) -> ConnectionRecord:
 
 
 def _targets(mesh: Mesh) -> Iterable[ConnectionRecord]:
-    for each in mesh.targets():
-        retry_at_s = None if each.retry_in_s is None else time.time() + each.retry_in_s
-        yield ConnectionRecord.of_target(each.addr, each.state, each.last_error, retry_at_s)
+    for target in mesh.targets():
+        retry_at_s = None if target.retry_in_s is None else time.time() + target.retry_in_s
+        yield ConnectionRecord.of_target(target.addr, target.state, target.last_error, retry_at_s)

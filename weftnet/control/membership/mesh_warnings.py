@@ -1,8 +1,8 @@
-"""Warnings about the mesh: its options, refused and unreachable peers, blocked UDP, IPv6.
+"""Produces the warnings about the mesh: options, refused or unreachable peers, blocked UDP, IPv6.
 
-A warning about an event is shown for a while after the last such event. Other hosts cause these
-events, so the number of warnings is limited. All peers that are rejected for their password share
-one, so that many of them cannot hide the others.
+A warning about an event is shown for :data:`WARNING_S` after the last such event. Other hosts cause
+these events, so the number of warnings is limited. All peers that are rejected for their password
+share one warning, so that many such peers cannot displace the other warnings.
 """
 
 from __future__ import annotations
@@ -37,13 +37,14 @@ SAME_PASSWORD: Final = "give all nodes the same password"
 
 _Key = TypeVar("_Key")
 
-#: Most warnings of one kind; each is about one peer or prefix.
+#: Maximum number of warnings of one kind. Each warning is about one peer or prefix.
 _EACH_MAX: Final = 3
-#: A connection that works is established in less time.
+#: A connection that is not established within this time is assumed to have blocked UDP.
 ESTABLISHED_WITHIN_S: Final = 5.0
-#: Longest time between two connections; a peer that stays down longer has another problem.
+#: Time for which the warning of blocked UDP outlasts a connection, while the next one is awaited. A
+#: peer that stays down for longer has another problem.
 _EXPIRY_S: Final = 30.0
-#: Most peers that a legacy peer can handle, since it connects to all.
+#: Maximum number of peers that a legacy peer can handle, since it connects to all of them.
 LEGACY_PEERS_MAX: Final = 200
 
 _REFUSALS: Final = (
@@ -65,7 +66,7 @@ log = logging.getLogger(__name__)
 
 
 class MeshWarnings:
-    """The owner of the mesh's warnings. ``of_password`` are those about the node's password."""
+    """Collects the mesh's warnings. ``of_password`` are the warnings about the node's password."""
 
     def __init__(
         self, mesh: Mesh, settings: MembershipOptions, of_password: tuple[NodeWarning, ...]
@@ -90,7 +91,10 @@ class MeshWarnings:
         self._of_password = warnings
 
     def of_options(self) -> list[NodeWarning]:
-        """List the warnings about the options; in a locked network the password admits nobody."""
+        """List the warnings about the options.
+
+        A locked network admits nobody by password, so it gets no warnings about the password.
+        """
         return [*(self._of_password if self._mesh.accepts_keyless else ()), *self._fixed]
 
     def current(self, streaming: Sequence[Link]) -> list[NodeWarning]:
@@ -109,7 +113,7 @@ class MeshWarnings:
         ]
 
     def handle_mesh_event(self, event: events.Event) -> None:
-        """Follow connections, and the reasons for which they are refused."""
+        """Record connections, and the reasons for which connections are refused."""
         now = self._mesh.now()
         self._silent.handle(event, now)
         match event:
@@ -165,7 +169,8 @@ class MeshWarnings:
                 "raise --conn-limit",
             )
             self._recent.add(warning, self._mesh.now())
-        elif not self._conn_limit:  # any other has had its warning since the start
+        # If --conn-limit is set above this limit, the warning has been shown since the start.
+        elif not self._conn_limit:
             self._recent.add(_too_few_files(limit), self._mesh.now())
 
     def _password_refused(self, host: str) -> None:
@@ -188,11 +193,11 @@ class RecentWarnings:
         self._others_at: float | None = None
         self._limited: dict[str, float] = {}
         self._key_refusals: dict[str, tuple[NodeWarning, float]] = {}
-        #: The connection whose refusal has caused a warning: its peer if known, and its host.
+        #: For each warning about a refused connection: the peer, if known, and the host's address.
         self._causes: dict[NodeWarning, tuple[PeerName | None, str]] = {}
 
     def add(self, warning: NodeWarning, now: float) -> None:
-        """Show a warning from now on, or for longer."""
+        """Start showing a warning, or restart its expiry time."""
         self._added = _fresh(self._added, now)
         if warning in self._added or len(self._added) < WARNINGS_MAX:
             self._added[warning] = now
@@ -200,13 +205,13 @@ class RecentWarnings:
     def add_refusal(
         self, warning: NodeWarning, peer: PeerName | None, host: str, now: float
     ) -> None:
-        """Show a warning about a refused connection, at most until :meth:`admitted`."""
+        """Show a warning about a refused connection, until it expires or :meth:`admitted` runs."""
         self.add(warning, now)
         causes = self._causes | {warning: (peer, host)}
         self._causes = {each: cause for each, cause in causes.items() if each in self._added}
 
     def admitted(self, peer: PeerName, host: str) -> None:
-        """End the warnings about refusals of a connection that is now established."""
+        """Remove the warnings about earlier refusals of a peer that is now connected."""
         self._key_refusals.pop(host, None)
         self._refused.pop(host, None)
         for warning, cause in list(self._causes.items()):
@@ -215,7 +220,7 @@ class RecentWarnings:
                 self._added.pop(warning, None)
 
     def refused(self, address: str, now: float) -> bool:
-        """Note a peer at ``address`` without our password; return True if it was not listed yet."""
+        """Record a peer that lacks our password. Return True if ``address`` is newly listed."""
         self._refused = _fresh(self._refused, now)
         is_new = address not in self._refused
         if is_new and len(self._refused) >= REFUSED_MAX:
@@ -225,14 +230,14 @@ class RecentWarnings:
         return is_new
 
     def key_refused(self, address: str, reason: str, now: float, revoked: str = "") -> None:
-        """Note a connection that has failed for a host key; only the last few are named."""
+        """Record a connection that failed because of a host key. Only the last few are kept."""
         text, about = f"no connection with {address}: {reason}", (revoked or address,)
         warning = NodeWarning(WarningCode.KEY_REFUSED, text, "", address, about)
         others = [each for each in self._key_refusals.items() if each[0] != address]
         self._key_refusals = dict([*others, (address, (warning, now))][-_EACH_MAX:])
 
     def limited(self, address: str, now: float) -> None:
-        """Note an address that has opened too many connections; only the last one is named."""
+        """Record an address that has opened too many connections. Only the last one is kept."""
         self._limited = {address: now}
 
     def current(self, now: float) -> list[NodeWarning]:
@@ -276,7 +281,7 @@ class _Silent(msgspec.Struct):
 
 
 class SilentNeighbours:
-    """The neighbours whose connections come up, one after the other, and are never established."""
+    """Tracks the neighbours that connect over TCP again and again, but never get UDP through."""
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -296,7 +301,8 @@ class SilentNeighbours:
             case events.ConnectionGone(peer=peer, closure=closure) if peer in self._silent:
                 silent = self._silent[peer]
                 silent.gone_at = now
-                # a connection that was refused for its ring or its key had no time for datagrams
+                # If the connection was soon refused, for its IPAM ring or its key, it had no time
+                # to exchange datagrams. Such an end says nothing about UDP.
                 if now < silent.since + ESTABLISHED_WITHIN_S and closure.reason in _REFUSALS:
                     del self._silent[peer]
 
@@ -324,7 +330,7 @@ class SilentNeighbours:
 
 
 def over_tcp(mesh: Mesh, links: Sequence[Link]) -> Iterator[NodeWarning]:
-    """Yield warnings about the neighbours whose frames take a stream, with the ports to open."""
+    """Yield warnings about the neighbours whose frames go over TCP, with the ports to open."""
     links = [link for link in links if link.peer in mesh.peers.ourself.neighbours_established]
     for link in links[:_EACH_MAX]:
         host, port = split_host_port(link.addr)
@@ -346,21 +352,21 @@ def over_tcp(mesh: Mesh, links: Sequence[Link]) -> Iterator[NodeWarning]:
 
 
 def unreached(mesh: Mesh) -> Iterator[NodeWarning]:
-    """Yield warnings about configured peers, unreachable since the start or for a long time."""
+    """Yield warnings about configured peers that never responded, or have long been unreachable."""
     found = mesh.unreachable_peers()
-    for each in found[:_EACH_MAX]:
-        what = "is unreachable" if each.was_reached else "has not responded since this node started"
-        port = split_host_port(each.text)[1] or mesh.options.port
-        first = check_host(port, has_refused=each.last_error is DialError.REFUSED)
-        if each.last_error is DialError.NO_ADDRESS:
+    for peer in found[:_EACH_MAX]:
+        what = "is unreachable" if peer.was_reached else "has not responded since this node started"
+        port = split_host_port(peer.text)[1] or mesh.options.port
+        first = check_host(port, has_refused=peer.last_error is DialError.REFUSED)
+        if peer.last_error is DialError.NO_ADDRESS:
             first = "check that its name resolves on this host"
         yield NodeWarning(
             WarningCode.PEER_UNREACHABLE,
-            f"peer {each.text} {what} ({each.last_error})",
-            f"{first}; only if no node will run there again, run 'weft forget {each.text}', which "
+            f"peer {peer.text} {what} ({peer.last_error})",
+            f"{first}; only if no node will run there again, run 'weft forget {peer.text}', which "
             "ends the dialling",
-            each.text,
-            about=(each.text,),
+            peer.text,
+            about=(peer.text,),
         )
     if len(found) > _EACH_MAX:
         yield NodeWarning(
@@ -385,7 +391,7 @@ def legacy_peers(mesh: Mesh) -> Iterator[NodeWarning]:
 
 
 def old_password(mesh: Mesh) -> Iterator[NodeWarning]:
-    """Yield a warning that says how far a password rotation has got."""
+    """Yield a warning that reports the progress of a password rotation."""
     if mesh.options.old_password is None:
         return
     behind = [
@@ -403,7 +409,7 @@ def old_password(mesh: Mesh) -> Iterator[NodeWarning]:
 
 
 def other_prefixes(mesh: Mesh) -> Iterator[NodeWarning]:
-    """Yield a warning for each prefix of peers that is not ours, the most common ones first."""
+    """Yield a warning for each IPv6 prefix of peers that differs from ours, most common first."""
     if (own := mesh.own_info()) is None:
         return
     by_prefix: dict[str, list[PeerName]] = {}

@@ -1,4 +1,4 @@
-"""The first steps of a node in a mesh: its password, its state file, its name, and its members."""
+"""Prepares a node for the mesh: reads its password, state and member list, and picks its name."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from weftnet.state.store import StateStore
 
 
 class MemberSource(Protocol):
-    """The owner of a node's member list, which it gives to the mesh."""
+    """The service that maintains a node's member list, and gives the list to the mesh."""
 
     async def run(self) -> None:
         """Keep the list up to date until cancelled."""
@@ -55,7 +55,10 @@ def open_mesh(
 ) -> tuple[MeshService, StateStore]:
     """Read the password, open or adopt the state file, choose the name, and make the service.
 
-    The state file is put on ``resources``. Raises ConfigError if an option or the state is invalid.
+    The state file is closed when ``resources`` is closed.
+
+    Raises:
+        ConfigError: an option or the state is invalid.
     """
     password = take_password(options.password_file, os.environ, options.old_password_file)
     check_password(options, password)
@@ -95,7 +98,7 @@ def open_members(
     until_enforced: Callable[[], Awaitable[None]],
     owners: Callable[[], Collection[PeerName]],
 ) -> MemberService | None:
-    """Read the signed member list; None with ``--no-host-keys``. Blocks.
+    """Read the signed member list, and return its service; None with ``--no-host-keys``. Blocks.
 
     Raises:
         ConfigError: the list cannot be read.

@@ -1,4 +1,4 @@
-"""The addresses that this node offers to its peers, kept up to date with the host's."""
+"""Publishes the addresses at which peers can dial this node, and updates them when they change."""
 
 from __future__ import annotations
 
@@ -16,28 +16,28 @@ from weftnet.linux.routes import ADDRESS_GROUP
 from weftnet.linux.underlay import ADDRESSES_MAX, fit_addresses, underlay_addresses
 from weftnet.mesh.node import MeshNode
 
-#: Limits the work on a host whose addresses change all the time.
+#: Minimum interval between two updates. It limits the work on a host whose addresses keep changing.
 _PAUSE_S: Final = 1.0
 
 
 class OwnAddresses:
-    """The writer of the addresses in this node's record."""
+    """Writes the host's addresses into the record that this node publishes to all peers."""
 
     def __init__(self, node: MeshNode, bridge: str) -> None:
         self._node = node
         self._bridge = bridge
-        #: Our addresses by which a connection was made in this run.
+        #: The local addresses that any connection of this run has used.
         self._used: set[str] = set()
         self._updates = Reconciler("offer its addresses to peers", self._offer, pause_s=_PAUSE_S)
 
     def connected(self, source: str) -> None:
-        """Note our address of a new connection."""
+        """Record the local address of a new connection."""
         if source not in self._used:
             self._used.add(source)
             self._updates.request()
 
     async def update(self) -> None:
-        """Offer the addresses at which the node listens now; :meth:`run` repeats a failure."""
+        """Publish the addresses at which the node listens now. :meth:`run` retries a failure."""
         with suppress(NetlinkError):
             await self._offer()
 
@@ -55,9 +55,10 @@ class OwnAddresses:
         return [ip for ip in found if Family.of(ip) in self._node.families]
 
     async def _of_host(self) -> list[str]:
-        """List the best addresses, and after them those in the trusted subnets.
+        """List the host's preferred addresses, followed by its addresses in the trusted subnets.
 
-        Connections in these subnets do not count for the best ones, which peers fall back to.
+        Connections within the trusted subnets do not influence the choice of the preferred
+        addresses, because peers need these as a fallback.
         """
         options = self._node.options
         used = frozenset(ip for ip in self._used if ip and not options.trusts_ip(ip))
@@ -69,7 +70,7 @@ class OwnAddresses:
         return list(dict.fromkeys(found))
 
     async def run(self) -> None:
-        """Follow the host's addresses until cancelled."""
+        """Watch the host's addresses, and publish their changes, until cancelled."""
         if self._node.host:
             return
         async with anyio.create_task_group() as tasks:

@@ -1,10 +1,13 @@
-"""The replacement of connections whose route has changed. Sans-IO, but for the lookups.
+"""Replaces a mesh connection when the host's route to its neighbour changes.
 
-A TCP connection keeps its source address. When the host begins to route a neighbour by another
-uplink, that address is usually dropped there (BCP 38), and TCP would need 25 s to notice. So the
-neighbour is dialled again at once, and the old connection stays until the new one is added.
+A TCP connection keeps its source address. If the host begins to route a neighbour through another
+uplink, that uplink usually drops packets with the old address (BCP 38). TCP would need 25 s to
+notice. The node therefore dials the neighbour again at once, and keeps the old connection until the
+new one is added.
 
-Source of truth: docs/protocol/mesh.md#changes-of-the-hosts-routes.
+Sans-IO, except for reading the host's routes.
+
+Ref: docs/protocol/mesh.md#changes-of-the-hosts-routes.
 """
 
 from __future__ import annotations
@@ -27,19 +30,23 @@ _NO_ROUTE: Final = os.strerror(errno.ENETUNREACH).lower()
 
 @dataclass(slots=True)
 class _Routed:
-    """A connection, with its path at the last check that found a route, and the kernel's source."""
+    """A connection and its route.
+
+    ``path`` is the connection's route at the last check that found a route. ``chosen`` is the
+    source address that the kernel would choose for a new connection.
+    """
 
     addr: str
     source: str
     outbound: bool
     path: Path | None = None
     chosen: str = ""
-    #: The kernel has changed to another source, so silence is a reason to dial again.
-    is_in_doubt: bool = False
+    #: The kernel now prefers another source address. If the connection goes silent, dial again.
+    move_if_silent: bool = False
 
 
 class OwnRoutes:
-    """The routes of this node's connections. ``find`` looks up the path to an address."""
+    """Watches the routes of this node's connections. ``find`` looks up the route to an address."""
 
     def __init__(self, mesh: Mesh, find: Callable[[str, str], Path | None] = find_route) -> None:
         self._mesh = mesh
@@ -47,18 +54,19 @@ class OwnRoutes:
         self._routed: dict[int, _Routed] = {}
 
     async def run(self) -> None:
-        """Follow the host's routes until cancelled."""
+        """Watch the host's routes until cancelled."""
         name, groups = "adapt its connections to the host's routes", ADDRESS_GROUP | ROUTING_GROUPS
         await watch_rtnetlink(name, groups, self.check, interval_s=_INTERVAL_S)
 
     def handle_mesh_event(self, event: events.Event) -> None:
         """Handle an event of the mesh."""
         match event:
-            # Weave Net would refuse every second replacement, until its old connection times out
+            # Leave out Weave Net routers, which announce no features. Such a router would refuse
+            # every second replacement, until its old connection times out.
             case events.ConnectionAdded() if event.features:
-                each = _Routed(host_of(event.addr), event.source, event.outbound)
-                each.path, each.chosen = self._look_up(each)
-                self._routed[event.conn] = each
+                routed = _Routed(host_of(event.addr), event.source, event.outbound)
+                routed.path, routed.chosen = self._look_up(routed)
+                self._routed[event.conn] = routed
             case events.ConnectionGone():
                 self._routed.pop(event.conn, None)
             case events.RoutesChanged():
@@ -67,7 +75,7 @@ class OwnRoutes:
                 pass
 
     def check(self) -> None:
-        """Replace the connections whose route has changed, and dial targets that have got one."""
+        """Replace connections whose route has changed, and redial targets that now have a route."""
         self._move_changed()
         for target in self._mesh.targets():
             has_failed = (target.state, target.last_error) == ("failed", _NO_ROUTE)
@@ -76,34 +84,35 @@ class OwnRoutes:
 
     def _move_changed(self) -> None:
         silent = self._silent()
-        for conn, each in list(self._routed.items()):
-            path, chosen = self._look_up(each)
-            if (path, chosen) == (each.path, each.chosen):
+        for conn, routed in list(self._routed.items()):
+            path, chosen = self._look_up(routed)
+            if (path, chosen) == (routed.path, routed.chosen):
                 continue
-            # an acceptor keeps the address that was dialled, while that has its own route
-            must_move = each.outbound or path is None or path != each.path
-            each.chosen = chosen
-            if chosen:  # after an outage, compare with the path from before it
-                each.path = path
-            has_other = chosen not in ("", each.source)
-            each.is_in_doubt = has_other and conn not in silent
+            # An inbound connection keeps the address that the neighbour dialled, as long as the
+            # route from that address is unchanged.
+            must_move = routed.outbound or path is None or path != routed.path
+            routed.chosen = chosen
+            if chosen:  # During an outage, keep the old path, to compare with it afterwards.
+                routed.path = path
+            has_other = chosen not in ("", routed.source)
+            routed.move_if_silent = has_other and conn not in silent
             if has_other and (must_move or conn in silent):
                 self._mesh.move(conn)
 
     def _move_silent(self) -> None:
-        if not any(each.is_in_doubt for each in self._routed.values()):
+        if not any(routed.move_if_silent for routed in self._routed.values()):
             return
         for conn in self._silent():
-            if (each := self._routed.get(conn)) is not None and each.is_in_doubt:
-                each.is_in_doubt = False
+            if (routed := self._routed.get(conn)) is not None and routed.move_if_silent:
+                routed.move_if_silent = False
                 self._mesh.move(conn)
 
     def _silent(self) -> set[int]:
-        return {each.conn for each in self._mesh.connections() if each.is_silent}
+        return {status.conn for status in self._mesh.connections() if status.is_silent}
 
-    def _look_up(self, each: _Routed) -> tuple[Path | None, str]:
-        """Return a connection's path, and the kernel's choice of a source; "" without a route."""
-        best = self._find(each.addr, "")
-        if best is not None and best.source == each.source:
+    def _look_up(self, routed: _Routed) -> tuple[Path | None, str]:
+        """Return a connection's route, and the kernel's preferred source ("" without a route)."""
+        best = self._find(routed.addr, "")
+        if best is not None and best.source == routed.source:
             return best, best.source
-        return self._find(each.addr, each.source), "" if best is None else best.source
+        return self._find(routed.addr, routed.source), "" if best is None else best.source

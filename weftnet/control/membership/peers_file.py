@@ -1,19 +1,19 @@
-"""The peers file: a fixed table of the routers of a cluster, one file for all hosts.
+"""Reads the peers file, a fixed table of a network's routers that is the same on all hosts.
 
     mtu = 1410                       # optional, overlay MTU of every link; otherwise measured
 
     [[peer]]
     name     = "ce:01:00:00:00:01"   # peer name, six octets
     nickname = "host1"               # optional; default: the name's text
-    address  = "192.0.2.1:6783"      # the port defaults to 6783; or a list with one of each family
+    address  = "192.0.2.1:6783"      # the port defaults to 6783; or a list of one IPv4, one IPv6
 
     [[link]]                         # optional; without any link every peer reaches every other
     between = ["host1", "host2"]     # names or nicknames
     mtu     = 8950                   # optional
 
-Rules: every error names file, line and remedy (ConfigError); a file is taken whole or not at all;
-only :func:`read_file` does I/O. :func:`snapshot_of` makes the router's state from the table, as
-seen from one of the peers.
+A file is accepted as a whole or not at all. Every error is a ConfigError that names the file, the
+line and a remedy. Only :func:`read_file` does I/O. :func:`snapshot_of` builds the state of one
+peer's router from the table.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from weftnet.options.common import DEFAULT_PORT
 
 MTU_MIN: Final = 552
 MTU_MAX: Final = 65535
-PEERS_MAX: Final = 65000  # the data path numbers peers in 16 bits
+PEERS_MAX: Final = 65000  # The data path numbers peers in 16 bits.
 
 _TOP_KEYS: Final = ("peer", "link", "mtu")
 _PEER_KEYS: Final = ("name", "nickname", "address")
@@ -52,7 +52,7 @@ _MULTILINE: Final = re.compile(r'"""|\'\'\'')
 
 
 class StaticPeer(msgspec.Struct, frozen=True):
-    """One router: its name, its nickname, and an address and port by family, IPv4 first."""
+    """One router, with an address and a port for each IP family that it has, IPv4 first."""
 
     name: PeerName
     nick: str
@@ -64,22 +64,25 @@ class StaticPeer(msgspec.Struct, frozen=True):
         return frozenset(Family.of(addr) for addr, _ in self.addresses)
 
     def address_for(self, other: StaticPeer) -> tuple[str, int]:
-        """Return the address and port on the link to ``other``; of IPv4 if both ends have it."""
+        """Return the address and port at which ``other`` reaches this peer, preferring IPv4."""
         return next(each for each in self.addresses if Family.of(each[0]) in other.families)
 
 
 class StaticLink(msgspec.Struct, frozen=True):
-    """Two peers that exchange datagrams, ``ends`` ascending; ``mtu`` in bytes, 0 to measure it."""
+    """A link between two peers that exchange datagrams.
+
+    ``ends`` is sorted by name. ``mtu`` is in bytes, and 0 means that the router measures it.
+    """
 
     ends: tuple[PeerName, PeerName]
     mtu: int = 0
 
 
 class StaticPeers(msgspec.Struct, frozen=True):
-    """A whole peers file; ``peers`` and ``links`` ascend by name.
+    """A whole peers file. ``peers`` and ``links`` are sorted by name.
 
-    ``links`` is None for a full mesh, since a thousand peers would have half a million links;
-    ``mtu`` is then the MTU of each link.
+    ``links`` is None for a full mesh, since a thousand peers would have half a million links. In
+    that case ``mtu`` is the MTU of every link.
     """
 
     peers: tuple[StaticPeer, ...]
@@ -109,13 +112,14 @@ def parse(text: str, file: str = "peers.toml") -> StaticPeers:
     """Parse the text of a peers file; ``file`` is only for messages.
 
     Raises:
-        ConfigError: as :func:`read_file`.
+        ConfigError: the text is invalid; one line names file, line, fault and remedy.
     """
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as err:
         raise ConfigError(_syntax_error(file, str(err), text)) from err
-    except ValueError as err:  # int() on thousands of digits, so their line is the longest
+    except ValueError as err:
+        # int() has refused a number with thousands of digits, so blame the longest line.
         lengths = [len(line) for line in text.splitlines()]
         line = 1 + lengths.index(max(lengths))
         raise ConfigError(f"{file}:{line}: a number is too long; correct this line") from err
@@ -125,9 +129,9 @@ def parse(text: str, file: str = "peers.toml") -> StaticPeers:
 
 
 def _syntax_error(file: str, message: str, text: str) -> str:
-    """Return a message with the line first.
+    """Rewrite an error of tomllib so that it begins with the file and the line number.
 
-    tomllib puts the line last: ``... (at line 3, column 7)`` or ``(at end ...)``.
+    tomllib puts the position last: ``... (at line 3, column 7)`` or ``(at end ...)``.
     """
     what, _, where = message.rpartition(" (at ")
     line = where.removeprefix("line ").partition(",")[0]
@@ -144,13 +148,13 @@ def _name_or_none(text: str) -> PeerName | None:
 
 
 class _Reader:
-    """One pass over a parsed document, with what was seen, to name both places of a conflict."""
+    """Validates a parsed document. It remembers line numbers to name both sides of a conflict."""
 
     def __init__(self, file: str, lines: LineIndex) -> None:
         self._file = file
         self._lines = lines
         self._peers: dict[PeerName, StaticPeer] = {}
-        # name's text, nickname or "address ..." → the peer that has it, and the line that says so
+        # Maps each name, nickname and "address ..." to its peer, and to the line that defines it.
         self._idents: dict[str, tuple[PeerName, int]] = {}
 
     def table(self, document: dict[str, Any]) -> StaticPeers:
@@ -317,7 +321,7 @@ def _unknown_key(key: str, known: tuple[str, ...]) -> str:
 
 
 def parse_address(text: str) -> tuple[str, int]:
-    """Parse ``ip`` or ``ip:port`` into an address and a port; IPv6 has brackets before a port.
+    """Parse ``ip``, ``ip:port`` or ``[ipv6]:port`` into an address and a port.
 
     Raises:
         ConfigError: the text has a host name, an address that no host can have, or a bad port.
@@ -350,7 +354,7 @@ def parse_address(text: str) -> tuple[str, int]:
 
 
 def identify(table: StaticPeers, file: str, name: str | None, nick: str) -> StaticPeer:
-    """Return the peer of the table that this host is: by ``name`` if given, else by nickname.
+    """Return this host's entry in the table, found by ``name`` if given, and else by nickname.
 
     Raises:
         ConfigError: no peer matches; the message names the option that selects one.
@@ -383,11 +387,11 @@ def connection_uid(one: PeerName, other: PeerName) -> int:
 
 
 def snapshot_of(table: StaticPeers, ourself: StaticPeer, seq: int = 1) -> Snapshot:
-    """Return the table as the router of ``ourself`` needs it.
+    """Build the state that the router of ``ourself`` needs from the table.
 
-    Peers and unicast routes leave out ``ourself``; broadcast routes include its own. Every tuple
-    ascends by name, so that equal tables give equal snapshots. The end with the lower name counts
-    as the one that dialled.
+    The peers and the unicast routes leave out ``ourself``, but the broadcast routes include it.
+    Every tuple is sorted by name, so that equal tables give equal snapshots. On each link, the end
+    with the lower name counts as the end that dialled.
     """
     names = [peer.name for peer in table.peers]
     if table.links is None:
@@ -421,7 +425,7 @@ def snapshot_of(table: StaticPeers, ourself: StaticPeer, seq: int = 1) -> Snapsh
                 uid=connection_uid(ourself.name, peer.name),
                 outbound=ourself.name < peer.name,
                 mtu=mtus[peer.name],
-                source=ourself.address_for(peer)[0],  # neighbours accept no other
+                source=ourself.address_for(peer)[0],  # Neighbours accept no other source address.
             )
             for peer in table.peers
             if peer.name in mtus
@@ -439,10 +443,11 @@ def snapshot_of(table: StaticPeers, ourself: StaticPeer, seq: int = 1) -> Snapsh
 
 
 class LineIndex:
-    """The lines of a TOML document's tables and keys, from 1 on, which tomllib does not report.
+    """Finds the line numbers of a TOML document's tables and keys, which tomllib does not report.
 
-    A light scan, good for messages only: it follows table headers and ``key =`` lines outside
-    multi-line strings. A value in an inline table gets the line of the enclosing value.
+    Lines count from 1. The scan is approximate, and good only for messages: it recognises table
+    headers and ``key =`` lines outside multi-line strings. A value in an inline table gets the line
+    of the enclosing value.
     """
 
     def __init__(self, text: str) -> None:

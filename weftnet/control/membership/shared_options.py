@@ -1,6 +1,8 @@
-"""A member's record of the shared options that it runs with, for a launch that leaves them out.
+"""Stores the *shared options* of a member, the launch options that all hosts must have in common.
 
-Source of truth: docs/guides/members.md#shared-options.
+A later launch that leaves these options out takes them from the stored file.
+
+Ref: docs/guides/members.md#shared-options.
 """
 
 from __future__ import annotations
@@ -17,9 +19,9 @@ from weftnet.state.key_files import KeyFiles
 
 
 class SharedOptions:
-    """The task that stores a node's shared options, once it forwards and has a member list.
+    """Stores a node's shared options, once its router forwards frames and it has a member list.
 
-    A start that fails stores nothing, so the next one finds the options that have worked.
+    A start that fails stores nothing, so the next start finds the options that have worked.
     """
 
     def __init__(self, options: ControlOptions) -> None:
@@ -29,7 +31,7 @@ class SharedOptions:
         self.run, self.roster_changed = self._storing.run, self._storing.request
 
     def router_started(self) -> None:
-        """Note that the node forwards with its options."""
+        """Record that the router has started to forward with these options."""
         self._has_forwarded = True
         self._storing.request()
 
@@ -45,10 +47,14 @@ class SharedOptions:
 
 
 def store_shared(files: KeyFiles, options: ControlOptions, *, with_range: bool = False) -> None:
-    """Store the shared options that are not the defaults. Blocks, and raises ConfigError.
+    """Store the shared options that differ from their defaults. Blocks.
 
-    Without a stored range a node keeps that of its state file, which may be a former network's. So
-    the default range is stored too ``with_range``, and from then on.
+    If no allocation range is stored, a node keeps the range in its state file, which may be that of
+    a former network. With ``with_range``, the range is therefore stored even if it is the default.
+    Once the range is stored, later calls keep storing it.
+
+    Raises:
+        ConfigError: the file cannot be written.
     """
     before, settings = shared.read(files.shared), shared.offer(options)
     kept = shared.unusual(settings)

@@ -1,4 +1,4 @@
-"""The TLS sessions in which members exchange the offer and the answer of a direct path. Sans-IO.
+"""Runs the TLS sessions in which two members exchange the offer and the answer of a direct path.
 
     offerer                                   answerer
        1  ClientHello              ────▶
@@ -6,8 +6,10 @@
        3  … Finished, the offer    ────▶
        4                           ◀────      the answer
 
-Each flight is one gossip unicast. Nothing is repeated: after a loss, the next offer begins anew.
-Source of truth: docs/protocol/paths.md#with-host-keys.
+Each of the four steps, or *flights*, is one gossip unicast. No flight is retransmitted. After a
+loss, the next offer starts a new session.
+
+Sans-IO. Ref: docs/protocol/paths.md#with-host-keys.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from weftnet.base.errors import NotAMemberError
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.key_handshake import Roster, new_session
 
-#: Most sessions that wait for an offer; each takes about 40 kB.
+#: Maximum number of sessions that wait for an offer. Each session takes about 40 kB.
 WAITING_MAX: Final = 256
 FIRST_STEP: Final = 1
 
@@ -54,11 +56,11 @@ class PathSession:
         self._step = 0
 
     def expects(self, flight: Flight) -> bool:
-        """Return whether a flight is the next one, and no copy that has taken a detour."""
+        """Return whether a flight is the next one, rather than, say, a duplicate from a detour."""
         return (flight.uid, flight.step) == (self.uid, self._step + 1)
 
     def receive(self, flight: Flight) -> bytes | None:
-        """Handle the expected flight; return the offer or the answer if it has one.
+        """Handle the expected flight. Return the offer or the answer that it contains, or None.
 
         Raises:
             RemoteProtocolError: the handshake has failed, or the key is not that of the peer.
@@ -70,7 +72,7 @@ class PathSession:
         return message
 
     def next_flight(self, message: bytes = b"") -> Flight:
-        """Return our next flight, with the offer or the answer if there is one."""
+        """Return our next flight. It includes ``message``, the offer or the answer, if given."""
         if message:
             self.tls.send(message)
         self._step += 1

@@ -1,14 +1,21 @@
-"""The decision which direct paths and retained connections may stay.
+"""Decides which of the router's direct paths and retained connections may stay open.
 
-A peer is missing from the topology when its control or the nodes in between are down, but also when
-it has been evicted. So a path stays under the conditions under which a connection would, and only
-if control says so: a router that gets no verdict closes the path after a minute. The router stores
-each path's grant, so a new control judges the paths of its predecessor too.
+A direct path joins the routers of two peers that have no connection. A *retained* connection is one
+that the router still uses for datagrams although its TCP connection is gone.
 
-A retained connection counts as a path here, but stays unless control ends it. This node's record
-lists the peers that such connections reach, so that distant nodes keep their routes and names.
+A peer is missing from the topology when its control process or the nodes in between are down, and
+its path should then stay. But a peer is also missing when it has been evicted. A path to a missing
+peer therefore stays only if the peer would still be allowed to connect. Control must confirm this
+with a ``PathVerdicts`` message; otherwise the router closes the path after a minute.
 
-Source of truth: docs/protocol/paths.md#without-a-route, docs/protocol/mesh.md#when-control-is-down.
+The router stores a *grant* with each path, which is a hash of the credentials under which the path
+was opened. A new control process can therefore also check the paths that the previous one opened.
+
+A retained connection is checked like a path, but stays open unless control ends it. This node's
+record lists the peers that it reaches over such connections. Distant nodes then keep their routes
+to these peers, and the peers' DNS names.
+
+Ref: docs/protocol/paths.md#without-a-route, docs/protocol/mesh.md#when-control-is-down.
 """
 
 from __future__ import annotations
@@ -28,12 +35,13 @@ from weftnet.mesh.interface import Mesh
 
 #: Time between checks while there are paths.
 CHECK_S: Final = 2.0
-#: Time for which a peer whose address is not admitted may be missing, as when control restarts.
+#: Time for which a path outlasts its peer's absence from the topology, if the path's address is not
+#: allowed to join. This covers a restart of control.
 GRACE_S: Final = 10.0
 #: Time after which a retained connection is announced. Most restarts of control take less, and
-#: distant nodes hold their routes for ten seconds.
+#: distant nodes keep their routes for ten seconds anyway.
 ANNOUNCE_AFTER_S: Final = 3.0
-#: Time in which both routers change from a retained connection to their controls' routes.
+#: Time that both routers get to switch from a retained connection to the routes that control gives.
 REROUTED_S: Final = 5.0
 
 PASSWORD_CHANGED: Final = "the password or the name of this node has changed"
@@ -47,9 +55,9 @@ REROUTED: Final = "the peer's control runs, and frames take another route"
 def make_grant(
     name: PeerName, password: bytes, salt: bytes = b"", peer_key: bytes = b""
 ) -> PathGrant:
-    """Make the grant for a path that the node ``name`` has agreed on with this password.
+    """Make the grant for a path that the node ``name`` has agreed to under this password.
 
-    With ``peer_key``, the node's own public key takes the password's place.
+    With ``peer_key``, the caller passes the node's own public key as ``password``.
     """
     salt = salt or secrets.token_bytes(8)
     proof = hmac.digest(password, b"grant" + name.octets + salt, hashlib.sha256)[:8]
@@ -57,13 +65,17 @@ def make_grant(
 
 
 def _names(listed: bytes) -> list[bytes]:
-    """Split the field ``retained`` of a peer's record."""
+    """Split the field ``retained`` of a peer's record into peer names."""
     return [listed[at : at + NAME_LEN] for at in range(0, len(listed), NAME_LEN)]
 
 
 @dataclass(slots=True)
 class _Path:
-    """A path as the router has reported it. ``has_password`` is None if that cannot be known."""
+    """A path as the router has reported it.
+
+    ``has_password`` says whether the path's grant matches a current password or key of this node.
+    It is None if that cannot be determined.
+    """
 
     report: PathAddress
     has_password: bool | None
@@ -73,10 +85,10 @@ class _Path:
 
 
 class PathKeeper:
-    """The router's paths, and the verdicts about them.
+    """Tracks the router's paths, and sends the router a decision about each.
 
-    ``admits`` returns whether an address may connect, and ``owners`` the numbers of the peers that
-    own a part of the ring.
+    ``admits`` returns whether an address may connect. ``owners`` returns the peers that own a part
+    of the IPAM ring, with their names as integers.
     """
 
     def __init__(
@@ -93,8 +105,9 @@ class PathKeeper:
         self._paths: dict[PeerName, _Path] = {}
         self._passwords = mesh.options.passwords
         self._sent = PathVerdicts()
-        #: The peers that retained connections reach: this router's, and those of other routers.
+        #: The peers that this router reaches through its retained connections.
         self._behind: frozenset[bytes] = frozenset()
+        #: The peers that other routers reach through their retained connections.
         self._held: frozenset[bytes] = frozenset()
         self._has_new_records = False
         self._rounds = Reconciler(
@@ -112,18 +125,18 @@ class PathKeeper:
         return (path := self._paths.get(peer)) is not None and path.report.usable
 
     def forwarding(self) -> frozenset[int]:
-        """Return the numbers of the peers that go on forwarding while their control is down."""
+        """Return the peers whose routers still forward while control is down there, as integers."""
         own = self._mesh.own_info()
         return frozenset(map(int.from_bytes, (*self._held, *_names(own.retained if own else b""))))
 
     def router_linked(self) -> None:
-        """Forget all paths, since a router reports them anew on each link."""
+        """Forget all paths, since a router reports them again each time it connects to control."""
         self._paths.clear()
         self._sent = PathVerdicts()
         self._rounds.request()
 
     def directory_changed(self) -> None:
-        """Follow a change of the peers' records."""
+        """Schedule a check, because a peer's record has changed."""
         self._has_new_records = True
         self._rounds.request()
 
@@ -133,7 +146,7 @@ class PathKeeper:
         self._rounds.request()
 
     def note(self, report: PathAddress) -> None:
-        """Follow the router's report of a path."""
+        """Record the router's report that a path has opened, changed or ended."""
         peer, grant = PeerName(report.peer), report.grant
         if not report.addr:
             self._paths.pop(peer, None)
@@ -148,7 +161,7 @@ class PathKeeper:
         self.check()
 
     def check(self) -> None:
-        """Judge each path, and send the verdicts unless there is nothing to say."""
+        """Decide about each path, and send the decisions unless they contain nothing to act on."""
         if self._passwords != self._mesh.options.passwords:
             self._passwords = self._mesh.options.passwords
             self._check_proofs()
@@ -174,16 +187,17 @@ class PathKeeper:
         if self._has_new_records:
             self._has_new_records = False
             records = self._mesh.peer_infos().values()
-            self._held = frozenset(name for each in records for name in _names(each.retained))
+            self._held = frozenset(name for record in records for name in _names(record.retained))
         verdicts = PathVerdicts(frozenset(kept), ended, self._held)
         if kept or ended or verdicts != self._sent:
             self._to_router(verdicts)
         self._sent = verdicts
 
     def _is_rerouted(self, peer: PeerName, path: _Path, now: float) -> bool:
-        """Return whether both controls have given a connection up, and have had time for a detour.
+        """Return whether both ends have dropped a connection, and had time to use another route.
 
-        A control that hangs stays in the topology for a while, but its record lists this node.
+        A peer whose control process hangs stays in the topology for a while. Its record then still
+        lists this node as a neighbour, so the connection does not count as dropped.
         """
         mesh, record = self._mesh, self._mesh.peers.get(peer)
         has_given_up = record is not None and mesh.options.name not in record.neighbours
@@ -193,12 +207,15 @@ class PathKeeper:
 
     def _announce(self, ended: Container[bytes], now: float) -> None:
         """List in this node's record the absent peers that its retained connections reach."""
-        used = [one for one in self._paths.values() if one.report.usable and one.report.retained]
-        used = [one for one in used if one.report.peer not in ended]
-        self._behind = frozenset(name for one in used for name in one.report.behind)
-        due = [one.report for one in used if now >= one.absent_since + ANNOUNCE_AFTER_S]
-        # the neighbours come first, since the record may have no room for all
-        names = sorted(one.peer for one in due) + sorted(n for one in due for n in one.behind)
+        used = [
+            path for path in self._paths.values() if path.report.usable and path.report.retained
+        ]
+        used = [path for path in used if path.report.peer not in ended]
+        self._behind = frozenset(name for path in used for name in path.report.behind)
+        due = [path.report for path in used if now >= path.absent_since + ANNOUNCE_AFTER_S]
+        # The neighbours come first, since the record may not have room for all names.
+        names = sorted(report.peer for report in due)
+        names += sorted(name for report in due for name in report.behind)
         if (own := self._mesh.own_info()) is not None and (names or own.retained):
             self._mesh.describe(retained=b"".join(dict.fromkeys(names)))
 
@@ -218,7 +235,7 @@ class PathKeeper:
 
     def _has_password(self, grant: PathGrant | None) -> bool | None:
         options, roster = self._mesh.options, self._mesh.roster
-        if grant is None:  # an earlier release has agreed on the path
+        if grant is None:  # An earlier release has opened the path.
             return None if options.password else True
         passwords = options.passwords or (b"",)
         if grant.peer_key:

@@ -1,6 +1,8 @@
-"""The messages on the channel ``WeftPaths``: MessagePack maps whose unknown keys are ignored.
+"""Defines the messages that negotiate direct paths on the gossip channel ``WeftPaths``.
 
-Source of truth: docs/protocol/paths.md#offer-and-answer.
+Each message is a MessagePack map, and a receiver ignores unknown keys.
+
+Ref: docs/protocol/paths.md#offer-and-answer.
 """
 
 from __future__ import annotations
@@ -27,11 +29,13 @@ _Addresses = Annotated[tuple[bytes, ...], msgspec.Meta(max_length=ADDRESSES_MAX)
 
 
 class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One end's part of a path.
+    """The parameters that one end contributes to a path, in an offer or an answer.
 
-    ``own`` are its addresses, ``seen`` those under which neighbours see it; each is packed with its
-    port. ``passwords`` has a proof for each password that it may use. ``clear``: it trusts the
-    other end's subnet. ``renews``: it renews keys.
+    - ``own``: the sender's own addresses, each packed with its port.
+    - ``seen``: the addresses under which neighbours see the sender, packed likewise.
+    - ``passwords``: a proof for each password that the sender may use.
+    - ``clear``: the sender trusts the other end's subnet, and accepts an unencrypted path.
+    - ``renews``: the sender renews keys.
     """
 
     uid: _Uid
@@ -45,7 +49,7 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
     renews: bool = False
 
     def candidates(self) -> tuple[Candidate, ...]:
-        """Return the endpoints at which the router is to probe this end."""
+        """Return the addresses at which our router must probe the sender of these terms."""
         is_own = dict.fromkeys(self.seen, False) | dict.fromkeys(self.own, True)
         endpoints = ((unpack_endpoint(data), own) for data, own in is_own.items())
         return tuple(Candidate(*each, own) for each, own in endpoints if each is not None)
@@ -100,6 +104,6 @@ def pack_endpoint(ip: str, port: int) -> bytes:
 
 
 def unpack_endpoint(data: bytes) -> tuple[str, int] | None:
-    """Undo :func:`pack_endpoint`; return None for what cannot be another host's endpoint."""
+    """Undo :func:`pack_endpoint`. Return None if the result cannot belong to another host."""
     port = int.from_bytes(data[-2:], "big")
     return (unpack(data[:-2]), port) if port and is_remote(data[:-2]) else None

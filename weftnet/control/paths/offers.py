@@ -1,12 +1,14 @@
-"""The negotiation of direct paths on the channel ``WeftPaths``. Sans-IO.
+"""Negotiates direct paths with other peers on the gossip channel ``WeftPaths``. Sans-IO.
 
-Control keeps only offers that wait for their answer; an agreed path is the router's. Nothing here
-has a timer, since the router repeats its request every second while frames are relayed.
+A direct path joins the routers of two peers that have no connection. One peer sends an offer, and
+the other sends an answer. Control keeps an offer only until it is answered, and then passes the
+agreed path to the router. This module needs no timer, since the router repeats its request for a
+path every second while frames are relayed.
 
 Members of a network with host keys exchange offer and answer inside TLS
 (:mod:`weftnet.control.paths.handshake`).
 
-Source of truth: docs/protocol/paths.md#offer-and-answer.
+Ref: docs/protocol/paths.md#offer-and-answer.
 """
 
 from __future__ import annotations
@@ -49,14 +51,17 @@ from weftnet.mesh.gossip.gossip import UnicastOnly
 from weftnet.mesh.interface import Mesh
 from weftnet.mesh.timers import RateLimits
 
-#: The time for which an answer is awaited, and the number of offers before the router is notified.
+#: Time for which an offer waits for its answer.
 ANSWER_WAIT_S: Final = 2.0
+#: Number of unanswered offers after which the router is notified of the failure.
 OFFERS_MAX: Final = 3
-#: The time after an agreement in which a request of the router may predate the agreement.
+#: Time after an agreement during which the router's requests are ignored, since the router may have
+#: sent them before it received the path.
 _CROSSING_S: Final = 0.5
 _PEERS_MAX: Final = 16_384
 _PROOF_LEN: Final = 8
-#: Offers of one peer that are remembered: all that it makes while a relay hangs.
+#: Number of offers per peer that are remembered in order to detect duplicates. It covers all offers
+#: that a peer makes while a relay hangs.
 _RECEIVED_MAX: Final = 32
 
 NOT_SUPPORTED: Final = "it runs Weave Net or a release without direct paths"
@@ -77,10 +82,10 @@ class _Sent(NamedTuple):
 
 
 class PathOffers(UnicastOnly):
-    """This node's offers and answers.
+    """Makes this node's offers, and answers the offers of other peers.
 
-    ``ciphers`` is its list of ciphers. ``to_router`` passes a message on, and returns False if no
-    router can take it.
+    ``ciphers`` lists the node's ciphers. ``to_router`` sends the router a message, and returns
+    False if no router can receive it.
     """
 
     def __init__(
@@ -97,7 +102,8 @@ class PathOffers(UnicastOnly):
         #: The TLS sessions that wait for their offer, the oldest first.
         self._waiting: dict[PeerName, PathSession] = {}
         self._agreed_at: dict[PeerName, float] = {}
-        #: A stalled relay delivers an offer late, after its copy has taken a detour.
+        #: The UIDs of each peer's recent offers. A stalled relay may deliver an offer late, after a
+        #: copy has already arrived by a detour.
         self._received: dict[PeerName, list[bytes]] = {}
         self._limits = RateLimits(burst=5, interval_s=1.0, sources_max=_PEERS_MAX)
 
@@ -105,7 +111,7 @@ class PathOffers(UnicastOnly):
         """Offer a path to a peer, unless an offer is under way or the peer cannot have one."""
         peer, now = PeerName(request.peer), self._mesh.now()
         if peer in self._mesh.peers.ourself.neighbours:
-            return  # its first heartbeat has overtaken the router's new state
+            return  # The peer's first heartbeat reached the router before the new connection did.
         sent = self._sent.get(peer)
         if sent is not None and now < sent.at + ANSWER_WAIT_S:
             return
@@ -125,7 +131,7 @@ class PathOffers(UnicastOnly):
         elif not (self._mesh.accepts_keyless or self._shares_keys(peer)):
             self._to_router(PathRefused(request.peer, NO_KEY))
         else:
-            # two sites may use the same trusted subnet, so every other attempt is encrypted
+            # Two sites may use the same trusted subnet, so every second attempt is encrypted.
             clear = not request.failures % 2 and any(map(self._trusts, info.ips))
             self._offer(peer, number, now, clear=clear)
 
@@ -140,7 +146,7 @@ class PathOffers(UnicastOnly):
     # --- the channel -----------------------------------------------------------------------------
 
     def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
-        """Handle a message. Damaged data is ignored: the neighbour may only have forwarded it."""
+        """Handle a message. Ignore damaged data, since the neighbour may only have forwarded it."""
         message = decode(data) if source in self._mesh.peers else None
         if isinstance(message, Seen):
             self.reflexive.note(source, message.address)
@@ -151,12 +157,12 @@ class PathOffers(UnicastOnly):
             handle = self._handle_offerer if message.is_of_offerer else self._handle_answerer
             handle(source, message, now)
         elif message is not None and (sent := self._sent.get(source)) is not None:
-            # an answer outside its TLS session could be a relay's
+            # If we made the offer inside TLS, an answer outside TLS could be forged by a relay.
             is_valid = isinstance(sent.keys, KeyPair) or isinstance(message, Refusal)
             if is_valid and sent.offer.uid == message.offer:
                 self._handle_response(source, sent, message, data, now)
 
-    # --- inside ----------------------------------------------------------------------------------
+    # --- helpers ---------------------------------------------------------------------------------
 
     def _trusts(self, ip: str) -> bool:
         return bool(self._trusted) and is_trusted(ip, self._trusted)
@@ -166,7 +172,7 @@ class PathOffers(UnicastOnly):
         return roster is not None and self._mesh.is_member and roster.has_key(peer)
 
     def _terms(self, keys: KeyPair | None, passwords: tuple[bytes, ...], *, clear: bool) -> Terms:
-        """Return our terms; without ``keys`` they go inside TLS."""
+        """Return our terms for an offer or an answer. ``keys`` is None if they go inside TLS."""
         own, seen = self.reflexive.addresses()
         public = b"" if keys is None else keys.public
         is_encrypted = keys is None or bool(passwords)
@@ -197,7 +203,7 @@ class PathOffers(UnicastOnly):
             self._sent.pop(peer, None)
 
     def _takes_offer(self, peer: PeerName, uid: bytes, now: float) -> bool:
-        """Return whether an offer is to be answered; ours then gives way to it."""
+        """Return whether to answer a peer's offer. If so, abandon our own offer to that peer."""
         if uid in (received := self._received.get(peer, [])):
             return False
         self._received[peer] = [*received, uid][-_RECEIVED_MAX:]
@@ -311,9 +317,9 @@ class PathOffers(UnicastOnly):
         """
         if not self._mesh.accepts_keyless:
             raise RemoteProtocolError(NO_KEY)
-        for each in self._mesh.options.passwords:
-            if _proof(each, theirs.public) in theirs.passwords:
-                return each
+        for password in self._mesh.options.passwords:
+            if _proof(password, theirs.public) in theirs.passwords:
+                return password
         if self._mesh.options.passwords or theirs.passwords:
             raise RemoteProtocolError(OTHER_PASSWORD)
         return b""
@@ -328,7 +334,7 @@ class PathOffers(UnicastOnly):
         *,
         offers: bool,
     ) -> OpenPath:
-        """Return the path of an offer and its answer, each with its bytes.
+        """Build the path from an offer and its answer, each paired with its encoded bytes.
 
         Raises:
             RemoteProtocolError: the peer's public key is invalid.
@@ -345,7 +351,7 @@ class PathOffers(UnicastOnly):
                 shared = keys.tls.export("path")
             else:
                 shared = session_key(keys.private, theirs.public, password)
-            # secretbox takes its key as it is, so the transcript goes in beforehand
+            # secretbox uses its key without any derivation, so mix the transcript in beforehand.
             key = datagram_key(cipher, hmac.digest(digest, shared, hashlib.sha256), digest)
         grant = make_grant(name, password)
         if isinstance(keys, PathSession):

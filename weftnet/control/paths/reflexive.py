@@ -1,10 +1,11 @@
-"""The *reflexive* addresses under which neighbours see this node behind a NAT. Sans-IO.
+"""Learns the *reflexive* addresses under which neighbours see this node if it is behind a NAT.
 
-Each neighbour plays the part of a STUN server (RFC 8489). Weave Net and releases before 0.3.0
-report no address, but their topology has that of our TCP connection, and most NATs keep a free
-port.
+The offer of a direct path includes these addresses. Each neighbour acts like a STUN server (RFC
+8489), and reports the address from which our datagrams arrive. Weave Net and releases before 0.3.0
+send no such report. For these neighbours, the node takes the address of our TCP connection from the
+topology instead. That usually works, because most NATs preserve a source port that is free.
 
-Source of truth: docs/protocol/paths.md#candidates.
+Sans-IO. Ref: docs/protocol/paths.md#candidates.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from weftnet.mesh.interface import GossipChannel, Mesh
 
 
 class ReflexiveAddresses:
-    """The addresses that neighbours have reported, and the reports that this node owes them."""
+    """Holds the addresses that neighbours have reported, and sends this node's reports to them."""
 
     def __init__(self, mesh: Mesh, channel: GossipChannel) -> None:
         self._mesh = mesh
@@ -34,7 +35,7 @@ class ReflexiveAddresses:
         self._unsent: dict[PeerName, bytes] = {}
 
     def note(self, neighbour: PeerName, address: bytes) -> None:
-        """Keep the address that a neighbour sees; other peers cannot know it."""
+        """Record the address under which a neighbour sees us. Ignore reports of other peers."""
         if neighbour in self._mesh.peers.ourself.neighbours and unpack_endpoint(address):
             self._seen_by[neighbour] = address
 
@@ -51,12 +52,12 @@ class ReflexiveAddresses:
                 self._unsent.setdefault(neighbour, data)
 
     def forget(self, neighbour: PeerName) -> None:
-        """Remove what belongs to a connection that has ended."""
+        """Remove the reports from and for a neighbour whose connection has ended."""
         self._seen_by.pop(neighbour, None)
         self._unsent.pop(neighbour, None)
 
     def addresses(self) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
-        """Return this node's own endpoints, and the others that most neighbours see."""
+        """Return this node's own endpoints, and the most often reported reflexive endpoints."""
         info = self._mesh.own_info()
         own = [] if info is None else [pack_endpoint(ip, info.port) for ip in info.ips]
         seen = Counter(each for each in self._seen() if each not in own)

@@ -1,4 +1,7 @@
-"""The shell around :mod:`weftnet.control.paths.offers`, for the events of mesh and router."""
+"""Feeds the events of the mesh and of the router into the negotiation of direct paths.
+
+The negotiation itself is in :mod:`weftnet.control.paths.offers`.
+"""
 
 from __future__ import annotations
 
@@ -19,19 +22,20 @@ from weftnet.mesh.interface import Mesh
 
 
 class DirectPathService:
-    """The link between the events of mesh and router, and the negotiation of paths."""
+    """Passes events to :class:`PathOffers`, and tracks the remote ports of open paths."""
 
     def __init__(
         self, mesh: Mesh, ciphers: str, to_router: Callable[[OpenPath | PathRefused], bool]
     ) -> None:
         self._offers = PathOffers(mesh, ciphers, to_router)
         self._port = mesh.options.port
-        #: The paths to another port than ours, which the packet filter has to know.
+        #: The remote address and port of each path whose remote port differs from our own port, by
+        #: peer name. The packet filter needs these.
         self.other_ports: dict[bytes, tuple[str, int]] = {}
         self.other_ports_changed = Signal[[]]()
 
     def handle_mesh_event(self, event: events.Event) -> None:
-        """Follow connections, routes and peers."""
+        """Handle the end of a connection, a change of routes, or the removal of peers."""
         match event:
             case events.ConnectionGone(peer=peer):
                 self._offers.reflexive.forget(peer)
@@ -43,7 +47,7 @@ class DirectPathService:
                 pass
 
     def handle_router_event(self, event: object) -> None:
-        """Follow the router's requests, and the addresses that it learns."""
+        """Handle the router's request for a path, or an address that the router has learned."""
         match event:
             case PathWanted():
                 self._offers.wanted(event)

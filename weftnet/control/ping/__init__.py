@@ -1,1 +1,1 @@
-"""``weft ping``: probes of peers and containers, and the likely cause of a failure."""
+"""Implements ``weft ping``, which probes peers and containers, and explains a failure."""

@@ -1,4 +1,7 @@
-"""The likely cause of a failed ping, in words, from the evidence that a session has. Sans-IO."""
+"""Words the likely cause of a failed ``weft ping``, together with a remedy. Sans-IO.
+
+:mod:`weftnet.control.ping.session` gathers the evidence, and chooses which function to call.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ def gone(network: Network, label: str, addresses: Sequence[Address]) -> Cause:
 
 
 def silent(network: Network, peer: PeerName, *, by_tcp_too: bool) -> Cause:
-    """Explain a peer of the topology of which nothing more is known."""
+    """Explain a peer that is in the topology but does not reply, when nothing more is known."""
     what = "responds neither to frames nor over TCP" if by_tcp_too else "does not reply"
     return Cause(
         Code.PEER_SILENT,
@@ -44,14 +47,17 @@ def silent(network: Network, peer: PeerName, *, by_tcp_too: bool) -> Cause:
 
 
 def router_down(network: Network, peer: PeerName) -> Cause:
-    """Explain a peer whose control has no router."""
+    """Explain a peer whose control process responds, but whose router process does not."""
     label = network.label(peer)
     text = f"{label} responds over TCP, but its router process is down or hangs"
     return Cause(Code.PEER_ROUTER_DOWN, text, f"{SEE_LOG} on {label}")
 
 
 def udp_blocked(network: Network, peer: PeerName, *, arrive: bool, come_back: bool) -> Cause:
-    """Explain a link by whether our datagrams ``arrive``, and whether the peer's ``come_back``."""
+    """Explain a link on which UDP may be blocked in one or both directions.
+
+    ``arrive`` is true if our datagrams reach the peer, and ``come_back`` if the peer's reach us.
+    """
     label, port = network.label(peer), _port(network, peer)
     if arrive and come_back:
         return frames_lost(network, peer)
@@ -74,7 +80,7 @@ def detour(network: Network, peer: PeerName) -> str:
 
 
 def lossy(network: Network, peer: PeerName) -> Cause | None:
-    """Explain a link that the router has found lossy; None for any other."""
+    """Explain a link that the router has found lossy. Return None if the link is not lossy."""
     if (link := network.links.get(peer)) is None or not link.lossy:
         return None
     share = f"{link.loss:.0%} of its" if link.loss else "many"
@@ -83,7 +89,7 @@ def lossy(network: Network, peer: PeerName) -> Cause | None:
 
 
 def frames_lost(network: Network, peer: PeerName) -> Cause:
-    """Explain lost probes on a route that has worked since."""
+    """Explain lost probes on a route that has since been seen to work."""
     return Cause(
         Code.FRAMES_LOST,
         f"the route to {network.label(peer)} is lossy or slow, or has just changed",
@@ -108,7 +114,7 @@ def relay_silent(network: Network, peer: PeerName, relay: PeerName) -> Cause:
 
 
 def no_route(network: Network, peer: PeerName) -> Cause:
-    """Explain a peer whose frames are lost on a link that is not ours."""
+    """Explain a peer whose frames are lost on a link between two other peers."""
     label, relays = network.label(peer), ", ".join(map(network.label, network.relays(peer)))
     where = f"are lost on the route via {relays}" if relays else "have no working route"
     remedy = (
@@ -134,7 +140,7 @@ def container_silent(network: Network, target: Container, *, host_replies: bool)
 
 
 def black_hole(network: Network, peer: PeerName, lost: int, passed: int | None) -> Cause:
-    """Explain a route that silently drops packets of ``lost`` bytes."""
+    """Explain a route that silently drops packets of ``lost`` bytes, but not of ``passed``."""
     label = network.label(peer)
     text = (
         f"MTU black hole: packets of {lost} bytes between this host and {label} are silently lost"

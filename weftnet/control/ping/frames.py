@@ -1,12 +1,14 @@
-"""The frames of ``weft ping``: pings for peers, and neighbour requests for containers. Sans-IO.
+"""Builds and decodes the frames of ``weft ping``. Sans-IO.
+
+A peer is probed with a *ping*, a special frame that the peer's router answers. A container is
+probed with an ARP request or a neighbour solicitation. A ping has this layout (lengths in bytes):
 
     Ethernet  02:77:65:66:74:01 | 00:00:00:00:00:00 | 0x0800
     IPv4      DF | protocol 253 | 192.0.0.8 | 192.0.0.8
     ping      kind | flags | ID (5) | number of hops | from (6) | to (6) | 20 hops | padding
     hop       from (6) | to (6) | flags
 
-Source of truth: docs/protocol/echoes.md#pings; native/src/fast_path/fast_maps.h has the same
-layout.
+Ref: docs/protocol/echoes.md#pings. The same layout is in native/src/fast_path/fast_maps.h.
 """
 
 from __future__ import annotations
@@ -20,8 +22,9 @@ from weftnet.base.ip import Address, checksum
 from weftnet.base.names import PeerName
 from weftnet.contract.overlays import FAST, SLEEVE, TCP
 
-#: Flags: the ping opens no direct path and keeps none open; it does not take the fast path.
+#: A flag: the ping neither opens a direct path nor keeps one open.
 PASSIVE: Final = 1
+#: A flag: the ping does not take the kernel's fast path, but goes through the router process.
 BY_ROUTER: Final = 2
 ID_LEN: Final = 5
 MAC: Final = b"\x02weft\x01"
@@ -40,7 +43,7 @@ _DONT_FRAGMENT: Final = 0x4000
 _ADDRESS: Final = IPv4Address("192.0.0.8").packed
 _REQUEST, _REPLY = 1, 2
 _ENCRYPTED, _VXLAN, _TCP = 1, 2, 4
-#: ICMP type and code, the MTU, and the ID of the quoted ping.
+#: The fields of an ICMP error: type and code, the MTU, and the ID of the quoted ping.
 _ERROR: Final = struct.Struct("!2s4xH22x5s")
 _FRAGMENTATION_NEEDED: Final = b"\3\4"
 _ARP: Final = bytes.fromhex("0806 0001 0800 06 04 00")
@@ -59,7 +62,7 @@ class Hop(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """A response to the request that ``key`` identifies: a ping's ID, or a packed address.
+    """A response to a request. ``key`` identifies the request by its ping ID or packed address.
 
     A ping's reply has ``hops``, an ICMP error has ``mtu``, and a container's response has ``mac``.
     """
@@ -80,11 +83,12 @@ def ping(ident: bytes, source: PeerName, target: PeerName, flags: int, size: int
 
 
 def solicitation(own_mac: bytes, address: Address, mac: bytes = b"") -> bytes:
-    """Build a request for the owner of an address; it is unicast if the owner's ``mac`` is known.
+    """Build an ARP request or a neighbour solicitation. It is unicast if ``mac`` is given.
 
-    An ARP probe (RFC 5227) has no sender's address, so it changes no cache. Its counterpart in IPv6
-    would disable a tentative address, and its response is flooded. So the solicitation comes from
-    the link-local address of ``own_mac``, which no container has.
+    The IPv4 request is an ARP probe (RFC 5227). It has no sender address, so it changes no ARP
+    cache. The IPv6 counterpart, duplicate address detection, is not suitable: it would disable a
+    tentative address, and its response is flooded. The solicitation therefore comes from the
+    link-local address of ``own_mac``, which no container has.
     """
     wanted = address.packed
     if isinstance(address, IPv4Address):

@@ -1,4 +1,7 @@
-"""The test of a route's MTU. A size counts only if a ping of that size has gone there and back."""
+"""Measures the MTU of the route to a peer for ``weft ping``.
+
+A size counts as passed only if a ping of that size has travelled to the peer and back.
+"""
 
 from __future__ import annotations
 
@@ -9,18 +12,23 @@ import anyio
 
 from weftnet.control.ping.frames import SIZE_MIN, Reply
 
-#: A size is too large if so many pings in a row are lost, while nearly as many small ones are not.
+#: Number of pings of each size that confirm a loss. A size is too large if all its pings are lost,
+#: while at most one of the small pings is lost.
 _TRIES: Final = 6
-#: Sizes in one round of the search.
+#: Number of steps into which one round of the search divides the remaining range of sizes.
 _STEPS: Final = 12
-#: Most ICMP errors that are followed; each narrower link of a route sends one.
+#: Maximum number of ICMP errors that lower the size. Each narrower link of a route sends one.
 _ERRORS_MAX: Final = 8
 
 Send = Callable[[int], Awaitable[Reply | None]]
 
 
 class Mtu(NamedTuple):
-    """The largest size that has ``passed`` with its ``reply``, and a size that is silently lost."""
+    """The result of a measurement.
+
+    ``passed`` is the largest size that got a reply, and ``reply`` is that reply. ``lost`` is a size
+    that was dropped without an ICMP error.
+    """
 
     passed: int | None = None
     reply: Reply | None = None
@@ -28,13 +36,17 @@ class Mtu(NamedTuple):
 
 
 async def measure(send: Send, size: int, *, search: bool) -> Mtu:
-    """Try ``size``, and follow ICMP errors as a container would. ``search`` below a black hole."""
+    """Try ``size``, and lower it after each ICMP error, as a container would.
+
+    If a size is lost without an ICMP error, and ``search`` is true, search for the largest size
+    that passes.
+    """
     for _ in range(_ERRORS_MAX):
         if (reply := await send(size)) is None:
             replies = await _send_all(send, [size, SIZE_MIN] * _TRIES)
             if (reply := dict(replies).get(size)) is None:
                 if len(replies) < _TRIES - 1:
-                    break  # all sizes are lost
+                    break  # Small pings are lost too, so the size is not the cause.
                 return Mtu(await _search(send, size) if search else None, lost=size)
         if reply.mtu is None:
             return Mtu(size, reply)

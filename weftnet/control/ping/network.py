@@ -1,4 +1,4 @@
-"""What a node knows of its network at one moment, indexed for ``weft ping``. Sans-IO."""
+"""Indexes what a node knows of its network at one moment, for ``weft ping`` and doctor. Sans-IO."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ def address_in(text: str) -> Address | None:
 
 @dataclass
 class Network:
-    """The node's ``view``, the peers' records, and the local containers.
+    """The node's ``view``, the peers' records (``infos``), and the local containers.
 
-    ``configured`` has the IP addresses of configured peers, ``other_passwords`` those of routers
-    with another password.
+    ``configured`` holds the IP addresses of each configured peer. ``other_passwords`` holds the IP
+    addresses of routers that were refused because they have another password.
     """
 
     view: NodeView
@@ -56,17 +56,17 @@ class Network:
 
     @property
     def is_static(self) -> bool:
-        """True with a peers file, where the releases of peers are not known."""
+        """True if the node has a peers file. It then does not know the releases of its peers."""
         return self.view.membership.protocol is None
 
     @cached_property
     def routes(self) -> dict[PeerName, PeerPath]:
-        """The route to each other peer of the topology, according to the tables."""
+        """The route to each other peer of the topology, according to the routing tables."""
         return {each.peer: each for each in peer_paths(self.view)}
 
     @cached_property
     def members(self) -> dict[PeerName, Member]:
-        """The hosts that the member list admits, also those that are down."""
+        """The hosts that the member list admits, including those that are down."""
         listed = () if self.view.members is None else self.view.members.members
         admitted = (each for each in listed if each.role in (Role.ADMIN, Role.MEMBER))
         return {PeerName.parse(each.name): each for each in admitted}
@@ -79,7 +79,7 @@ class Network:
 
     @cached_property
     def peers(self) -> dict[PeerName, str]:
-        """The nicknames of the peers in the topology, with a direct path, or with addresses."""
+        """The nicknames of the peers that are in the topology, have a path, or own addresses."""
         shares = () if self.view.ipam is None else self.view.ipam.status.shares
         owners = {each.peer: each.nick for each in shares if each.ip_count}
         linked = {name: each.nick for name, each in self.links.items()}
@@ -94,11 +94,11 @@ class Network:
 
     @cached_property
     def addresses(self) -> defaultdict[PeerName, list[Address]]:
-        """The host addresses of each peer: its own first, then those at which others see it."""
+        """The host addresses of each peer: first those it publishes, then those others see."""
         membership = self.view.membership
         texts = [(name, ip) for name, info in self.infos.items() for ip in info.ips]
-        links = dict.fromkeys(one for peer in membership.peers for one in peer.connections)
-        texts += [(one.peer, one.address) for one in links]
+        links = dict.fromkeys(link for peer in membership.peers for link in peer.connections)
+        texts += [(link.peer, link.address) for link in links]
         texts += membership.remembered.items()
         found: defaultdict[PeerName, list[Address]] = defaultdict(list)
         for name, text in dict.fromkeys(texts):
@@ -161,11 +161,12 @@ class Network:
         """Return whether a peer's router answers pings, or may do so."""
         if peer in self.infos:
             return Feature.PING in self.infos[peer].features
-        # a link may precede the peer's record, and outlast it; echoes are as old as pings
+        # A link may exist before the peer's record arrives, and after it is gone. Echoes then show
+        # the capability, since echoes and pings were added in the same release.
         return self.is_static or (peer in self.links and self.links[peer].echoes)
 
     def owner(self, address: Address) -> PeerName | None:
-        """Return the peer whose part of the ring has an address."""
+        """Return the peer that owns an address according to the IPAM ring, or None."""
         ring_address = self.view.plan.ring_address(address)
         if ring_address is None or self.view.ipam is None:
             return None
@@ -187,7 +188,7 @@ class Network:
         for hop in hops:
             go(hop.source)
             go(hop.target, hop.overlay, hop.encrypted)
-        if peer not in visited:  # the route has more hops than a ping records
+        if peer not in visited:  # The route has more hops than a ping can record.
             go(peer)
         go(self.ourself)
         turn = visited.index(peer)

@@ -1,11 +1,12 @@
-"""The channel ``WeftPing``, by which a node asks a peer that does not reply what it sees.
+"""Serves the gossip channel ``WeftPing``, on which a node queries a peer that ignores its pings.
 
-Gossip goes by TCP. So it tells a dead host from a dead router and from blocked UDP.
+Pings travel over UDP, but gossip travels over TCP. A query can therefore distinguish between a dead
+host, a dead router process and blocked UDP. The messages are these, with lengths in bytes:
 
     query     1 | ID (8)
     response  2 | ID (8) | 1 if the router responds | datagrams received from the querier (8)
 
-Source of truth: docs/protocol/echoes.md#ping-queries.
+Ref: docs/protocol/echoes.md#ping-queries.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ from weftnet.mesh.gossip.pending import Pending
 from weftnet.mesh.interface import Mesh
 
 CHANNEL: Final = "WeftPing"
-#: Longer than a peer waits for its router's report.
+#: Time limit of a query. It exceeds the time for which the peer waits for its router's report.
 TIMEOUT_S: Final = 3.0
-#: The pause between two reports that queries make the router produce.
+#: Minimum interval between two reports that control requests from the router to answer queries.
 _PAUSE_S: Final = 0.2
 _WAITING_MAX: Final = 8
 _QUERY, _RESPONSE = b"\1", b"\2"
@@ -36,20 +37,23 @@ _STATE: Final = struct.Struct("!?Q")
 
 
 class PeerState(NamedTuple):
-    """A peer's response: whether its router runs, and how many datagrams it has had from us."""
+    """A peer's response: whether its router runs, and how many of our datagrams it has received."""
 
     has_router: bool
     datagrams: int
 
 
 def datagrams_from(report: RouterReport | None, peer: PeerName) -> int:
-    """Count the datagrams that a router, and not the kernel, has received from a peer itself."""
+    """Count the datagrams that the router process has received directly from a peer.
+
+    Datagrams that the kernel's fast path has handled are not counted.
+    """
     links = () if report is None else (*report.forwarders, *report.paths)
     return sum(one.rx_datagrams - one.kernel_rx_frames for one in links if one.peer == peer.octets)
 
 
 class PeerQueries(UnicastOnly):
-    """The owner of the channel."""
+    """Sends queries to peers, and responds to their queries."""
 
     def __init__(self, mesh: Mesh, link: LinkServer) -> None:
         self._mesh, self._link = mesh, link
@@ -61,7 +65,7 @@ class PeerQueries(UnicastOnly):
         self.announce()
 
     def announce(self) -> None:
-        """Publish the feature, unless a router of an earlier release has become ready."""
+        """Publish the ping feature, or withdraw it if this node's router is too old for pings."""
         ready = self._link.core.ready
         self._mesh.offer(Feature.PING, when=ready is None or ready.pings)
 
@@ -82,7 +86,7 @@ class PeerQueries(UnicastOnly):
                 self._channel.send(peer, _RESPONSE + ident + state)
 
     def on_unicast(self, source: PeerName, data: bytes, _now: float) -> None:
-        """Take a query or a response, and ignore anything else."""
+        """Handle a query or a response, and ignore anything else."""
         kind, ident, rest = data[:1], data[1 : 1 + _ID_LEN], data[1 + _ID_LEN :]
         if kind == _QUERY and self._mesh.peers.get(source) is not None:
             self._received.setdefault(source, deque(maxlen=_WAITING_MAX)).append(ident)

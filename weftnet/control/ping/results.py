@@ -1,4 +1,4 @@
-"""The results of ``weft ping``, which are also its JSON.
+"""Defines the results of ``weft ping``. These structs are also encoded as its JSON output.
 
 Ref: docs/reference/scripting.md#weft-ping.
 """
@@ -12,7 +12,7 @@ from msgspec import field
 
 
 class Verdict(enum.StrEnum):
-    """Whether frames arrive. Only a peer that cannot answer pings may stay untested."""
+    """Whether frames reach a target. Only a peer that cannot answer pings can be ``UNTESTED``."""
 
     OK = "ok"
     FAILED = "failed"
@@ -54,7 +54,11 @@ class PingError(Exception):
 
 
 class Link(msgspec.Struct, frozen=True, rename="pascal"):
-    """One hop; or, without ``overlay``, the part of a route between two old relays."""
+    """One hop of a route.
+
+    If ``overlay`` is None, it stands for a part of the route that was not recorded, because the
+    relays at its ends run an earlier release.
+    """
 
     source: str = field(name="From")
     target: str = field(name="To")
@@ -65,7 +69,7 @@ class Link(msgspec.Struct, frozen=True, rename="pascal"):
 class Path(msgspec.Struct, frozen=True, rename="pascal"):
     """The route that a probe has taken. ``hops`` lead to the peer and back.
 
-    ``encrypted`` is True if all hops are, False if one is not, and None if that is not known.
+    ``encrypted`` is True if all hops are encrypted, False if any hop is not, and None if unknown.
     """
 
     route: str
@@ -100,7 +104,7 @@ class Result(msgspec.Struct, rename="pascal", tag_field="Type", tag="result"):
     mtu: int | None = field(default=None, name="MTU")
     notes: list[str] = []
     cause: Cause | None = None
-    #: The share of the router's recent echoes that the link to this peer has lost.
+    #: The fraction of the router's recent echoes that were lost on the link to this peer.
     link_loss: float | None = None
 
     def fail(self, cause: Cause) -> None:

@@ -1,4 +1,4 @@
-"""The service behind ``POST /ping``. It has no socket and no timer between requests."""
+"""Serves ``POST /ping`` for ``weft ping``. Between requests it holds no socket and no timer."""
 
 from __future__ import annotations
 
@@ -21,15 +21,16 @@ from weftnet.control.ping.targets import Container, resolve
 from weftnet.linux.routes import is_local
 from weftnet.mesh.interface import Mesh
 
-#: How long a refused password explains that a host is not connected.
+#: Time for which a refused password counts as the reason why a host is not connected.
 _MISMATCH_S: Final = 120.0
-#: The longest wait for the records of peers that have just joined, and the interval of checks.
+#: Longest time to wait for the records of peers that have just joined.
 _RECORDS_S: Final = 4.0
+#: Interval between two checks for these records.
 _POLL_S: Final = 0.25
 
 
 class PingService:
-    """Runs the requests. A node with a peers file has only ``observe``."""
+    """Runs ping requests. A node with a peers file passes only ``observe``."""
 
     def __init__(
         self,
@@ -73,13 +74,13 @@ class PingService:
             await (session.ping_all() if target is None else session.ping(target))
 
     def _lacks_record(self, network: Network, target: object) -> bool:
-        """Return whether a peer to ping is so new that it would be taken for a legacy peer."""
+        """Return whether a target's record is still missing, so that it would seem to be old."""
         old = set(self._mesh.legacy_peers() if self._mesh else ())
         unknown = network.routes.keys() - network.infos.keys() - old
         return any(target in (None, peer) and not network.answers(peer) for peer in unknown)
 
     async def look(self, macs_max: int = 0) -> Network:
-        """Return the present network, with up to so many MAC addresses."""
+        """Return the current state of the network, with at most ``macs_max`` MAC addresses."""
         view = await self._observe(macs_max)
         if (mesh := self._mesh) is None:
             return Network(view)

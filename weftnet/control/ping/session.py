@@ -1,6 +1,8 @@
-"""One run of ``weft ping``: which probes are sent, and what follows from their responses.
+"""Runs one ``weft ping``: chooses the probes to send, and draws conclusions from the responses.
 
-A result has only what a probe has shown. What the node's tables say goes into notes.
+The fields of a result hold only what a probe has shown. Anything that comes from the node's own
+tables goes into the result's notes. An *old* peer is one whose router cannot answer pings, because
+it runs Weave Net or an earlier release. Such a peer is probed by ARP instead.
 """
 
 from __future__ import annotations
@@ -26,17 +28,19 @@ from weftnet.control.ping.results import Cause, Path, Probe, Result, Verdict
 from weftnet.control.ping.sockets import Prober
 from weftnet.control.ping.targets import Container, Stranger, Target, strangers
 
-#: Probes without ``count``; the second number holds while a direct path may still open.
+#: Default number of probes.
 COUNT: Final = 3
+#: Default number of probes while frames are relayed, so that a direct path has time to open.
 COUNT_RELAYED: Final = 10
-#: Most old peers that a run for all probes by ARP, which is flooded: those with a link to this
-#: node, and the others, to which ARP opens direct paths.
+#: Maximum number of old peers with a link to this node that ``weft ping --all`` probes. The limit
+#: is needed because their ARP probes are flooded.
 OLD_LINKED_MAX: Final = 200
+#: The same limit for old peers without a link. It is lower, since ARP opens direct paths to them.
 OLD_DISTANT_MAX: Final = 8
 _MACS_MAX: Final = 100_000
-#: An old neighbour sends a heartbeat every 10 s.
+#: Age at which the last heartbeat counts as overdue. An old neighbour sends one every 10 s.
 HEARTBEAT_LATE_S: Final = 12.0
-#: The time for which a view of the network is reused, since it is costly among many peers.
+#: Time for which a view of the network is reused, since a view of many peers is costly to build.
 _FRESH_S: Final = 0.5
 _LOCAL: Final = Path("local")
 
@@ -49,8 +53,8 @@ _Outcome = tuple[Reply | None, Path | None]
 class Session:
     """The probes of one request, whose lines go to ``emit``.
 
-    ``look`` returns the present network with up to so many MAC addresses. ``ask`` queries a peer
-    over TCP, and is None with a peers file.
+    ``look`` returns the current state of the network; its argument limits the number of MAC
+    addresses listed. ``ask`` queries a peer over TCP, and is None on a node with a peers file.
     """
 
     def __init__(
@@ -100,7 +104,7 @@ class Session:
         return self._network
 
     async def _repeat(self, result: Result, probe: Callable[[], Awaitable[_Outcome]]) -> None:
-        """Send the probes that the user sees, and sum them up in ``result``."""
+        """Send the probes that the output lists, and record their statistics in ``result``."""
         times: list[float] = []
         while True:
             next_at = anyio.current_time() + self._request.interval_s
@@ -156,11 +160,11 @@ class Session:
         if reply is None or not reply.hops:
             return None, None
         if reply.hops[0].target == peer and peer not in self._network.links:
-            await self._refresh(fresh_s=0)  # the link is new
+            await self._refresh(fresh_s=0)  # The link is newer than our view of the network.
         return reply, self._network.path_of(peer, reply.hops)
 
     async def _replies(self, peer: PeerName, flags: int = BY_ROUTER) -> bool:
-        """Return whether one of a few pings gets a reply; by default from the router process."""
+        """Return whether any of a few pings gets a reply. By default they avoid the fast path."""
         timeout_s = self._request.timeout_s
 
         async def send() -> None:
@@ -174,7 +178,7 @@ class Session:
         return tasks.cancel_scope.cancel_called
 
     async def _examine(self, peer: PeerName, result: Result) -> None:
-        """Test what small pings to a peer do not show: the MTU, and the sleeve next to fastdp."""
+        """Test what small pings do not show: the MTU, and the sleeve if frames use fastdp."""
         if (path := result.path) is None:
             return
         if path.overlay == FAST and not await self._replies(peer):
@@ -213,7 +217,8 @@ class Session:
             return
         network = await self._refresh()
         if is_probed and peer in network.links and network.links[peer].heard_ago_s >= 0:
-            # only its next heartbeat tells a host that ignores ARP from one that has just died
+            # Wait for the next heartbeat. Only that distinguishes a host that ignores ARP from a
+            # host that has just died.
             await anyio.sleep(max(0, HEARTBEAT_LATE_S - network.links[peer].heard_ago_s) + _FRESH_S)
             network = await self._refresh()
         route, link = network.routes.get(peer), network.links.get(peer)
@@ -229,14 +234,15 @@ class Session:
             result.notes += [f"its router cannot answer pings, and {tried}", *self._expected(peer)]
 
     async def _find_responder(self, peer: PeerName) -> tuple[Address, bytes] | None:
-        """Find an address and a MAC at an old peer that respond: its bridge's, or a container's.
+        """Find an address on an old peer that responds to ARP, and return it with its MAC address.
 
-        Linux answers an ARP probe on the bridge for any address of the host.
+        The address is that of the host or of one of its containers. The host's address works
+        because Linux answers an ARP probe on the bridge for any address of the host.
         """
         network, origin = self._network, int(peer)
         bridge = Mac.of_bridge(peer).octets
         own = [(each, bridge) for each in network.addresses[peer] if each.version == 4]
-        # names that were added by hand may stand for addresses elsewhere
+        # Skip DNS names that were added by hand, since their addresses may be on another host.
         named = (one for one in network.dns if one.origin == origin)
         inside = [(ip_address(one.addr), b"") for one in named if one.container != "weave:extern"]
         for address, mac in (2 * (own[:2] + inside[:2]))[:4]:
@@ -287,7 +293,7 @@ class Session:
         async def probe() -> _Outcome:
             nonlocal host, mac
             solicit = partial(self._prober.solicit, address, timeout_s=self._request.timeout_s)
-            # the first request is flooded, so its time is not that of the route
+            # The first request only finds the MAC. It is flooded, so its round trip is not timed.
             if not mac and (found := await solicit(b"")):
                 mac, host = found.mac, await self._host_of(found.mac) or host
                 name_result()
@@ -314,7 +320,11 @@ class Session:
         return result
 
     async def _host_of(self, mac: bytes) -> PeerName | None:
-        """Return the host of a MAC address that has just responded; None if the FDB is too long."""
+        """Return the host of a MAC address that has just responded.
+
+        An address that the FDB lacks is local. If the FDB is too long to list in full, and the
+        listed part lacks the address, return None.
+        """
         if (report := (await self._look(_MACS_MAX)).view.report) is None:
             return None
         local = self._network.ourself if report.macs_total == len(report.macs) else None
@@ -372,7 +382,10 @@ class Session:
         return causes.udp_blocked(network, peer, arrive=arrive, come_back=come_back)
 
     async def _check_relays(self, peer: PeerName) -> Cause | None:
-        """Blame the first relay that does not reply. Each is probed once in a session."""
+        """Return a cause that names the first relay that does not reply, or None if all reply.
+
+        Each relay is probed only once in a session.
+        """
         network = self._network
         for relay in filter(network.answers, network.relays(peer)):
             async with self._relay_locks.setdefault(relay, anyio.Lock()):

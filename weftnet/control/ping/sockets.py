@@ -1,6 +1,7 @@
-"""Packet sockets that send the frames of ``weft ping`` and match the responses.
+"""Sends the frames of ``weft ping`` through packet sockets, and matches responses to requests.
 
-The kernel stamps the times of sending and of arrival, so a round trip includes no Python.
+The kernel timestamps each frame when it is sent and when it arrives. A round-trip time therefore
+does not include the time that this Python code needs.
 
 Ref: Linux Documentation/networking/timestamping.rst.
 """
@@ -28,7 +29,7 @@ from weftnet.linux.socket_filter import ACCEPT, DROP, Instruction, load_byte, lo
 
 FRAMES_PER_S: Final = 500
 _KIND: Final = socket.SOCK_RAW | socket.SOCK_NONBLOCK
-#: SOF_TIMESTAMPING_: SOFTWARE and RX_SOFTWARE; SOFTWARE, TX_SCHED and OPT_TSONLY.
+#: The timestamping flags for the receiving sockets and for the sending socket.
 _STAMP_RECEIVED: Final = uapi.SOF_TIMESTAMPING_SOFTWARE | uapi.SOF_TIMESTAMPING_RX_SOFTWARE
 _STAMP_SENT: Final = (
     uapi.SOF_TIMESTAMPING_SOFTWARE
@@ -38,12 +39,12 @@ _STAMP_SENT: Final = (
 _TIMESPEC: Final = struct.Struct("@ll")
 _READ_LEN: Final = 512
 _READS_MAX: Final = 64
-#: Frames from the MAC address 0.
+#: A socket filter that accepts pings, which are the frames whose source MAC address is all zeros.
 _PINGS: Final = (
     *(step for at in (6, 8, 10) for step in (load_half(at), skip(0, equal=1), DROP)),
     ACCEPT,
 )
-#: ARP, and neighbour advertisements.
+#: A socket filter that accepts ARP and neighbour advertisements.
 _NEIGHBOURS: Final = (
     *(load_half(12), skip(uapi.ETH_P_ARP, other=1), ACCEPT, skip(uapi.ETH_P_IPV6, equal=1), DROP),
     *(load_byte(20), skip(socket.IPPROTO_ICMPV6, equal=1), DROP),
@@ -60,7 +61,7 @@ class Prober(Protocol):
         """Send a ping to a peer's router."""
 
     async def solicit(self, address: Address, mac: bytes, timeout_s: float) -> Reply | None:
-        """Ask for the owner of an address, or with ``mac`` ask only that interface."""
+        """Send an ARP request or neighbour solicitation. It is unicast if ``mac`` is set."""
 
 
 class _Waiter:
@@ -76,7 +77,8 @@ class SocketProber:
 
     def __init__(self, ourself: PeerName, port: str, bridge: str, resources: ExitStack) -> None:
         self._ourself, self._port, self._bridge = ourself, port, bridge
-        # a socket of its own, since the event loop takes a waiting timestamp for an error
+        # Sending needs its own socket. Send timestamps wait in the socket's error queue, and the
+        # event loop would treat them as an error of a socket that it watches.
         self._sender = resources.enter_context(socket.socket(socket.AF_PACKET, _KIND))
         self._sender.setsockopt(socket.SOL_SOCKET, uapi.SO_TIMESTAMPING, _STAMP_SENT)
         self.receivers = (
@@ -96,7 +98,7 @@ class SocketProber:
         return await self._exchange(self._port, frame, ident, b"", timeout_s)
 
     async def solicit(self, address: Address, mac: bytes, timeout_s: float) -> Reply | None:
-        """Ask for the owner of an address, or with ``mac`` ask only that interface."""
+        """Send an ARP request or neighbour solicitation. It is unicast if ``mac`` is set."""
         frame = frames.solicitation(self._own_mac, address, mac)
         return await self._exchange(self._bridge, frame, address.packed, mac, timeout_s)
 
@@ -105,9 +107,10 @@ class SocketProber:
     ) -> Reply | None:
         async with self._pacing:
             await anyio.sleep(1 / FRAMES_PER_S)
-        self._take_send_times()  # later devices have stamped the previous frame, too
+        # Discard the timestamps that devices further along have added for the previous frame.
+        self._take_send_times()
         waiter = _Waiter(mac)
-        with suppress(OSError):  # a frame that the kernel refuses is a lost one
+        with suppress(OSError):  # A frame that the kernel refuses counts as lost.
             self._sender.sendto(frame, (device, int.from_bytes(frame[12:14])))
         stamps = (each for each in self._take_send_times() if each >= waiter.sent_ns)
         waiter.sent_ns = next(stamps, waiter.sent_ns)
@@ -130,10 +133,10 @@ class SocketProber:
         return stamps
 
     async def receive(self, sock: socket.socket) -> None:
-        """Give the responses on one of :attr:`receivers` to their requests, until cancelled."""
+        """Read one of :attr:`receivers` until cancelled, and match its responses to requests."""
         while True:
             await anyio.wait_readable(sock)
-            with suppress(OSError):  # nothing is left, or the device went down
+            with suppress(OSError):  # Nothing is left to read, or the device went down.
                 for _ in range(_READS_MAX):
                     self._match(*_read(sock))
 
@@ -148,7 +151,7 @@ class SocketProber:
 
 @asynccontextmanager
 async def open_prober(ourself: PeerName, port: str, bridge: str) -> AsyncIterator[Prober]:
-    """Open the sockets for the block.
+    """Open a prober, and close its sockets at the end of the ``with`` block.
 
     Raises:
         PlatformError: a device is missing, or the process lacks CAP_NET_RAW.
@@ -167,7 +170,8 @@ async def open_prober(ourself: PeerName, port: str, bridge: str) -> AsyncIterato
             yield prober
             tasks.cancel_scope.cancel()
     finally:
-        with anyio.CancelScope(shield=True):  # closing a packet socket blocks for an RCU period
+        # Close in a thread, since closing a packet socket blocks for an RCU grace period.
+        with anyio.CancelScope(shield=True):
             await run_in_thread(resources.close)
 
 
@@ -181,12 +185,13 @@ def _receiver(device: str, program: Sequence[Instruction], resources: ExitStack)
     socket_filter.attach(sock, program)
     sock.setsockopt(uapi.SOL_PACKET, uapi.PACKET_IGNORE_OUTGOING, 1)
     sock.setsockopt(socket.SOL_SOCKET, uapi.SO_TIMESTAMPING, _STAMP_RECEIVED)
-    sock.bind((device, uapi.ETH_P_ALL))  # for a single type, the bridge would take the frames first
+    # Bind to all protocols. With a single protocol, the bridge would take the frames first.
+    sock.bind((device, uapi.ETH_P_ALL))
     return sock
 
 
 def _read(sock: socket.socket, flags: int = 0) -> tuple[bytes, int]:
-    """Return the beginning of a frame, and its time in ns."""
+    """Read one frame, and return its first bytes and its timestamp in nanoseconds."""
     frame, extras, _, _ = sock.recvmsg(_READ_LEN, _READ_LEN, flags)
     for level, kind, data in extras:
         if (level, kind) == (socket.SOL_SOCKET, uapi.SO_TIMESTAMPING):

@@ -1,7 +1,8 @@
-"""Finds the peer or container that a user means. Sans-IO.
+"""Resolves the argument of ``weft ping`` to a peer or a container. Sans-IO.
 
-Peers come before containers, and whole names before the beginnings of IDs. A peer name comes first,
-since any peer can take it as its nickname. Last comes the nickname with which a member joined.
+If several things match, peers come before containers, and whole names come before prefixes of IDs.
+A peer name is tried first of all, because another peer could use that name as its nickname. The
+nickname with which a member originally joined is tried last.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from weftnet.control.ping.network import Network, address_in
 from weftnet.control.ping.results import Code, PingError
 
 _ID_LEN_MIN: Final = 3
-#: Most names that are compared with a misspelt one, which is slow.
+#: Maximum number of names that are compared with a misspelt name, since the comparison is slow.
 _COMPARED_MAX: Final = 5000
 
 
@@ -31,7 +32,7 @@ class Container(NamedTuple):
 
 
 class Stranger(NamedTuple):
-    """The address of a host that has failed to connect, so that it has no name."""
+    """A host that is known only by its address, because it has failed to connect."""
 
     address: Address
 
@@ -43,12 +44,12 @@ class _Known(NamedTuple):
     names: tuple[str, ...]
     ident: str
     container: Container
-    #: Names that hold only within its network, so that any other name comes first.
+    #: Names that are valid only within the container's network. All other names take precedence.
     aliases: tuple[str, ...] = ()
 
 
 def resolve(network: Network, text: str, version: int = 0) -> Target:
-    """Find the target of ``text``; of a container take an address of this IP ``version``, if not 0.
+    """Return the target that ``text`` names. A nonzero ``version`` picks a container's IP version.
 
     Raises:
         PingError: there is no such target, or there are several.
@@ -90,7 +91,7 @@ def resolve(network: Network, text: str, version: int = 0) -> Target:
 
 
 def strangers(network: Network) -> list[Stranger]:
-    """List the configured peers that fail to connect, and have no address of a known peer."""
+    """List the configured peers that fail to connect, and share no address with a known peer."""
     taken = {address for peer in network.peers for address in network.addresses[peer]}
     given = ([*map(ip_address, ips)] for ips in network.configured.values())
     absent = (each[0] for each in given if each and taken.isdisjoint(each))
@@ -107,7 +108,7 @@ def _names_of(network: Network, peer: PeerName) -> set[str]:
 
 
 def _one_peer(network: Network, text: str, peers: list[PeerName]) -> PeerName:
-    # a host that was installed anew has left its old name in the ring
+    # Prefer peers in the topology, since a reinstalled host leaves its old name in the IPAM ring.
     peers = [each for each in peers if each in network.routes or each == network.ourself] or peers
     if len(peers) > 1:
         listed = list_some([format_peer(each, network.nicks.get(each, "")) for each in peers], 5)
@@ -137,9 +138,9 @@ def _containers(network: Network) -> Iterator[_Known]:
     for local in network.attachments:
         label, ident = local.label.lower(), local.container.lower()
         names = tuple(filter(None, (ident, label, label.rpartition("/")[2])))
-        for each in local.addresses if local.bridge == bridge else ():
+        for address in local.addresses if local.bridge == bridge else ():
             name = local.label or local.container[:12]
-            yield _Known(names, ident, Container(each.ip, name, network.ourself))
+            yield _Known(names, ident, Container(address.ip, name, network.ourself))
     domain = "" if network.view.names is None else f".{network.view.names.domain.lower()}"
     for entry in network.dns:
         full, ident = entry.hostname.lower(), entry.container.lower()
@@ -148,11 +149,11 @@ def _containers(network: Network) -> Iterator[_Known]:
         yield _Known((ident, short, full.removesuffix(".")), ident, container)
     hosts = {} if network.view.networks is None else network.view.networks.endpoints
     for host, endpoints in hosts.items():
-        for one in endpoints:
-            ident, name = one.container.lower(), one.label or one.container[:12]
-            for each in one.addresses:
-                container = Container(each.ip, name, host)
-                yield _Known((ident, name.lower()), ident, container, one.names)
+        for endpoint in endpoints:
+            ident, name = endpoint.container.lower(), endpoint.label or endpoint.container[:12]
+            for address in endpoint.addresses:
+                container = Container(address.ip, name, host)
+                yield _Known((ident, name.lower()), ident, container, endpoint.names)
 
 
 def _one_container(network: Network, text: str, found: list[_Known], version: int) -> Container:

@@ -1,9 +1,11 @@
-"""The proof that containers reach each other: by ARP, by pings of full size, and by TCP and UDP.
+"""Checks for ``weft doctor`` that containers reach each other by ARP, full-size pings, TCP and UDP.
 
-A container may ignore all of these but ARP and neighbour solicitations. So a lost packet is a
-failure only if the container cannot be its cause, and only a fault that a whole host or a whole
-sender has is reported. Under network policy no IP packet is sent, since it would count as a denial.
-All functions block.
+A container may ignore every probe except ARP and neighbour solicitations. A lost packet is
+therefore a failure only if the container cannot have caused the loss. For the same reason, a fault
+is reported only if it affects all probes to one host, or all probes from one sender.
+
+If network policy may apply, no IP packets are sent, because they would be counted as denials. All
+functions block.
 """
 
 from __future__ import annotations
@@ -38,22 +40,25 @@ from weftnet.linux.rtnetlink import RouteSocket
 
 NAME: Final = CONTAINERS
 THIS_HOST: Final = "this host"
-#: The most other hosts whose containers are tried.
+#: Maximum number of other hosts whose containers are probed.
 HOSTS_MAX: Final = 16
-#: The most containers of a host that are tried in each subnet.
+#: Maximum number of a host's containers that one sender probes in a subnet.
 _TARGETS_MAX: Final = 3
-#: The most requests that are flooded to all containers.
+#: Maximum number of silent containers that are asked again by a broadcast request.
 _BROADCASTS_MAX: Final = 64
-#: The time for the proof, and after a loss the time to find its kind.
+#: The time limits of the two rounds of probes. The second round finds out why a probe was lost.
 _FIRST_S, _SECOND_S = 1.25, 1.0
-#: By IP version: the protocol, the types of request and reply, and the length of all headers.
+#: For each IP version: the protocol, the ICMP types of request and reply, and the headers' length.
 _ICMP: Final = {4: (socket.IPPROTO_ICMP, 8, 0, 28), 6: (socket.IPPROTO_ICMPV6, 128, 129, 48)}
 _TOKEN_LEN: Final = 12
 _TRANSPORTS: Final = {"TCP": socket.SOCK_STREAM, "UDP": socket.SOCK_DGRAM}
 
 
 class Target(NamedTuple):
-    """An address of a container on the host with this label; ``port`` is its end on this host."""
+    """An address of a container to probe.
+
+    ``host`` is the label of the container's host. ``port`` is the bridge port of a local container.
+    """
 
     host: str
     label: str
@@ -68,7 +73,7 @@ class Target(NamedTuple):
 class Pair:
     """A sender and a target in one subnet, with the probes that were sent between them.
 
-    ``is_filtered`` means that the sender's packets end in this host's packet filter.
+    ``is_filtered`` is true if this host's packet filter drops the sender's packets.
     """
 
     sender: Sender
@@ -82,7 +87,7 @@ class Pair:
 
     @property
     def is_reached(self) -> bool:
-        """True if the ping of full size was answered; without pings, the solicitation."""
+        """True if the full-size ping was answered, or the solicitation if no ping was sent."""
         return is_answered(self.full or self.neighbour)
 
     @property
@@ -93,7 +98,7 @@ class Pair:
 
     @property
     def works(self) -> bool:
-        """True if all that a container needs has passed."""
+        """True if the target was reached, and no TCP or UDP probe was lost."""
         return self.is_reached and not self.lost_transports
 
     def probes(self) -> list[Probe]:
@@ -102,7 +107,11 @@ class Pair:
 
 
 class Findings(NamedTuple):
-    """The pairs that were tried, and each local container with whether it answers the bridge."""
+    """The results of the probes.
+
+    ``pairs`` are the pairs that were probed. ``local`` lists each local container, with whether it
+    has answered a neighbour request from the bridge.
+    """
 
     pairs: list[Pair]
     local: list[tuple[Attachment, bool]]
@@ -116,15 +125,15 @@ def probe_containers(
     *,
     with_ip: bool,
 ) -> Findings:
-    """Send the probes; ``host`` is the bridge with its exposed addresses.
+    """Send the probes, and return their results. ``host`` sends from the host's bridge.
 
     Raises:
         OSError, PlatformError: a socket cannot be opened.
     """
     own = [
-        Target(THIS_HOST, label_of(one), each, one.host_ifname)
-        for one in records
-        for each in one.addresses
+        Target(THIS_HOST, label_of(record), address, record.host_ifname)
+        for record in records
+        for address in record.addresses
     ]
     pairs = list(_pairs([*senders, host] if with_ip else senders, [*own, *remote]))
     icmp = cache(lambda sender, ip: sender.open(ip, socket.SOCK_RAW, _ICMP[ip.version][0]))
@@ -141,7 +150,8 @@ def probe_containers(
 
     def send(timeout_s: float) -> None:
         probes = [probe for pair in pairs for probe in pair.probes()]
-        exchange([*probes, *(one for each in local.values() for one in each if one)], timeout_s)
+        probes += (probe for requests in local.values() for probe in requests if probe)
+        exchange(probes, timeout_s)
 
     send(_FIRST_S)
     pairs = [each for each in pairs if each.probes() and not each.probes()[0].is_refused]
@@ -150,7 +160,7 @@ def probe_containers(
             pair.small = _echo(pair.full.sock, pair.target.address.ip, 0)
             pair.neighbour = pair.sender.solicitation(pair.target.address.ip)
     silent = [each for each in records if not is_answered(local[each.key][0])]
-    for record in silent[:_BROADCASTS_MAX]:  # the container may have another MAC address
+    for record in silent[:_BROADCASTS_MAX]:  # The container may have changed its MAC address.
         local[record.key].append(host.solicitation(record.addresses[0].ip))
     send(_SECOND_S)
     for pair in pairs:
@@ -161,7 +171,7 @@ def probe_containers(
 
 
 def _pairs(senders: Sequence[Sender], targets: Iterable[Target]) -> Iterator[Pair]:
-    """Pair senders with targets, so that each sender and each host has a few in each subnet."""
+    """Pair senders with targets, so that in each subnet every sender and host is in a few pairs."""
     sources: defaultdict[Network, list[tuple[Sender, Address]]] = defaultdict(list)
     for sender in senders:
         for address in sender.addresses:
@@ -183,12 +193,14 @@ def _pairs(senders: Sequence[Sender], targets: Iterable[Target]) -> Iterator[Pai
 
 
 def _echo(sock: socket.socket, target: Address, size: int) -> Probe:
-    """Make an echo request whose packet has ``size`` bytes, or as few as it can have."""
-    token = os.urandom(_TOKEN_LEN)  # in place of ID and sequence number, and in the data
+    """Make an ICMP echo request whose IP packet has ``size`` bytes, or else the minimum size."""
+    # The token fills the ID and sequence number fields, and continues in the data.
+    token = os.urandom(_TOKEN_LEN)
     _, request_type, reply_type, headers_len = _ICMP[target.version]
     body = token.ljust(size - headers_len + 4, b"\0")
     summed = checksum(bytes((request_type, 0)) + body)
-    request = struct.pack("!BxH", request_type, summed) + body  # for IPv6 the kernel sums it
+    # For ICMPv6, the kernel replaces this checksum by its own.
+    request = struct.pack("!BxH", request_type, summed) + body
 
     def is_reply(packet: bytes) -> bool:
         icmp = packet[(packet[0] & 0xF) * 4 :] if target.version == 4 else packet
@@ -200,17 +212,17 @@ def _echo(sock: socket.socket, target: Address, size: int) -> Probe:
 def judge_containers(
     findings: Findings, bridge: str, records: Sequence[Attachment], remote: Set[Target]
 ) -> Check:
-    """Name the fault that is nearest to this host.
+    """Return a check that names the fault nearest to this host, or reports success.
 
-    Only the containers count that are still among ``records`` and ``remote``, since one that starts
-    or ends does not respond.
+    A container that is just starting or stopping does not respond. Containers therefore count only
+    if they are still listed in ``records`` or ``remote``.
 
     Raises:
         NetlinkError: the kernel refused to show a link.
     """
     suspects = {each.host_ifname for each, responds in findings.local if not responds}
     failed = [each for each in findings.pairs if not each.works]
-    suspects.update(port for each in failed for port in (each.sender.port, each.target.port))
+    suspects.update(port for pair in failed for port in (pair.sender.port, pair.target.port))
     with RouteSocket() as host:
         present = (each for each in records if each.host_ifname in suspects)
         gone = suspects - {each.host_ifname for each in present if _runs(host, each)} - {bridge, ""}
@@ -235,19 +247,22 @@ def judge_containers(
 
 
 def _runs(host: RouteSocket, record: Attachment) -> bool:
-    """Return whether a container has its interface; Docker's is on the host before and after."""
+    """Return whether a container has its interface.
+
+    Docker keeps the interface in the host's namespace before a container starts and after it ends.
+    """
     link = find_link(host, record.host_ifname)
     return link is not None and container_end(host, link) is not None
 
 
 def _broken(pairs: Sequence[Pair], key: Callable[[Pair], object]) -> list[Pair]:
-    """Return the pairs of the groups in which none works."""
+    """Group the pairs by ``key``, and return the pairs of those groups in which no pair works."""
     working = {key(each) for each in pairs if each.works}
     return [each for each in pairs if key(each) not in working]
 
 
 def _silent_containers(silent: Sequence[Attachment], bridge: str) -> Check:
-    """Explain containers that ignore the bridge; what they have done themselves is a warning."""
+    """Explain containers that do not answer ARP. A cause inside the container is only a warning."""
     with RouteSocket() as host:
         changed = {each.key: _own_change(host, each) for each in silent}
         cut_off = [each for each in silent if not changed[each.key]]
@@ -264,7 +279,7 @@ def _silent_containers(silent: Sequence[Attachment], bridge: str) -> Check:
 
 
 def _own_change(host: RouteSocket, record: Attachment) -> str:
-    """Return what was changed inside a container, so that it cannot respond; "" if nothing."""
+    """Return the change inside a container that keeps it from responding, or "" if none is seen."""
     link = find_link(host, record.host_ifname)
     if link is None or (inner := container_end(host, link)) is None:
         return ""
@@ -275,7 +290,7 @@ def _own_change(host: RouteSocket, record: Attachment) -> str:
 
 
 def _broken_pairs(pairs: Sequence[Pair], bridge: str) -> Check:
-    """Explain the pairs whose probes say most about the cause."""
+    """Explain failed pairs, using those whose probes reveal most about the cause."""
     unreached = [each for each in pairs if not each.is_reached]
     too_large = [each for each in unreached if is_answered(each.small)]
     unresolved = [each for each in unreached if not is_answered(each.neighbour)]

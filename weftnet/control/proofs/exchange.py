@@ -1,7 +1,8 @@
-"""Requests that are repeated until they get a response, and the senders of such requests. Blocking.
+"""Sends the probes of ``weft doctor``, and repeats them until they get a response. Blocking.
 
-A sender is a container of this host, or the host itself. Its sockets are opened in its network
-namespace, so their packets pass its interface, the bridge and the packet filter as its own do.
+A *sender* is a container of this host, or the host itself. The sockets are opened in the sender's
+network namespace. Probes therefore pass through the sender's interface, the bridge and the packet
+filter in the same way as the sender's own packets.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from weftnet.linux.rtnetlink import RouteSocket
 
 _T = TypeVar("_T")
 
-#: The most containers that send probes.
+#: Maximum number of containers that send probes.
 SENDERS_MAX: Final = 8
 INTERVAL_S: Final = 0.25
 DISCARD_PORT: Final = 9
@@ -60,7 +61,7 @@ class Probe:
 
 
 class PortProbe(Probe):
-    """A TCP connection or UDP datagram to a port, which a closed port answers by its refusal."""
+    """A TCP connection or a UDP datagram to a port. A closed port's refusal counts as an answer."""
 
     def send(self) -> None:
         """Open the connection, or send the datagram. Raises OSError."""
@@ -78,7 +79,7 @@ def exchange(probes: Iterable[Probe], timeout_s: float) -> None:
         for probe in pending:
             try:
                 probe.send()
-            except OSError as err:  # a request that the kernel cannot send is a lost one
+            except OSError as err:  # A request that the kernel cannot send counts as lost.
                 probe.is_answered = isinstance(err, ConnectionRefusedError)
                 probe.is_refused = isinstance(err, PermissionError)
         _receive(_unanswered(pending), min(now + INTERVAL_S, deadline))
@@ -94,7 +95,7 @@ def _receive(probes: Sequence[Probe], until: float) -> None:
     for probe in probes:
         waiting[probe.sock.fileno()].append(probe)
         poller.register(probe.sock, select.POLLIN)
-    # responses that have arrived count even if this thread has got no CPU time until now
+    # Poll at least once. Responses that have arrived count even if this thread was scheduled late.
     while waiting and (events := poller.poll(max(0.0, until - time.monotonic()) * 1000)):
         for fd, mask in events:
             _read(waiting[fd])
@@ -108,23 +109,23 @@ def _receive(probes: Sequence[Probe], until: float) -> None:
 
 
 def _read(probes: Sequence[Probe]) -> None:
-    """Give what has arrived on a socket to the probes that share it."""
+    """Read what has arrived on a socket, and offer it to all probes that share the socket."""
     try:
         for _ in range(_READS_MAX):
             data = probes[0].sock.recv(_READ_LEN)
             for probe in probes:
                 probe.is_answered = probe.is_answered or probe.is_response(data)
-    except ConnectionRefusedError:  # only the connected socket of a PortProbe reports that
+    except ConnectionRefusedError:  # Only the connected socket of a PortProbe reports this error.
         probes[0].is_answered = True
-    except OSError:  # nothing is left, or the kernel reports another ICMP error
+    except OSError:  # Nothing is left to read, or the kernel reports another ICMP error.
         return
 
 
 @dataclass(frozen=True, eq=False)
 class Sender:
-    """An interface on the overlay; ``netns`` is None for the host's own bridge.
+    """An interface on the overlay that sends probes. ``netns`` is None for the host's own bridge.
 
-    ``port`` is the host's end of it. Its sockets are closed with ``resources``.
+    ``port`` is the interface's bridge port. The sockets are closed when ``resources`` is closed.
     """
 
     label: str
@@ -137,7 +138,7 @@ class Sender:
     _links: dict[str, socket.socket] = field(default_factory=dict, init=False)
 
     def run(self, function: Callable[[], _T]) -> _T:
-        """Call a function in the sender's network namespace. Raises as :meth:`Netns.run`."""
+        """Call a function in the sender's network namespace; see :meth:`Netns.run` for errors."""
         return function() if self.netns is None else self.netns.run(function)
 
     def open(self, source: Address, kind: int, protocol: int = 0) -> socket.socket | None:
@@ -156,9 +157,10 @@ class Sender:
         return None if sock is None else PortProbe(sock, (str(target), DISCARD_PORT))
 
     def solicitation(self, address: Address, mac: str = "", ifname: str = "") -> Probe | None:
-        """Make a request for the owner of an address; with ``mac`` it is unicast.
+        """Make an ARP request or neighbour solicitation for an address; unicast if ``mac`` is set.
 
-        It leaves by the interface on the overlay, or by ``ifname``. None if that is gone.
+        The request leaves through ``ifname``, or by default through the sender's overlay interface.
+        Return None if that interface is gone.
         """
         ifname = ifname or self.ifname
         try:
@@ -174,7 +176,7 @@ class Sender:
         wanted = address.packed
 
         def is_reply(received: bytes) -> bool:
-            # the first test is quick, since each frame is offered to the probes of all containers
+            # Test quickly before decoding, since every frame is offered to all containers' probes.
             reply = frames.decode(received) if wanted in received else None
             return reply is not None and reply.key == wanted
 
@@ -187,7 +189,7 @@ def is_answered(probe: Probe | None) -> bool:
 
 
 def source_on_leaving(probe: Probe) -> Address | None:
-    """Return the source with which a UDP probe has passed this host's packet filter, if it has.
+    """Return a UDP probe's source address after NAT, or None if the packet filter has dropped it.
 
     Raises:
         OSError: conntrack cannot be asked.
@@ -203,7 +205,7 @@ def label_of(record: Attachment) -> str:
 
 @contextmanager
 def open_senders(records: Sequence[Attachment], files: HostFiles) -> Iterator[list[Sender]]:
-    """Enter some of these containers, at first one of each subnet.
+    """Open senders in some of these containers, beginning with one container of each subnet.
 
     Raises:
         NetlinkError: the kernel refused to show a link.
@@ -217,7 +219,7 @@ def open_senders(records: Sequence[Attachment], files: HostFiles) -> Iterator[li
                 continue
             try:
                 netns = _recorded_netns(record, files) or unknown.of(end)
-            except WeftError:  # the container has just ended, or this process cannot see it
+            except WeftError:  # The container has just ended, or this process cannot see it.
                 continue
             resources.enter_context(netns)
             label, mtu = label_of(record), record.mtu or end.mtu

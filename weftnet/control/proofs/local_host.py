@@ -1,4 +1,4 @@
-"""The proofs that begin on this host: at its bridge, or inside its containers."""
+"""Runs the checks of ``weft doctor`` that start from this host's bridge or from its containers."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from weftnet.linux.packet_filter.iptables import legacy_tables
 from weftnet.state.store import StateStore
 
 ROUTE: Final = "route"
-#: The most containers of a subnet to which the route is looked up.
+#: Maximum number of container addresses per subnet for which the route is looked up.
 _USED_MAX: Final = 128
-#: The most subnets that a check names.
+#: Maximum number of subnets that a check names.
 _NAMED_MAX: Final = 3
 
 
 class Parts(NamedTuple):
-    """What a node in a mesh has, unlike one with a peers file.
+    """The parts of a node in a mesh that the checks need. A node with a peers file has none.
 
-    ``running`` lists its containers. ``has_policy`` is true if network policy may apply to them.
+    ``running`` lists the containers. ``has_policy`` is true if network policy may apply to them.
     """
 
     store: StateStore
@@ -78,13 +78,18 @@ class LocalHost:
 
     def prove_routes(self) -> list[Check]:
         """Ask the kernel for the host's routes to its containers. Blocks."""
-        used: list[Interface] = [one for each in self._records for one in each.addresses]
+        used: list[Interface] = [
+            address for record in self._records for address in record.addresses
+        ]
         subnets = bridge_subnets(self.bridge)
         found = [
-            diversion(one, self.bridge, [each.ip for each in used if each.ip in one][:_USED_MAX])
-            for one in subnets
+            diversion(
+                subnet, self.bridge, [each.ip for each in used if each.ip in subnet][:_USED_MAX]
+            )
+            for subnet in subnets
         ]
-        if any(map(is_of_docker_driver, self._records)):  # their outbound traffic returns there
+        # The replies to the outbound traffic of Docker's containers return by its gateway bridge.
+        if any(map(is_of_docker_driver, self._records)):
             found += (diversion(one, GATEWAY_BRIDGE) for one in bridge_subnets(GATEWAY_BRIDGE))
         if faults := [*filter(None, found)][:_NAMED_MAX]:
             return [Check(ROUTE, FAIL, *each, WarningCode.RANGE_OVERLAP) for each in faults]
@@ -101,14 +106,18 @@ class LocalHost:
             return [names.prove_names(view.names, host, senders)]
 
     async def prove_outbound(self, targets: Sequence[Address]) -> list[Check]:
-        """Test NAT by a datagram to one of ``targets``, or without any by the host's chains."""
+        """Test outbound NAT by sending a datagram to one of ``targets``.
+
+        Without a suitable target, check only that the host has a chain for source NAT.
+        """
         if not self._parts.host.settings.filters_packets:
             return []
 
         def probe() -> tuple[list[outbound.Exit], list[Check]]:
             plain = [each.address.network for each in self._exposed if not each.masquerade]
             with self._senders() as (host, senders):
-                # an egress policy would count a pod's datagram as a denial
+                # Under network policy only the host sends, since an egress policy would count a
+                # pod's datagram as a denial.
                 exits = outbound.find_exits(host, () if self._parts.has_policy else senders, plain)
                 return exits, outbound.prove_outbound(host, exits, targets)
 
@@ -117,21 +126,21 @@ class LocalHost:
             return checks
         if not exits:
             return [Check(outbound.NAME, OK, "no container leaves the overlay by this host")]
-        for one in exits:
-            if not await self._has_nat_chain(one):
-                return [outbound.untranslated(one)]
+        for egress in exits:
+            if not await self._has_nat_chain(egress):
+                return [outbound.untranslated(egress)]
         detail = "its chains are installed; no packet was sent, since no other host can take it"
         return [Check(outbound.NAME, OK, detail)]
 
-    async def _has_nat_chain(self, one: outbound.Exit) -> bool:
+    async def _has_nat_chain(self, egress: outbound.Exit) -> bool:
         """Return whether the owner of an exit, Docker or this node, has a chain for source NAT."""
-        family, own = Family.of(one.source).nft, table_name(self.bridge)
+        family, own = Family.of(egress.source).nft, table_name(self.bridge)
         chains = (each["chain"] for each in await nft.list_chains("nat"))
         tables = {
             each["table"]
             for each in chains
             if each["family"] in (family, "inet") and each["hook"] == "postrouting"
         }
-        if one.bridge == GATEWAY_BRIDGE:
+        if egress.bridge == GATEWAY_BRIDGE:
             return bool(tables - {own}) or "nat" in legacy_tables(family)
         return own in tables

@@ -1,4 +1,4 @@
-"""The proof that the name server responds to the host and to its containers. Blocking."""
+"""Checks for ``weft doctor`` that the name server answers the host and its containers. Blocking."""
 
 from __future__ import annotations
 
@@ -36,19 +36,22 @@ def prove_names(names: NamesView, host: Sender, senders: Sequence[Sender]) -> Ch
     if not names.addresses:
         return Check(NAME, OK, "it has no address on this host, so it was not queried")
     query = dns.message.make_query(f"{_LABEL}.{names.domain}", "A")
-    #: By the server's address, and by whether the clients are containers.
+    # The probes, grouped by the server's address and by whether the clients are containers.
     probes: dict[tuple[str, bool], list[Probe]] = {}
     for text in names.addresses[:_ADDRESSES_MAX]:
         server, port = _server(text)
         clients = [(host, server)]
         clients += [
-            (one, each.ip) for one in senders for each in one.addresses if server in each.network
+            (sender, own.ip)
+            for sender in senders
+            for own in sender.addresses
+            if server in own.network
         ]
         for client, source in clients:
             if (sock := client.open(source, socket.SOCK_DGRAM)) is not None:
                 probe = Probe(sock, (str(server), port), query.to_wire(), partial(_answers, query))
                 probes.setdefault((text, client is not host), []).append(probe)
-    exchange((probe for each in probes.values() for probe in each), _TIMEOUT_S)
+    exchange((probe for group in probes.values() for probe in group), _TIMEOUT_S)
     for (text, from_containers), sent in sorted(probes.items(), key=lambda each: not each[0][1]):
         counted = [each for each in sent if not (from_containers and each.is_refused)]
         if counted and not any(each.is_answered for each in counted):

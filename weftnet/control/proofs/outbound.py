@@ -1,8 +1,8 @@
-"""The proof that the host translates the source of its containers' outbound traffic. Blocking.
+"""Checks for ``weft doctor`` that the host applies NAT to containers' outbound traffic. Blocking.
 
 A container first asks for its gateway by ARP. It then sends a datagram to the discard port of
-another host of the network, and the conntrack entry of that flow shows the source with which the
-datagram has left.
+another host of the network. The conntrack entry of that flow shows the source address with which
+the datagram has left this host.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ _RESTART_DOCKER: Final = (
     "the containers, and starts only those with a restart policy again"
 )
 _ARP_S: Final = 0.8
-#: The first datagram may have to wait for ARP.
+#: Number of datagrams, and the pause after each. The first datagram may have to wait for ARP.
 _TRIES, _PAUSE_S = 4, 0.03
 
 
 class Exit(NamedTuple):
-    """The route of a sender out of the overlay, by the host's address ``gateway`` on a bridge."""
+    """A sender's route out of the overlay, through the host's address ``gateway`` on a bridge."""
 
     sender: Sender
     ifname: str
@@ -46,16 +46,16 @@ class Exit(NamedTuple):
 def find_exits(
     host: Sender, senders: Sequence[Sender], unmasqueraded: Sequence[Network]
 ) -> list[Exit]:
-    """Return the exits whose traffic has to be translated. Raises PlatformError.
+    """Return the exits whose traffic must be translated. Raises PlatformError.
 
-    An exposed address counts even without a container.
+    An address that ``weft expose`` gave the host counts as an exit even if no container uses it.
     """
     gateways = addresses_of((host.ifname, GATEWAY_BRIDGE))
     bridges = {address: name for name, addresses in gateways.items() for address in addresses}
     found = []
     for sender in senders:
         for ifname, source, gateway in sender.run(_default_routes):
-            # addresses_of leaves out the host's addresses in named networks
+            # addresses_of leaves out the host's addresses in networks by name, so check these too.
             is_ours = any(gateway in each.network for each in sender.addresses)
             if gateway in bridges or (is_ours and is_local(str(gateway))):
                 found.append(
@@ -63,7 +63,9 @@ def find_exits(
                 )
     unused = {each.ip for each in host.addresses} - {each.gateway for each in found}
     found += (Exit(host, host.ifname, each, each, host.ifname) for each in unused)
-    return [one for one in found if not any(one.source in each for each in unmasqueraded)]
+    return [
+        egress for egress in found if not any(egress.source in subnet for subnet in unmasqueraded)
+    ]
 
 
 def _default_routes() -> list[tuple[str, Address, Address]]:
@@ -77,34 +79,42 @@ def _default_routes() -> list[tuple[str, Address, Address]]:
 
 
 def prove_outbound(host: Sender, exits: Sequence[Exit], peers: Sequence[Address]) -> list[Check]:
-    """Test that containers reach their gateways, and have their packets to ``peers`` translated.
+    """Test that containers reach their gateways, and that their packets to ``peers`` get NAT.
 
-    Returns no check if all gateways respond, and no peer has the family of an exit.
+    Return an empty list if all gateways respond, but no peer has the IP family of any exit.
 
     Raises:
         OSError, PlatformError: a socket cannot be opened, or conntrack cannot be asked.
     """
     inside = [each for each in exits if each.sender is not host]
-    # the host would answer a broadcast on any interface, also on a port that has left its bridge
+    # Send the ARP requests by unicast. The host would answer a broadcast on any interface, even on
+    # a port that has been removed from its bridge.
     with RouteSocket() as netlink:
-        macs = {one: link.mac for one in inside if (link := find_link(netlink, one.bridge))}
-    requests = {one: one.sender.solicitation(one.gateway, macs[one], one.ifname) for one in macs}
+        macs = {
+            egress: link.mac for egress in inside if (link := find_link(netlink, egress.bridge))
+        }
+    requests = {
+        egress: egress.sender.solicitation(egress.gateway, macs[egress], egress.ifname)
+        for egress in macs
+    }
     exchange(filter(None, requests.values()), _ARP_S)
-    for one, request in requests.items():
-        if request is not None and not request.is_answered and _remains(one):
-            return [_without_gateway(one)]
+    for egress, request in requests.items():
+        if request is not None and not request.is_answered and _remains(egress):
+            return [_without_gateway(egress)]
 
     targets: dict[int, Address] = {each.version: each for each in reversed(peers)}
     tested = [each for each in exits if each.source.version in targets]
-    own = _sources(tested, targets, lambda one: (one.sender, one.source))
-    # the operator may keep containers from other hosts; the gateway is in their subnet, too
+    own = _sources(tested, targets, lambda egress: (egress.sender, egress.source))
+    # The operator may block traffic from containers to other hosts. In that case, send from the
+    # gateway's address instead, which is in the same subnet as the container.
     filtered = [each for each in tested if own[each] is None and _remains(each)]
-    substitute = _sources(filtered, targets, lambda one: (host, one.gateway))
+    substitute = _sources(filtered, targets, lambda egress: (host, egress.gateway))
     if same := [each for each in tested if own[each] == each.source]:
         return [untranslated(same[0])]
     if unknown := [each for each in filtered if substitute[each] in (None, each.gateway)]:
-        one = unknown[0]
-        detail = f"a datagram from {one.sender.label} to {targets[one.source.version]} is dropped"
+        egress = unknown[0]
+        target = targets[egress.source.version]
+        detail = f"a datagram from {egress.sender.label} to {target} is dropped"
         remedy = "unless that is intended, look for the rule with 'nft list ruleset'"
         return [Check(NAME, WARN, detail, remedy)]
     sources = sorted({str(each) for each in (*own.values(), *substitute.values()) if each})
@@ -113,10 +123,10 @@ def prove_outbound(host: Sender, exits: Sequence[Exit], peers: Sequence[Address]
     )
 
 
-def _remains(one: Exit) -> bool:
+def _remains(egress: Exit) -> bool:
     """Return False for a container that has ended, or changed its route, since it was read."""
-    route = one.ifname, one.source, one.gateway
-    return one.sender.netns is None or route in one.sender.run(_default_routes)
+    route = egress.ifname, egress.source, egress.gateway
+    return egress.sender.netns is None or route in egress.sender.run(_default_routes)
 
 
 def _sources(
@@ -124,32 +134,35 @@ def _sources(
     targets: Mapping[int, Address],
     origin: Callable[[Exit], tuple[Sender, Address]],
 ) -> dict[Exit, Address | None]:
-    """Send a datagram for each exit; return the source with which it has left, if it has."""
+    """Send a datagram for each exit. Return its source after NAT, or None if it was dropped."""
     probes = {}
-    for one in exits:
-        sender, source = origin(one)
-        probes[one] = sender.probe_port(source, targets[source.version], socket.SOCK_DGRAM)
+    for egress in exits:
+        sender, source = origin(egress)
+        probes[egress] = sender.probe_port(source, targets[source.version], socket.SOCK_DGRAM)
     found: dict[Exit, Address | None] = dict.fromkeys(exits)
     for _ in range(_TRIES):
-        if waiting := {one: probe for one, probe in probes.items() if probe and not found[one]}:
+        if waiting := {
+            egress: probe for egress, probe in probes.items() if probe and not found[egress]
+        }:
             exchange(waiting.values(), _PAUSE_S)
-            found |= {one: source_on_leaving(probe) for one, probe in waiting.items()}
+            found |= {egress: source_on_leaving(probe) for egress, probe in waiting.items()}
     return found
 
 
-def _without_gateway(one: Exit) -> Check:
-    label = one.sender.label
-    detail = f"{label} gets no response from its gateway {one.gateway} on {one.bridge}"
+def _without_gateway(egress: Exit) -> Check:
+    label = egress.sender.label
+    detail = f"{label} gets no response from its gateway {egress.gateway} on {egress.bridge}"
     remedy = (
-        f"look for its port with 'ip link show master {one.bridge}'; if it is gone, restart {label}"
+        f"look for its port with 'ip link show master {egress.bridge}'; if it is gone, "
+        f"restart {label}"
     )
     return Check(NAME, FAIL, detail, remedy)
 
 
-def untranslated(one: Exit) -> Check:
+def untranslated(egress: Exit) -> Check:
     """Return the failure of an exit whose masquerading is missing."""
-    detail = f"packets from {one.sender.label} ({one.source}) leave this host untranslated"
-    if one.bridge == GATEWAY_BRIDGE:
+    detail = f"packets from {egress.sender.label} ({egress.source}) leave this host untranslated"
+    if egress.bridge == GATEWAY_BRIDGE:
         detail += (
             f": Docker's masquerading for {GATEWAY_BRIDGE} is gone, as after a flushed ruleset"
         )

@@ -1,6 +1,7 @@
-"""The proof that frames of full size reach the other hosts, by the pings of ``weft ping``.
+"""Checks for ``weft doctor`` that frames of full size reach the other hosts.
 
-These pings enter the overlay at the router's port, so they say nothing about the bridge.
+It uses the pings of ``weft ping``. These enter the overlay at the router's port, so they do not
+test the bridge.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from weftnet.host.route_checks import underlay_fault
 from weftnet.linux.devices import PORT
 
 NAME: Final = "peers"
-#: The most hosts that are tested, so that the time does not grow with the network.
+#: Maximum number of hosts that are tested, so that the time does not grow with the network.
 HOSTS_MAX: Final = 128
 TIMEOUT_S: Final = 2.0
 _NAMED_MAX: Final = 3
@@ -42,16 +43,16 @@ class Outcome(enum.Enum):
     """What the probes of one peer have shown."""
 
     REACHED = enum.auto()
-    #: Its router cannot answer pings, but its heartbeats arrive.
+    #: The peer's router cannot answer pings, but its heartbeats arrive.
     HEARD = enum.auto()
-    #: Its router cannot answer pings, and it is no neighbour.
+    #: The peer's router cannot answer pings, and the peer is not a neighbour.
     UNTESTED = enum.auto()
     BLACK_HOLE = enum.auto()
     #: Pings pass by VXLAN but not by the sleeve, which ARP needs.
     NO_SLEEVE = enum.auto()
-    #: Its control responds over TCP and has a router, but no ping passes.
+    #: The peer's control process responds over TCP and has a router, but no ping passes.
     FRAMES_LOST = enum.auto()
-    #: Likewise, but the routers' own datagrams pass.
+    #: Like ``FRAMES_LOST``, but the routers' own datagrams pass, so the loss is inside a host.
     LOST_ON_A_HOST = enum.auto()
     NO_ROUTER = enum.auto()
     SILENT = enum.auto()
@@ -60,7 +61,7 @@ class Outcome(enum.Enum):
 async def probe_peers(
     network: Network, prober: Prober, ask: Ask | None, mtu: int
 ) -> dict[PeerName, Outcome]:
-    """Probe the peers of the topology at once; of too many, the neighbours come first."""
+    """Probe the peers of the topology concurrently. If there are too many, prefer neighbours."""
     peers = random.sample(list(network.routes), len(network.routes))
     peers.sort(key=lambda peer: peer not in network.links)
     outcomes: dict[PeerName, Outcome] = {}
@@ -108,13 +109,13 @@ class _Trial:
         if self._has_small_reply:
             return Outcome.BLACK_HOLE
         if self._state is not None and not self._state.has_router:
-            return Outcome.NO_ROUTER  # the kernel may still answer for it
+            return Outcome.NO_ROUTER  # The peer's kernel may still answer pings by VXLAN.
         if PASSIVE not in self._missing:
             return Outcome.NO_SLEEVE
         return Outcome.SILENT if self._state is None else Outcome.FRAMES_LOST
 
     async def _send_full(self, flags: int) -> None:
-        """Follow ICMP errors, as a container would."""
+        """Send a full-size ping, and lower the size after an ICMP error, as a container would."""
         if (reply := await self._ping(flags, TIMEOUT_S, self._size)) is None:
             return
         if reply.mtu is None:
@@ -179,7 +180,7 @@ def _underlay_faults(hosts: dict[str, Address]) -> dict[str, Check]:
 
 
 def _fault(outcome: Outcome, labels: list[str], port: int, mtu: int) -> Check | None:
-    """Describe an outcome; a fault that the other host has to repair is only a warning."""
+    """Return the check for a failed outcome, or None. A fault of the other host is a warning."""
     hosts, first, code = list_some(labels), labels[0], WarningCode.LINK_SILENT
     open_udp = (
         f"let UDP ports {port} and {port + VXLAN_PORT_STEP} pass between the hosts, in both "

@@ -1,6 +1,8 @@
-"""The service behind ``POST /doctor``: all proofs at once, and each within a time limit.
+"""Serves ``POST /doctor`` by running all proofs concurrently, within a time limit.
 
-Source of truth: docs/troubleshoot/README.md#what-the-doctor-proves.
+A *proof* is a check of ``weft doctor`` that the running node makes, mostly by sending packets.
+
+Ref: docs/troubleshoot/README.md#what-the-doctor-proves.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from weftnet.control.proofs.peers import Outcome
 from weftnet.doctor.check import FAIL, OK, WARN, Check
 from weftnet.state.store import StateStore
 
-#: ``weft doctor`` waits a second longer.
+#: Time limit for all proofs. ``weft doctor`` waits a second longer.
 DEADLINE_S: Final = 3.5
 _STATE: Final = "state file"
 _ROUTER: Final = "router"
@@ -42,12 +44,15 @@ Look = Callable[[], Awaitable[Network]]
 
 
 async def prove(look: Look, parts: Parts | None) -> list[dict[str, str]]:
-    """Return the records of the checks, in a fixed order."""
+    """Run all proofs, and return their checks as JSON records, in a fixed order."""
     return [check.record() for check in await _Run(look, parts).run()]
 
 
 class _Run:
-    """One run of all proofs. Those of containers and NAT leave out the hosts that fail as peers."""
+    """One run of all proofs.
+
+    The proofs of containers and of NAT leave out the hosts for which the proof of peers has failed.
+    """
 
     def __init__(self, look: Look, parts: Parts | None) -> None:
         self._look, self._parts = look, parts
@@ -68,7 +73,7 @@ class _Run:
             network = await self._look()
             view = network.view
             self._results[_ROUTER] = [_router(view)]
-            # without a router the other proofs would fail too, and name the same fault again
+            # Without a router the other proofs would fail too, and would report the same fault.
             if view.ready is not None and view.report is not None:
                 start(peers.NAME, partial(self._peers, network))
                 if parts is not None:
@@ -80,7 +85,7 @@ class _Run:
         return [check for checks in self._results.values() for check in checks]
 
     async def _limited(self, name: str, proof: Callable[[], Awaitable[list[Check]]]) -> None:
-        """Make a proof. One that cannot be made, or does not end in time, is a failure."""
+        """Run a proof. Record a failure if it cannot be run, or does not end in time."""
         overdue = f"the test has not ended within {DEADLINE_S:g} s"
         suspect = "disk" if name == _STATE else "CPU"
         result = [Check(name, FAIL, overdue, f"check the load on this host's {suspect}")]
@@ -104,7 +109,8 @@ class _Run:
                     self._outcomes = await peers.probe_peers(network, prober, ask, ready.mtu)
         finally:
             self._peers_probed.set()
-        if Outcome.FRAMES_LOST in self._outcomes.values():  # the router may have learned more
+        # Refresh the view, since the router may have detected a silent link in the meantime.
+        if Outcome.FRAMES_LOST in self._outcomes.values():
             network = await self._look()
         return await peers.judge_peers(network, self._outcomes, ready.mtu)
 
@@ -117,7 +123,8 @@ class _Run:
         if not findings.local and not findings.pairs:
             return [Check(containers.NAME, OK, "none runs on this host")]
         await self._peers_probed.wait()
-        if not all(each.works for each in findings.pairs):  # a container may just have ended
+        # After a failure, refresh the targets, since a remote container may just have ended.
+        if not all(each.works for each in findings.pairs):
             hosts = list(filter(self._has_passed, hosts))
             remote = list(_targets(await self._look(), hosts))
         judge = partial(
@@ -143,9 +150,11 @@ async def _in_thread(proof: Callable[[], list[Check]]) -> list[Check]:
 def _targets(network: Network, hosts: Sequence[PeerName]) -> Iterator[Target]:
     endpoints = {} if network.view.networks is None else network.view.networks.endpoints
     for peer in hosts:
-        for one in endpoints.get(peer, ()):
-            label = one.label or one.container[:12]
-            yield from (Target(network.label(peer), label, each) for each in one.addresses)
+        for endpoint in endpoints.get(peer, ()):
+            label = endpoint.label or endpoint.container[:12]
+            yield from (
+                Target(network.label(peer), label, address) for address in endpoint.addresses
+            )
 
 
 def _router(view: NodeView) -> Check:

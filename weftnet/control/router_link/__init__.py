@@ -1,1 +1,1 @@
-"""Control's end of the link to the router."""
+"""Implements the control process's end of the Unix socket that links it to the router process."""

@@ -1,9 +1,12 @@
-"""Control's end of the control link: the shell around :mod:`weftnet.control.router_link.link_core`.
+"""Serves the control link, the Unix socket between the control process and the router process.
 
-One task accepts connections; each connection has a task that reads and one that writes. A router
-that reads slowly gets all that has changed meanwhile as one message. It may miss acknowledgements
-of its tests, which it repeats. A router is disconnected only if it sends requests and never reads
-the responses (WRITE_QUEUE_LEN of them).
+This module does the I/O, and :mod:`weftnet.control.router_link.link_core` holds the protocol logic.
+One task accepts connections. Each connection has one task that reads and one that writes.
+
+If the router reads slowly, control merges all state changes into one message. Such a router may
+also miss a neighbour's acknowledgement of a probe, but it repeats its probes. Control disconnects a
+slow router only if WRITE_QUEUE_LEN messages are queued, and the next one must not be dropped. That
+happens if the router sends requests and never reads the responses.
 """
 
 from __future__ import annotations
@@ -53,10 +56,11 @@ from weftnet.control.router_link.link_core import (
 )
 
 WRITE_QUEUE_LEN: Final = 256
-#: With this many messages unread, changes are merged.
+#: Number of queued messages at which control begins to merge state changes.
 _SLOW_LEN: Final = 16
-#: The most MAC addresses in a first request for a report, and the time limit of one for more.
+#: Maximum number of MAC addresses in the first request for a report.
 _MACS_AT_FIRST: Final = 10_000
+#: Time limit for the second request, which asks for more MAC addresses.
 _LARGE_REPORT_S: Final = 5.0
 _CHUNK_BYTES: Final = 256 * 1024
 
@@ -70,7 +74,8 @@ class RouterUnavailableError(Exception):
 class _Connection(msgspec.Struct):
     scope: anyio.CancelScope
     outgoing: list[bytes] = msgspec.field(default_factory=list)
-    #: Sockets to pass on, by peer, each with the number of its connection.
+    #: The streams' sockets that wait to be passed to the router. Each is stored under its peer's
+    #: name, together with the number of its mesh connection.
     streams: dict[bytes, tuple[int, socket.socket]] = {}
     wake: Trigger = msgspec.field(default_factory=Trigger)
 
@@ -95,16 +100,16 @@ class LinkServer:
         self._on_event = on_event
         self._connections: dict[int, _Connection] = {}
         self._waiters: dict[int, _Waiter] = {}
-        #: A router has connected, with whether it can limit floods; None: the link is lost.
+        #: Emits whether a newly connected router can limit floods, or None when the link is lost.
         self.router_linked = Signal[[bool | None]]()
         #: The router is about to stop, and waits for :meth:`send_drain`.
         self.router_leaving = Signal[[]]()
-        #: The router has seen listeners or claims on the bridge.
+        #: The router has seen multicast listeners, or addresses in use, on the bridge.
         self.snooped = Signal[[Listeners | AddressesClaimed]]()
 
     @property
     def core(self) -> LinkCore:
-        """The state of the link, with what is known of the router; read only."""
+        """The state of the link and what is known of the router. Callers must not change it."""
         return self._core
 
     async def serve(
@@ -122,7 +127,7 @@ class LinkServer:
         """Make ``state`` the router's new state; return True if that changed anything.
 
         Raises:
-            ValueError: the state is another router's.
+            ValueError: the state belongs to a router with another name.
         """
         before = self._core.snapshot
         if state.peers != before.peers:
@@ -131,29 +136,29 @@ class LinkServer:
         return self._core.snapshot is not before
 
     def send_overlay(self, message: OverlayMessage) -> None:
-        """Pass a message on to the router that a neighbour sent over TCP."""
+        """Send the router a message that a neighbour has sent over TCP."""
         self._run_actions(self._core.send_overlay(message))
 
     def send_path(self, message: OpenPath | PathRefused) -> bool:
-        """Pass a message about a direct path on; return False if no router can take it."""
+        """Send the router a message about a direct path. Return False if no router supports it."""
         actions = self._core.send_path(message)
         self._run_actions(actions)
         return bool(actions)
 
     def send_verdicts(self, message: PathVerdicts) -> None:
-        """Pass the verdicts about direct paths on to the router."""
+        """Send the router the decisions about which direct paths stay open."""
         self._run_actions(self._core.send_verdicts(message))
 
     def send_floods(self, message: FloodUpdate) -> None:
-        """Pass an update of the flood limits on to the router."""
+        """Send the router an update of the flood limits."""
         self._run_actions(self._core.send_floods(message))
 
     def send_drain(self, wait_s: float) -> None:
-        """Let a router that is leaving stop after this time."""
+        """Notify a router that is leaving that it may stop after ``wait_s`` seconds."""
         self._run_actions(self._core.send_drain(Drain(wait_s)))
 
     def send_stream(self, peer: bytes, conn: int, raw: socket.socket) -> None:
-        """Pass a copy of a stream's socket on, if a router takes it.
+        """Pass a duplicate of a stream's socket to the router, if the router supports streams.
 
         Raises:
             OSError: the process has no free descriptor.
@@ -167,7 +172,8 @@ class LinkServer:
     async def request_report(self, macs_max: int = 10_000, timeout_s: float = 2.0) -> RouterReport:
         """Request the router's report, with at most ``macs_max`` MAC addresses.
 
-        A large FDB can take longer than ``timeout_s`` to list, so it has a second request. If that
+        Listing a large FDB can take longer than ``timeout_s``. The first request is therefore
+        limited, and a second request with more time fetches the whole list. If the second request
         fails, the report has only some of the addresses.
 
         Raises:
@@ -203,7 +209,7 @@ class LinkServer:
                 tasks.start_soon(self._write_all, session, stream, connection)
                 await self._read_all(session, stream)
                 tasks.cancel_scope.cancel()
-        except Exception:  # the router dials again, and gets a new snapshot
+        except Exception:  # The router dials again, and gets a new snapshot.
             log.exception("router connection failed")
         finally:
             if (ended := self._connections.pop(session, None)) is not None:

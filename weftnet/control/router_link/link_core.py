@@ -1,15 +1,17 @@
-"""Control's end of the control link as a sans-IO machine: sessions, numbering, events.
+"""Implements the protocol of the control link, between control and the router, on control's side.
 
-A *session* is one accepted connection. It has no effect until its RouterHello. From then on it is
-the session of the router, and an earlier one is closed: a restarted router must not wait until the
-connection of the old process ends. The router gets a snapshot, then one delta per change, numbered
-without a gap. While no router is connected, or it is slow (:meth:`LinkCore.pause`), changes are
-merged into one. Requests for reports are matched to responses by id.
+A *session* is one accepted connection. It has no effect until its RouterHello arrives. It then
+becomes the router's session, and the previous session is closed, because a restarted router must
+not have to wait until the old process's connection ends.
 
-Bytes and commands go in, actions come out in the order in which they must be run. Nothing here uses
-sockets, tasks or time.
+The router gets a snapshot of the state, and then one delta per change, numbered without gaps. While
+no router is connected, or the router is slow (:meth:`LinkCore.pause`), changes are merged into one.
+Requests for reports are matched to their responses by ID.
 
-Source of truth: weftnet/contract/ipc.py.
+Sans-IO: the methods take bytes and commands, and return actions in the order in which the caller
+must run them. Nothing here uses sockets, tasks or time.
+
+Ref: weftnet/contract/ipc.py.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ from weftnet.contract.ipc import (
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Data to write to a session's connection; with ``may_drop`` a slow one may miss them."""
+    """Data to write to a session. With ``may_drop``, it is discarded if the queue is full."""
 
     session: int
     data: bytes
@@ -58,9 +60,9 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class Close(msgspec.Struct, frozen=True):
-    """A request to close a session's connection; ``fault``: the router broke a rule of the link.
+    """A request to close a session's connection.
 
-    ``reason`` is for the log.
+    ``reason`` is for the log. ``fault`` is true if the router has violated the protocol.
     """
 
     session: int
@@ -69,21 +71,21 @@ class Close(msgspec.Struct, frozen=True):
 
 
 class BecameReady(msgspec.Struct, frozen=True):
-    """The router's message that it forwards."""
+    """The router has reported that it is ready and forwards frames."""
 
     pid: int
     ready: RouterReady
 
 
 class RouterLost(msgspec.Struct, frozen=True):
-    """The end of the router's connection; ``was_ready``: the router had been ready before."""
+    """The router's connection has ended. ``was_ready`` is true if the router had been ready."""
 
     pid: int
     was_ready: bool
 
 
 class RouterJoined(msgspec.Struct, frozen=True):
-    """The hello of a router; ``fresh``: a new process, which does not have any state yet."""
+    """A router has sent its hello. ``fresh`` is true for a new process, which has no state yet."""
 
     pid: int
     fresh: bool
@@ -137,9 +139,9 @@ class _Session(msgspec.Struct):
     path_mtus: dict[bytes, PathMtuChanged] = msgspec.field(default_factory=dict)
 
     def note_path_mtu(self, message: PathMtuChanged) -> list[Action]:
-        """Keep a neighbour's MTU; return an event if it differs from an earlier measurement.
+        """Record a neighbour's MTU. Return an event if it differs from an earlier measurement.
 
-        Each connection begins with a value that is not measured, whose ``pmtu_bytes`` is 0.
+        The first value of each connection is not a measurement, and has a ``pmtu_bytes`` of 0.
         """
         before = self.path_mtus.get(message.peer, message)
         self.path_mtus[message.peer] = message
@@ -152,7 +154,7 @@ class LinkCore:
 
     def __init__(self, snapshot: Snapshot) -> None:
         self.snapshot = snapshot
-        #: The state that the router was last sent; the numbers continue from there.
+        #: The state that was last sent to the router. Sequence numbers continue from its ``seq``.
         self._sent = snapshot
         self._paused = False
         self._sessions: dict[int, _Session] = {}
@@ -171,7 +173,7 @@ class LinkCore:
 
     @property
     def ready(self) -> RouterReady | None:
-        """The connected router's message that it is ready; None before it and without a router."""
+        """The connected router's ready message, or None if no router has sent one."""
         session = self._current()
         return session.ready if session else None
 
@@ -189,7 +191,7 @@ class LinkCore:
 
     @property
     def stream_session(self) -> int | None:
-        """The session of the router, if it forwards and takes streams."""
+        """The router's session if the router is ready and supports streams, and otherwise None."""
         session = self._current()
         takes = session and session.ready and session.hello and session.hello.streams
         return self._router if takes else None
@@ -207,7 +209,7 @@ class LinkCore:
         return session
 
     def closed(self, session: int) -> list[Action]:
-        """Remove a session whose connection ended, at either end. Harmless when repeated."""
+        """Remove a session whose connection has been closed by either end. Idempotent."""
         gone = self._sessions.pop(session, None)
         if gone is None or self._router != session:
             return []
@@ -271,7 +273,8 @@ class LinkCore:
         self._router = session
         fresh = hello.instance != self._instance
         if fresh and self._instance is not None:
-            # an earlier router used these keys from number 0 on, and no number may be used twice
+            # The previous router process has used these keys with sequence numbers from 0 upwards.
+            # The new process would start at 0 again, and no number may be used twice with one key.
             self.snapshot = without_keys(self.snapshot)
         self._instance = hello.instance
         self._paused = False
@@ -281,15 +284,16 @@ class LinkCore:
     # Commands ------------------------------------------------------------------------------------
 
     def replace(self, state: Snapshot) -> list[Action]:
-        """Take over a new state, number it and pass it on; the ``seq`` in ``state`` is ignored.
+        """Adopt a new state, number it and send it to the router. ``state.seq`` is ignored.
 
         Raises:
-            ValueError: the state is another router's.
+            ValueError: the state belongs to a router with another name.
         """
         sent = self._sent
         if state.name != sent.name:
             raise ValueError("the name of a running router cannot change")
-        if self.snapshot is not sent:  # also report connections aborted meanwhile
+        if self.snapshot is not sent:
+            # The previous state was never sent, so keep its list of aborted connections too.
             cut = tuple(sorted({*self.snapshot.cut, *state.cut}))
             state = msgspec.structs.replace(state, cut=cut)
         changed = _settings(state) != _settings(sent) or diff(sent, state) is not None
@@ -323,31 +327,31 @@ class LinkCore:
     def request_report(self, macs_max: int) -> tuple[int, list[Action]]:
         """Return the id of a new request, and the action that sends it if there is a router.
 
-        A slow router may miss the request, since it can be repeated.
+        The request may be dropped if the router is slow, since the caller can repeat it.
         """
         ident = self._next_report
         self._next_report += 1
         return ident, self._to_router(encode(ReportRequest(ident, macs_max)))
 
     def send_overlay(self, message: OverlayMessage) -> list[Action]:
-        """Pass a neighbour's message on; it is lost when no router is connected, or a slow one."""
+        """Send the router a neighbour's message. It is dropped if the router is absent or slow."""
         return self._to_router(encode(message))
 
     def send_path(self, message: OpenPath | PathRefused) -> list[Action]:
-        """Pass a message about a direct path on, if the router knows such paths."""
+        """Send the router a message about a direct path, if the router supports direct paths."""
         session = self._current()
         knows_paths = session is not None and session.hello is not None and session.hello.paths
         return self._to_router(encode(message)) if knows_paths else []
 
     def send_verdicts(self, message: PathVerdicts) -> list[Action]:
-        """Pass verdicts on, if the router knows them. A slow router gets them too."""
+        """Send the router decisions about paths, if it supports them. They are never dropped."""
         session = self._current()
         if self._router is None or not (session and session.hello and session.hello.verdicts):
             return []
         return [Send(self._router, encode(message))]
 
     def send_floods(self, message: FloodUpdate) -> list[Action]:
-        """Pass an update on, if the router can limit floods; no update may be lost."""
+        """Send the router an update, if it can limit floods. The update is never dropped."""
         if self._router is None or not self.limits_floods:
             return []
         return [Send(self._router, encode(message))]
@@ -361,12 +365,12 @@ class LinkCore:
 
 
 def _settings(state: Snapshot) -> tuple[object, ...]:
-    """Return the fields that may change while control runs, and that a delta does not have."""
+    """Return the fields that may change while control runs, but that a delta cannot express."""
     return state.nick, state.is_encrypted, state.allows_unencrypted, state.mixed
 
 
 def without_keys(state: Snapshot) -> Snapshot:
-    """Return the state without encrypted connections and their routes, with a new number."""
+    """Return the state without encrypted connections and their routes, under the next ``seq``."""
     kept = tuple(each for each in state.connections if not each.key)
     names = {each.peer for each in kept}
     return msgspec.structs.replace(
@@ -382,17 +386,18 @@ def without_keys(state: Snapshot) -> Snapshot:
 
 
 def diff(old: Snapshot, new: Snapshot) -> Delta | None:
-    """Return the delta that turns ``old`` into ``new``; None when they say the same.
+    """Return the delta that turns ``old`` into ``new``, or None if they are equivalent.
 
-    The delta's ``seq`` is ``old.seq + 1``, whatever that of ``new`` is. Both states must be of the
-    same router: name and nickname cannot travel in a delta.
+    The delta's ``seq`` is ``old.seq + 1``, regardless of ``new.seq``. Both states must belong to
+    the same router, because a delta has no fields for the name and the nickname.
 
     Raises:
         ValueError: name or nickname differ.
     """
     if (old.name, old.nick) != (new.name, new.nick):
         raise ValueError("a delta cannot change the router's name or nickname")
-    same_peers = old.peers == new.peers  # thousands, which most changes leave alone
+    # There may be thousands of peers, and most changes do not affect them.
+    same_peers = old.peers == new.peers
     old_peers = {} if same_peers else {peer.name: peer for peer in old.peers}
     new_peers = {} if same_peers else {peer.name: peer for peer in new.peers}
     old_connections = {connection.peer: connection for connection in old.connections}

@@ -1,1 +1,1 @@
-"""Frames over TCP: which connections get a stream, and the sockets for the router."""
+"""Opens *streams*: extra TCP connections over which routers send frames where UDP is blocked."""

@@ -1,11 +1,18 @@
-"""The decision which connections get a stream, and which streams are not needed any more. Sans-IO.
+"""Decides which mesh connections get a stream, and which streams are no longer needed. Sans-IO.
 
-Routes count hops, and do not know TCP from UDP. So a stream may only join two *islands*: sets of
-peers that have no other route for frames between them. Then it attracts no frame that UDP could
-forward. Streams that are opened at the same time may still form a cycle. Peers publish their
-streams, and all agree on the one to retire: the last in the order of the ends' names.
+A *stream* is a second TCP connection to a neighbour, over which the routers send frames if UDP is
+blocked. The end that dialled the mesh connection requests a stream. The other end responds with a
+*ticket*, a random value that the dialer presents when it opens the stream.
 
-Source of truth: docs/protocol/paths.md#frames-over-tcp.
+Routes count hops, and do not distinguish TCP from UDP. A stream may therefore only join two
+*islands*, which are sets of peers that have no other route for frames between them. Such a stream
+attracts no frame that UDP could forward.
+
+Streams that are opened at the same time may still form a cycle. Each peer publishes its streams in
+its record, so all peers agree on which stream of a cycle to retire. It is the last one when the
+streams are sorted by the names of their ends.
+
+Ref: docs/protocol/paths.md#frames-over-tcp.
 """
 
 from __future__ import annotations
@@ -38,21 +45,25 @@ from weftnet.mesh.stream_handshake import TICKET_LEN
 from weftnet.mesh.targets import SILENT_S
 from weftnet.mesh.topology.changes import UPDATE_DEFERRAL_S
 
-#: UDP has this long on a new connection, although it has failed on the previous one.
+#: Minimum time that a new connection gets to try UDP, even if UDP failed on the previous one.
 GRACE_S: Final = SILENT_S / 5
-#: The same after a connection with a stream, which a new route may have ended: two heartbeats.
+#: Replaces ``GRACE_S`` if the previous connection had a stream. A new route may have ended that
+#: connection, and UDP may work over the new route. The time covers two heartbeats.
 STREAMED_GRACE_S: Final = 0.8
-#: Time limits from a request to its ticket, and from the ticket to a route.
+#: Time limit from a request to its ticket.
 REQUEST_S: Final = 3.0
+#: Time limit from the ticket to a route over the stream.
 TICKET_S: Final = 8.0
 #: First and longest pause after a failed attempt; the first is also the pause after a refusal.
 RETRY_S: Final = 1.0, 30.0
-#: A lost stream is replaced for this long while routes still use it, with these pauses.
+#: Time for which the planner tries to replace a lost stream, while routes still use the stream.
 REPLACE_S: Final = 5.0
+#: Pause between two requests to replace a lost stream.
 REPLACE_PAUSE_S: Final = 0.1
-#: A stream is retired when it has been needless for this long, since records lag behind routes.
+#: Time for which a stream must be redundant before it is retired. The delay is needed because the
+#: peers' records, which list the streams, arrive later than changes of the routes.
 NEEDLESS_S: Final = 5.0
-#: The failure of UDP is remembered this long for a peer's next connection.
+#: Time for which a failure of UDP is remembered after a connection has ended, for the next one.
 _REMEMBERED_S: Final = 30.0
 
 _Ends = tuple[bytes, bytes]
@@ -71,14 +82,14 @@ class Link:
     retry_at: float
     backoff: Backoff
     has_stream: bool = False
-    #: Before that, a route to the peer is left over from the previous connection.
+    #: While this is false, any route to the peer is left over from the previous connection.
     is_established: bool = False
     #: A heartbeat of the neighbour has arrived.
     is_heard: bool = False
-    #: UDP has worked, so the mesh has not tried the other family.
+    #: UDP has worked on this connection, so the mesh has not tried the other IP family.
     had_udp: bool = False
     replace_until: float = -math.inf
-    #: The end of the attempt in progress; None without one.
+    #: The deadline of the attempt to open a stream; None if no attempt is in progress.
     attempt_until: float | None = None
     awaits_ticket: bool = False
     ticket: bytes = field(default=b"", repr=False)
@@ -86,26 +97,28 @@ class Link:
 
 
 class StreamPlanner:
-    """This node's streams. Call :meth:`plan` after each input, and at the time that it returns.
+    """Plans this node's streams.
 
-    ``rng`` makes the tickets.
+    Call :meth:`plan` after each input, and again at the time that it returns. ``rng`` generates the
+    tickets.
     """
 
     def __init__(self, mesh: Mesh, rng: random.Random) -> None:
-        #: True while a router is connected that takes streams.
+        #: True while a router that supports streams is connected.
         self.has_router = False
         #: The connections without UDP whose peers are reached by another connection's stream.
         self.standby: frozenset[int] = frozenset()
-        #: A request to open a stream with a ticket; :meth:`failed` reports a failure.
+        #: Asks the caller to open a stream with a ticket. It reports a failure to :meth:`failed`.
         self.dial = Signal[[Link, bytes]]()
         self.to_router = Signal[[OverlayMessage]]()
         self._mesh = mesh
         self._rng = rng
         self._links: dict[int, Link] = {}
-        #: By peer: since when UDP does not work, and when its last connection ended.
+        #: For each peer, the time since which UDP has not worked.
         self._blocked_since: dict[PeerName, float] = {}
+        #: For each peer, the time at which its last connection ended.
         self._gone_at: dict[PeerName, float] = {}
-        #: Those of them whose frames took a stream last.
+        #: The peers whose frames were most recently sent over a stream.
         self._streamed: set[PeerName] = set()
         self._published: tuple[bytes, ...] = ()
 
@@ -174,13 +187,13 @@ class StreamPlanner:
             self._await_route(link)
 
     def _await_route(self, link: Link) -> None:
-        """Request no stream while UDP works, but the route waits for the neighbour's record."""
+        """Delay the next request if UDP works, because the route awaits the neighbour's record."""
         works = link.is_established and (link.is_heard or link.peer not in self._streamed)
         if works and not link.has_stream and link.attempt_until is None:
             link.retry_at = max(link.retry_at, self._mesh.now() + 2 * UPDATE_DEFERRAL_S)
 
     def redeem(self, ticket: bytes) -> Link | None:
-        """Return the connection for which a ticket was issued, only once; else None."""
+        """Consume a ticket, and return its connection, or None for an unknown or used ticket."""
         for link in self._attempts():
             if link.ticket and hmac.compare_digest(link.ticket, ticket):
                 link.ticket = b""
@@ -188,7 +201,7 @@ class StreamPlanner:
         return None
 
     def failed(self, link: Link) -> None:
-        """End an attempt that has given no route."""
+        """End an attempt that has not resulted in a route, and schedule the next one."""
         _end_attempt(link)
         link.retry_at = self._mesh.now() + link.backoff.next_delay()
 
@@ -202,7 +215,7 @@ class StreamPlanner:
 
     def _may_accept(self, link: Link, now: float) -> bool:
         if link.has_stream or now < link.replace_until:
-            return True  # the dialer may have seen the end of the stream before us
+            return True  # The dialer may have seen the end of the stream before we did.
         if self._mesh.routes.frame_hop(link.peer) is not None:
             return False
         others = {each.peer for each in self._attempts()}
@@ -215,7 +228,8 @@ class StreamPlanner:
         if len(ticket) == TICKET_LEN:
             link.attempt_until = now + TICKET_S
             self.dial.emit(link, ticket)
-        elif now >= link.replace_until:  # at random, since two requests may refuse each other
+        elif now >= link.replace_until:
+            # The delay is random, since two simultaneous requests can cause each other's refusal.
             link.retry_at = now + RETRY_S[0] * self._rng.uniform(0.5, 1.5)
 
     def _attempts(self) -> list[Link]:
@@ -279,7 +293,8 @@ class StreamPlanner:
     def _try_other_family(self, link: Link) -> None:
         if link.outbound and self._mesh.routes.frame_hop(link.peer) is None:
             link.had_udp = False
-            if self.has_router:  # otherwise the fault is ours, and not the family's
+            # Without a router, UDP fails because of this node, and another family would not help.
+            if self.has_router:
                 self._mesh.try_other_family(link.conn)
 
     def _request(self, link: Link, now: float) -> None:
@@ -292,7 +307,7 @@ class StreamPlanner:
             self._mesh.send_overlay_control(link.conn, SLEEVE, STREAM_REQUEST, b"")
 
     def _check_need(self, link: Link, streams: Collection[_Ends], now: float) -> None:
-        """Retire a stream whose ends are also joined by UDP and by streams that come before it."""
+        """Retire a stream if UDP and the streams that sort before it already join its two ends."""
         ourself = self._mesh.options.name
         own = _ends(ourself.octets, link.peer.octets)
         if ourself not in self._island(link.peer, {each for each in streams if each >= own}):
@@ -300,7 +315,7 @@ class StreamPlanner:
         elif now < link.retire_at:
             link.retire_at = min(link.retire_at, now + NEEDLESS_S)
         else:
-            link.retire_at = now + NEEDLESS_S  # a slow router may miss the message
+            link.retire_at = now + NEEDLESS_S  # Repeat the message, which a slow router may miss.
             self._mesh.send_overlay_control(link.conn, SLEEVE, STREAM_RETIRE, b"")
             self.to_router.emit(OverlayMessage(link.peer.octets, link.conn, STREAM_RETIRE))
 
@@ -327,7 +342,7 @@ class StreamPlanner:
         return {_ends(one, other) for one, others in named.items() for other in others}
 
     def _island(self, start: PeerName, without: Collection[_Ends] = ()) -> set[PeerName]:
-        """Return the peers that frames reach from ``start``, if they avoid some connections."""
+        """Return the peers that frames reach from ``start``, avoiding the links in ``without``."""
         graph = self._mesh.routes.frame_graph()
         found, queue = {start}, [start]
         for peer in queue:

@@ -1,6 +1,8 @@
-"""The shell around :mod:`weftnet.control.streams.planner`: its timer, and the sockets of streams.
+"""Opens *streams*, the extra TCP connections over which routers send frames where UDP is blocked.
 
-Control only opens a stream. It passes the socket to the router, and never sees a frame.
+:mod:`weftnet.control.streams.planner` decides which connections need a stream. This module runs the
+planner's timer, and dials and accepts the streams. Control passes each socket to the router, and
+never sees a frame.
 """
 
 from __future__ import annotations
@@ -26,7 +28,8 @@ from weftnet.mesh.node import MeshNode, dial_stream
 from weftnet.mesh.stream_handshake import ACCEPTED
 from weftnet.mesh.transport import error_text
 
-#: Changes of the topology make one plan in this time, since a plan may search all of it.
+#: Delay between a topology change and the next plan. Changes within this time share one plan, since
+#: a plan may search the whole topology.
 _TOPOLOGY_PAUSE_S: Final = 0.25
 
 log = logging.getLogger(__name__)
@@ -37,7 +40,8 @@ class StreamService:
 
     def __init__(self, node: MeshNode) -> None:
         self.planner = StreamPlanner(node, random.SystemRandom())
-        #: A stream for the router, with peer and connection. The socket is closed after the call.
+        #: Emits the peer, the connection's number and the socket of a new stream, for the router.
+        #: The socket is closed after the call.
         self.opened = Signal[[bytes, int, socket.socket]]()
         self.standby_changed = Signal[[frozenset[int]]]()
         self._node = node
@@ -59,7 +63,7 @@ class StreamService:
             self.planner.handle_heartbeat(message.conn)
 
     def set_router(self, *, takes_streams: bool) -> None:
-        """Note that a router has come or gone."""
+        """Record whether a router that supports streams is connected."""
         self.planner.has_router = takes_streams
         self._plan_in(0)
 
@@ -75,7 +79,8 @@ class StreamService:
             if await self._rearm.wait(max(0.0, self._due - self._node.now())):
                 continue
             before, self._due = self.planner.standby, math.inf
-            self._due = min(self.planner.plan(), self._due)  # a plan may cause events
+            # Events during the plan may have set an earlier time, which must not be overwritten.
+            self._due = min(self.planner.plan(), self._due)
             if self.planner.standby != before:
                 self.standby_changed.emit(self.planner.standby)
 
@@ -96,6 +101,6 @@ class StreamService:
 
     def _accept(self, ticket: bytes, raw: socket.socket) -> None:
         if (link := self.planner.redeem(ticket)) is not None:
-            with suppress(OSError):  # the dialer tries again
+            with suppress(OSError):  # After a failure, the dialer tries again.
                 raw.sendall(ACCEPTED)
                 self.opened.emit(link.peer.octets, link.conn, raw)
