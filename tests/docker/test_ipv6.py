@@ -106,7 +106,7 @@ async def test_a_network_without_ipv4_has_leases_of_its_own(driver):
 @pytest.mark.parametrize("driver", ["ipv6"], indirect=True)
 async def test_without_ipv4_docker_gets_the_ring_address_as_a_slash_32(driver):
     assert await address(driver, POOL) == "10.40.3.1/32"
-    assert str(driver.pools.number_of(IPv4Interface("10.40.3.1/32"))) == "10.40.3.1/24"
+    assert str(driver.pools.ring_address_of(IPv4Interface("10.40.3.1/32"))) == "10.40.3.1/24"
 
 
 @pytest.mark.parametrize(

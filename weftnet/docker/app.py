@@ -1,4 +1,7 @@
-"""The HTTP application that Docker calls. Only a host with Docker loads it."""
+"""The HTTP application that serves Docker's calls to the network and IPAM driver.
+
+:mod:`weftnet.docker.driver` imports this module only on a host that has Docker.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +37,8 @@ _EMPTY: Final = (
     "invalid request: it is empty, as when an old Docker repeats a call that began while the node "
     "was down; run the command again"
 )
-#: The calls whose response is always the same. Docker takes "not found" for "not needed" only for
-#: those about external connectivity, which are left out.
+#: The calls whose response is always the same. The calls about external connectivity are left out,
+#: because Docker treats the status 404 as "not needed" for them. It does so for no other call.
 _CONSTANT: Final[dict[str, Reply]] = {
     "Plugin.Activate": {"Implements": ["NetworkDriver", "IpamDriver"]},
     "NetworkDriver.GetCapabilities": {"Scope": "local", "ConnectivityScope": "global"},
@@ -44,7 +47,8 @@ _CONSTANT: Final[dict[str, Reply]] = {
     "IpamDriver.GetCapabilities": {"RequiresMACAddress": False, "RequiresRequestReplay": False},
     "IpamDriver.GetDefaultAddressSpaces": {
         "LocalDefaultAddressSpace": SPACES[0],
-        # from version 27, Docker does not compare a pool of this space with the host's routes
+        # From version 27 on, Docker does not check a pool of the global space against the host's
+        # routes. Using one name for both spaces turns that check off for all pools.
         "GlobalDefaultAddressSpace": SPACES[0],
     },
     "IpamDriver.ReleasePool": {},
@@ -53,9 +57,10 @@ _CONSTANT: Final[dict[str, Reply]] = {
 
 
 def _respond(body: Reply, status: int = 200) -> Response:
-    """Respond, and close the connection.
+    """Return a JSON response that closes the connection.
 
-    A call would fail if it met the server's closing of an idle one: Docker repeats it without body.
+    If the server closed an idle connection just as Docker sent a call, the call would fail,
+    because Docker would repeat it without its body.
     """
     return JSONResponse(body, status, {"Connection": "close"})
 

@@ -1,9 +1,10 @@
-"""How Docker chooses a subnet if the user gives none.
+"""A model of how Docker chooses a subnet for a network that has no ``--subnet``.
 
-Docker says neither to a driver nor in its API whether it has chosen a subnet. But its own IPAM
-chooses only from its default pools, and from version 27 on the first subnet that is free.
+Docker tells neither a driver nor an API client whether it has chosen a subnet itself, so the driver
+has to infer that. Docker's own IPAM chooses only from its default address pools. From version 27
+on, it always chooses the first free subnet.
 
-Source of truth: moby, daemon/libnetwork/ipams/defaultipam and netutils.InferReservedNetworks.
+Ref: moby, daemon/libnetwork/ipams/defaultipam and netutils.InferReservedNetworks.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from weftnet.linux.rtnetlink import RouteSocket
 
 #: The defaults of ``default-address-pools``, which the API does not list.
 _BUILT_IN: Final = (
-    *(DefaultPool(f"172.{each}.0.0/16", 16) for each in range(17, 32)),
+    *(DefaultPool(f"172.{octet}.0.0/16", 16) for octet in range(17, 32)),
     DefaultPool("192.168.0.0/16", 20),
 )
 #: The version in which Docker's choice of subnets was rewritten.
@@ -39,38 +40,50 @@ _RECENT_MAX: Final = 64
 
 
 class DefaultPools:
-    """The default pools of a Docker. ``reserved`` lists what it avoids on its host, and blocks."""
+    """The default address pools of a Docker daemon.
+
+    ``reserved`` is a blocking function that lists the subnets that Docker avoids on its host.
+    """
 
     def __init__(self, engine: Engine, reserved: Callable[[], Iterable[Network]]) -> None:
         self._engine = engine
         self._reserved = reserved
-        #: Docker's last choices, which were taken until the node replaced their networks.
+        #: The subnets that Docker chose most recently. They count as taken, because Docker may
+        #: have skipped them before the node replaced their networks.
         self._recent: deque[Network] = deque(maxlen=_RECENT_MAX)
 
     async def chosen(self, subnets: Iterable[Network]) -> set[Network]:
-        """Return those of a new network's subnets that Docker may have chosen. Raises WeftError."""
+        """Return the given subnets that Docker may have chosen itself. Raises WeftError."""
         info = await self._engine.info()
         pools = pools_of(info)
-        found = {each for each in subnets if any(pool.has(each) for pool in pools)}
+        found = {subnet for subnet in subnets if any(pool.has(subnet) for pool in pools)}
         if info.major >= _REWRITTEN_IN:
             taken = [
                 *await self._engine.subnets(),
                 *filterfalse(is_part_of_default_route, await run_in_thread(self._reserved)),
                 *self._recent,
             ]
-            found = {one for one in found if one.version == 6 or is_first_free(one, pools, taken)}
+            found = {
+                each for each in found if each.version == 6 or is_first_free(each, pools, taken)
+            }
         self._recent.extend(each for each in found if each not in self._recent)
         return found
 
     async def may_reject(self, pool: Network) -> bool:
-        """Return whether Docker may ask the driver for another pool instead, without end."""
+        """Return whether Docker may reject a pool that overlaps a route or resolver of the host.
+
+        Docker would then ask the driver for another pool, in an endless loop.
+        """
         if not any(map(pool.overlaps, await run_in_thread(self._reserved))):
             return False
         with api_deadline():
             return (await self._engine.info()).major < _REWRITTEN_IN
 
     async def free_beside_vpn(self) -> Network | None:
-        """Return the first free subnet if a VPN's wide routes cover all pools; otherwise None."""
+        """Return a subnet for a new network if a VPN's routes cover all default pools; else None.
+
+        The result is the first subnet that is free apart from wide routes such as 128.0.0.0/1.
+        """
         reserved = await run_in_thread(lambda: [*self._reserved()])
         wide = [*filter(is_part_of_default_route, reserved)]
         pools = pools_of(await self._engine.info())
@@ -80,7 +93,10 @@ class DefaultPools:
 
 
 def pools_of(info: Info) -> list[DefaultPool]:
-    """List a daemon's pools. Without one for IPv6, it derives a unique local prefix from its ID."""
+    """List a daemon's default pools.
+
+    A daemon that has no IPv6 pool derives a unique local prefix from its ID.
+    """
     pools = list(info.default_address_pools or _BUILT_IN)
     if not any(":" in each.base for each in pools):
         global_id = hashlib.sha256(info.id.encode()).digest()[3:8]
@@ -94,10 +110,10 @@ def is_first_free(
     """Return whether all subnets of the pools that come before an IPv4 subnet are taken."""
     others = [each for each in taken if each.version == 4]
     for base, size in _ipv4_bases(pools):
-        for each in base.subnets(new_prefix=size):
-            if int(each[0]) >= int(subnet[0]):
+        for candidate in base.subnets(new_prefix=size):
+            if int(candidate[0]) >= int(subnet[0]):
                 break
-            if not any(map(each.overlaps, others)):
+            if not any(map(candidate.overlaps, others)):
                 return False
     return True
 
@@ -116,7 +132,10 @@ def _ipv4_bases(pools: Iterable[DefaultPool]) -> Iterator[tuple[Network, int]]:
 
 
 def reserved_subnets(files: HostFiles) -> list[Network]:
-    """List the host's routes and resolvers. Blocks, and raises NetlinkError."""
+    """List the destinations of the host's IPv4 routes, and the addresses of its resolvers.
+
+    The call blocks, and may raise NetlinkError.
+    """
     with RouteSocket() as host:
         routes = list_routes(host, Family.IPV4)
     found = [each.destination for each in routes if each.destination.prefixlen]

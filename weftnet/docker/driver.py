@@ -1,6 +1,7 @@
-"""The Docker driver of a node: its parts, connected, and its sockets.
+"""The node's Docker driver: this module connects the driver's parts and opens its sockets.
 
-The driver starts once the host shows a sign of Docker; other hosts get no sockets of it.
+The driver starts as soon as ``/run/docker`` or Docker's API socket exists. On a host without
+Docker, it creates no sockets.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ class DockerDriver:
         adopts: bool,
     ) -> None:
         self._host = host
-        # before the host's first rules, which would otherwise lack these ports
+        # Create the table before the host writes its first packet filter rules. Otherwise those
+        # rules would lack the published ports that the table restores.
         self._table = EndpointTable(state, partial(host.set_published, source="docker"))
         self._routes = HostRoutes(host, self._table)
         self._containers = containers
@@ -132,13 +134,16 @@ class DockerDriver:
         return DriverView(self._sync is not None, connected, self._networks.names())
 
     def network_name(self, record: Attachment) -> str:
-        """Return the name of an attachment's network, also if it is not an endpoint of Docker."""
+        """Return the name of an attachment's network, whether or not Docker has created it."""
         if is_endpoint(record):
             return self._networks.get(record.network.partition(":")[2]).name
         return record.network
 
     def is_unique(self, record: Attachment) -> bool:
-        """Return whether an attachment is of a container of Docker that is no replica."""
+        """Return whether an attachment belongs to a Docker container that is not a replica.
+
+        A replica has a label that allows containers on other hosts to have the same names.
+        """
         return self._table.is_unique(record)
 
     def warnings(self) -> Iterator[NodeWarning]:
@@ -158,7 +163,7 @@ class DockerDriver:
                 raise ConfigError(f"Docker's networks were not removed: {err}") from err
 
     async def remove_network(self, name: str) -> None:
-        """Remove a network from Docker and this host; one that Docker lacks is no error.
+        """Remove a network from Docker and this host. Do nothing if Docker has no such network.
 
         Raises:
             ConfigError: containers use the network, or Docker refuses or does not respond.
@@ -181,7 +186,7 @@ class DockerDriver:
                 await watch.wait()
 
     def _try_sockets(self, held: contextlib.ExitStack) -> list[socket.socket] | None:
-        """Listen on all of the driver's sockets; None, and a warning, if one cannot be had."""
+        """Listen on all of the driver's sockets. If one fails, set a warning and return None."""
         try:
             sockets = [self._listen(name, held) for name in DRIVERS]
         except ConfigError as err:
@@ -222,7 +227,8 @@ class DockerDriver:
         endpoints = Endpoints(containers, pools, self._networks, table, sandboxes, on_bridge, tasks)
         sync = EngineSync(self._engine, registry, liveness, pools, endpoints, names, tasks)
         self._sync = sync
-        for record in filter(is_endpoint, containers.stored):  # also those that a boot has ended
+        # The stored records include those of containers that a reboot has stopped.
+        for record in filter(is_endpoint, containers.stored):
             pools.remember(each.ip for each in record.addresses)
         pools.restore_leases(registry.has_ident)
         await endpoints.restore()

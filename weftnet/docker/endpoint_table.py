@@ -1,9 +1,10 @@
-"""The state of Docker's endpoints, with one record for each.
+"""The table of Docker's endpoints, with one record for each endpoint.
 
-A record's setup is kept in the state file, because Docker passes a container's ports only once, and
-its API may be down when the node starts.
+A record includes the endpoint's *setup*: the interface, routes and ports that the node configures
+instead of Docker. Setups are kept in the state file, because Docker passes a container's ports only
+once, and because its API may be down when the node starts.
 
-Source of truth: docs/protocol/docker.md#endpoints, #routes.
+Ref: docs/protocol/docker.md#endpoints, #routes.
 """
 
 from __future__ import annotations
@@ -36,22 +37,26 @@ def port_of(endpoint: str) -> str:
 
 
 class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What the node configures for an endpoint in Docker's stead; mostly nothing, ``Setup()``.
+    """What the node configures for an endpoint instead of Docker. Most setups are empty.
 
-    - ``placed``: the node configures the interface.
-    - ``host``, ``gateway``: next hops that Docker does not set, in the ring's form.
-    - ``link_hop``, ``routed``: without these, the next hop for IPv6, and the address to which the
-      host has a route (:mod:`weftnet.docker.host_routes`).
+    - ``placed``: the node moves the interface into the container and configures it.
+    - ``host``, ``gateway``: the host's address and the network's gateway, as ring addresses. They
+      are the next hops that Docker does not set.
+    - ``link_hop``: the bridge's link-local address, which is the IPv6 next hop if there is neither
+      ``host`` nor ``gateway`` (see :mod:`weftnet.docker.host_routes`).
+    - ``routed``: the endpoint's address to which the host has a route in that case.
     - ``bindings``: the ports that the container publishes.
     - ``ipv6``: the endpoint's address on a network with ``--ipv6``.
-    - ``leads``: whether Docker would choose this endpoint as gateway; None until it is asked.
-    - ``forwards``: the ports that the host forwards to ``ipv6``, if ``is_forwarded``.
-    - ``ipv4``, ``forwards4``, ``is_forwarded4``: the same for IPv4, on an isolated network. A
-      container that an earlier release has started has none, and keeps Docker's translation.
-    - ``is_guarded``: see :class:`Published`; false for such a container.
+    - ``leads``: whether Docker would choose this endpoint for the container's default route. It
+      is None until the node has asked Docker's API.
+    - ``forwards``: the ports that the host forwards to ``ipv6`` while ``is_forwarded`` is true.
+    - ``ipv4``, ``forwards4``, ``is_forwarded4``: the same for IPv4, on an isolated network. They
+      are unset for a container that started under an earlier release; Docker translates its ports.
+    - ``is_guarded``: see :class:`Published`. It is false for a container of an earlier release.
     - ``proxied``: the address on ``docker_gwbridge`` to which Docker's proxy connects.
-    - ``former_host``: the gateway that Docker has stored, from which the host has moved away.
-    - ``defaults``: the IP versions whose default route has been added, and so is not added again.
+    - ``former_host``: a former address of the host, which Docker still has stored as the gateway.
+    - ``defaults``: the IP versions for which the node has added a default route. If the container
+      deletes such a route, the node does not add it again.
     """
 
     placed: bool = False
@@ -108,28 +113,30 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     def _published(
         self, forwards: Iterable[Forward], to: Address, reach: Reach
     ) -> Iterator[Published]:
-        for one in forwards:
-            outside = one.protocol, ip_address(one.host_ip), one.host_port
+        for forward in forwards:
+            outside = forward.protocol, ip_address(forward.host_ip), forward.host_port
             yield Published(
-                *outside, to, one.port, one.count, reach=reach, is_guarded=self.is_guarded
+                *outside, to, forward.port, forward.count, reach=reach, is_guarded=self.is_guarded
             )
 
 
 class Endpoint(msgspec.Struct, eq=False):
-    """An endpoint, by the name ``port`` of its host end.
+    """The record of an endpoint. ``port`` is the name of the host's end of its veth pair.
 
-    - ``setup``: only :meth:`EndpointTable.configure` changes it.
-    - ``options``: those of CreateEndpoint; Join has only those of the container.
-    - ``sandbox``: the path of its container's namespace, from Join to Leave.
-    - ``network``: the name of its network, by which Docker ranks gateways; "" after a restart.
-    - ``needs_altname``: its interface would have been ``ethweN``, but has another prefix.
-    - ``is_ethwe``: its interface gets such a name, which must be free until then.
-    - ``has_left``: Docker has called Leave, which a late description must not undo.
-    - ``awaits_placement``: the node has yet to configure its interface.
+    - ``setup``: what the node configures. Only :meth:`EndpointTable.configure` changes it.
+    - ``options``: the options of CreateEndpoint. Join passes only the container's options.
+    - ``sandbox``: the path of the container's namespace, from Join to Leave.
+    - ``network``: the network's name, by which Docker ranks gateways; "" after a node restart.
+    - ``needs_altname``: the interface has another prefix than ``ethwe``, and gets ``ethweN`` as an
+      alternative name.
+    - ``is_ethwe``: Docker names the interface ``ethweN``, so no alternative name may be in the way.
+    - ``has_left``: Docker has called Leave. A late response of its API must not undo that.
+    - ``awaits_placement``: the node has yet to configure the interface.
     - ``is_settled``: Docker has called EndpointOperInfo since Join.
-    - ``is_unique``: Docker has described its container, which is no replica.
-    - ``problem``: why the node's work in its container has failed; each comparison repeats it.
-    - ``deleted``: exists from DeleteEndpoint on, and is set when the detach is over.
+    - ``is_unique``: Docker has described the container, and the container is not a replica.
+    - ``problem``: why the node failed to configure the container. The node tries again each time
+      it compares its records with Docker's.
+    - ``deleted``: an event that DeleteEndpoint creates, and that is set when the detach is over.
     """
 
     port: str
@@ -148,12 +155,14 @@ class Endpoint(msgspec.Struct, eq=False):
 
     @property
     def has_setup(self) -> bool:
-        """True if the node configures anything in Docker's stead."""
+        """True if the node configures anything instead of Docker."""
         return self.setup != Setup()
 
 
 class EndpointTable:
-    """The owner of all records. ``publish`` gets their forwarded ports, at once and on changes.
+    """The owner of all endpoint records.
+
+    ``publish`` receives the forwarded ports of all endpoints, at once and after each change.
 
     Raises:
         ConfigError: the state file cannot be read or written.
@@ -162,7 +171,8 @@ class EndpointTable:
     def __init__(self, state: StateStore, publish: Callable[[Iterable[Published]], None]) -> None:
         self._stored = json_table(state, _PREFIX, Setup)
         self._publish = publish
-        #: The ports whose setup differs from the stored one; at first those that are gone.
+        #: The host ends whose setup differs from the stored one. At first, these are the stored
+        #: host ends that no longer exist.
         self._unsaved = set(filter(is_missing, self._stored.texts()))
         self._by_port = {
             port: Endpoint(port, setup)
@@ -175,12 +185,12 @@ class EndpointTable:
         return iter([*self._by_port.values()])
 
     async def await_deletions(self) -> None:
-        """Wait for the detaches that have begun, whose addresses Docker takes for free."""
+        """Wait for the detaches in progress. Docker already regards their addresses as free."""
         for done in [each.deleted for each in self if each.deleted is not None]:
             await done.wait()
 
     def is_unique(self, record: Attachment) -> bool:
-        """Return whether an attachment is the endpoint of a container that is no replica."""
+        """Return whether an attachment is the endpoint of a container that is not a replica."""
         return (found := self.get(record.host_ifname)) is not None and found.is_unique
 
     def get(self, port: str) -> Endpoint | None:
@@ -188,7 +198,7 @@ class EndpointTable:
         return self._by_port.get(port)
 
     def add(self, port: str) -> Endpoint:
-        """Return the record with this host end, which is new unless it exists."""
+        """Return the record with this host end, creating it if necessary."""
         return self._by_port.setdefault(port, Endpoint(port))
 
     def remove(self, endpoint: Endpoint) -> None:
@@ -204,7 +214,7 @@ class EndpointTable:
         """Change the setup of an endpoint; :meth:`save` stores it."""
         if (before := endpoint.setup) == setup:
             return
-        if not endpoint.has_setup and endpoint.port in self._by_port:  # it is the newest now
+        if not endpoint.has_setup and endpoint.port in self._by_port:  # move it to the end
             self._by_port[endpoint.port] = self._by_port.pop(endpoint.port)
         endpoint.setup = setup
         self._unsaved.add(endpoint.port)
@@ -223,5 +233,8 @@ class EndpointTable:
         return endpoint.setup if endpoint is not None and endpoint.has_setup else None
 
     def _publish_all(self) -> None:
-        # the newest first: an older endpoint with the same port is one that Docker has lost
-        self._publish(one for each in reversed([*self]) for one in each.setup.published())
+        # List the newest endpoint first. If an older one publishes the same port, Docker has lost
+        # track of the older one.
+        self._publish(
+            ports for endpoint in reversed([*self]) for ports in endpoint.setup.published()
+        )

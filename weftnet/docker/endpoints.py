@@ -1,13 +1,17 @@
-"""The network driver's endpoints, each of which is an attachment of the node.
+"""The network driver's handlers for Docker's endpoints.
 
-Docker does not say which container an endpoint is for, and its API does not respond while it starts
-containers at boot. So an attachment begins under the endpoint's id, and gets the container's when
-Docker can be asked (:mod:`weftnet.docker.sync`). The name of its host end, which has the beginning
-of the endpoint's id, never changes.
+An endpoint connects one container to one network. The node records it as an attachment, and creates
+a veth pair for it. In this package, ``port`` is the name of the host's end of that pair.
 
-The response to Join leaves as much as it can to Docker. The rest becomes the endpoint's setup.
+Docker does not tell the driver which container an endpoint belongs to, and Docker's API does not
+respond while it starts containers at boot. An attachment is therefore recorded under the endpoint's
+ID at first, and gets the container's ID when the API responds (:mod:`weftnet.docker.sync`). The
+name of the host end contains the beginning of the endpoint's ID, and never changes.
 
-Source of truth: docs/protocol/docker.md#endpoints, #routes.
+The response to Join leaves as much of the configuration as possible to Docker. What the node has to
+configure itself is the endpoint's *setup* (:class:`weftnet.docker.endpoint_table.Setup`).
+
+Ref: docs/protocol/docker.md#endpoints, #routes.
 """
 
 from __future__ import annotations
@@ -63,14 +67,15 @@ from weftnet.linux.links import find_link, read_link
 
 log = logging.getLogger(__name__)
 
-#: The beginning of ``Attachment.network``; no name of a CNI network has a colon.
+#: The prefix of ``Attachment.network`` for endpoints. The name of a CNI network has no colon.
 _NETWORK_PREFIX: Final = "docker:"
-#: The container's end while it is on the host, named as Weave Net names it.
+#: The name of the container's end while that end is still on the host, as in Weave Net.
 _OFFERED: Final = re.compile("vethwg[0-9a-z]{9}")
 _ISOLATED_PREFIX: Final = "eth"
-#: The route type 1 has no gateway.
+#: The multicast route. In Docker's protocol, route type 1 is a route without a gateway.
 _MULTICAST: Final = {"Destination": str(req.MULTICAST), "RouteType": 1}
-#: Time that Docker has to describe the container of a new endpoint, also while it starts many.
+#: Time in which Docker's API must describe the container of a new endpoint. The limit is generous,
+#: because Docker may be starting many containers.
 _DESCRIBED_S: Final = scaled(120.0)
 _UNDESCRIBED: Final = "Docker's API has not described it; dockerd has to serve /var/run/docker.sock"
 _UNREADABLE: Final = (
@@ -85,7 +90,7 @@ def is_endpoint(record: Attachment) -> bool:
 
 
 class Endpoints:
-    """The handlers of Docker's calls about endpoints, which are on the node's own bridge.
+    """The handlers of Docker's calls about endpoints. All endpoints are on the node's bridge.
 
     Methods raise WeftError if a request is invalid, or the kernel, allocator or disk fails.
     """
@@ -120,7 +125,7 @@ class Endpoints:
         return self._registry.at_port(port)
 
     def has_problem(self, port: str) -> bool:
-        """Return whether the node's work in the container behind this host end has failed."""
+        """Return whether the node has failed to configure the container with this host end."""
         return (endpoint := self._table.get(port)) is not None and bool(endpoint.problem)
 
     def warnings(self, *, is_connected: bool) -> Iterator[NodeWarning]:
@@ -128,7 +133,7 @@ class Endpoints:
         failed, now = [], time.time()
         for record in filter(is_endpoint, self._registry.records):
             endpoint = self._table.get(record.host_ifname)
-            # one that Docker lists without a container is only a leftover
+            # If Docker's API responds and the endpoint is in no namespace, it is only a leftover.
             may_run = not is_connected or (endpoint is not None and endpoint.sandbox)
             if endpoint is not None and endpoint.problem:
                 failed.append((record, endpoint.problem))
@@ -140,33 +145,33 @@ class Endpoints:
             yield NodeWarning(WarningCode.DOCKER_CONTAINER, text, subject=record.host_ifname)
 
     async def restore(self) -> None:
-        """Serve the endpoints that the node had before its start."""
+        """Resume serving the endpoints that existed before the node started."""
         records = [each for each in self._registry.records if is_endpoint(each) and each.netns]
         await self._sandboxes.restore({self._recall(each): each for each in records})
 
     def _recall(self, record: Attachment) -> Endpoint:
-        """Return an endpoint whose Join an earlier run of the node has handled."""
+        """Rebuild and return the record of an endpoint that joined before the node restarted."""
         endpoint, stem = self._table.add(record.host_ifname), record.ifname.rstrip(string.digits)
         prefix = self._networks.get(record.network.removeprefix(_NETWORK_PREFIX)).prefix
         endpoint.needs_altname = stem != DEFAULT_IFNAME and stem in (prefix, _ISOLATED_PREFIX)
         return endpoint
 
     def keep_only(self, ports: Container[str]) -> None:
-        """Forget all endpoints but those with these host ends."""
+        """Forget every endpoint whose host end is not in ``ports``."""
         for endpoint in (each for each in self._table if each.port not in ports):
             self._sandboxes.leave(endpoint)
-            if endpoint.deleted is None:  # else the end of its detach removes it
+            if endpoint.deleted is None:  # otherwise _delete() removes it after the detach
                 self._table.remove(endpoint)
 
     async def create(self, request: EndpointRequest) -> Reply:
         """Attach an endpoint, with the container's end left on the host."""
         endpoint, given = request.endpoint, request.interface or EndpointInterface()
         network, options = self._networks.get(request.network), options_of(request)
-        number, addresses = self._addresses(given, network)
+        leased, addresses = self._addresses(given, network)
         await self._table.await_deletions()
-        ident = self._pools.ident_for(number)
+        ident = self._pools.ident_for(leased)
         try:
-            network = await self._networks.settings_for(request.network, number.network)
+            network = await self._networks.settings_for(request.network, leased.network)
             if not network.inherited:
                 check_endpoint_options(request.options or {})
                 await self._networks.acquire(request.network)
@@ -174,10 +179,14 @@ class Endpoints:
             with anyio.move_on_after(WAIT_S):
                 await self._bridge_ready.wait()
             async with self._locks.hold(port_of(endpoint)):
-                for each in dict.fromkeys(filter(None, map(self._plan.ring_address, addresses))):
-                    if each != number:  # by --ip6, or from a pool of its own
-                        await self._pools.end_lease(self._pools.ident_for(each), is_attached=False)
-                    await self._claim(ident, each, network)
+                for ring_address in dict.fromkeys(
+                    filter(None, map(self._plan.ring_address, addresses))
+                ):
+                    if ring_address != leased:  # given by --ip6, or taken from a separate pool
+                        await self._pools.end_lease(
+                            self._pools.ident_for(ring_address), is_attached=False
+                        )
+                    await self._claim(ident, ring_address, network)
                 record = await self._attachments.attach(
                     AttachRequest(
                         container=endpoint,
@@ -195,7 +204,7 @@ class Endpoints:
         finally:
             await self._pools.end_lease(ident, is_attached=self._registry.has_ident(ident))
         self._table.add(record.host_ifname).options = options
-        # Docker refuses a response that repeats what it has given
+        # Docker refuses a response that repeats a value from its own request.
         added = {} if given.mac_address else {"MacAddress": record.mac}
         if addresses[-1].version == 6 and not given.address6:
             added["AddressIPv6"] = str(addresses[-1])
@@ -204,11 +213,11 @@ class Endpoints:
     def _addresses(
         self, given: EndpointInterface, network: Network
     ) -> tuple[IPv4Interface, tuple[Interface, ...]]:
-        """Return the number that was leased for an endpoint, and the addresses for its record.
+        """Return an endpoint's leased ring address, and the addresses for its attachment.
 
-        The driver adds the mapped address on a network without ``--ipv6``, such as one that is
-        older than the prefix. With that option, Docker omits it only for a container with IPv6
-        turned off.
+        On a network without ``--ipv6``, the driver itself adds the mapped IPv6 address. An example
+        is a network that was created before the node had an IPv6 prefix. On a network with
+        ``--ipv6``, Docker omits the IPv6 address only if the container has IPv6 turned off.
         """
         ipv6 = None
         if given.address6:
@@ -216,7 +225,7 @@ class Endpoints:
             if not given.address and (ring_address := self._plan.ring_address(ipv6)) is not None:
                 return ring_address, (ipv6,)
         ipv4 = parsed(IPv4Interface, given.address, "the endpoint's IPv4 address")
-        ring_address = self._pools.number_of(ipv4)
+        ring_address = self._pools.ring_address_of(ipv4)
         adds_mapped = Family.IPV6 in self._plan.families and network.fits_ipv6 and not network.ipv6
         if ipv6 is None and adds_mapped:
             ipv6 = self._plan.mapped(ring_address)
@@ -227,11 +236,14 @@ class Endpoints:
         return ring_address, (ipv6,)
 
     def _check_unused(self, addresses: tuple[Interface, ...]) -> None:
-        """Refuse fixed addresses of custom subnets that are in use, which the ring cannot know."""
+        """Raise an error if one of these addresses is in a custom subnet and already in use.
+
+        The IPAM ring cannot detect such a conflict between fixed addresses.
+        """
         self._networks.service.custom.check_unused(addresses)
         for address in (each for each in addresses if self._plan.ring_address(each) is None):
-            having = self._registry.by_ip.find(address.ip)
-            for other in (each for each in having if address in each.addresses):
+            holders = self._registry.by_ip.find(address.ip)
+            for other in (each for each in holders if address in each.addresses):
                 raise ClaimConflictError(f"address {address} is in use by container {other.label}")
 
     async def _claim(self, ident: str, address: IPv4Interface, network: Network) -> None:
@@ -245,7 +257,7 @@ class Endpoints:
             raise ClaimConflictError(f"{err}; {remedy}") from err
 
     async def join(self, request: EndpointRequest) -> Reply:
-        """Name the interface that Docker has to move, and its routes."""
+        """Handle Join: tell Docker which interface to move, and which routes to add."""
         port, path = port_of(request.endpoint), request.sandbox_key
         if (record := self.find(port)) is None:
             raise ConfigError(f"endpoint {request.endpoint} is not attached")
@@ -264,15 +276,18 @@ class Endpoints:
         if not setup.placed:  # a Docker that ignores DstName appends a number to the prefix
             names = {"SrcName": offered(request.endpoint), "DstPrefix": stem, "DstName": ifname}
             reply["InterfaceName"] = names
-            is_first = not self._sandboxes.joined(path)  # the kernel takes a route only once
+            # Only the first endpoint gets the multicast route: the kernel refuses a duplicate.
+            is_first = not self._sandboxes.joined(path)
             if is_first and has_ipv4 and settings.multicast:
                 reply["StaticRoutes"] = [_MULTICAST]
-        # With a gateway, Docker omits docker_gwbridge and may revoke the ports of another bridge.
-        # It also needs a route to the gateway when it sets up the namespace.
+        # Leave the default route to Docker, except in two cases. The first is a container that
+        # publishes ports: given a gateway, Docker omits docker_gwbridge and may revoke the ports
+        # on another bridge. The second is an interface that the node configures in a namespace
+        # that does not exist yet: Docker would have no route to the gateway when it sets that up.
         if setup.hop is not None and not setup.bindings and (exists or not setup.placed):
             if record.addresses[-1].version == 6 and (has_ipv4 or setup.gateway):
                 reply["GatewayIPv6"] = str(self._plan.mapped(setup.hop))
-            if has_ipv4:  # Docker before 28 ignores a gateway of IPv6 alone
+            if has_ipv4:  # Docker before 28 ignores an IPv6 gateway without an IPv4 gateway
                 reply["Gateway"] = str(setup.hop)
                 setup = Setup(placed=setup.placed)
         if "Gateway" not in reply and not settings.internal and self._sandboxes.is_connected:
@@ -308,7 +323,7 @@ class Endpoints:
         )
 
     async def _setup(self, request: EndpointRequest, record: Attachment) -> Setup:
-        """Return an endpoint's next hops and ports, as if Docker took care of none."""
+        """Return an endpoint's next hops and ports, assuming that Docker configures none."""
         settings = self._networks.get(request.network)
         bindings = () if settings.internal else options_of(request).bindings or ()
         named = self._networks.named(request.network)
@@ -319,11 +334,11 @@ class Endpoints:
                 return Setup()
             ip_range = IPv4Network(settings.ip_range) if settings.ip_range else None
             host = await self._on_bridge.join(named, ip_range)
-        else:  # each host may have its own gateway for such a network
+        else:  # on a network that is not isolated, each host may have its own gateway
             texts = (*settings.gateways, *settings.gateways6)
             given = (self._plan.ring_address(ip_interface(each)) for each in texts)
             subnets = {each.network for each in own}
-            gateway = next((one.ip for one in given if one and one.network in subnets), None)
+            gateway = next((each.ip for each in given if each and each.network in subnets), None)
         if any(each.ip == gateway for each in own):
             gateway = None
         setup = Setup(host=host, gateway=gateway, bindings=bindings, is_guarded=bool(bindings))
@@ -332,30 +347,34 @@ class Endpoints:
             setup = replace(setup, ipv4=first.ip)
         if not isinstance(last := record.addresses[-1], IPv6Interface):
             return setup
-        # until Docker's API has named a network, it may be internal
+        # Until Docker's API has described a network, assume that the network may be internal.
         is_external = bool(settings.name) and not settings.internal
         if setup.hop is None and is_external and (link_hop := await self._routes.next_hop()):
             setup = replace(setup, link_hop=link_hop, routed=last)
         return replace(setup, ipv6=last.ip) if settings.ipv6 and (host or setup.routed) else setup
 
     async def settle(self, request: EndpointRequest) -> Reply:
-        """Use EndpointOperInfo, which follows each Join, to finish before the program starts."""
+        """Handle EndpointOperInfo: finish the setup before the container's program starts.
+
+        Docker makes this call after each Join.
+        """
         if (endpoint := self._table.get(port_of(request.endpoint))) is not None:
             await self._sandboxes.settle(endpoint, request)
         return {"Value": {}}
 
     async def leave(self, request: EndpointRequest) -> Reply:
-        """Let go of the container's namespace."""
+        """Handle Leave: stop serving the endpoint in the container's namespace."""
         endpoint = self._table.add(port_of(request.endpoint))
         endpoint.has_left = True
         await self._sandboxes.retire(endpoint)
         return {}
 
     async def delete(self, request: EndpointRequest) -> Reply:
-        """Begin to detach an endpoint; one that is unknown is no error.
+        """Handle DeleteEndpoint: detach the endpoint in a task. An unknown endpoint is no error.
 
-        Docker need not wait while the kernel deletes the pair, which takes tens of milliseconds. It
-        ignores a failure anyway, which the next comparison with its endpoints makes up for.
+        Docker need not wait while the kernel deletes the veth pair, which takes tens of
+        milliseconds. Docker would ignore a failure anyway. After a failure, the next comparison
+        with Docker's list of endpoints repeats the detach.
         """
         endpoint = self._table.add(port_of(request.endpoint))
         if endpoint.deleted is None:
@@ -388,13 +407,16 @@ class Endpoints:
         return any(each.setup.has_hop for each in endpoints)
 
     async def describe(self, container: Description) -> list[str]:
-        """Apply Docker's description; return the driver's networks that have an interface there."""
+        """Update a container's endpoints from Docker's description of the container.
+
+        Return the names of the driver's networks on which the container has an interface.
+        """
         ours = []
         for network, member in container.networks.items():
             try:
                 if member.endpoint and await self._identify(member, container):
                     ours.append(network)
-            except WeftError as err:  # its start is over, so no wait would help
+            except WeftError as err:  # the container has finished starting, so waiting is useless
                 endpoint = self._table.get(port_of(member.endpoint))
                 if endpoint is not None and not endpoint.has_left:
                     is_hidden = isinstance(err, NetnsError | NetnsGoneError)
@@ -404,7 +426,7 @@ class Endpoints:
         return ours
 
     async def _identify(self, member: Membership, container: Description) -> bool:
-        """Record the container of an endpoint; return False if it has no interface there yet."""
+        """Record an endpoint's container. Return False if the interface is not in it yet."""
         port, sandbox = port_of(member.endpoint), container.network_settings.sandbox_key
         if self.find(port) is None:
             return False
@@ -453,9 +475,10 @@ class Endpoints:
     def _follow_host(
         self, endpoint: Endpoint, record: Attachment, stored: IPv4Address | None
     ) -> bool:
-        """Give a setup the host's present address; return whether that has changed it.
+        """Put the host's current address into an endpoint's setup; return whether that changed it.
 
-        Docker cannot change the gateway that it has ``stored``, so the node takes over the route.
+        ``stored`` is the gateway that Docker has stored for the endpoint. Docker cannot change
+        that gateway, so the node takes over the default route when the host's address changes.
         """
         network, setup = self._networks.service.network_of(record.addresses[0]), endpoint.setup
         if network is None or not (joined := self._on_bridge.networks.joined.get(network.subnet)):
@@ -471,7 +494,7 @@ class Endpoints:
         return endpoint.setup != setup
 
     async def remove_unclaimed(self) -> None:
-        """Delete the pairs without a record that Docker has moved back to the host."""
+        """Delete the veth pairs that have both ends on the host and belong to no attachment."""
         for link in map(read_link, (await self._host.run(self._list_links))):
             port = port_of(link.name.removeprefix("vethwg"))
             if _OFFERED.fullmatch(link.name) and not (self._locks.is_held(port) or self.find(port)):

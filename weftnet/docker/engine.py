@@ -1,9 +1,9 @@
-"""The requests to Docker's API that the driver needs.
+"""The driver's client for Docker's API.
 
-The fields that are read have been there since API 1.24, except ``EnableIPv4`` and
+All fields that the client reads exist since API 1.24, except ``EnableIPv4`` and
 ``DefaultAddressPools``.
 
-Source of truth: Docker Engine API, "Networks" and "Containers".
+Ref: Docker Engine API, "Networks" and "Containers".
 """
 
 from __future__ import annotations
@@ -28,12 +28,14 @@ from weftnet.docker.messages import DRIVERS
 
 _T = TypeVar("_T")
 
-#: Docker responds about a container only after its start, which may wait for an address.
+#: Time limit of a request. Docker responds to a request about a container only when the container
+#: has started, and that start may have to wait for an address.
 _TIMEOUT_S: Final = 60.0
 _DEADLINE_S: Final = 10.0
-#: A request about a container that is starting occupies its thread until the start is over.
+#: Maximum number of concurrent requests that may wait for a container's start. Each of them
+#: occupies a thread until the start is over.
 WAITING_MAX: Final = 8
-#: The API of Docker 28, the first with networks that have no IPv4.
+#: The API version of Docker 28, which is the first to allow networks without IPv4.
 _OPTIONAL_IPV4: Final = [1, 48]
 
 
@@ -61,7 +63,7 @@ class Member(msgspec.Struct, rename="pascal"):
 
 
 class NetworkSpec(msgspec.Struct, rename="pascal"):
-    """What a network is created from."""
+    """The settings from which Docker creates a network."""
 
     name: str
     driver: str
@@ -75,7 +77,11 @@ class NetworkSpec(msgspec.Struct, rename="pascal"):
 
 
 class NetworkInfo(NetworkSpec, rename="pascal"):
-    """A network. ``containers`` has its endpoints by container id, or by "ep-" and their own."""
+    """A network as Docker describes it.
+
+    ``containers`` has the network's endpoints. The key is the container's ID, or "ep-" and the
+    endpoint's ID if the endpoint has no container.
+    """
 
     id: str = ""
     containers: dict[str, Member] | None = None
@@ -124,7 +130,7 @@ class Info(msgspec.Struct, rename="pascal"):
 
 
 class Engine:
-    """The Docker at ``socket``. Methods raise what those of :class:`Docker` raise."""
+    """A client of the Docker daemon at ``socket``. It raises the same errors as :class:`Docker`."""
 
     def __init__(self, socket: Path) -> None:
         self.socket = socket
@@ -132,7 +138,7 @@ class Engine:
         self._waiting = anyio.CapacityLimiter(WAITING_MAX)
 
     async def needs_ipv4(self) -> bool:
-        """Return whether every network of this Docker has IPv4."""
+        """Return whether this version of Docker requires IPv4 on every network."""
         version = str((await self._get("/version", dict[str, Any]) or {}).get("ApiVersion"))
         return [int(part) for part in version.split(".") if part.isdecimal()] < _OPTIONAL_IPV4
 
@@ -141,9 +147,11 @@ class Engine:
         return await self._get("/info", Info) or Info()
 
     async def subnets(self) -> list[Network]:
-        """Return the subnets of the networks of all drivers that have Docker's own IPAM."""
+        """Return the subnets of all networks that use Docker's own IPAM, whatever their driver."""
         listed = await self._get("/networks", list[NetworkInfo]) or ()
-        return [one for each in listed if each.has_dockers_ipam for one in each.subnets()]
+        return [
+            subnet for network in listed if network.has_dockers_ipam for subnet in network.subnets()
+        ]
 
     async def networks(self) -> list[NetworkInfo]:
         """Return the networks of the driver, with their endpoints."""
@@ -161,7 +169,7 @@ class Engine:
         await self._in_thread(partial(self._create, spec), waits=True)
 
     async def replace_network(self, ident: str, spec: NetworkSpec) -> None:
-        """Remove a network and create another; a cancellation does not come between the two."""
+        """Remove a network and create another. A cancellation cannot separate the two steps."""
 
         def both() -> None:
             self._docker.send("DELETE", f"/networks/{quote(ident)}")
@@ -184,13 +192,16 @@ class Engine:
         return None if found is None else read_description(found)
 
     async def priority_if_first(self, network: str, endpoint: str) -> int | None:
-        """Return an endpoint's ``gw_priority`` if it is its container's first by that and by name.
+        """Return an endpoint's ``gw_priority`` if it ranks first in its container; else None.
 
-        Unlike an inspection, these requests do not wait for the end of the container's start.
+        Docker ranks a container's endpoints by priority, and then by network name. The method uses
+        listings, because an inspection of the container would wait until its start is over.
         """
         if (info := await self.network(network)) is None:
             return None
-        ids = [key for key, one in (info.containers or {}).items() if one.endpoint == endpoint]
+        ids = [
+            key for key, member in (info.containers or {}).items() if member.endpoint == endpoint
+        ]
         for listed in await self._containers(id=ids) if ids else ():
             ranks = sorted((-each.priority, name) for name, each in listed.networks.items())
             if ranks and ranks[0][1] == info.name:
@@ -221,7 +232,11 @@ class Engine:
         await self._in_thread(partial(self._docker.send, method, path, body), waits=True)
 
     async def _in_thread(self, call: Callable[[], _T], *, waits: bool) -> _T:
-        """Run a call; those that may wait for a container's start leave threads to the others."""
+        """Run a blocking call in a thread.
+
+        Set ``waits`` if the call may wait for a container's start. The number of such calls is
+        limited, so that threads remain for other requests.
+        """
         limiter = self._waiting if waits else None
         return await run_in_thread(call, abandon_on_cancel=True, limiter=limiter)
 
@@ -233,7 +248,10 @@ class Engine:
 
 @contextlib.contextmanager
 def api_deadline() -> Iterator[None]:
-    """Limit the requests within a call of Docker, whose API at boot waits for that call."""
+    """Limit the time of API requests that the driver makes while it handles a call from Docker.
+
+    At boot, Docker's API responds only after that call has returned, which would be a deadlock.
+    """
     with anyio.move_on_after(_DEADLINE_S):
         yield
         return

@@ -1,10 +1,11 @@
-"""The creation of ``docker_gwbridge``, which Docker adds to containers without a gateway.
+"""Creates ``docker_gwbridge``, the network that Docker adds to containers without a gateway.
 
-If Docker creates that network itself, it ignores its ``default-network-opts``, which may bind
-published ports to 127.0.0.1. And beside a VPN's wide routes it may find no subnet. So the node
-creates the network first, by the API. From then on the network is Docker's.
+If Docker creates that network itself, it ignores its setting ``default-network-opts``, which may
+bind published ports to 127.0.0.1. Docker may also find no free subnet if a VPN has routes such as
+128.0.0.0/1. The node therefore creates the network first, through Docker's API. From then on,
+Docker alone manages the network.
 
-Source of truth: docs/protocol/docker.md#published-ports; moby, libnetwork, createGWNetwork.
+Ref: docs/protocol/docker.md#published-ports; moby, libnetwork, createGWNetwork.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _OPTIONS: Final = {
 
 
 class GatewayBridge:
-    """The network ``docker_gwbridge`` of a Docker."""
+    """The network ``docker_gwbridge`` of a Docker daemon."""
 
     def __init__(self, engine: Engine, pools: DefaultPools) -> None:
         self._engine = engine
@@ -42,8 +43,9 @@ class GatewayBridge:
     async def provide(self) -> None:
         """Create the network if it is missing. Raises WeftError.
 
-        After a failure Docker creates the network for that container, and fails its start if
-        another creation gets in between. So the containers that follow leave it to Docker too.
+        After a failure, Docker itself creates the network for the container that is starting. A
+        concurrent creation by the node would make that start fail. The node therefore makes no
+        further attempt for ``WAIT_S``.
         """
         async with self._lock:
             if not is_missing(GATEWAY_BRIDGE) or anyio.current_time() < self._left_to_docker_until:
@@ -61,5 +63,6 @@ class GatewayBridge:
             subnet = await self._pools.free_beside_vpn()
         ipam = Ipam("default", [Subnet(str(subnet))] if subnet else [])
         spec = NetworkSpec(GATEWAY_BRIDGE, "bridge", ipam, options=_OPTIONS)
-        # no deadline: the API responds, and would go on with a request that is given up
+        # This request has no deadline. The API has just responded, and Docker would carry on with
+        # the creation even if the node gave up waiting.
         await self._engine.create_network(spec)

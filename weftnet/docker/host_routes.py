@@ -1,9 +1,10 @@
-"""The host as the IPv6 router of its containers on open networks.
+"""Makes the host the IPv6 router of its Docker containers on open (not isolated) networks.
 
-``docker_gwbridge`` has no IPv6, and an address in an open network would expose the host to all of
-it. So the next hop is the bridge's link-local address, and each container has a host route.
+``docker_gwbridge`` has no IPv6. The host takes no address in an open network either, because all
+containers of that network could then reach the host. Instead, a container's next hop is the
+bridge's link-local address, and the host has a /128 route to each container.
 
-Source of truth: docs/protocol/docker.md#ipv6-on-open-networks.
+Ref: docs/protocol/docker.md#ipv6-on-open-networks.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from weftnet.linux.settings import forwarding
 
 log = logging.getLogger(__name__)
 
-#: Worse than that of an operator's route.
+#: The metric of the host routes. It is high, so that an operator's route takes precedence.
 _METRIC: Final = 2048
 
 
@@ -41,16 +42,22 @@ class HostRoutes:
         self._bridge = host.settings.bridge
         self._table = table
         self._lock = anyio.Lock()
-        #: The addresses that have their route; None until the kernel's routes are compared.
+        #: The addresses that have a host route; None while the kernel's routes are unknown.
         self._applied: set[IPv6Interface] | None = None
         host.add_outbound(each.network for each in table.routed())
 
     async def next_hop(self) -> IPv6Address | None:
-        """Make the host forward IPv6, and return its link-local address; None if it cannot."""
+        """Enable IPv6 forwarding, and return the bridge's link-local address.
+
+        Return None if the host cannot act as the router.
+        """
         return await run_in_thread(self._next_hop) if self._host.settings.filters_packets else None
 
     async def reconcile(self) -> None:
-        """Add and delete routes; a route follows the rules that close its subnet to others."""
+        """Add and delete host routes to match the endpoints.
+
+        A new route is added only after the filter rules that close its subnet to outside clients.
+        """
         async with self._lock:
             if (wanted := self._table.routed()) != self._applied:
                 if new := wanted - (self._applied or set()):

@@ -1,17 +1,19 @@
-"""A container's layout: the interfaces, routes and ports that the node adds to Docker's. Sans-IO.
+"""Computes a container's layout: the interfaces, routes and ports that the node adds. Sans-IO.
 
     Docker's description ─ described_setups ─▶ the Setup of each endpoint
     all setups of a container ─ desired_layout ─▶ Layout ─ entries ─▶ routes and rules
 
-:mod:`weftnet.docker.placement` applies the result. The node steps in where Docker cannot:
+:mod:`weftnet.docker.placement` applies the result. The node configures only what Docker cannot:
 
-- Docker refuses two interfaces with overlapping subnets. The second one is *placed*: the node moves
-  and configures it. It is *early* while Docker has yet to set up the first one.
-- The node gives an endpoint default routes of its own, by its *next hops*. The endpoint *leads* if
-  Docker would choose it as gateway; Docker's default route is then *displaced* to another table.
-- A *foreign address* lies in an isolated subnet, but is on another network, and needs a host route.
+- Docker refuses two interfaces with overlapping subnets. The node therefore moves and configures
+  the second interface itself, which is then called *placed*. A placed interface is *early* while
+  Docker has yet to set up the first interface.
+- For some endpoints, the node adds the default routes. An endpoint *leads* if Docker would choose
+  it as the container's gateway. Docker's own default route is then *displaced* to another table.
+- A *foreign address* lies in the subnet of an isolated network, but belongs to a container on
+  another network. A container that is on both networks needs a host route to that address.
 
-Source of truth: docs/protocol/docker.md#routes, #published-ports.
+Ref: docs/protocol/docker.md#routes, #published-ports.
 """
 
 from __future__ import annotations
@@ -33,32 +35,37 @@ from weftnet.linux.link_requests import host_network
 from weftnet.linux.policy_routing import DEFAULT_TABLE, MAIN, Entry, Rule, TableRoute
 from weftnet.networks.service import NetworkService
 
-#: The table for the subnets that Docker must not see yet.
+#: The routing table for the subnets of early interfaces, which Docker must not see yet.
 _EARLY: Final = 6783
 #: The table for the replies of published ports, if the network's gateway is not the host.
 _REPLIES: Final = 6784
-#: The tables with routes of the node. In any other, a VPN client may have copies of them.
+#: The tables in which the node has routes. Other tables may hold copies that a VPN client made.
 TABLES: Final = (MAIN, DEFAULT_TABLE, _EARLY, _REPLIES)
-#: The first of the rules before that of the main table, and the rule after it.
+#: Rule priorities. The node's rules before the main table's rule (32766) begin at ``_PRIORITY``.
+#: Its one rule after the main table's rule has ``_LAST``.
 _PRIORITY, _LAST = 32700, 32767
-#: Worse than Docker's, which fails to add a default route beside one of the same metric.
+#: The metric of the node's routes. It is higher than Docker's, because Docker fails to add its
+#: default route if another one has the same metric.
 _METRIC: Final = 2048
-#: The kernel refuses a rule with the last port.
+#: The highest port in a routing rule. The kernel refuses a rule with port 65535.
 _PORT_MAX: Final = 0xFFFE
 
 
 class Veth(msgspec.Struct, frozen=True):
-    """One of the container's interfaces on the overlay, by the name ``port`` of its host end.
+    """One of the container's interfaces on the overlay. ``port`` is the name of its host end.
 
-    - ``placed``: the node configures it instead of Docker.
-    - ``foreign_addresses``: those in its subnets that are on other networks.
+    - ``placed``: the node configures the interface instead of Docker.
+    - ``foreign_addresses``: the addresses in its subnets that belong to other networks.
     - ``hops``: the next hops of its default routes.
-    - ``leads``: these replace Docker's; None if Docker has not ranked the networks yet.
-    - ``fallback``: the host, as next hop for IPv6 where Docker has none.
-    - ``translated``: the IP versions in which published ports arrive here, if the interface leads.
-    - ``reply_hops``: the host, if ``hops`` lead to another holder of the gateway's address.
+    - ``leads``: whether its default routes replace Docker's. It is None until the node knows how
+      Docker ranks the container's networks.
+    - ``fallback``: the host's address, which is the IPv6 next hop if the interface does not lead.
+    - ``translated``: the IP versions for which the host translates published ports to this
+      interface, provided that the interface leads.
+    - ``reply_hops``: the host's addresses, as next hops for the replies of published ports. They
+      are set only if a container or an exposed host holds the gateway's address.
     - ``stale_hops``: former addresses of the host, through which Docker may add default routes.
-    - ``defaults``: the IP versions in which it has got a default route before.
+    - ``defaults``: the IP versions for which the node has already added a default route.
     """
 
     port: str
@@ -74,12 +81,12 @@ class Veth(msgspec.Struct, frozen=True):
     defaults: frozenset[int] = frozenset()
 
     def leads_over(self, dockers: Iterable[DockersRoute]) -> bool:
-        """Return whether its default routes replace these."""
+        """Return whether this interface's default routes replace the given routes of Docker."""
         return all(each.is_gwbridge for each in dockers) if self.leads is None else self.leads
 
 
 class Layout(msgspec.Struct, frozen=True):
-    """A container's interfaces, its published ports, and the addresses that these may lead to."""
+    """A container's interfaces and published ports. ``targets`` are its IPv4 overlay addresses."""
 
     veths: tuple[Veth, ...] = ()
     ports: tuple[PortRange, ...] = ()
@@ -99,9 +106,10 @@ class UpLink(msgspec.Struct, frozen=True):
 
 
 class DockersRoute(msgspec.Struct, frozen=True):
-    """A default route of Docker, in the main table or displaced, and its interface's addresses.
+    """A default route that Docker has added. It is in the main table, unless it is displaced.
 
-    ``is_gwbridge``: the route leads to ``docker_gwbridge``, so no other network has a gateway.
+    - ``sources``: the addresses of the route's interface.
+    - ``is_gwbridge``: the route leads to ``docker_gwbridge``, so no other network has a gateway.
     """
 
     route: TableRoute
@@ -111,7 +119,7 @@ class DockersRoute(msgspec.Struct, frozen=True):
 
 def overlap(ours: Iterable[Interface], others: tuple[Interface, ...]) -> bool:
     """Return whether Docker would refuse two interfaces with these addresses in one container."""
-    return any(one.network.overlaps(other.network) for one in ours for other in others)
+    return any(own.network.overlaps(other.network) for own in ours for other in others)
 
 
 # --- from endpoints to the layout ----------------------------------------------------------------
@@ -120,14 +128,18 @@ def overlap(ours: Iterable[Interface], others: tuple[Interface, ...]) -> bool:
 def described_setups(
     container: Description, endpoints: Collection[Endpoint]
 ) -> Iterator[tuple[Endpoint, Setup]]:
-    """Yield the setups with what Docker passes to no driver: chosen ports, and priorities."""
+    """Yield the endpoints that have a next hop, each with its updated setup.
+
+    The container's description supplies two things that Docker passes to no driver: the host ports
+    that Docker has chosen, and the priorities that decide which endpoint leads.
+    """
     ours = {each.port: each for each in endpoints if each.setup.has_hop}
-    ranked = sorted(container.networks.items(), key=lambda one: (-one[1].priority, one[0]))
-    members = {port_of(one.endpoint): one for _, one in ranked if one.endpoint}
+    ranked = sorted(container.networks.items(), key=lambda item: (-item[1].priority, item[0]))
+    members = {port_of(member.endpoint): member for _, member in ranked if member.endpoint}
 
     def offers_gateway(port: str) -> bool:
-        setup, one = ours[port].setup if port in ours else Setup(), members[port]
-        return bool(one.gateway or setup.hop or (setup.link_hop and one.priority > 0))
+        setup, member = ours[port].setup if port in ours else Setup(), members[port]
+        return bool(member.gateway or setup.hop or (setup.link_hop and member.priority > 0))
 
     leader = next(filter(offers_gateway, members), "")
     for port in ours.keys() & members.keys():
@@ -138,7 +150,7 @@ def described_setups(
 def desired_layout(
     joined: Mapping[Endpoint, Attachment], plan: AddressPlan, networks: NetworkService
 ) -> Layout:
-    """Return the layout of a container with these endpoints; the empty one if it needs none."""
+    """Return the layout of a container with these endpoints. It is empty if none has a setup."""
     if not any(each.has_setup for each in joined):
         return Layout()
     routing = min((each for each in joined if each.setup.has_hop), key=_rank, default=None)
@@ -156,16 +168,25 @@ def desired_layout(
             if setup.host and setup.gateway and network is not None and network.gateway_held:
                 veth = replace(veth, reply_hops=_both_families(plan, [setup.host]))
         veths.append(veth)
-    publishing = sorted(joined, key=lambda one: not one.setup.bindings)
+    publishing = sorted(joined, key=lambda each: not each.setup.bindings)
     return Layout(
         tuple(veths),
         container_ports(publishing[0].setup.bindings),
-        tuple(one.ip for each in publishing for one in joined[each].addresses if one.version == 4),
+        tuple(
+            address.ip
+            for endpoint in publishing
+            for address in joined[endpoint].addresses
+            if address.version == 4
+        ),
     )
 
 
 def _rank(endpoint: Endpoint) -> tuple[bool, bool, str]:
-    """Rank for the default routes: the leader, then hops on the overlay, then by network name."""
+    """Return the sort key that selects the endpoint for the node's default routes.
+
+    The leading endpoint comes first, then endpoints with a next hop in their own subnet. The
+    network's name breaks ties.
+    """
     return not endpoint.setup.leads, not endpoint.setup.hop, endpoint.network
 
 
@@ -197,9 +218,9 @@ def _both_families(
 def entries(
     layout: Layout, up: Mapping[str, UpLink], dockers: Sequence[DockersRoute] = ()
 ) -> Iterator[Entry]:
-    """Yield the routes and rules for the interfaces that are up, each after those that it needs.
+    """Yield the routes and rules for the interfaces that are up, in the order in which to add them.
 
-    Docker's default routes are among them, in the table where they belong.
+    The result includes Docker's default routes, each in the table where it belongs.
     """
     staying = {Family.of(each.route.destination): each for each in dockers}
     for veth in layout.veths:
@@ -246,12 +267,15 @@ def _on_link(
         yield TableRoute(address.network, index)
     for other in layout.veths:
         if other is not veth and other.port in up:
-            for each in (one for one in other.foreign_addresses if one in address.network):
-                yield TableRoute(host_network(each), index, metric=_METRIC)
+            for foreign in (each for each in other.foreign_addresses if each in address.network):
+                yield TableRoute(host_network(foreign), index, metric=_METRIC)
 
 
 def _displaced(family: Family, dockers: DockersRoute | None) -> Iterator[Entry]:
-    """Yield Docker's default route outside the main table, for connections of Docker's address."""
+    """Yield Docker's default route in the table ``default``, and the rules that select that table.
+
+    Connections that use the address of Docker's interface thus keep their route.
+    """
     if dockers is None:
         return
     yield replace(dockers.route, table=DEFAULT_TABLE)
@@ -266,7 +290,7 @@ def _displaced(family: Family, dockers: DockersRoute | None) -> Iterator[Entry]:
 def _replies(
     layout: Layout, veth: Veth, index: int, family: Family, dockers: DockersRoute | None
 ) -> Iterator[Entry]:
-    """Yield the path of published ports' replies, unless that is the default route."""
+    """Yield the entries for the replies of published ports, unless the default route fits."""
     host = next((each for each in veth.reply_hops if Family.of(each) is family), None)
     if dockers is not None and family.version not in veth.translated:
         table = DEFAULT_TABLE

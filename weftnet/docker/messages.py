@@ -1,6 +1,6 @@
-"""The requests of Docker's remote driver protocol, as far as the driver reads them.
+"""The requests of Docker's remote driver protocol, with the fields that the driver reads.
 
-Source of truth: moby, daemon/libnetwork/drivers/remote/api and ipams/remote/api.
+Ref: moby, daemon/libnetwork/drivers/remote/api and ipams/remote/api.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from weftnet.base.errors import ConfigError
 
 _T = TypeVar("_T")
 
-#: The names of the driver. Weave Net's networks have the second, and so has the network "weave".
+#: The two names of the driver. Weave Net's networks and the network "weave" use "weavemesh".
 DRIVERS: Final = ("weave", "weavemesh")
-#: Longest wait for the ring, or for space from other peers; Docker itself would wait forever.
+#: Maximum time that a call waits for the IPAM ring, or for free addresses from other peers. Docker
+#: itself would wait forever.
 WAIT_S: Final = 25.0
 _MAC: Final = r"\A([0-9a-f]{2}(:[0-9a-f]{2}){5})?\Z"
 
@@ -36,7 +37,7 @@ class PoolRequest(msgspec.Struct, rename="pascal"):
 
 
 class AddressRequest(msgspec.Struct, rename="pascal"):
-    """RequestAddress; ``address`` is "" for any."""
+    """RequestAddress. An empty ``address`` asks for any free address."""
 
     pool_id: str = msgspec.field(name="PoolID")
     address: str = ""
@@ -85,7 +86,10 @@ class EndpointRequest(msgspec.Struct, rename="pascal"):
 
 
 class PortBinding(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
-    """A port to publish, by any host port from ``host_port`` to ``host_port_end``; 0 is unset."""
+    """A container port to publish.
+
+    Docker may choose any host port from ``host_port`` to ``host_port_end``. 0 means "not given".
+    """
 
     proto: Annotated[int, msgspec.Meta(ge=0, le=0xFF)]
     port: _Port

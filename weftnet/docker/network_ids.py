@@ -1,9 +1,14 @@
-"""Docker's networks by their IDs, each of which is a user of a network by name.
+"""The driver's records of Docker's networks, by network ID.
 
-Docker passes the settings only once, and the name never. Its API has the name, but does not respond
-while dockerd starts containers at boot. So both are kept in the state file.
+Docker's networks are local to a host. To connect one with the networks of the same name on other
+hosts, the node *acquires* it: it registers the Docker network as a user of the "network by name"
+(see :mod:`weftnet.networks.service`).
 
-Source of truth: docs/protocol/docker.md#networks.
+Docker passes a network's settings to the driver only once, and never passes its name. Docker's API
+has the name, but does not respond while dockerd starts containers at boot. The node therefore keeps
+both settings and name in the state file.
+
+Ref: docs/protocol/docker.md#networks.
 """
 
 from __future__ import annotations
@@ -45,21 +50,24 @@ from weftnet.state.store import StateStore
 from weftnet.state.table import json_table
 
 _PREFIX: Final = "docker-network:"
-#: Set from the creation of the state file until Docker has listed its networks.
+#: This setting exists from the creation of the state file until Docker has listed its networks.
 _UNLISTED: Final = "docker-networks:unlisted"
 _USER: Final = "docker:"
-#: Time that Docker has to list a network after the driver has created it.
+#: Time within which Docker's API must list a network that the driver has just created.
 _FRESH_S: Final = scaled(60.0)
 _DELETED_MAX: Final = 1024
 
 
 class Networks:
-    """The networks of the driver. One that is unknown, as Weave Net's are, has the defaults.
+    """The networks of the driver. An unknown network, such as one of Weave Net, has the defaults.
 
-    A network that is older than the state file may have been isolated, and so counts as new. The
-    exceptions are those with Weave Net's driver on a node that ``adopts``. For ``reserved``, see
-    :class:`DefaultPools`. ``take_subnets`` gets the custom subnets before Docker can choose one of
-    them for its next bridge, and so before their networks have names.
+    A network that is older than the state file may have been isolated, so it is treated as if it
+    had just been created. If the node ``adopts`` a Weave Net installation, the networks with Weave
+    Net's driver are exempt from that rule.
+
+    For ``reserved``, see :class:`DefaultPools`. ``take_subnets`` receives the custom subnets of all
+    networks. It is called before Docker can choose one of them for its next bridge, and therefore
+    before the node knows the networks' names.
 
     Methods raise WeftError if a network is refused, or if the state file or Docker's API fails.
     """
@@ -76,7 +84,7 @@ class Networks:
         take_subnets: Callable[[set[IPv4Network]], Awaitable[None]] | None = None,
     ) -> None:
         self.service = service
-        #: Docker is creating the network with this ID, which the node has to replace.
+        #: Emits the ID of a network that Docker is creating and that the node has to replace.
         self.needs_replacement = Signal[[str]]()
         self._state = state
         self._addresses = addresses
@@ -104,7 +112,10 @@ class Networks:
         return self._known.get(ident, Network())
 
     async def settings_for(self, ident: str, subnet: IPv4Network) -> Network:
-        """Return the settings for an endpoint in a subnet; never the defaults for lost ones."""
+        """Return the settings of a network for an endpoint in ``subnet``.
+
+        If the network's record may have been lost, ask Docker's API instead of using the defaults.
+        """
         if ident not in self._known and self._may_be_lost(subnet):
             await self._learn_all()
         return self.get(ident)
@@ -125,7 +136,10 @@ class Networks:
             await self.learn(info)
 
     def named(self, ident: str) -> NamedNetwork | None:
-        """Return the network of all hosts; None without a name, or if it is not acquired."""
+        """Return the network by name to which a Docker network belongs.
+
+        Return None if the name is not known yet, or if a new network is not acquired yet.
+        """
         network = self.get(ident)
         if not network.name:
             return None
@@ -150,7 +164,7 @@ class Networks:
     def is_gateway(self, ring_address: IPv4Address) -> bool:
         """Return whether any network has been given this gateway."""
         given = (each for each in self._known.values() if each.gateways or each.gateways6)
-        return any(ring_address in each.gateway_numbers(self._addresses.plan) for each in given)
+        return any(ring_address in each.ring_gateways(self._addresses.plan) for each in given)
 
     def expected_gateway(self, subnet: ip.Network) -> ip.Address | None:
         """Return the gateway that a subnet has on all hosts, unless the user gives another."""
@@ -164,8 +178,10 @@ class Networks:
         return None
 
     def with_token(self, token: str) -> str | None:
-        """Return the ID of the network that has this placeholder."""
-        return next((ident for ident, one in self._known.items() if token in one.tokens), None)
+        """Return the ID of the network whose placeholder pool has this token as its gateway."""
+        return next(
+            (ident for ident, network in self._known.items() if token in network.tokens), None
+        )
 
     def warnings(self) -> Iterator[NodeWarning]:
         """Yield a warning for each network that contradicts those of other hosts."""
@@ -222,21 +238,22 @@ class Networks:
     def replacement(self, found: NetworkInfo) -> NetworkSpec:
         """Return what to create in place of a network with Docker's IPAM.
 
-        Nobody would see a refusal of that, so it is left to the first container.
+        The new network's subnets skip the checks of :meth:`create`, because no user would see a
+        refusal. A conflict is reported when the first container starts.
         """
         spec = with_our_ipam(found, self.get(found.id), self._addresses)
         self._replacing.update(each.subnet for each in spec.ipam.config or ())
         return spec
 
     async def delete(self, request: NetworkRequest) -> Reply:
-        """Forget a network, and drop its reference."""
+        """Forget a network, and release its use of the network by name."""
         self._deleted.append(request.network)
         await self._forget(request.network)
         await self._drop_removed(request.network)
         return {}
 
     async def learn(self, info: NetworkInfo) -> None:
-        """Store what only Docker's API knows of a network, unless that is done."""
+        """Store a network's name and the other facts from Docker's API, unless they are stored."""
         async with self._writing:
             if not self.get(info.id).name and info.id not in self._deleted:
                 if (known := self._known.get(info.id)) is None:
@@ -244,10 +261,17 @@ class Networks:
                 await self._store(info.id, described(known, info, self._addresses))
 
     def settled(self) -> set[str]:
-        """Return the IDs that any later listing of Docker has, unless the network is gone."""
+        """Return the IDs of the networks that are old enough to appear in Docker's next listing.
+
+        If that listing lacks one of them, the network has been removed.
+        """
         limit = anyio.current_time() - _FRESH_S
         self._created_at = {ident: at for ident, at in self._created_at.items() if at > limit}
-        return {key for key, one in self._known.items() if one.name or key not in self._created_at}
+        return {
+            key
+            for key, network in self._known.items()
+            if network.name or key not in self._created_at
+        }
 
     async def compare(self, settled: set[str], listed: list[NetworkInfo]) -> None:
         """Make the records agree with a listing that began after the call of :meth:`settled`."""
@@ -261,19 +285,20 @@ class Networks:
         await self._drop_removed()
 
     def unacquired(self) -> list[str]:
-        """Return the IDs of the networks that have a name, but are no user of it."""
+        """Return the IDs of the networks whose name is known, but which are not acquired yet."""
         users = self.service.users()
         return [
             ident
-            for ident, one in self._known.items()
-            if one.name
-            and not one.awaits_replacement
-            and (one.subnet or not one.inherited)  # else it is outside the range
-            and (ident in self._refusals or _USER + ident not in users.get(one.name, ()))
+            for ident, network in self._known.items()
+            if network.name
+            and not network.awaits_replacement
+            # An inherited network without a subnet is outside the allocation range.
+            and (network.subnet or not network.inherited)
+            and (ident in self._refusals or _USER + ident not in users.get(network.name, ()))
         ]
 
     async def acquire(self, ident: str) -> NamedNetwork:
-        """Create or join the network of all hosts for a network of Docker."""
+        """Create or join the network by name for a Docker network, and return it."""
         if self.get(ident).awaits_replacement:
             raise ConfigError(
                 "the network has Docker's own IPAM, so the node is replacing it; try again, or "
@@ -313,22 +338,27 @@ class Networks:
         return subnet, IPv4Network(self.get(ident).ip_range or subnet)
 
     async def acquire_subnet(self, subnet: ip.Network) -> None:
-        """Acquire the networks with this given subnet.
+        """Acquire the networks for which the user has given this subnet.
 
-        Several may have one of the range, so a refusal is then left to their endpoints.
+        Several networks may share a subnet of the allocation range. A refusal is ignored in that
+        case, and reported when Docker creates an endpoint on the refused network.
         """
         is_own = is_custom(subnet, self._addresses)
         text = str(subnet if is_own else ring_subnet_of(subnet, self._addresses))
         if self._is_unlisted if is_own else self._may_be_lost(IPv4Network(text)):
             with contextlib.suppress(WeftError):
                 await self._learn_all()
-        for ident, one in list(self._known.items()):
-            if text in (one.subnet, one.subnet6) and not one.inherited:
+        for ident, network in list(self._known.items()):
+            if text in (network.subnet, network.subnet6) and not network.inherited:
                 with contextlib.nullcontext() if is_own else contextlib.suppress(ConfigError):
                     await self.acquire(ident)
 
     async def _drop_removed(self, only: str = "") -> None:
-        """Drop networks without a record: one, or all after a listing has restored theirs."""
+        """Release the networks by name whose Docker network has no record any more.
+
+        ``only`` restricts this to one network ID. Call the method without ``only`` only after a
+        listing from Docker has restored any lost records.
+        """
         for name, users in list(self.service.users().items()):
             for user in users:
                 if user.startswith(_USER + only) and user.removeprefix(_USER) not in self._known:
@@ -346,7 +376,7 @@ class Networks:
             return
         others = [each for each in self.service.networks() if not each.conflict]
         if any(each.subnet == request.subnet and not each.isolated for each in others):
-            return  # it may be that open network
+            return  # the new network may turn out to have the name of that open network
         check_against(request, others)
         for found in filter(None, map(self.named, self._known)):
             if found.isolated and found.subnet == request.subnet:

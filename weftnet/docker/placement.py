@@ -1,6 +1,10 @@
-"""The kernel calls that give a container's namespace its layout. They block.
+"""Applies a layout to a container's network namespace. All functions block on the kernel.
 
-Source of truth: docs/protocol/docker.md#interface-names, #routes, #overlapping-subnets.
+A layout has the interfaces, routes and rules that the node adds to Docker's own configuration.
+:mod:`weftnet.docker.layouts` computes it, and defines the terms *placed*, *early* and *displaced*.
+A ``port`` is the name of the host's end of a veth pair.
+
+Ref: docs/protocol/docker.md#interface-names, #routes, #overlapping-subnets.
 """
 
 from __future__ import annotations
@@ -34,19 +38,21 @@ from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings import sysctl
 from weftnet.linux.settings.interfaces import enable_ipv6, guard_container_end, set_all
 
-#: Docker numbers its interfaces without a look at the namespace, so these need another prefix.
+#: The name pattern of placed interfaces. It needs a prefix of its own, because Docker numbers its
+#: interfaces without checking which names exist in the namespace.
 _NAMES: Final = "ethwex%d"
 _GWBRIDGE_LOCALNET: Final = sysctl.NET / "ipv4" / "conf" / GATEWAY_BRIDGE / "route_localnet"
 #: Docker gives no metric, so its routes have the kernel's default.
 _DOCKERS_METRIC: Final = {Family.IPV4: 0, Family.IPV6: 1024}
-#: The kernel has no alternative names, or the interface has left.
+#: The errors which mean that the kernel lacks alternative names, or that the interface is gone.
 _NO_ALTNAME: Final = (errno.EOPNOTSUPP, errno.EINVAL, errno.ENODEV)
 
 
 class Inbound(msgspec.Struct, frozen=True):
     """How the published ports reach a container.
 
-    - ``port``, ``versions``: the host may translate these IP versions to this interface.
+    - ``port``: the host end of the interface to which the host may translate published ports.
+    - ``versions``: the IP versions for which the host may do so.
     - ``proxied``: the address on ``docker_gwbridge``, to which Docker's proxy connects.
     - ``uses_bridge``: some IPv4 clients still arrive by a bridge of Docker.
     """
@@ -58,9 +64,11 @@ class Inbound(msgspec.Struct, frozen=True):
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """The host ends whose placement is complete; ``inbound`` is None until routes are ready.
+    """The result of :func:`apply_layout`.
 
-    ``defaults`` are the IP versions in which the interface of ``inbound`` has got a default route.
+    - ``placed``: the host ends of the interfaces whose placement is complete.
+    - ``inbound``: how published ports reach the container; None until the routes are ready.
+    - ``defaults``: the IP versions for which the interface of ``inbound`` has got a default route.
     """
 
     placed: tuple[str, ...]
@@ -69,7 +77,12 @@ class Applied(msgspec.Struct, frozen=True):
 
 
 class _Defaults(NamedTuple):
-    """Docker's default routes, the IP versions of the node's, and whether IPv6 has any other."""
+    """The default routes in a container.
+
+    - ``dockers``: Docker's default routes.
+    - ``ours``: the IP versions of the node's default routes.
+    - ``has_other6``: whether anyone but the node has added an IPv6 default route.
+    """
 
     dockers: list[DockersRoute]
     ours: frozenset[int]
@@ -79,7 +92,7 @@ class _Defaults(NamedTuple):
 def apply_layout(
     host: RouteSocket, netns: Netns, layout: Layout, unplaced: Mapping[str, EndpointOptions]
 ) -> Applied:
-    """Place the interfaces with the host ends ``unplaced``, and reconcile the routes.
+    """Place the interfaces whose host ends are in ``unplaced``, and reconcile the routes.
 
     Raises:
         WeftError: the kernel refused, or the namespace is the host's.
@@ -114,13 +127,13 @@ def apply_layout(
 
 
 def _with_proxy(inbound: Inbound, dockers: Iterable[DockersRoute]) -> Inbound:
-    """Add the path of the clients that Docker serves itself, such as those of 127.0.0.1."""
-    for each in dockers:
-        for source in (one for one in each.sources if isinstance(one, IPv4Address)):
-            if not each.is_gwbridge:  # on a user's bridge, other containers need this address
+    """Complete ``inbound`` for the clients that Docker itself serves, such as 127.0.0.1."""
+    for default in dockers:
+        for source in (each for each in default.sources if isinstance(each, IPv4Address)):
+            if not default.is_gwbridge:  # on a user's bridge, other containers need this address
                 return inbound
-            # Without its proxy, Docker sets route_localnet and translates these clients, which the
-            # kernel does only once.
+            # Without its userland proxy, Docker sets route_localnet and translates these clients'
+            # connections itself. The kernel does not translate a connection a second time.
             has_proxy = sysctl.read(_GWBRIDGE_LOCALNET) == "0"
             return replace(inbound, proxied=source, uses_bridge=not has_proxy)
     return replace(inbound, uses_bridge=False)
@@ -142,7 +155,8 @@ def _set_routes(
     stale_hops = {hop for each in layout.veths for hop in each.stale_hops}
     stale = [each for each in _main_defaults(others) if each.gateway in stale_hops]
     present = [*ours, *stale, *(each.route for each in dockers)]
-    # a route in the main table is newer than a displaced one, which never returns beside another
+    # If Docker has two default routes of one family, the one in the main table is newer and wins.
+    # A displaced route never returns to the main table while another default route is there.
     newest = sorted(dockers, key=lambda each: each.route.table == MAIN)
     current = {each.route.destination: each for each in newest}
     taken = {each.slot for each in defaults if each.table == MAIN and each not in present}
@@ -172,7 +186,7 @@ def _main_defaults(found: Iterable[Entry]) -> Iterator[TableRoute]:
 
 
 def _read_dockers(host: RouteSocket, inside: RouteSocket, route: TableRoute) -> DockersRoute | None:
-    """Describe a default route if Docker has added it, and not a VPN or the user."""
+    """Describe a default route that Docker has added. Return None for a VPN's or user's route."""
     family = Family.of(route.destination)
     if (route.protocol, route.metric) != (policy_routing.BOOT, _DOCKERS_METRIC[family]):
         return None
@@ -198,21 +212,21 @@ def _ips(netlink: RouteSocket, index: int, family: Family) -> tuple[Address, ...
 
 
 def has_gateway(netns: Netns) -> bool:
-    """Return whether a container has a default route for IPv4 that is not the node's."""
+    """Return whether anyone but the node has added an IPv4 default route in a container."""
     with netns.run(RouteSocket) as inside:
         found = policy_routing.table_routes(inside, Family.IPV4, table=0)
-    return any(not one.destination.prefixlen and one.protocol != PROTOCOL for one in found)
+    return any(not each.destination.prefixlen and each.protocol != PROTOCOL for each in found)
 
 
 def set_altnames(
-    host: RouteSocket, netns: Netns, ports: Iterable[str], rivals: Iterable[str]
+    host: RouteSocket, netns: Netns, ports: Iterable[str], ethwe_ports: Iterable[str]
 ) -> None:
-    """Give the interfaces with these host ends the first free names ``ethweN`` as alternatives.
+    """Give each interface of ``ports`` the first free name ``ethweN`` as an alternative name.
 
-    Docker fails on a name that is taken. So there are none until the ``rivals`` are up, which get
-    such names from Docker.
+    Docker names the interfaces of ``ethwe_ports`` ``ethweN`` too, and fails if the name is taken.
+    The function therefore removes the alternative names as long as any of those interfaces is down.
     """
-    if not all(is_up(host, port) for port in rivals):
+    if not all(is_up(host, port) for port in ethwe_ports):
         _remove_altnames(host, netns, ports)
     elif ends := [end for end in _far_ends(host, ports) if end.up and not _altnames(end)]:
         with netns.run(RouteSocket) as inside:
@@ -224,10 +238,10 @@ def set_altnames(
 
 
 def retire(host: RouteSocket, netns: Netns, port: str, *, is_placed: bool) -> None:
-    """Prepare an interface for Docker's part of a Leave.
+    """Prepare an interface for Leave: remove its alternative name, and set it down if it is placed.
 
-    Docker would move an alternative name to the host. It does not remove a placed interface, whose
-    default route would then be in the way of the next one.
+    Docker would move the alternative name to the host along with the interface. Docker does not
+    remove a placed interface, whose default route would then block Docker's next default route.
     """
     _remove_altnames(host, netns, [port])
     for end in _far_ends(host, [port] if is_placed else []):

@@ -1,14 +1,18 @@
-"""The IPAM driver: Docker's address pools, served from the node's allocator.
+"""The IPAM driver, which serves Docker's address pools from the node's allocator.
 
-A pool has no state: its id names its subnet and its range, in the form that Weave Net uses, or the
-token of a placeholder. Docker asks for an address before it says which endpoint gets it, and may
-die in between. So an address is only leased at first. The endpoint takes the lease over, and its
-detach releases the address; a lease that nobody takes expires. Docker's own ReleaseAddress is not
-needed, and would be harmful when it comes late, for an address that another container has by then.
+A pool has no state. Its ID contains its subnet and range, in the format that Weave Net uses. The ID
+of a placeholder pool contains a token instead (see :mod:`weftnet.docker.subnets`).
 
-An IPv6 pool is the mapped form of a subnet, and its addresses are mapped from the same leases.
+Docker requests an address before it says which endpoint gets the address, and may die in between.
+An address is therefore only *leased* at first, under a random ident (the allocator's name for an
+owner). The endpoint takes over the lease, and its detach releases the address. A lease expires if
+no endpoint takes it. The driver ignores Docker's ReleaseAddress, because that call can come late,
+when another container already has the address.
 
-Source of truth: docs/protocol/docker.md#addresses.
+The allocator knows only *ring addresses*, which are IPv4. An IPv6 pool is the mapped form of an
+IPv4 subnet, and its addresses are mapped from the same leases.
+
+Ref: docs/protocol/docker.md#addresses.
 """
 
 from __future__ import annotations
@@ -45,7 +49,8 @@ from weftnet.ipam.service import IpamService
 log = logging.getLogger(__name__)
 
 
-#: Time after which others no longer wait for an endpoint that Docker may have given up.
+#: Maximum time that other requests wait for an endpoint's second address request, which Docker may
+#: never send. See :class:`Pairing`.
 HOLD_S: Final = 3.0
 LEASE_S: Final = scaled(60.0)
 _FORMER_MAX: Final = 4096
@@ -56,34 +61,39 @@ _GATEWAY: Final = "com.docker.network.gateway"
 
 
 class Pairing:
-    """Docker's latest number, until Docker has the mapped address or creates the endpoint.
+    """Pairs an endpoint's request for an IPv6 address with its preceding request for IPv4.
 
     Docker requests an endpoint's addresses one after the other, IPv4 first, and names the endpoint
-    in neither request. So only one endpoint at a time may be between the two. A MAC address could
-    tell them apart, but Docker reads the capability for that only once, maybe before the node has a
-    prefix.
+    in neither request. Only one endpoint at a time may therefore be between the two requests. Its
+    ring address is kept until Docker requests the IPv6 address or creates the endpoint.
+
+    A MAC address in the requests could identify the endpoint. But Docker asks only once whether a
+    driver wants MAC addresses, possibly before the node has an IPv6 prefix.
     """
 
     def __init__(self) -> None:
-        self._number: IPv4Address | None = None
+        self._pending: IPv4Address | None = None
         self._until = 0.0
         self._ended = Notification()
 
     async def begin(self, ring_address: IPv4Address) -> None:
-        """Wait for the endpoint before, and keep this one's number."""
-        while self._number is not None and anyio.current_time() < self._until:
+        """Wait until the previous endpoint is done, and then keep this endpoint's ring address."""
+        while self._pending is not None and anyio.current_time() < self._until:
             with anyio.CancelScope(deadline=self._until):
                 await self._ended.wait()
-        self._number, self._until = ring_address, anyio.current_time() + HOLD_S
+        self._pending, self._until = ring_address, anyio.current_time() + HOLD_S
 
     def take(self, subnet: IPv4Network) -> IPv4Address | None:
-        """Return the number and let the next endpoint begin; None if there is none in a subnet."""
-        number = self._number
-        if number is None or number not in subnet:
+        """Return the kept ring address, and let the next endpoint begin.
+
+        Return None and change nothing if no address of ``subnet`` is kept.
+        """
+        pending = self._pending
+        if pending is None or pending not in subnet:
             return None
-        self._number = None
+        self._pending = None
         self._ended.notify_all()
-        return number
+        return pending
 
 
 class Pools:
@@ -104,14 +114,14 @@ class Pools:
         self._leases: dict[str, float] = {}
         self._ident_at: dict[IPv4Address, str] = {}
         self._pairing = Pairing()
-        #: The addresses that endpoints have had. They are leased first, without a quarantine, so
-        #: that a container which restarts alone has its address again, as on a bridge.
+        #: The addresses that endpoints have had. New leases prefer them, and skip the allocator's
+        #: quarantine. A single container that restarts thus keeps its address, as on a bridge.
         self._former: dict[int, None] = {}
-        #: The prefix lengths of the numbers that Docker has received as a /32.
+        #: The real prefix lengths of the ring addresses that Docker has received as a /32.
         self._lengths: dict[IPv4Address, int] = {}
 
     async def request_pool(self, request: PoolRequest) -> Reply:
-        """Describe the pool of a new network; CreateNetwork checks its subnet with all the rest.
+        """Describe the pool of a new network. CreateNetwork checks the subnet later.
 
         Raises:
             ConfigError: the request is invalid.
@@ -128,8 +138,9 @@ class Pools:
             raise ConfigError(f"--ip-range: {within} is outside the subnet {subnet}")
         if within != subnet and subnet.version == 6 and is_custom(subnet, self.addresses):
             raise ConfigError(f"--ip-range: IPv6 follows the IPv4 addresses; leave out {within}")
-        # Without a gateway in the response, Docker would allocate one on each host. The subnet's
-        # own address stands for none. CreateNetwork knows the expected one by its prefix length.
+        # The response always has a gateway, or Docker would allocate one on each host. If there is
+        # no gateway, the subnet's network address is sent instead. An expected gateway is sent as
+        # a /32 or /128, so that CreateNetwork can distinguish it from one that the user gave.
         gateway = self.networks.expected_gateway(subnet)
         data = {_GATEWAY: str(subnet if gateway is None else ip_network(gateway))}
         return {"PoolID": f"weave-{subnet}-{within}", "Pool": str(subnet), "Data": data}
@@ -145,7 +156,9 @@ class Pools:
         return {"PoolID": f"{_NAMED}{token}", "Pool": str(pool), "Data": data}
 
     async def request_address(self, request: AddressRequest) -> Reply:
-        """Lease an address. A given one is claimed only by its endpoint: it may be a gateway.
+        """Lease an address, or confirm the address that the request names.
+
+        A named address may be a gateway, so it is not claimed until an endpoint uses it.
 
         Raises:
             ConfigError: the request is invalid.
@@ -170,17 +183,20 @@ class Pools:
             paired = self._pairing.take(ring_subnet)
             mapped = given or plan.mapped(paired or await self._lease(within))
             return {"Address": f"{mapped}/{subnet.prefixlen}"}
-        number = parsed(IPv4Address, str(given), "address") if given else await self._lease(within)
+        ring_address = (
+            parsed(IPv4Address, str(given), "address") if given else await self._lease(within)
+        )
         if Family.IPV6 in plan.families:
-            await self._pairing.begin(number)
+            await self._pairing.begin(ring_address)
         if Family.IPV4 in plan.families:
-            return {"Address": f"{number}/{subnet.prefixlen}"}
-        # Docker insists on an address; without a subnet it takes no traffic from the container
-        self._lengths[number] = subnet.prefixlen
-        return {"Address": f"{number}/32"}
+            return {"Address": f"{ring_address}/{subnet.prefixlen}"}
+        # The node has only IPv6, but Docker insists on an IPv4 address. A /32 creates no subnet
+        # route, so it attracts none of the container's traffic.
+        self._lengths[ring_address] = subnet.prefixlen
+        return {"Address": f"{ring_address}/32"}
 
-    def number_of(self, address: IPv4Interface) -> IPv4Interface:
-        """Note that an endpoint has this address; return it with the length of its pool."""
+    def ring_address_of(self, address: IPv4Interface) -> IPv4Interface:
+        """End the pairing of an endpoint's address; return it with its pool's prefix length."""
         self._pairing.take(IPv4Network(address.ip))
         return IPv4Interface((address.ip, self._lengths.pop(address.ip, address.network.prefixlen)))
 
@@ -198,7 +214,7 @@ class Pools:
         return ident if ident in self._leases else self.new_lease()
 
     def restore_leases(self, is_attached: Callable[[str], bool]) -> None:
-        """Lease the addresses again that had no endpoint when the node stopped."""
+        """Renew the leases of the addresses that had no endpoint when the node stopped."""
         end = anyio.current_time() + LEASE_S
         self._leases |= {ident: end for ident, _ in self._ours() if not is_attached(ident)}
 
@@ -213,7 +229,9 @@ class Pools:
                 await self.addresses.delete(ident)
                 log.info("Docker has not used an address, it is free", extra=kv(ident=ident))
         self._leases.pop(ident, None)
-        self._ident_at = {at: one for at, one in self._ident_at.items() if one != ident}
+        self._ident_at = {
+            address: holder for address, holder in self._ident_at.items() if holder != ident
+        }
 
     def remember(self, addresses: Iterable[Address]) -> None:
         """Prefer the addresses of an endpoint for later leases."""
@@ -236,16 +254,17 @@ class Pools:
         found = await self.addresses.allocate(
             ident, ring_subnet, preferred=former, timeout_s=WAIT_S
         )
-        number = found.ip
-        if self.networks.is_gateway(number):
-            # the allocator knows one gateway for each name, but open networks may have others
+        ring_address = found.ip
+        if self.networks.is_gateway(ring_address):
+            # The allocator avoids only one gateway for each network name. An open network may
+            # have a different gateway on this host, so lease another address.
             try:
                 return await self._lease(within)
             finally:
                 await self.end_lease(ident, is_attached=False)
-        self._ident_at[number] = ident
-        self.remember([number])
-        return number
+        self._ident_at[ring_address] = ident
+        self.remember([ring_address])
+        return ring_address
 
     async def _acquire(self, pool_id: str) -> tuple[Network, Network]:
         """Acquire a pool's network; return its subnet, and the part to allocate from."""
@@ -254,11 +273,11 @@ class Pools:
             await self.networks.acquire_subnet(subnet)
             return subnet, within
         token = parsed(ip_address, pool_id.removeprefix(_NAMED), "pool")
-        numbers, part = await self.networks.acquire_placeholder(str(token))
+        ring_subnet, part = await self.networks.acquire_placeholder(str(token))
         if token.version == 4 or token in SPARE_PLACEHOLDER:
-            return numbers, part
+            return ring_subnet, part
         require_ipv6(self.addresses)
-        return self.addresses.plan.mapped(numbers), part
+        return self.addresses.plan.mapped(ring_subnet), part
 
     def _ours(self) -> Iterable[tuple[str, tuple[IPv4Interface, ...]]]:
         return (each for each in self._owned() if each[0].startswith(_IDENT_PREFIX))

@@ -1,10 +1,11 @@
-"""What the node adds to the ports that Docker publishes. Without I/O.
+"""Computes the translations that the node adds for the ports that Docker publishes. Sans-IO.
 
-Docker takes no port mappings from a remote driver. So it reserves, lists and forwards a container's
-ports on its own bridge ``docker_gwbridge``. Where the host routes for the container, the host
-translates them to the overlay address first. Elsewhere a table in the container does.
+Docker accepts no port mappings from a remote driver. Instead, it reserves, lists and forwards a
+container's ports on its own bridge ``docker_gwbridge``. If the host is the container's router, the
+host translates the ports to the overlay address before Docker's rules apply. Otherwise, an nftables
+table in the container translates them.
 
-Source of truth: docs/protocol/docker.md#published-ports.
+Ref: docs/protocol/docker.md#published-ports.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from weftnet.linux.packet_filter.nft import Command
 _TABLE: Final = "weave_ports"
 _NAMES: Final[dict[int, str]] = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
 _ANY4: Final = str(IPv4Address(0))
-#: After the container's own translations.
+#: The priority of the container's NAT chain, which runs after the container's own translations.
 _PRIORITY: Final = -90
 
 #: IP protocol, first and last port.
@@ -36,7 +37,7 @@ PortRange = tuple[int, int, int]
 
 
 class Forward(msgspec.Struct, frozen=True, order=True):
-    """``count`` consecutive ports of the host, and their first target."""
+    """``count`` consecutive host ports from ``host_port``, forwarded to the ports from ``port``."""
 
     protocol: str
     host_ip: str
@@ -49,7 +50,7 @@ class Forward(msgspec.Struct, frozen=True, order=True):
 
 
 def container_ports(bindings: Iterable[PortBinding]) -> tuple[PortRange, ...]:
-    """Return the container's ports that are published, as few ranges."""
+    """Return the container's published ports, merged into as few ranges as possible."""
     ranges: list[PortRange] = []
     for protocol, port in sorted({(each.proto, each.port) for each in bindings}):
         extends = ranges and (ranges[-1][0], ranges[-1][2]) == (protocol, port - 1)
@@ -58,7 +59,7 @@ def container_ports(bindings: Iterable[PortBinding]) -> tuple[PortRange, ...]:
 
 
 def ipv4_forwards(reserved: Mapping[str, list[HostPort]]) -> tuple[Forward, ...]:
-    """Return the ports to forward by IPv4: those that Docker lists."""
+    """Return the ports to forward over IPv4, which are the ports that Docker lists."""
     found = set()
     for key, listed in reserved.items():
         port, _, protocol = key.partition("/")
@@ -79,7 +80,7 @@ def proxy_forwards(bindings: Iterable[PortBinding], target: IPv4Address) -> Iter
 def ipv6_forwards(
     bindings: Sequence[PortBinding], reserved: Mapping[str, list[HostPort]]
 ) -> tuple[Forward, ...]:
-    """Return the ports to forward by IPv6, of a container whose start has succeeded.
+    """Return the ports to forward over IPv6, for a container that has started successfully.
 
     Without its userland proxy, Docker reserves and lists only the ports of IPv4.
     """
@@ -91,13 +92,13 @@ def ipv6_forwards(
         except (KeyError, ValueError):
             continue
         listed = reserved.get(f"{binding.port}/{name}") or ()
-        numbers = _reserved(binding, listed, str(host_ip))
-        if not numbers and not binding.host_ip:
-            numbers = _reserved(binding, listed, _ANY4)
-            numbers = [each for each in numbers if (binding.proto, each) not in restricted]
-        elif not numbers and binding.host_port and binding.host_port_end <= binding.host_port:
-            numbers = [binding.host_port]
-        found |= {Forward(name, str(host_ip), each, binding.port) for each in numbers}
+        host_ports = _reserved(binding, listed, str(host_ip))
+        if not host_ports and not binding.host_ip:
+            host_ports = _reserved(binding, listed, _ANY4)
+            host_ports = [each for each in host_ports if (binding.proto, each) not in restricted]
+        elif not host_ports and binding.host_port and binding.host_port_end <= binding.host_port:
+            host_ports = [binding.host_port]
+        found |= {Forward(name, str(host_ip), each, binding.port) for each in host_ports}
     return _merged(found)
 
 
@@ -114,16 +115,17 @@ def _merged(found: Iterable[Forward]) -> tuple[Forward, ...]:
 def fixed_ports(
     bindings: Iterable[PortBinding], *, binds_everywhere: bool
 ) -> dict[str, list[HostPort]]:
-    """Return what Docker will list for the given host ports.
+    """Predict what Docker will list for the bindings that name one host port.
 
-    Those without an address are known only if Docker ``binds_everywhere`` by default.
+    A binding without a host address can be predicted only if ``binds_everywhere`` is true, which
+    means that Docker binds such ports to all addresses.
     """
     found: dict[str, list[HostPort]] = {}
     default = (_ANY4, "::") if binds_everywhere else ()
-    for each in filter(is_fixed, bindings):
-        addresses = (each.host_ip,) if each.host_ip else default
-        listed = found.setdefault(f"{each.port}/{_NAMES[each.proto]}", [])
-        listed += (HostPort(one, str(each.host_port)) for one in addresses)
+    for binding in filter(is_fixed, bindings):
+        addresses = (binding.host_ip,) if binding.host_ip else default
+        listed = found.setdefault(f"{binding.port}/{_NAMES[binding.proto]}", [])
+        listed += (HostPort(address, str(binding.host_port)) for address in addresses)
     return found
 
 
@@ -140,22 +142,22 @@ def _reserved(binding: PortBinding, listed: Iterable[HostPort], host_ip: str) ->
     return [int(each) for each in texts if each.isdecimal() and first <= int(each) <= last]
 
 
-def _next(one: Forward) -> Forward:
-    return Forward(one.protocol, one.host_ip, one.host_port + one.count, one.port + one.count)
+def _next(run: Forward) -> Forward:
+    return Forward(run.protocol, run.host_ip, run.host_port + run.count, run.port + run.count)
 
 
 def redirect_table(ports: Sequence[PortRange], addresses: Sequence[Address]) -> list[Command]:
-    """Return the container's table, which leads published ports to the first of its addresses.
+    """Return the nftables commands that redirect a container's published ports to ``addresses[0]``.
 
-    A packet that finds a socket is left alone: a UDP server on all addresses replies from the
-    address of ``docker_gwbridge``, whichever one the request was translated to.
+    A packet that already matches a socket is not translated. A UDP server that listens on all
+    addresses would reply from its ``docker_gwbridge`` address even to a translated request.
     """
     if not ports or not addresses:
         return delete_table("ip", _TABLE)
     has_socket = match({"socket": {"key": "transparent"}}, 1, "<=")
     rules = [[has_socket, ACCEPT], *([daddr(each), ACCEPT] for each in addresses)]
-    for number, name in _NAMES.items():
-        spans = [a if a == b else {"range": [a, b]} for kind, a, b in ports if kind == number]
+    for protocol, name in _NAMES.items():
+        spans = [a if a == b else {"range": [a, b]} for kind, a, b in ports if kind == protocol]
         if spans:
             target = {"dnat": {"addr": str(addresses[0])}}
             rules.append([dport(name, {"set": spans}), TO_HOST, target])

@@ -1,11 +1,14 @@
-"""The work inside a container's network namespace, which Docker calls its sandbox.
+"""Configures the network namespaces of Docker's containers, which Docker calls sandboxes.
 
-Before version 28, Docker creates the namespace only after its last call of the driver. So a task
-waits for it, while Docker sets up its own resolver and the interfaces, and the runtime prepares the
-program. This adds names, guards and announcements, and applies the container's layout
-(:mod:`weftnet.docker.layouts`).
+In each namespace, the node serves DNS, adds alternative interface names, sets the interface's
+protective sysctls, and announces its addresses. It also applies the container's *layout*: the
+interfaces, routes and ports that Docker cannot configure (see :mod:`weftnet.docker.layouts`).
 
-Source of truth: docs/protocol/docker.md#names, #routes.
+Before version 28, Docker creates the namespace only after its last call to the driver. A task
+therefore polls for the namespace. That task works in parallel with Docker, which sets up its
+resolver and the interfaces, and with the runtime, which prepares the container's program.
+
+Ref: docs/protocol/docker.md#names, #routes.
 """
 
 from __future__ import annotations
@@ -48,7 +51,8 @@ from weftnet.networks.service import NetworkService
 
 log = logging.getLogger(__name__)
 
-#: Time between two checks for an interface: usually, and if routes or a name wait for it.
+#: Intervals between two checks whether an interface is up. The urgent interval applies if routes
+#: or an alternative name must be added as soon as it is.
 _POLL_S, _URGENT_POLL_S = 0.025, 0.004
 _WAIT_S: Final = 120.0
 #: Longest delay of a container's start by a request to Docker's API.
@@ -56,7 +60,12 @@ _EARLY_S: Final = 2.0
 
 
 class _Sandbox(msgspec.Struct):
-    """A namespace, its endpoints with their attachments, and the layouts of routes and table."""
+    """A container's network namespace.
+
+    - ``joined``: its endpoints, with their attachments.
+    - ``routed``: the layout for which the routes were last set.
+    - ``redirected``: the layout for which the container's nftables table was last written.
+    """
 
     path: str
     joined: dict[Endpoint, Attachment] = {}
@@ -68,7 +77,10 @@ class _Sandbox(msgspec.Struct):
 
 
 class Sandboxes:
-    """The namespaces with endpoints of the driver, by their paths. ``dns`` is None without DNS."""
+    """The namespaces that have endpoints of the driver, by path.
+
+    ``dns`` is None if the node serves no DNS.
+    """
 
     def __init__(
         self,
@@ -103,7 +115,11 @@ class Sandboxes:
         return netns is not None
 
     async def restore(self, records: Mapping[Endpoint, Attachment]) -> None:
-        """Serve endpoints. All enter before any task runs, or a layout would lack routes in use."""
+        """Resume serving these endpoints after the node has restarted.
+
+        All endpoints are registered before any task runs. A layout that was computed from only
+        some of them would lack routes that are in use.
+        """
         for endpoint, record in records.items():
             self._enter(endpoint, record.netns, record)
         for endpoint, record in records.items():
@@ -112,7 +128,7 @@ class Sandboxes:
                     await self._dns.join(record.netns, record)
 
     async def join(self, endpoint: Endpoint, path: str, record: Attachment) -> None:
-        """Serve an endpoint in a namespace. If that exists, its names work when this returns."""
+        """Serve an endpoint in a namespace. If the namespace exists, DNS works on return."""
         if self._enter(endpoint, path, record) and self._dns is not None:
             await self._dns.join(path, record)
 
@@ -129,7 +145,7 @@ class Sandboxes:
         return is_new
 
     async def place(self, endpoint: Endpoint) -> None:
-        """Configure an interface now if that is up to the node, or free its name for Docker.
+        """Configure an interface that the node places, or free the name that Docker will give it.
 
         Nothing happens while the namespace is missing.
 
@@ -140,7 +156,7 @@ class Sandboxes:
             await self._route(self._by_path[endpoint.sandbox])
 
     async def settle(self, endpoint: Endpoint, request: EndpointRequest) -> None:
-        """Apply an endpoint's setup now, as far as its namespace exists; a failure is logged."""
+        """Apply as much of an endpoint's setup as is possible now. A failure is only logged."""
         if (sandbox := self._by_path.get(endpoint.sandbox)) is None:
             return
         if not (endpoint.has_setup or any(each.needs_altname for each in sandbox.joined)):
@@ -157,7 +173,7 @@ class Sandboxes:
                 await self.host_routes.apply_rules()
 
     async def retire(self, endpoint: Endpoint) -> None:
-        """Handle Docker's Leave: stop serving an endpoint, and retire its interface."""
+        """Handle Leave: stop serving an endpoint, and prepare its interface for removal."""
         sandbox, is_placed = self._by_path.get(endpoint.sandbox), endpoint.setup.placed
         self.leave(endpoint)
         if sandbox is not None and (is_placed or endpoint.needs_altname):
@@ -168,7 +184,7 @@ class Sandboxes:
                         await self._host.run(call, self._host.netlink, netns, endpoint.port)
 
     def leave(self, endpoint: Endpoint) -> None:
-        """Stop serving an endpoint, and its namespace with the last one."""
+        """Stop serving an endpoint. Forget its namespace if no other endpoint is left in it."""
         had_setup, sandbox = endpoint.has_setup, self._by_path.get(endpoint.sandbox)
         self._table.configure(endpoint, Setup())
         endpoint.sandbox, endpoint.awaits_placement, endpoint.is_settled = "", False, False
@@ -184,7 +200,10 @@ class Sandboxes:
             self._soon(self._reconcile, sandbox)
 
     async def reroute(self, endpoint: Endpoint, hops: Mapping[Address | None, Address]) -> None:
-        """Apply an endpoint's setup, and change ``hops`` in other routes. Raises WeftError."""
+        """Apply an endpoint's setup, and replace next hops in the container's other routes.
+
+        ``hops`` maps each old next hop to the new one. Raises WeftError.
+        """
         if (sandbox := self._by_path.get(endpoint.sandbox)) is not None:
             await self._reconcile(sandbox)
             # while the container starts, Docker may add its own route at any moment
@@ -194,7 +213,10 @@ class Sandboxes:
                     await self._host.run(replace_next_hops, netns, hops)
 
     def describe(self, container: Description) -> None:
-        """Follow Docker's description: a network of any driver may take over gateway and ports."""
+        """Update a container's setups from Docker's description of the container.
+
+        A network of any driver may have taken over the default route and the published ports.
+        """
         if (sandbox := self._by_path.get(container.network_settings.sandbox_key)) is None:
             return
         for endpoint, setup in described_setups(container, sandbox.joined):
@@ -203,12 +225,12 @@ class Sandboxes:
             self._soon(self._reconcile, sandbox)
 
     def notify(self, notice: Notice) -> None:
-        """Note whether Docker's API responds, which the stream of its events shows."""
+        """Record whether Docker's API responds, as shown by the state of its event stream."""
         if not isinstance(notice, Event):
             self.is_connected = isinstance(notice, Connected)
 
     def networks_changed(self) -> None:
-        """Follow a change of gateways or foreign addresses."""
+        """Update the layouts after a network's gateway or foreign addresses have changed."""
         for sandbox in self._by_path.values():
             if sandbox.routed.veths and sandbox.routed != self._desired(sandbox.joined):
                 self._soon(self._reconcile, sandbox)
@@ -220,7 +242,7 @@ class Sandboxes:
             try:
                 await step(sandbox)
             except Exception as err:  # noqa: BLE001  the next comparison with Docker repeats it
-                if endpoints and endpoints <= sandbox.joined.keys():  # not overtaken by a Leave
+                if endpoints and endpoints <= sandbox.joined.keys():  # no endpoint has left since
                     reason = str(err) or "Docker has not set up its interface"
                     for each in endpoints:
                         each.problem = str(err) or each.problem or reason
@@ -230,13 +252,14 @@ class Sandboxes:
         self._tasks.start_soon(attempt)
 
     async def _finish(self, endpoint: Endpoint, sandbox: _Sandbox) -> None:
-        """Route, guard and announce an interface once it is up."""
+        """Wait until an interface is up; then add its routes, set its sysctls and announce it."""
         host, port = self._host, endpoint.port
         with anyio.fail_after(_WAIT_S):
             if not self.exists(sandbox.path):
                 while endpoint in sandbox.joined and not self.exists(sandbox.path):
                     await self._pause(sandbox)
-                # such a Docker has reserved the ports by now, and may not call the driver again
+                # This is Docker before 28. It has reserved the ports by now, and might not call
+                # the driver again.
                 self._forward_early(endpoint, sandbox)
                 if endpoint.setup.hop is not None:
                     self._soon(partial(self._await_gateway, endpoint), sandbox)
@@ -263,7 +286,10 @@ class Sandboxes:
         endpoint.problem = ""
 
     async def _await_gateway(self, endpoint: Endpoint, sandbox: _Sandbox) -> None:
-        """Displace Docker's default route as soon as it appears, unless the start ends without."""
+        """Wait for Docker's default route, and displace it to another table at once.
+
+        Give up if the container finishes its start without such a route.
+        """
         if (netns := self._open(sandbox.path)) is None:
             return
         with netns, anyio.move_on_after(_WAIT_S):
@@ -279,7 +305,10 @@ class Sandboxes:
         await anyio.sleep(_URGENT_POLL_S if is_urgent else _POLL_S)
 
     async def _rank_early(self, endpoint: Endpoint, request: EndpointRequest) -> None:
-        """Let an endpoint lead if it is the container's first; the description decides the rest."""
+        """Let an endpoint lead if it ranks first in its container, which is still starting.
+
+        All other cases are decided later, from Docker's description of the container.
+        """
         with anyio.move_on_after(_EARLY_S):
             priority = await self._engine.priority_if_first(request.network, request.endpoint)
             setup = endpoint.setup
@@ -293,21 +322,21 @@ class Sandboxes:
         await self._table.save()
 
     async def _route(self, sandbox: _Sandbox) -> None:
-        """Give a namespace its names, interfaces and routes, and the host its forwarded ports."""
+        """Configure a namespace's interfaces and routes, and the host's forwarded ports."""
         async with sandbox.routing:
             host, joined = self._host, self.joined(sandbox.path)
             named = [each.port for each in joined if each.needs_altname]
             if named and (netns := self._open(sandbox.path)):
-                rivals = [each.port for each in joined if each.is_ethwe]
+                ethwe_ports = [each.port for each in joined if each.is_ethwe]
                 with netns:
-                    await host.run(set_altnames, host.netlink, netns, named, rivals)
+                    await host.run(set_altnames, host.netlink, netns, named, ethwe_ports)
             layout = self._desired(joined)
             if (layout.veths or sandbox.routed.veths) and (netns := self._open(sandbox.path)):
                 unplaced = {each.port: each.options for each in joined if each.awaits_placement}
                 with netns:
                     done = await host.run(apply_layout, host.netlink, netns, layout, unplaced)
-                for each in (one for one in joined if one.port in done.placed):
-                    each.awaits_placement = False
+                for endpoint in (each for each in joined if each.port in done.placed):
+                    endpoint.awaits_placement = False
                 if done.inbound is not None:
                     sandbox.inbound = done.inbound
                     self._forward(joined, done.inbound)
@@ -322,21 +351,25 @@ class Sandboxes:
         setup = endpoint.setup
         if not (setup.ipv4 or setup.ipv6) or not setup.bindings or setup.leads is not None:
             return
-        # Docker may be set to bind to one address by default, which is the same for all ports
-        sample = next((one for one in setup.bindings if is_fixed(one) and not one.host_ip), None)
+        # Docker may be configured to bind ports to one address by default. That setting applies to
+        # all ports, so it is enough to probe one.
+        sample = next(
+            (each for each in setup.bindings if is_fixed(each) and not each.host_ip), None
+        )
         binds_everywhere = sample is not None and _is_bound_everywhere(sample)
         listed = fixed_ports(setup.bindings, binds_everywhere=binds_everywhere)
         self._table.configure(endpoint, setup.with_ports(listed))
         for veth in self._desired(sandbox.joined).veths if sandbox.inbound is None else ():
-            if veth.hops:  # it is presumed to lead until the namespace shows Docker's routes
+            if veth.hops:  # assume that it leads until Docker's routes appear in the namespace
                 self._forward(sandbox.joined, Inbound(veth.port, frozenset({4, 6})))
 
     def _forward(self, endpoints: Iterable[Endpoint], inbound: Inbound) -> None:
-        """Let the host translate ports to one endpoint; all others stay with Docker."""
+        """Make the host translate published ports to the endpoint of ``inbound``, and no other."""
         routes_ipv6 = sysctl.read(forwarding.path_of(forwarding.FORWARDING[Family.IPV6])) == "1"
         for each in endpoints:
             setup, versions = each.setup, inbound.versions if each.port == inbound.port else ()
-            # the container may have deleted Docker's route, which has shown that address
+            # The proxy's target is read from Docker's default route. Keep the known address if the
+            # container has deleted that route.
             proxied = inbound.proxied or (None if inbound.uses_bridge else setup.proxied)
             setup = replace(
                 setup,
@@ -347,7 +380,7 @@ class Sandboxes:
             self._table.configure(each, setup)
 
     async def _redirect(self, sandbox: _Sandbox) -> None:
-        """Lead what arrives by Docker's bridge to servers that listen on the overlay address."""
+        """Redirect traffic that arrives over Docker's bridge to servers on the overlay address."""
         async with sandbox.redirecting:
             whole = self._desired(self.joined(sandbox.path))
             if sandbox.inbound is None:
@@ -371,7 +404,7 @@ class Sandboxes:
                 sandbox.redirected = layout
 
     def _open(self, path: str) -> Netns | None:
-        """Open a namespace; None while its path is missing, or a file without the mount."""
+        """Open a namespace. Return None if its file is missing, or is not mounted yet."""
         try:
             return self._host.files.netns(path)
         except (NetnsGoneError, NetnsError):
@@ -379,7 +412,7 @@ class Sandboxes:
 
 
 def _is_bound_everywhere(binding: PortBinding) -> bool:
-    """Return whether a host port is taken even at a loopback address that nobody would name."""
+    """Return whether a host port is bound on all addresses, by probing an unusual loopback one."""
     kind = socket.SOCK_STREAM if binding.proto == socket.IPPROTO_TCP else socket.SOCK_DGRAM
     try:
         with socket.socket(socket.AF_INET, kind) as probe:

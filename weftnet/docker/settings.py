@@ -1,6 +1,9 @@
-"""The settings of a Docker network. Each is honoured, or refused by name when it is given.
+"""Reads and checks the settings of a Docker network.
 
-Source of truth: docs/reference/runtimes.md#docker-options.
+The driver ignores no setting silently: it either honours the setting, or refuses it with a message
+that names it. For the terms *placeholder* and *token*, see :mod:`weftnet.docker.subnets`.
+
+Ref: docs/reference/runtimes.md#docker-options.
 """
 
 from __future__ import annotations
@@ -41,13 +44,14 @@ PREFIX: Final = f"{_DOCKER}container_iface_prefix"
 DOCKERS_SPACE: Final = "LocalDefault"
 _BOOLEANS: Final = {"1": "true", "t": "true", "0": "false", "f": "false"}
 _MASQUERADE: Final = f"{_DOCKER}bridge.enable_ip_masquerade"
-#: It names a bridge of its own, which a network does not have here.
+#: This option is accepted but has no effect, because the driver's networks share one bridge.
 _BRIDGE_NAME: Final = f"{_DOCKER}bridge.name"
-#: Options with any value. Docker itself applies the last two.
+#: The options that may have any value. Docker itself applies the last two.
 _HONOURED: Final = frozenset(
     {MULTICAST, MTU, PREFIX, f"{_DOCKER}advertise_addr_nmsgs", f"{_DOCKER}advertise_addr_ms"}
 )
-#: Options of Docker's bridge driver, each with the value that describes this driver.
+#: Options of Docker's bridge driver. Each is accepted only with the value that matches the
+#: behaviour of this driver.
 _FIXED: Final = {
     _MASQUERADE: "true",
     f"{_DOCKER}bridge.enable_icc": "true",
@@ -57,25 +61,26 @@ _FIXED: Final = {
     f"{_DOCKER}bridge.inhibit_ipv4": "false",
     f"{_DOCKER}bridge.default_bridge": "false",
 }
-#: The endpoint options that Docker adds or applies, and the name of the interface.
+#: The accepted endpoint options: those that Docker itself adds or applies, and the interface name.
 _OF_ENDPOINTS: Final = frozenset(
     f"{_DOCKER}endpoint.{each}" for each in ("macaddress", "sysctls", "ifname")
 )
 
 
 class Network(msgspec.Struct, frozen=True):
-    """The stored settings of a network. Earlier releases read and write only the first five.
+    """The stored settings of a network. Earlier releases know only the first five fields.
 
-    - ``gateways``, ``gateways6``: those that the user gave, with prefix length.
-    - ``ipv6``: Docker itself requests such addresses.
-    - ``name``: "" until Docker's API has been asked.
-    - ``subnet``, ``ip_range``: in their IPv4 form; "" leaves them to the nodes.
+    - ``gateways``, ``gateways6``: the gateways that the user gave, with their prefix lengths.
+    - ``ipv6``: the network has ``--ipv6``, so Docker itself requests IPv6 addresses.
+    - ``name``: "" until the node has asked Docker's API.
+    - ``subnet``, ``ip_range``: the IPv4 form of these options; "" lets the nodes choose.
     - ``subnet6``: a custom IPv6 subnet.
-    - ``replicas``: its label says that other hosts may have containers of the same names.
-    - ``tokens``: the gateways of the pools that are placeholders.
-    - ``inherited``: an earlier release or Weave Net has created it, so nothing of it is refused.
-    - ``dockers_ipam``: it has Docker's own IPAM.
-    - ``prefix``: of its interfaces in containers; "" is "eth" if it is isolated, else "ethwe".
+    - ``replicas``: the network's label allows other hosts to have containers of the same names.
+    - ``tokens``: the gateways of its placeholder pools.
+    - ``inherited``: an earlier release or Weave Net created the network, so no setting is refused.
+    - ``dockers_ipam``: the network uses Docker's own IPAM.
+    - ``prefix``: the prefix of its interface names in containers. "" means "eth" on an isolated
+      network, and "ethwe" on any other.
     """
 
     multicast: bool = True
@@ -104,7 +109,7 @@ class Network(msgspec.Struct, frozen=True):
         """True if the node has to create the network again, with its own IPAM."""
         return self.dockers_ipam and not self.inherited
 
-    def gateway_numbers(self, plan: AddressPlan) -> list[IPv4Address]:
+    def ring_gateways(self, plan: AddressPlan) -> list[IPv4Address]:
         """List the gateways in their IPv4 form."""
         found = (
             plan.ring_address(ip_interface(each).ip) for each in (*self.gateways, *self.gateways6)
@@ -112,9 +117,9 @@ class Network(msgspec.Struct, frozen=True):
         return [*dict.fromkeys(filter(None, found))]
 
     def request(self, plan: AddressPlan) -> contract.NetworkRequest:
-        """Return the request for the network of all hosts."""
+        """Return the request that acquires the corresponding network by name."""
         subnet = IPv4Network(self.subnet) if self.subnet else None
-        gateways = (each for each in self.gateway_numbers(plan) if subnet and each in subnet)
+        gateways = (each for each in self.ring_gateways(plan) if subnet and each in subnet)
         within = IPv4Network(self.ip_range) if self.ip_range else None
         return contract.NetworkRequest(
             self.name,
@@ -131,9 +136,10 @@ class Network(msgspec.Struct, frozen=True):
 def read_request(
     request: NetworkRequest, addresses: IpamService, chosen: Container[ip.Network] = ()
 ) -> tuple[Network, list[str]]:
-    """Return the settings of a new network, and a message for each that cannot be honoured.
+    """Return the settings of a new network, and a message for each setting that is refused.
 
-    The subnets that Docker has ``chosen`` are left out, unless they are of the range.
+    ``chosen`` has the subnets that Docker itself has chosen. They are ignored, unless they are in
+    the allocation range.
     """
     problems: list[str] = []
     outer = request.options or {}
@@ -161,7 +167,7 @@ def read_request(
     problems += _unsupported(options, request, internal=network.internal)
     if (request.ipv6 or ip.Family.IPV4 not in addresses.plan.families) and not network.fits_ipv6:
         problems.append(f"{MTU}: IPv6 needs at least {ip.IPV6_MTU_MIN}, not {network.mtu}")
-    if len(gateways := network.gateway_numbers(addresses.plan)) > 1:
+    if len(gateways := network.ring_gateways(addresses.plan)) > 1:
         problems.append(
             f"--gateway: {network.gateways6[0]} does not match the IPv4 gateway; leave it out, or "
             f"give {addresses.plan.mapped(gateways[0])}"
@@ -171,7 +177,7 @@ def read_request(
 
 @contextlib.contextmanager
 def noted(problems: list[str]) -> Iterator[None]:
-    """Add a ConfigError of the block to a list, so that the user learns of all edits at once."""
+    """Append the block's ConfigError to ``problems``, so that the user sees all errors at once."""
     try:
         yield
     except ConfigError as err:
@@ -179,10 +185,11 @@ def noted(problems: list[str]) -> Iterator[None]:
 
 
 def recovered(info: NetworkInfo, addresses: IpamService, *, is_lost: bool) -> Network:
-    """Return the settings of a network without a record.
+    """Return the settings of a network that has no record in the state file.
 
-    If the record ``is_lost``, as that of a placeholder must be, the network counts as new. The
-    others keep the defaults, with which Weave Net's networks are served.
+    If the record ``is_lost``, rebuild the settings from Docker's description, as for a new network.
+    A network with a placeholder must have had a record, so it always counts as lost. Any other
+    network gets the default settings, which suit Weave Net's networks.
     """
     subnets = info.subnets()
     signs = (
@@ -201,7 +208,7 @@ def recovered(info: NetworkInfo, addresses: IpamService, *, is_lost: bool) -> Ne
             network = replace(network, subnet6=str(subnet))
         else:
             network = _with_gateway(network, subnet, config.gateway)
-    # containers that still run have the subnet, which the nodes need not choose again
+    # Take the subnet from a running container, so that the nodes need not choose one again.
     for member in (info.containers or {}).values():
         with contextlib.suppress(ValueError, ConfigError):
             # on a node with IPv6 alone, the IPv4 address is a /32
@@ -212,7 +219,7 @@ def recovered(info: NetworkInfo, addresses: IpamService, *, is_lost: bool) -> Ne
 
 
 def described(network: Network, info: NetworkInfo, addresses: IpamService) -> Network:
-    """Complete the settings of a network by Docker's description of it."""
+    """Return the settings of a network, completed from Docker's description of it."""
     network = replace(
         network,
         name=info.name,
@@ -234,7 +241,7 @@ def described(network: Network, info: NetworkInfo, addresses: IpamService) -> Ne
 def check_against(
     request: contract.NetworkRequest, others: Iterable[contract.NamedNetwork]
 ) -> None:
-    """Raise ConfigError if a network contradicts an isolated one, whatever its name will be."""
+    """Raise ConfigError if a new network, under any name, would contradict an isolated network."""
     for other in others:
         if not (other.isolated and request.subnet and request.subnet.overlaps(other.subnet)):
             continue
@@ -264,7 +271,8 @@ def _with_pool(
     subnet = parsed(ip_network, pool.pool, "--subnet")
     if subnet.version == 6 and subnet != SPARE_PLACEHOLDER:
         require_ipv6(addresses)
-    if (pool.gateway or "").endswith(f"/{subnet.max_prefixlen}"):  # the driver's, not the user's
+    # A gateway with the full prefix length comes from RequestPool, not from the user.
+    if (pool.gateway or "").endswith(f"/{subnet.max_prefixlen}"):
         pool = replace(pool, gateway=None)
     if subnet in chosen and not is_served(subnet, addresses):
         return network
@@ -287,7 +295,8 @@ def _check_subnet6(subnet: ip.Network, pool: PoolData, addresses: IpamService) -
         whole = addresses.plan.mapped(addresses.universe)
         raise ConfigError(f"--subnet: the node cannot serve {subnet}; give a part of {whole}")
     gateway = parsed(ip_interface, pool.gateway or str(subnet), "--gateway").ip
-    if int(gateway) - int(subnet.network_address) not in (0, 1):  # as on a bridge: the host
+    # Accept no gateway, or the first address, which a bridge network would give to the host.
+    if int(gateway) - int(subnet.network_address) not in (0, 1):
         raise ConfigError(f"--gateway: IPv6 follows the IPv4 gateway; leave out {gateway}")
 
 

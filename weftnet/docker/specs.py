@@ -1,6 +1,8 @@
-"""Networks as they should be in Docker: "weave", and replacements of those with a defect.
+"""The specifications of the networks that the node creates in Docker, and checks of existing ones.
 
-Source of truth: docs/protocol/docker.md#networks.
+The node creates the network "weave". It also replaces each new network that uses Docker's own IPAM.
+
+Ref: docs/protocol/docker.md#networks.
 """
 
 from __future__ import annotations
@@ -23,24 +25,28 @@ _COMPOSE_PROJECT: Final = "com.docker.compose.project"
 
 
 def default_spec(addresses: IpamService, *, needs_ipv4: bool) -> NetworkSpec:
-    """Return the network "weave". ``needs_ipv4``: this Docker has no networks without it."""
-    plan, numbers = addresses.plan, addresses.default_subnet
-    subnets = dict.fromkeys((*([numbers] if needs_ipv4 else ()), *plan.networks(numbers)))
+    """Return the specification of the network "weave".
+
+    ``needs_ipv4`` is true if this version of Docker requires IPv4 on every network.
+    """
+    plan, ring_subnet = addresses.plan, addresses.default_subnet
+    subnets = dict.fromkeys((*([ring_subnet] if needs_ipv4 else ()), *plan.networks(ring_subnet)))
     return NetworkSpec(
         DEFAULT_NETWORK,
         DRIVERS[1],
         Ipam(DRIVERS[1], [Subnet(str(each)) for each in subnets]),
         options={MULTICAST: "true"},
-        ipv4=numbers in subnets,
+        ipv4=ring_subnet in subnets,
         ipv6=Family.IPV6 in plan.families,
     )
 
 
 def with_our_ipam(found: NetworkInfo, known: Network, addresses: IpamService) -> NetworkSpec:
-    """Return a network that has Docker's IPAM as it would be with ours.
+    """Return the specification that replaces a network's default IPAM by the driver's IPAM.
 
-    The user has given the subnets that ``known`` has, and those that Docker shows without the
-    gateway that it makes up: the first address.
+    The result keeps the subnets that the node serves, and those that the user has given. A subnet
+    counts as given if ``known`` has it, if it has an ``--ip-range``, or if its gateway is not the
+    first address, which Docker would choose.
     """
     config = {}
     for subnet, each in found.subnets().items():
@@ -77,7 +83,10 @@ def defect(found: NetworkInfo, addresses: IpamService) -> str:
 
 
 def wide_placeholder(found: NetworkInfo) -> NodeWarning | None:
-    """Return a warning if Docker shows a subnet that contains clients, as earlier releases had."""
+    """Return a warning if a network's placeholder subnet contains real addresses.
+
+    Earlier releases used such a placeholder. See :mod:`weftnet.docker.subnets`.
+    """
     if (shown := next(filter(contains_clients, found.subnets()), None)) is None:
         return None
     text = (

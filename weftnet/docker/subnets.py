@@ -1,13 +1,14 @@
-"""The subnets that Docker may give, and the placeholders that it gets if it gives none.
+"""Classifies the subnets of Docker's networks, and defines the placeholder subnets.
 
-A network's subnet depends on its name, which Docker passes in no call. So the pool of a network
-without ``--subnet`` is a placeholder. Its random gateway is also in the pool's ID, and comes back
-in CreateNetwork and in Docker's API. That ties a pool to its network without any state.
+If the user gives no ``--subnet``, a network's subnet depends on its name. But Docker passes the
+name in no call, so the IPAM driver returns a *placeholder* subnet as the pool. The placeholder's
+gateway is a random address, called its *token*. The token is also part of the pool's ID, and comes
+back in CreateNetwork and in Docker's API. It thus links a pool to its network without any state.
 
-Firewalls and proxies trust the subnets and gateways that Docker shows. So no placeholder contains
-the address of any client.
+Firewalls and proxies trust the subnets and gateways that Docker shows. For that reason, no
+placeholder contains an address that a real client could have.
 
-Source of truth: docs/protocol/docker.md#addresses.
+Ref: docs/protocol/docker.md#addresses.
 """
 
 from __future__ import annotations
@@ -22,18 +23,18 @@ from weftnet.base.ip import Address, Family, Network
 from weftnet.ipam.service import IpamService
 
 #: The address spaces by which the network driver recognises the pools of the IPAM driver. Only
-#: earlier releases and Weave Net have used the second.
+#: earlier releases and Weave Net have used "weaveglobal".
 SPACES: Final = ("weavelocal", "weaveglobal")
-#: By IP version: "this network" of RFC 1122, and the discard prefix of RFC 6666.
+#: The placeholders by IP version: "this network" of RFC 1122, and the discard prefix of RFC 6666.
 PLACEHOLDERS: Final[dict[int, Network]] = {4: IPv4Network("0.0.0.0/8"), 6: IPv6Network("100::/64")}
-#: The placeholder of the IPv4 pool where Docker would reject every IPv4 subnet, as it does before
-#: version 27 under a VPN's routes. Docker does not check the family of a pool.
+#: The placeholder for the IPv4 pool if Docker would reject every IPv4 subnet. Docker before 27 does
+#: so when a VPN's routes cover all addresses. Docker does not check the family of a pool.
 SPARE_PLACEHOLDER: Final = IPv6Network("100::4:0:0/96")
 _TOKENS: Final = (1 << 24) - 1
 
 
 def new_token(placeholder: Network) -> Address:
-    """Return a gateway for a placeholder."""
+    """Return a random address of a placeholder, to serve as its gateway and token."""
     return placeholder[1 + secrets.randbelow(_TOKENS)]
 
 
@@ -51,7 +52,7 @@ def contains_clients(subnet: Network) -> bool:
 
 
 def is_served(subnet: Network, addresses: IpamService) -> bool:
-    """Return whether a subnet has addresses of the range, or mapped ones."""
+    """Return whether a subnet overlaps the allocation range, or the range's mapped IPv6 form."""
     if is_placeholder(subnet) or (ring_subnet := addresses.plan.ring_subnet(subnet)) is None:
         return False
     has_family = subnet.version == 4 or Family.IPV6 in addresses.plan.families
@@ -65,10 +66,12 @@ def is_custom(subnet: Network, addresses: IpamService) -> bool:
 
 
 def ring_subnet_of(subnet: Network, addresses: IpamService) -> IPv4Network:
-    """Return the IPv4 form of a subnet; a custom IPv6 one has that once its network is acquired.
+    """Return the ring subnet, which is the IPv4 form of a subnet.
+
+    A custom IPv6 subnet has an IPv4 form only after its network has been acquired.
 
     Raises:
-        ConfigError: the node has no addresses in it.
+        ConfigError: the node has no addresses in the subnet.
     """
     universe: Network = addresses.universe
     if subnet.version == 6:

@@ -1,9 +1,10 @@
-"""Reconciliation of the driver with Docker: endpoints, containers' names, and networks.
+"""Reconciles the driver's endpoints, container names and networks with Docker.
 
-Docker's events trigger the work. Whatever was missed while the node or dockerd was down is found by
-a comparison of all endpoints, after each connection and then now and again.
+Docker's events trigger most of the work. Events are missed while the node or dockerd is down, so
+the node also runs a full *comparison* of its records with Docker's. A comparison runs after each
+new connection to Docker, and then every ``COMPARE_S``.
 
-Source of truth: docs/protocol/docker.md#recovery.
+Ref: docs/protocol/docker.md#recovery.
 """
 
 from __future__ import annotations
@@ -48,11 +49,12 @@ log = logging.getLogger(__name__)
 
 
 COMPARE_S: Final = scaled(30.0)
-#: Time that Docker has to list an endpoint after the driver has created it.
+#: Time within which Docker's API must list an endpoint that the driver has just created.
 _FRESH_S: Final = scaled(20.0)
-#: Time after which a node that still runs takes a reset for abandoned.
+#: If the node still runs this long after a reset removed its networks, it assumes that the reset
+#: was abandoned, and creates the network "weave" again.
 _RESET_S: Final = 300.0
-#: Longest chain of containers that share namespaces, for their order of start.
+#: Maximum length of a chain of containers that share namespaces, when the node orders their starts.
 _DEPTH_MAX: Final = 4
 #: Longest wait for Docker to list a new network, and the pause between two requests.
 _LISTED_S, _LISTED_POLL_S = 1.0, 0.001
@@ -81,12 +83,12 @@ class EngineSync:
         self._identifying = KeyedLocks()
         self._tasks = tasks
         self._starts = anyio.Semaphore(WAITING_MAX // 2)
-        # each comparison checks these watches, so they need no timers
+        # Each comparison checks the unlisted endpoints, so the liveness service needs no timers.
         source = Source(self._query_endpoints, Rule(retry_s=(math.inf, math.inf)))
         self._unlisted = liveness.subscribe(source, self._remove_lost)
         self._trigger = Trigger()
         self._is_connected = False
-        #: Whether the connection has not had its first comparison, which does more than others.
+        #: True from a new connection until its first comparison, which does additional work.
         self._is_new = False
         #: A name's lock is held while the node creates or removes that network in Docker.
         self._changing = KeyedLocks()
@@ -107,7 +109,7 @@ class EngineSync:
         return [*containers, *self._network_warnings]
 
     def notify(self, notice: Notice) -> None:
-        """Handle an event of Docker, or the start or end of their stream."""
+        """Handle an event from Docker, or the start or end of the event stream."""
         if not isinstance(notice, Event):
             self._is_new = self._is_connected = isinstance(notice, Connected)
             self._trigger.set()
@@ -124,13 +126,13 @@ class EngineSync:
         elif notice.type == "network" and notice.action == "prune":
             self._trigger.set()
         elif notice.action in ("rename", "connect", "disconnect"):
-            is_network = notice.type == "network"  # of another driver, which has names too
+            is_network = notice.type == "network"  # another driver's network affects DNS too
             container = notice.attributes.get("container", "") if is_network else notice.actor
             if any(map(is_endpoint, self._registry.by_container.find(container))):
                 self._tasks.start_soon(_logged, self._identify, container)
 
     async def run(self) -> None:
-        """Compare until cancelled."""
+        """End expired leases and compare the records with Docker's, until cancelled."""
         while True:
             await self._trigger.wait(COMPARE_S)
             await _logged(self._end_leases)
@@ -145,7 +147,9 @@ class EngineSync:
                 self._tasks.start_soon(_logged, self._identify, record.container)
 
     async def remove_networks(self) -> None:
-        """Remove the driver's networks, for which dockerd would wait at each start without a node.
+        """Remove the driver's networks from Docker.
+
+        If they stayed after the node is gone, dockerd would wait for the driver at each start.
 
         Raises:
             WeftError: Docker refused, or does not respond.
@@ -166,7 +170,8 @@ class EngineSync:
         if name in self._networks.names():
             found = await self._engine.network(name)
             if found is not None and found.name == name and found.driver in DRIVERS:
-                # Docker would remove it under stopped containers, which then cannot start
+                # Docker would remove a network that stopped containers use. They could then no
+                # longer start.
                 if users := await self._engine.names_on(name):
                     raise ConfigError(f"containers use it; remove them first: {', '.join(users)}")
                 await self._engine.remove_network(found.id)
@@ -199,9 +204,9 @@ class EngineSync:
 
     async def _compare_endpoints(self, networks: list[NetworkInfo]) -> None:
         containers = _containers_by_port(networks)
-        ours = {one.host_ifname for one in self._registry.records if is_endpoint(one)}
+        ours = {each.host_ifname for each in self._registry.records if is_endpoint(each)}
         self._unlisted.set_keys(ours - containers.keys())
-        await self._unlisted.check()  # now, since a container that is started may need the address
+        await self._unlisted.check()  # check now: a starting container may need the address
         for record in self._registry.records:
             container = containers.get(record.host_ifname)
             if container is None or container.startswith("ep-"):
@@ -212,9 +217,9 @@ class EngineSync:
         await self._endpoints.remove_unclaimed()
 
     async def _query_endpoints(self, _ports: list[str]) -> dict[str, Observation]:
-        """Return whether Docker lists each port; a new one is UNKNOWN."""
+        """Return whether Docker lists each host end. New endpoints are omitted, and so UNKNOWN."""
         now, records = time.time(), self._registry.records
-        ports = [one.host_ifname for one in records if abs(now - one.made_at_s) > _FRESH_S]
+        ports = [each.host_ifname for each in records if abs(now - each.made_at_s) > _FRESH_S]
         listed = _containers_by_port(await self._engine.networks())
         return {port: presence(port in listed) for port in ports}
 
@@ -226,12 +231,13 @@ class EngineSync:
 
     async def _identify(self, container: str) -> None:
         """Record a container in the attachments of its endpoints, and register its names."""
-        async with self._identifying.hold(container):  # else an older description may come last
+        # The lock prevents an older description from being applied after a newer one.
+        async with self._identifying.hold(container):
             if (found := await self._engine.container(container)) is not None:
                 await self._apply_description(container, found)
 
     async def _apply_description(self, container: str, found: Description) -> None:
-        former = {one.label for one in self._registry.by_container.find(container)}
+        former = {each.label for each in self._registry.by_container.find(container)}
         ours = await self._endpoints.describe(found)
         if not ours or self._names is None:
             return
@@ -250,10 +256,11 @@ class EngineSync:
         await self._names.local.name_endpoints(container, endpoints, former - {""})
 
     async def _failed_starts(self, networks: set[str]) -> list[list[str]]:
-        """Return the containers of these networks that Docker could not restart, in groups.
+        """Return the containers of these networks that Docker failed to restart.
 
-        Docker does not try again after a failed start, whatever the restart policy says. With a
-        node in a container, that happens at each start of dockerd.
+        The result is grouped in start order: a container comes after those whose namespaces it
+        shares. Docker does not retry a failed start, whatever the restart policy says. If the node
+        itself runs in a container, such starts fail each time dockerd starts.
         """
         groups: list[list[str]] = [[] for _ in range(_DEPTH_MAX)]
         for ident in await self._engine.stopped():
@@ -264,7 +271,11 @@ class EngineSync:
         return groups
 
     async def _depth(self, found: Description, networks: set[str], limit: int = _DEPTH_MAX) -> int:
-        """Return the length of the longest chain of containers from this one to a network; or 0."""
+        """Return a container's position in the start order; 0 if it needs none of ``networks``.
+
+        A container on one of the networks has depth 1. A container that shares a namespace of
+        another container has at least that container's depth plus one.
+        """
         depth, config = 0 if networks.isdisjoint(found.networks) else 1, found.host_config
         for mode in (config.network_mode, config.pid_mode, config.ipc_mode) if limit > 1 else ():
             kind, _, ident = mode.partition(":")
@@ -280,7 +291,8 @@ class EngineSync:
                     starts.start_soon(_logged, self._retry_start, container)
 
     async def _retry_start(self, container: str) -> None:
-        # the other requests stay free for the names of those that have started
+        # Use only half of the request slots. The other half stays free for registering the names
+        # of the containers that have started.
         async with self._starts:
             log.info("starting a container that Docker could not", extra=kv(container=container))
             await self._engine.start(container)
@@ -316,14 +328,14 @@ class EngineSync:
             self._acquire_networks()
 
     def _acquire_networks(self) -> None:
-        """Take this host's share of each network now, in tasks, since that may wait for peers."""
+        """Acquire the pending networks, each in a task, because that may wait for other peers."""
         for network in set(self._networks.unacquired()) - self._acquiring:
             self._acquiring.add(network)
             self._tasks.start_soon(_logged, self._acquire, network)
 
     async def _acquire(self, network: str) -> None:
         try:
-            with suppress(ConfigError):  # a refusal is among the warnings
+            with suppress(ConfigError):  # Networks.warnings() reports a refusal
                 await self._networks.acquire(network)
         finally:
             self._acquiring.discard(network)
@@ -331,7 +343,8 @@ class EngineSync:
     async def _replace_early(self, network: str) -> None:
         """Replace a network as soon as Docker lists it.
 
-        The replacement races with the client's next requests, so it does not wait for the event.
+        The replacement races with the client's next requests, so this method polls Docker's API
+        instead of waiting for the "create" event.
         """
         with anyio.move_on_after(_LISTED_S):
             while await self._engine.network(network) is None:  # noqa: ASYNC110
@@ -339,10 +352,10 @@ class EngineSync:
         await self._give_our_ipam(network)
 
     async def _give_our_ipam(self, network: str) -> None:
-        """Replace a new network that has Docker's IPAM by the same with ours.
+        """Replace a new network that has Docker's IPAM by an equal one with the driver's IPAM.
 
-        ``docker network create -d weave`` leaves the addresses to Docker, whose daemons would all
-        hand out the same ones, and the protocol gives a driver no means to overrule that.
+        ``docker network create -d weave`` leaves the addresses to Docker. The daemons of all hosts
+        would then assign the same addresses, and the protocol does not let a driver overrule that.
         """
         if (found := await self._engine.network(network)) is None:
             return
@@ -370,7 +383,7 @@ def _own_ipam(network: NetworkInfo) -> NodeWarning:
 
 
 async def _logged(step: Callable[..., Awaitable[None]], *args: str) -> None:
-    """Run a step; a failure is only logged, since the next comparison makes up for it."""
+    """Run a step, and only log a failure, because the next comparison repeats the work."""
     try:
         with suppress(StoppedError):
             await step(*args)
