@@ -22,8 +22,8 @@ def no_vxlan(port: int, vxlan_port: int) -> str:
     ``port`` is the node's UDP port for the sleeve, and ``vxlan_port`` is its port for VXLAN.
     """
     if index_of(VXLAN.format(vxlan_port)):
-        # A router has already used the fast path on this host. Skip the check, because its
-        # neighbours are waiting.
+        # A router has already used the fast path on this host. Skip the check, so that the
+        # neighbours do not have to wait for it.
         return ""
     name = VXLAN_PROBE.format(port)
     try:

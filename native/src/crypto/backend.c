@@ -1,4 +1,4 @@
-/* backend.c - initialises the crypto libraries, and makes the per-batch contexts that the ciphers work in. */
+/* backend.c - initialises the crypto libraries, and manages each batch's scratch memory for the ciphers. */
 #include <sodium.h>
 #include <stdlib.h>
 
@@ -7,7 +7,8 @@
 static int portable; /* atomic */
 static pthread_once_t init_once = PTHREAD_ONCE_INIT;
 static bool initialised;
-/* A batch may lie unused for days, so its subkeys have to be found when their key is dropped. */
+/* The list of all scratch areas. They hold copies of subkeys, and a batch may stay unused for days. So when a key is
+ * dropped, wn_scratch_wipe_all has to find these copies and wipe them. */
 static wn_scratch *scratches;
 static pthread_mutex_t scratches_lock = PTHREAD_MUTEX_INITIALIZER;
 
@@ -63,14 +64,14 @@ void wn_scratch_free(wn_scratch *scratch)
 void wn_scratch_wipe_all(const wn_datapath *dp)
 {
     pthread_mutex_lock(&scratches_lock);
-    for (wn_scratch *each = scratches; each; each = each->next) {
-        if (__atomic_load_n(&each->user, __ATOMIC_RELAXED) != dp)
+    for (wn_scratch *scratch = scratches; scratch; scratch = scratch->next) {
+        if (__atomic_load_n(&scratch->user, __ATOMIC_RELAXED) != dp)
             continue;
-        EVP_CIPHER_CTX_reset(each->gcm);
-        each->gcm_keyed = false;
-        sodium_memzero(each->gcm_raw, sizeof each->gcm_raw);
-        sodium_memzero(&each->key, sizeof each->key);
-        __atomic_store_n(&each->user, NULL, __ATOMIC_RELAXED);
+        EVP_CIPHER_CTX_reset(scratch->gcm);
+        scratch->gcm_keyed = false;
+        sodium_memzero(scratch->gcm_raw, sizeof scratch->gcm_raw);
+        sodium_memzero(&scratch->key, sizeof scratch->key);
+        __atomic_store_n(&scratch->user, NULL, __ATOMIC_RELAXED);
     }
     pthread_mutex_unlock(&scratches_lock);
 }

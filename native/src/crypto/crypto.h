@@ -1,4 +1,14 @@
-/* crypto.h - types and functions that the sealing and opening stages share with the two ciphers. */
+/* crypto.h - declares what the stages that seal (encrypt) and open (decrypt) datagrams share with the two ciphers.
+ *
+ * weft_crypto.h shows the layout of a sealed datagram. The files of this directory use these terms:
+ *
+ *   session   the keys, sequence numbers and replay windows that a forwarder has for one neighbour
+ *   channel   the datagrams with DF, or those without DF; each channel has its own sequence numbers
+ *   field     the 8 bytes of a datagram that hold the channel's bit and the sequence number; a part of the nonce
+ *   role      a byte of the nonce that separates the two directions: it says whether the sender dialled the connection
+ *   box       a datagram that is being sealed or opened, as NaCl calls it
+ *   epoch     a range of 2^20 sequence numbers; AES-GCM derives a subkey for each direction, channel and epoch
+ */
 #ifndef WEFT_CRYPTO_INTERNAL_H
 #define WEFT_CRYPTO_INTERNAL_H
 
@@ -12,62 +22,62 @@
 #define WN_FIELD_AT 6u
 #define WN_TAG_AT 14u
 #define WN_TAG_LEN 16u
-#define WN_BOX_AT 30u      /* ciphertext of the records */
-#define WN_BATCH_BOXES 16u /* datagrams that one call of a cipher processes */
-#define WN_DIALLER 0x80u   /* role byte at the beginning of both nonces */
+#define WN_BOX_AT 30u      /* offset of the records' ciphertext */
+#define WN_BATCH_BOXES 16u /* maximum number of datagrams that one call of a cipher processes */
+#define WN_DIALLER 0x80u   /* the role of the end that dialled; the other end has 0 */
 #define WN_SEQUENCE_END (1ull << WN_SEQUENCE_BITS)
 
 /* Several datagrams with the same key. */
 typedef struct wn_boxes {
     uint8_t *data[WN_BATCH_BOXES];
-    uint32_t len[WN_BATCH_BOXES]; /* whole datagram */
-    uint8_t good[WN_BATCH_BOXES]; /* opening: 1 if authentic */
+    uint32_t len[WN_BATCH_BOXES]; /* length of the whole datagram */
+    uint8_t good[WN_BATCH_BOXES]; /* result of opening: 1 if the datagram is authentic */
     uint32_t n;
 } wn_boxes;
 
 /* The AES-GCM subkey of one epoch. */
 typedef struct wn_gcm_key {
 #ifdef WEFT_IPSEC_MB
-    _Alignas(64) struct gcm_key_data expanded; /* its size differs between versions */
+    _Alignas(64) struct gcm_key_data expanded; /* the size of this struct differs between versions of IPsec-MB */
 #endif
     uint8_t raw[WN_KEY_LEN];
     uint64_t epoch;
     bool valid;
 #ifdef WEFT_IPSEC_MB
-    IMB_MGR *manager; /* that has expanded it; NULL: OpenSSL is used */
+    IMB_MGR *manager; /* the IPsec-MB manager that has expanded the key; NULL: OpenSSL is used */
 #endif
 } wn_gcm_key;
 
-/* The memory that a batch needs to run ciphers; made at first use, and used only by the batch's thread. */
+/* The memory that a batch needs to run the ciphers. It is allocated at first use; only the batch's thread uses it. */
 struct wn_scratch {
     EVP_MAC_CTX *poly;
-    EVP_CIPHER_CTX *gcm; /* OpenSSL's, keyed with gcm_raw */
+    EVP_CIPHER_CTX *gcm; /* OpenSSL's context, whose current key is gcm_raw */
     uint8_t gcm_raw[WN_KEY_LEN];
     bool gcm_keyed;
     wn_gcm_key key;
     uint8_t poly_keys[WN_BATCH_BOXES][32];
-    const wn_datapath *user; /* atomic: the data path under whose read lock it was last used; NULL: wiped */
-    wn_scratch *next;        /* in the list of all */
+    const wn_datapath *user; /* atomic; the datapath whose subkeys may be in this memory; NULL: it has been wiped */
+    wn_scratch *next;        /* the next element in the list of all scratch areas */
 };
 
 /* The keys of one direction, for secretbox and GCM. */
 typedef struct wn_direction {
     uint8_t role; /* WN_DIALLER if the sender dialled */
     uint8_t salsa_key[WN_KEY_LEN];
-    wn_gcm_key gcm[2][2]; /* channel, epoch parity */
+    wn_gcm_key gcm[2][2]; /* indexed by channel, and by the parity of the epoch */
 } wn_direction;
 
 struct wn_session {
     uint8_t cipher;
     uint8_t outbound;
-    uint32_t generation; /* never 0; a renewal keeps it */
+    uint32_t generation; /* identifies the session in wn_msg.key; never 0, and unchanged by a key renewal */
     uint8_t key[WN_KEY_LEN];
     pthread_mutex_t tx_lock; /* protects tx.gcm */
     pthread_mutex_t rx_lock; /* protects rx.gcm and windows */
     uint64_t next[2];        /* atomic: sequence number of the next datagram, by channel */
     wn_direction tx, rx;
     wn_window *windows[2];
-    wn_session *spare; /* during a renewal: the next key or the previous one, for receiving only */
+    wn_session *spare; /* during a key renewal: the session of the next or previous key, used only for receiving */
 };
 
 wn_session *wn_session_new(int cipher, const uint8_t key[WN_KEY_LEN], int outbound);
@@ -75,26 +85,26 @@ wn_scratch *wn_scratch_new(void);
 bool wn_crypto_init(void);
 bool wn_crypto_portable(void);
 
-/* secretbox.c: XSalsa20-Poly1305. The first 16 nonce bytes are the same for all datagrams of a direction, so
- * HSalsa20 runs only once per key. Each datagram then needs Salsa20 with the field as nonce. */
+/* secretbox.c: XSalsa20-Poly1305. The first 16 bytes of the nonce are the same for all datagrams of a direction. So
+ * wn_secretbox_key runs HSalsa20 once to get `salsa_key`, and a datagram only needs Salsa20 with its field as nonce. */
 void wn_secretbox_key(uint8_t out[WN_KEY_LEN], const uint8_t key[WN_KEY_LEN], uint8_t role);
 void wn_secretbox_seal(wn_scratch *scratch, const uint8_t salsa_key[WN_KEY_LEN], wn_boxes *boxes);
-/* Check the tags and set good[]; the text stays sealed until wn_secretbox_decrypt. */
+/* Verify the tags, and set good[]. The datagrams stay encrypted until wn_secretbox_decrypt decrypts the good ones. */
 void wn_secretbox_verify(wn_scratch *scratch, const uint8_t salsa_key[WN_KEY_LEN], wn_boxes *boxes);
 void wn_secretbox_decrypt(const uint8_t salsa_key[WN_KEY_LEN], wn_boxes *boxes);
 
-/* gcm.c: AES-256-GCM, a subkey per direction, channel and 2^20 datagrams. */
+/* gcm.c: AES-256-GCM. Derive the subkey for one direction, channel and epoch. */
 void wn_gcm_derive(wn_gcm_key *out, const uint8_t key[WN_KEY_LEN], uint8_t role, int df, uint64_t epoch);
-/* Seal the datagram of `len` bytes at `data`, whose name and field are set. Its records are at `records`, which is
- * either in their place or apart from the datagram. False: the library failed. */
+/* Seal the datagram of `len` bytes at `data`, whose name and field are already set. The plaintext is read from
+ * `records`, which is either data + WN_BOX_AT or a separate buffer. Return false if the library fails. */
 bool wn_gcm_seal(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, uint8_t *data, uint32_t len,
                  const uint8_t *records);
-/* Open the datagrams from `first` to before `end`, and set good[]; those that are not authentic stay unchanged. */
+/* Open the boxes first..end-1 in place, and set their good[]. A datagram that is not authentic stays unchanged. */
 void wn_gcm_open(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, wn_boxes *boxes, uint32_t first,
                  uint32_t end);
 
-/* salsa_x86.c: 16 blocks at once. Each lane XORs one 64-byte block of key stream into dst, for the bytes whose
- * bit is set in mask; head, if not NULL, gets the block's first 32 bytes. */
+/* salsa_x86.c: computes 16 blocks of key stream at once, one in each lane. A lane XORs its 64 bytes into `dst`, but
+ * only the bytes whose bit is set in `mask`. If `head` is not NULL, it receives the block's first 32 bytes. */
 typedef struct wn_salsa_lane {
     const uint8_t *nonce; /* 8 bytes */
     uint32_t counter;

@@ -1,11 +1,13 @@
-/* gcm.c - AES-256-GCM by Intel's IPsec-MB if available, else by OpenSSL
- * (docs/protocol/sleeve.md#ciphers).
+/* gcm.c - seals and opens datagrams with AES-256-GCM, using Intel's IPsec-MB library if available, else OpenSSL.
  *
  *     nonce (12): role byte | 0 0 0 | field (8)          additional data: the datagram's first 14 bytes
  *     subkey:     HMAC-SHA256(key, "weftnet aes-256-gcm" | role | channel | epoch (8))
  *
- * Role, channel and epoch are in the nonce as well as in the subkey: either alone would be enough. A subkey is for
- * one window of 2^20 datagrams, so the peers need not agree on new keys, and no limit of the cipher is reached.
+ * crypto.h explains these terms. Role, channel and epoch enter both the nonce and the subkey, although either use alone
+ * would prevent the reuse of a nonce. Each subkey protects only the 2^20 datagrams of one epoch. So the cipher's usage
+ * limits are never reached, and the peers do not have to negotiate new keys.
+ *
+ * Ref: docs/protocol/sleeve.md#ciphers.
  */
 #include <sodium.h>
 #if defined(__aarch64__)
@@ -27,16 +29,17 @@ static bool cpu_has_aes(void)
     const unsigned long needed = HWCAP_AES | HWCAP_PMULL; /* optional in ARMv8: a Raspberry Pi 4 has neither */
     return (getauxval(AT_HWCAP) & needed) == needed;
 #else
-    return false; /* not offered on other architectures, where its speed was not measured */
+    return false; /* GCM is not offered on other architectures, because its speed has not been measured there. */
 #endif
 }
 
 #ifdef WEFT_IPSEC_MB
-static IMB_MGR *manager; /* shared by all threads, since its direct calls keep no state in it */
+static IMB_MGR *manager; /* All threads share this manager, since the direct GCM calls keep no state in it. */
 static pthread_once_t manager_once = PTHREAD_ONCE_INIT;
 
-/* Versions 1.3 and 1.5 have the same library name, but 1.5 writes longer keys, and there is only room for those of
- * the header's version. The last number of a version does not change any structure. */
+/* Return true if the loaded library has the major and minor version of the header that we were compiled with. Versions
+ * 1.3 and 1.5 have the same soname, but 1.5 writes longer expanded keys, which would overflow a struct of 1.3. The
+ * patch version does not change any struct. */
 static bool library_fits_header(void) { return imb_get_version() >> 8 == IMB_VERSION_NUM >> 8; }
 
 static void make_manager(void)
@@ -48,7 +51,7 @@ static void make_manager(void)
     if (!made)
         return;
     init_mb_mgr_auto(made, &arch);
-    /* without VAES, as on Skylake, the library's code for AVX-512 takes a third longer than that for AVX2 */
+    /* Without VAES, as on Skylake, the library's AVX-512 code takes a third longer than its AVX2 code. */
     if (arch == IMB_ARCH_AVX512 && !(made->features & IMB_FEATURE_VAES))
         init_mb_mgr_avx2(made);
     if (imb_get_errno(made) == 0 && arch >= IMB_ARCH_SSE)
@@ -57,7 +60,8 @@ static void make_manager(void)
         free_mb_mgr(made);
 }
 
-static IMB_MGR *wide(void)
+/* Return the IPsec-MB manager, or NULL if OpenSSL must be used. */
+static IMB_MGR *ipsec_mb(void)
 {
     pthread_once(&manager_once, make_manager);
     return wn_crypto_portable() ? NULL : manager;
@@ -67,7 +71,7 @@ static IMB_MGR *wide(void)
 static const char *backend(void)
 {
 #ifdef WEFT_IPSEC_MB
-    if (wide())
+    if (ipsec_mb())
         return "ipsec-mb";
 #endif
     return "openssl";
@@ -102,7 +106,7 @@ void wn_gcm_derive(wn_gcm_key *out, const uint8_t key[WN_KEY_LEN], uint8_t role,
     out->epoch = epoch;
     out->valid = true;
 #ifdef WEFT_IPSEC_MB
-    out->manager = wide();
+    out->manager = ipsec_mb();
     if (out->manager)
         IMB_AES256_GCM_PRE(out->manager, out->raw, &out->expanded);
 #endif
@@ -115,8 +119,8 @@ static void put_nonce(uint8_t nonce[NONCE_LEN], uint8_t role, const uint8_t *dat
     memcpy(nonce + 4, data + WN_FIELD_AT, 8);
 }
 
-/* Set the key of OpenSSL's context, unless it has this key already. */
-static bool keyed(wn_scratch *scratch, const wn_gcm_key *key)
+/* Give OpenSSL's context this key, unless it has the key already. Return false if that fails. */
+static bool set_evp_key(wn_scratch *scratch, const wn_gcm_key *key)
 {
     if (scratch->gcm_keyed && memcmp(scratch->gcm_raw, key->raw, WN_KEY_LEN) == 0)
         return true;
@@ -125,7 +129,7 @@ static bool keyed(wn_scratch *scratch, const wn_gcm_key *key)
     return scratch->gcm_keyed;
 }
 
-/* Seal or open the text of a datagram, which is read at `from`. */
+/* Seal or open a datagram with OpenSSL. The input text is read at `from`, and the result is written to the datagram. */
 static bool evp_run(EVP_CIPHER_CTX *gcm, uint8_t role, uint8_t *data, uint32_t len, const uint8_t *from, bool sealing)
 {
     uint8_t nonce[NONCE_LEN];
@@ -141,13 +145,13 @@ static bool evp_run(EVP_CIPHER_CTX *gcm, uint8_t role, uint8_t *data, uint32_t l
            (!sealing || EVP_CIPHER_CTX_ctrl(gcm, EVP_CTRL_GCM_GET_TAG, WN_TAG_LEN, data + WN_TAG_AT) == 1);
 }
 
-/* Open a datagram in place. GCM XORs the text with a key stream, so sealing restores a text that was opened but is not
- * authentic. */
+/* Open a datagram in place with OpenSSL; return true if it is authentic. GCM decrypts before it checks the tag, so a
+ * failed attempt garbles the text. Sealing XORs the same key stream again, which restores the original bytes. */
 static bool evp_open(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, uint8_t *data, uint32_t len)
 {
     uint8_t tag[WN_TAG_LEN];
     memcpy(tag, data + WN_TAG_AT, WN_TAG_LEN);
-    if (keyed(scratch, key) && evp_run(scratch->gcm, role, data, len, data + WN_BOX_AT, false))
+    if (set_evp_key(scratch, key) && evp_run(scratch->gcm, role, data, len, data + WN_BOX_AT, false))
         return true;
     evp_run(scratch->gcm, role, data, len, data + WN_BOX_AT, true);
     memcpy(data + WN_TAG_AT, tag, WN_TAG_LEN);
@@ -167,7 +171,7 @@ bool wn_gcm_seal(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, uint8
         return true;
     }
 #endif
-    return keyed(scratch, key) && evp_run(scratch->gcm, role, data, len, records, true);
+    return set_evp_key(scratch, key) && evp_run(scratch->gcm, role, data, len, records, true);
 }
 
 static inline bool open_one(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, uint8_t *data, uint32_t len)
@@ -183,7 +187,7 @@ static inline bool open_one(wn_scratch *scratch, const wn_gcm_key *key, uint8_t 
                            tag, WN_TAG_LEN);
         if (crypto_verify_16(tag, data + WN_TAG_AT) == 0)
             return true;
-        /* restore the text, as in evp_open */
+        /* The datagram is not authentic. Restore its original bytes, as in evp_open. */
         IMB_AES256_GCM_ENC(key->manager, &key->expanded, &context, text, text, len - WN_BOX_AT, nonce, data, AAD_LEN,
                            tag, WN_TAG_LEN);
         return false;

@@ -1,6 +1,6 @@
-/* keys.c - calls on keys in the caller's memory: the exchange that renews a key, and messages over TCP.
+/* keys.c - gives Python the primitives for key renewal and for messages over TCP, on keys in the caller's own buffers.
  *
- * PyNaCl has the same primitives, but takes and returns keys as immutable objects, which cannot be wiped.
+ * PyNaCl has the same primitives, but it takes and returns keys as immutable objects, which cannot be wiped.
  */
 #include <sodium.h>
 

@@ -1,13 +1,14 @@
-/* open.c - opens received datagrams of encrypted neighbours in place, before decap.
+/* open.c - opens (authenticates and decrypts) received datagrams in place, before wn_decap splits them into frames.
  *
- * Each datagram of a GRO batch has its own sender name, field and tag, and is opened separately. The result is an
- * unencrypted datagram that begins WN_SEAL_LEN bytes later, with the sender's name moved there. batch->opened has the
- * state of each datagram for decap. Only an authentic datagram changes the session.
+ * Each datagram of a UDP GRO batch has its own sender name, sequence number and tag, and is opened separately. The
+ * sender's name is then moved forward by WN_SEAL_LEN bytes, so that an ordinary unencrypted datagram begins there.
+ * batch->opened records the result for each datagram. Only an authentic datagram changes the session's state.
  *
- * A datagram does not name its key. During a renewal, those that fail under the current key are tried with the spare.
- * After a new connection they are tried with the key of the former one.
+ * A datagram does not say which key sealed it. So the current key is tried first, then the spare key of a renewal in
+ * progress, and then the keys of the connection that the current connection has replaced.
  *
- * Several threads may open datagrams of one session, so its lock is held for subkeys and windows, never for a cipher.
+ * Several threads may open datagrams of the same session at once. They hold the session's lock only to access subkeys
+ * and replay windows, and never while a cipher runs. crypto.h explains the terms.
  */
 #include <stdlib.h>
 
@@ -15,11 +16,12 @@
 #include "packets/bytes.h"
 #include "tables/tables.h"
 
+/* The state of one call of wn_open. Consecutive datagrams of one sender are collected and opened together. */
 typedef struct opener {
     wn_datapath *dp;
     wn_batch *batch;
-    wn_session *session;         /* of the collected datagrams */
-    wn_forwarder *from;          /* the session's */
+    wn_session *session;         /* the session of the collected datagrams */
+    wn_forwarder *from;          /* the forwarder that has this session */
     uint8_t sender[WN_NAME_LEN]; /* the name of that forwarder's peer */
     wn_boxes boxes;
     uint8_t *state[WN_BATCH_BOXES];
@@ -30,7 +32,7 @@ static uint64_t field_of(const uint8_t *data) { return wn_get64(data + WN_FIELD_
 static int channel_of(uint64_t field) { return field >> 63 != 0; }
 static uint64_t sequence_of(uint64_t field) { return field & ~WN_SEQUENCE_END; }
 
-/* Return true if a datagram that did not open has valid records: then the neighbour sends without encryption. */
+/* Return true if a datagram that failed to open consists of valid records, which means that it was sent unencrypted. */
 static bool looks_plain(const wn_tables *tables, const uint8_t *data, uint32_t len)
 {
     wn_record record;
@@ -53,7 +55,7 @@ static void reject(const opener *o, uint8_t *state, const uint8_t *data, uint32_
         wn_count(o->dp, len < WN_BOX_AT ? WN_C_DROP_SHORT_DATAGRAM : WN_C_DROP_DECRYPT, 1);
 }
 
-/* Check the sequence numbers of authentic datagrams in the replay window; clear good[] for repeated ones. */
+/* Check the authentic datagrams against the replay window. Drop replays and clear their good[]; accept the others. */
 static void check_window(opener *o, wn_session *session)
 {
     wn_boxes *boxes = &o->boxes;
@@ -75,7 +77,7 @@ static void check_window(opener *o, wn_session *session)
     pthread_mutex_unlock(&session->rx_lock);
 }
 
-static bool fits(const wn_gcm_key *key, uint64_t epoch) { return key->valid && key->epoch == epoch; }
+static bool is_subkey_of(const wn_gcm_key *key, uint64_t epoch) { return key->valid && key->epoch == epoch; }
 
 static void keep_subkey(wn_session *session, wn_gcm_key *kept, const wn_gcm_key *key)
 {
@@ -85,8 +87,9 @@ static void keep_subkey(wn_session *session, wn_gcm_key *kept, const wn_gcm_key 
     pthread_mutex_unlock(&session->rx_lock);
 }
 
-/* Open datagrams with AES-GCM, one channel and epoch at a time. A subkey is kept only after a datagram has opened with
- * it, so that forged sequence numbers cost a key derivation but cannot replace a valid subkey. */
+/* Open the collected datagrams with AES-GCM, in runs of the same channel and epoch. A new subkey is stored in the
+ * session only after it has opened a datagram. So a forged sequence number costs one key derivation, but cannot evict a
+ * valid subkey. */
 static void open_gcm(opener *o, wn_session *session)
 {
     wn_boxes *all = &o->boxes;
@@ -101,7 +104,7 @@ static void open_gcm(opener *o, wn_session *session)
         wn_gcm_key *kept = &rx->gcm[channel_of(field)][epoch & 1u];
         wn_gcm_key *key = &o->batch->scratch->key;
         pthread_mutex_lock(&session->rx_lock);
-        const bool known = fits(kept, epoch);
+        const bool known = is_subkey_of(kept, epoch);
         if (known)
             memcpy(key, kept, sizeof *key);
         pthread_mutex_unlock(&session->rx_lock);
@@ -114,7 +117,7 @@ static void open_gcm(opener *o, wn_session *session)
     }
 }
 
-/* Open the collected datagrams with one key. Those that are not authentic stay collected, unchanged. */
+/* Open the collected datagrams with one key. The datagrams that fail stay in `boxes`, unchanged, for the next key. */
 static void try_key(opener *o, wn_session *session)
 {
     wn_boxes *boxes = &o->boxes;
@@ -139,13 +142,14 @@ static void try_key(opener *o, wn_session *session)
     boxes->n = left;
 }
 
+/* Try all keys on the collected datagrams, and drop the datagrams that no key opens. */
 static void flush(opener *o)
 {
     const uint32_t collected = o->boxes.n;
     for (wn_session *session = o->session; session && o->boxes.n; session = session->spare)
         try_key(o, session);
     if (collected && o->from->former) {
-        if (o->boxes.n < collected)
+        if (o->boxes.n < collected) /* The neighbour uses the new key, so we can send with that key too. */
             __atomic_store_n(&o->from->sends_former, false, __ATOMIC_RELAXED);
         for (wn_session *session = o->from->former; session && o->boxes.n; session = session->spare)
             try_key(o, session);
@@ -155,14 +159,15 @@ static void flush(opener *o)
     o->boxes.n = 0;
 }
 
-/* Go on with the session of a datagram's sender; return false if it has none. */
+/* Switch to the session of a sender, after opening the datagrams of the previous sender. Return false if the sender has
+ * no session. */
 static bool use_session_of(opener *o, const uint8_t *sender)
 {
     if (o->session && memcmp(sender, o->sender, WN_NAME_LEN) == 0)
         return true;
     const uint16_t forwarder = wn_forwarder_of(o->dp, wn_tables_find(o->dp->tables, sender));
     if (forwarder == WN_FORWARDER_NONE || !o->dp->forwarders[forwarder].session)
-        return false; /* decap handles it */
+        return false; /* The sender is unknown or unencrypted; wn_decap handles both cases. */
     flush(o);
     o->from = &o->dp->forwarders[forwarder];
     o->session = o->from->session;

@@ -1,7 +1,7 @@
-/* salsa_x86.c - 16 blocks of Salsa20 in parallel, one in each lane of AVX-512 registers.
+/* salsa_x86.c - computes 16 blocks of Salsa20 in parallel, one in each lane of the AVX-512 registers.
  *
- * The lanes may belong to different datagrams, so that short datagrams use the registers as well as long
- * ones. Ref: D. J. Bernstein, "Salsa20 specification"; tests compare the results with libsodium.
+ * The lanes may belong to different datagrams, so short datagrams fill the registers as fully as long datagrams do.
+ * Tests compare the results with libsodium. Ref: D. J. Bernstein, "Salsa20 specification".
  */
 #include "crypto.h"
 
@@ -19,7 +19,7 @@
     STEP(d, c, b, 13);      \
     STEP(a, d, c, 18)
 
-/* Transpose 16 registers: before, each has the same word of all blocks; after, each has one whole block. */
+/* Transpose 16 registers. On entry, register i has word i of all 16 blocks. On return, it has the whole block i. */
 TARGET static inline void transpose(__m512i r[16])
 {
     __m512i t[16];
@@ -33,7 +33,7 @@ TARGET static inline void transpose(__m512i r[16])
         r[i + 2] = _mm512_unpacklo_epi64(t[i + 1], t[i + 3]);
         r[i + 3] = _mm512_unpackhi_epi64(t[i + 1], t[i + 3]);
     }
-    /* r[4g + k], 128-bit part p: words 4g..4g+3 of block 4p + k */
+    /* Now the 128-bit part p of r[4g + k] holds the words 4g..4g+3 of block 4p + k. */
     for (int k = 0; k < 4; k++) {
         t[k] = _mm512_shuffle_i32x4(r[k], r[4 + k], 0x44);
         t[4 + k] = _mm512_shuffle_i32x4(r[k], r[4 + k], 0xee);

@@ -1,9 +1,11 @@
-/* seal.c - encrypts the datagrams for encrypted neighbours just before they are sent.
+/* seal.c - seals (encrypts and authenticates) the datagrams for encrypted neighbours, just before they are sent.
  *
- * The sealed datagrams are written to the batch's own memory, with room for field and tag: several neighbours may share
- * a payload, so it must remain as it is. AES-GCM reads records where they lie, if they can be had in one piece; other
- * records are copied first. The datagrams of a message still have the same length, so UDP GSO can be used. Sequence
- * numbers are reserved for a whole message at a time.
+ * The plaintext must be preserved, because the datagrams for several neighbours may share a payload. So the sealed
+ * datagrams are written to a separate area of the batch. AES-GCM reads the records directly from their source if they
+ * are contiguous there, or can be made so. In all other cases, the records are first copied to that area.
+ *
+ * Sealing adds the same number of bytes to each datagram, so a message remains a valid UDP GSO batch. The sequence
+ * numbers for a whole message are reserved at once. base/batch.h and crypto.h explain the terms.
  */
 #include "crypto.h"
 
@@ -11,7 +13,7 @@
 
 #include "packets/bytes.h"
 
-#define SEAL_AT 64u /* offset of the first datagram */
+#define SEAL_AT 64u /* offset of the first datagram in wn_batch.seal */
 #define PIECE_HEADERS_MAX (WN_RECORD_LEN + WN_SEGMENT_HEADERS_MAX)
 
 typedef struct sealer {
@@ -20,7 +22,7 @@ typedef struct sealer {
     wn_scratch *scratch;
 } sealer;
 
-/* Reserve sequence numbers for n datagrams; false if fewer are left. */
+/* Reserve `n` consecutive sequence numbers, and set *first to the lowest. Return false if fewer than `n` are left. */
 static bool reserve(wn_session *session, int df, uint64_t n, uint64_t *first)
 {
     uint64_t next = __atomic_load_n(&session->next[df], __ATOMIC_RELAXED);
@@ -33,8 +35,9 @@ static bool reserve(wn_session *session, int df, uint64_t n, uint64_t *first)
     return true;
 }
 
-/* Copy the epoch's subkey to the scratch memory. The session keeps it, but another thread may replace it there. */
-static void subkey(const sealer *s, wn_session *session, int df, uint64_t epoch)
+/* Derive the subkey of an epoch if necessary, and copy it to the scratch memory. The copy is needed because another
+ * thread may replace the subkey in the session. */
+static void load_subkey(const sealer *s, wn_session *session, int df, uint64_t epoch)
 {
     wn_gcm_key *kept = &session->tx.gcm[df][epoch & 1u];
     __atomic_store_n(&s->scratch->user, s->dp, __ATOMIC_RELAXED);
@@ -45,14 +48,14 @@ static void subkey(const sealer *s, wn_session *session, int df, uint64_t epoch)
     pthread_mutex_unlock(&session->tx_lock);
 }
 
-/* Write the sender's name, which begins the datagram at `iov`, and the field. */
+/* Write the beginning of a sealed datagram: the sender's name, which is copied from `iov`, and the field. */
 static void put_head(uint8_t *out, const struct iovec *iov, const wn_msg *msg, uint64_t sequence)
 {
     memcpy(out, iov->iov_base, WN_NAME_LEN);
     wn_put64(out + WN_FIELD_AT, sequence | (msg->df ? WN_SEQUENCE_END : 0));
 }
 
-/* Copy the records of the datagram of `len` bytes at `iov`; return the iovec of the next datagram. */
+/* Copy the records of the `len`-byte datagram that begins at `iov` to `to`. Return the iovec of the next datagram. */
 static const struct iovec *gather(uint8_t *to, const struct iovec *iov, size_t len)
 {
     for (size_t skip = WN_NAME_LEN; len > 0; skip = 0, iov++) {
@@ -81,16 +84,17 @@ static void seal_by_secretbox(const sealer *s, const wn_session *session, const 
     }
 }
 
-/* Return true if the datagram of `len` bytes at `iov`, which is not the first of its message, is a later piece of a
- * super-frame: its headers, and a payload that follows that of the datagram before, which is longer than the headers.
- */
+/* Return true if the `len`-byte datagram at `iov` can be sealed by seal_piece. It must be a later segment of a
+ * super-frame, with one iovec for the headers and one for the payload. The payload must directly follow that of the
+ * previous datagram, which must be at least as long as the headers. `iov` must not be the first of its message. */
 static bool is_later_piece(const struct iovec *iov, uint32_t len)
 {
     return iov[0].iov_len + iov[1].iov_len == len && (uint8_t *)iov[-1].iov_base + iov[-1].iov_len == iov[1].iov_base &&
            iov[0].iov_len <= iov[-1].iov_len && iov[0].iov_len <= WN_NAME_LEN + PIECE_HEADERS_MAX;
 }
 
-/* Seal a later piece without a copy of its payload: its headers stand in front of that for a moment. */
+/* Seal such a segment without copying its payload. To make the records contiguous, the headers temporarily overwrite
+ * the end of the previous segment's payload. */
 static bool seal_piece(const sealer *s, uint8_t role, uint8_t *out, const struct iovec *iov, uint32_t len)
 {
     uint8_t displaced[PIECE_HEADERS_MAX];
@@ -111,7 +115,7 @@ static bool seal_by_gcm(const sealer *s, wn_session *session, const wn_msg *msg,
     for (uint32_t left = msg->len, len; left > 0 && is_sealed; left -= len, out += len + WN_SEAL_LEN, sequence++) {
         len = left < msg->gso_size ? left : msg->gso_size;
         if (iov == first || sequence % (1u << WN_WINDOW_BITS) == 0)
-            subkey(s, session, msg->df != 0, sequence >> WN_WINDOW_BITS);
+            load_subkey(s, session, msg->df != 0, sequence >> WN_WINDOW_BITS);
         put_head(out, iov, msg, sequence);
         if (iov->iov_len == len) {
             const uint8_t *records = (const uint8_t *)iov++->iov_base + WN_NAME_LEN;
@@ -127,7 +131,7 @@ static bool seal_by_gcm(const sealer *s, wn_session *session, const wn_msg *msg,
     return is_sealed;
 }
 
-/* Seal a message. Return WN_DROP_NONE, or the drop counter if it must not be sent. */
+/* Seal a message if its neighbour is encrypted. Return WN_DROP_NONE, or a drop counter if it must not be sent. */
 static int seal_message(const sealer *s, wn_msg *msg)
 {
     const wn_forwarder *to = &s->dp->forwarders[msg->forwarder];
@@ -208,13 +212,13 @@ int wn_batch_put_message(wn_datapath *dp, wn_batch *batch, uint16_t forwarder, i
         memcpy(at, dp->tables->peers[dp->tables->ourself].name, WN_NAME_LEN);
         if (len)
             memcpy(at + WN_NAME_LEN, records, len);
-        uint32_t all = (uint32_t)len + WN_NAME_LEN;
-        batch->hdr_used += (all + 15u) & ~15u;
-        batch->iovs[batch->n_iovs] = (struct iovec){.iov_base = at, .iov_len = all};
+        uint32_t total_len = (uint32_t)len + WN_NAME_LEN;
+        batch->hdr_used += (total_len + 15u) & ~15u;
+        batch->iovs[batch->n_iovs] = (struct iovec){.iov_base = at, .iov_len = total_len};
         batch->msgs[batch->n_msgs++] = (wn_msg){.iov = batch->n_iovs++,
                                                 .n_iov = 1,
-                                                .len = all,
-                                                .gso_size = (uint16_t)all,
+                                                .len = total_len,
+                                                .gso_size = (uint16_t)total_len,
                                                 .datagrams = 1,
                                                 .frames = 1,
                                                 .forwarder = forwarder,

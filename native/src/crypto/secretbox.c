@@ -1,7 +1,8 @@
-/* secretbox.c - XSalsa20-Poly1305 for several datagrams (docs/protocol/sleeve.md#encrypted-datagrams, NaCl secretbox).
+/* secretbox.c - seals and opens several datagrams at once with NaCl's secretbox, XSalsa20-Poly1305.
  *
- * The first 32 bytes of key stream are the Poly1305 key; text byte i is XORed with key stream byte 32 + i.
- * Poly1305 runs over the ciphertext.
+ * The first 32 bytes of the key stream, its head, are the Poly1305 key. Byte i of the text is XORed with byte 32 + i of
+ * the key stream, and Poly1305 then authenticates the ciphertext. With AVX-512, salsa_x86.c computes the key stream;
+ * otherwise libsodium does. Ref: docs/protocol/sleeve.md#encrypted-datagrams.
  */
 #include <openssl/core_names.h>
 #include <sodium.h>
@@ -26,11 +27,12 @@ static void authenticate(const wn_scratch *scratch, uint8_t tag[WN_TAG_LEN], con
 }
 
 #if WN_SALSA_X86
-static bool wide(void)
+static bool uses_avx512(void)
 {
     return !wn_crypto_portable() && __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512bw");
 }
 
+/* Collects blocks of key stream until there are 16, which wn_salsa20_avx512 then computes in one call. */
 typedef struct lanes {
     const uint8_t *key;
     wn_salsa_lane lane[16];
@@ -56,7 +58,7 @@ static void add_lane(lanes *to, wn_salsa_lane lane)
 
 static uint64_t low_bits(uint32_t n) { return n >= 64 ? ~0ull : (1ull << n) - 1; }
 
-/* Add lanes for all blocks of a text; head (may be NULL) gets the first 32 bytes of key stream. */
+/* Add a lane for each block of a datagram's text. If `head` is not NULL, it receives the Poly1305 key. */
 static void add_text(lanes *to, uint8_t *data, uint32_t len, uint8_t *head)
 {
     uint8_t *text = data + WN_BOX_AT;
@@ -69,15 +71,15 @@ static void add_text(lanes *to, uint8_t *data, uint32_t len, uint8_t *head)
     text += first;
     left -= first;
     for (uint32_t block = 1; left > 0; block++) {
-        uint32_t take = left < 64 ? left : 64;
-        add_lane(to,
-                 (wn_salsa_lane){.nonce = data + WN_FIELD_AT, .counter = block, .dst = text, .mask = low_bits(take)});
-        text += take;
-        left -= take;
+        uint32_t block_len = left < 64 ? left : 64;
+        add_lane(to, (wn_salsa_lane){
+                         .nonce = data + WN_FIELD_AT, .counter = block, .dst = text, .mask = low_bits(block_len)});
+        text += block_len;
+        left -= block_len;
     }
 }
 
-static void seal_wide(wn_scratch *scratch, const uint8_t *key, wn_boxes *boxes)
+static void seal_avx512(wn_scratch *scratch, const uint8_t *key, wn_boxes *boxes)
 {
     lanes to = {.key = key};
     for (uint32_t i = 0; i < boxes->n; i++)
@@ -85,7 +87,7 @@ static void seal_wide(wn_scratch *scratch, const uint8_t *key, wn_boxes *boxes)
     flush(&to);
 }
 
-static void heads_wide(wn_scratch *scratch, const uint8_t *key, const wn_boxes *boxes)
+static void heads_avx512(wn_scratch *scratch, const uint8_t *key, const wn_boxes *boxes)
 {
     lanes to = {.key = key};
     for (uint32_t i = 0; i < boxes->n; i++)
@@ -93,7 +95,7 @@ static void heads_wide(wn_scratch *scratch, const uint8_t *key, const wn_boxes *
     flush(&to);
 }
 
-static void decrypt_wide(const uint8_t *key, wn_boxes *boxes)
+static void decrypt_avx512(const uint8_t *key, wn_boxes *boxes)
 {
     lanes to = {.key = key};
     for (uint32_t i = 0; i < boxes->n; i++)
@@ -103,7 +105,7 @@ static void decrypt_wide(const uint8_t *key, wn_boxes *boxes)
 }
 #endif
 
-/* XOR the whole text with its key stream; poly_key, if not NULL, gets the first 32 bytes of the stream. */
+/* XOR a datagram's text with its key stream by libsodium. If `poly_key` is not NULL, it receives the Poly1305 key. */
 static void xor_text(const uint8_t *key, uint8_t *data, uint32_t len, uint8_t *poly_key)
 {
     static const uint8_t zeros[64];
@@ -123,9 +125,9 @@ static void xor_text(const uint8_t *key, uint8_t *data, uint32_t len, uint8_t *p
 void wn_secretbox_seal(wn_scratch *scratch, const uint8_t salsa_key[WN_KEY_LEN], wn_boxes *boxes)
 {
 #if WN_SALSA_X86
-    bool done = wide();
+    bool done = uses_avx512();
     if (done)
-        seal_wide(scratch, salsa_key, boxes);
+        seal_avx512(scratch, salsa_key, boxes);
 #else
     bool done = false;
 #endif
@@ -141,9 +143,9 @@ void wn_secretbox_verify(wn_scratch *scratch, const uint8_t salsa_key[WN_KEY_LEN
 {
     uint8_t tag[WN_TAG_LEN];
 #if WN_SALSA_X86
-    bool done = wide();
+    bool done = uses_avx512();
     if (done)
-        heads_wide(scratch, salsa_key, boxes);
+        heads_avx512(scratch, salsa_key, boxes);
 #else
     bool done = false;
 #endif
@@ -159,8 +161,8 @@ void wn_secretbox_verify(wn_scratch *scratch, const uint8_t salsa_key[WN_KEY_LEN
 void wn_secretbox_decrypt(const uint8_t salsa_key[WN_KEY_LEN], wn_boxes *boxes)
 {
 #if WN_SALSA_X86
-    if (wide()) {
-        decrypt_wide(salsa_key, boxes);
+    if (uses_avx512()) {
+        decrypt_avx512(salsa_key, boxes);
         return;
     }
 #endif

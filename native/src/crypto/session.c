@@ -1,7 +1,10 @@
-/* session.c - the encryption state of a forwarder: keys, counters, windows; also calls for single datagrams.
+/* session.c - manages the sessions of forwarders: their keys, sequence numbers and replay windows.
  *
- * A (key, nonce) pair is never used twice: counters only grow, setting the present key again changes nothing, and
- * earlier keys are refused. The control process has to give new keys to a restarted router.
+ * A nonce must never be used twice with the same key. Three rules ensure that: sequence numbers only grow, setting the
+ * current key again changes nothing, and keys that were used earlier are refused. A restarted router has lost this
+ * state, so the control process must give it new keys.
+ *
+ * This file also seals and opens single datagrams without a session, for slow paths and tests.
  */
 #include <sodium.h>
 #include <stdlib.h>
@@ -66,14 +69,15 @@ static uint64_t fingerprint(const uint8_t key[WN_KEY_LEN])
 }
 
 /* Return true if the fingerprint is among those of the last WN_USED_KEYS keys of all forwarders. */
-static bool used_before(const wn_datapath *dp, uint64_t print)
+static bool used_before(const wn_datapath *dp, uint64_t key_id)
 {
     for (uint32_t i = 0; i < WN_USED_KEYS; i++)
-        if (dp->used_keys[i] == print)
+        if (dp->used_keys[i] == key_id)
             return true;
     return false;
 }
 
+/* Replace the forwarder's former session, and wipe the previous one. Frames are then sent with `former`, if any. */
 static void set_former(wn_datapath *dp, wn_forwarder *f, wn_session *former)
 {
     if (f->former)
@@ -83,7 +87,9 @@ static void set_former(wn_datapath *dp, wn_forwarder *f, wn_session *former)
     f->sends_former = former != NULL;
 }
 
-/* Keep what the neighbour may still use of `former`. `old` is the session that was replaced; return it unless kept. */
+/* After a change of the connection, keep the key or VNI that the neighbour may still be using. `former` is the replaced
+ * forwarder: that of a direct path, `f` itself, or NULL for none. `old` is the session that `f` had before. Return
+ * `old` for the caller to free, or NULL if it is kept. */
 static wn_session *keep_former(wn_datapath *dp, wn_forwarder *f, wn_forwarder *former, wn_session *old)
 {
     if (former && former != f) {
@@ -95,7 +101,7 @@ static wn_session *keep_former(wn_datapath *dp, wn_forwarder *f, wn_forwarder *f
         }
     } else if (old && (!former || !f->session)) {
         set_former(dp, f, NULL);
-    } else if (old && !f->sends_former) { /* else the neighbour has never used the replaced key */
+    } else if (old && !f->sends_former) { /* With sends_former, the neighbour has never used the key of `old`. */
         set_former(dp, f, old);
         return NULL;
     }
@@ -135,14 +141,14 @@ int wn_forwarder_succeed(wn_datapath *dp, uint16_t forwarder, uint16_t former, i
         f->session = NULL;
     } else if (!f->session || f->session->cipher != cipher || f->session->outbound != (outbound != 0) ||
                sodium_memcmp(f->session->key, key, WN_KEY_LEN) != 0) {
-        uint64_t print = fingerprint(key);
-        wn_session *session = used_before(dp, print) ? NULL : wn_session_new(cipher, key, outbound);
+        uint64_t key_id = fingerprint(key);
+        wn_session *session = used_before(dp, key_id) ? NULL : wn_session_new(cipher, key, outbound);
         if (session) {
             old = f->session;
             f->session = session;
-            dp->used_keys[dp->next_used_key++ % WN_USED_KEYS] = print;
+            dp->used_keys[dp->next_used_key++ % WN_USED_KEYS] = key_id;
         } else {
-            result = used_before(dp, print) ? WN_ERR_RANGE : WN_ERR_NOMEM;
+            result = used_before(dp, key_id) ? WN_ERR_RANGE : WN_ERR_NOMEM;
         }
     }
     if (result == WN_OK) {
@@ -248,7 +254,7 @@ int wn_forwarder_resume(wn_datapath *dp, uint16_t forwarder, const wn_session_in
 }
 
 /* Seal or open one datagram without a session. */
-static int single(int cipher, const uint8_t key[32], uint8_t role, uint8_t *data, size_t len, bool sealing)
+static int process_single(int cipher, const uint8_t key[32], uint8_t role, uint8_t *data, size_t len, bool sealing)
 {
     wn_boxes boxes = {.data = {data}, .len = {(uint32_t)len}, .good = {1}, .n = 1};
     wn_scratch *scratch = wn_scratch_new();
@@ -281,7 +287,7 @@ int wn_datagram_seal(int cipher, const uint8_t key[32], int sender_dialled, uint
     if (len < WN_BOX_AT || len > WN_PAYLOAD_MAX || (cipher != WN_CIPHER_SECRETBOX && cipher != WN_CIPHER_GCM))
         return WN_ERR_RANGE;
     wn_put64(data + WN_FIELD_AT, field);
-    return single(cipher, key, sender_dialled ? WN_DIALLER : 0, data, len, true);
+    return process_single(cipher, key, sender_dialled ? WN_DIALLER : 0, data, len, true);
 }
 
 int wn_datagram_open(int cipher, const uint8_t key[32], int sender_dialled, uint8_t *data, size_t len)
@@ -290,5 +296,5 @@ int wn_datagram_open(int cipher, const uint8_t key[32], int sender_dialled, uint
         return WN_ERR_TRUNCATED;
     if (len > WN_FRAME_MAX || (cipher != WN_CIPHER_SECRETBOX && cipher != WN_CIPHER_GCM))
         return WN_ERR_RANGE;
-    return single(cipher, key, sender_dialled ? WN_DIALLER : 0, data, len, false);
+    return process_single(cipher, key, sender_dialled ? WN_DIALLER : 0, data, len, false);
 }

@@ -1,9 +1,11 @@
-/* window.c - the record of used sequence numbers (docs/protocol/sleeve.md#replay-window).
+/* window.c - detects replayed datagrams by recording their sequence numbers (docs/protocol/sleeve.md#replay-window).
  *
- * There are two bitmaps of 2^20 bits, for the current window and the one before it. Each is a directory of pages,
- * which are allocated when their first bit is set: a quiet connection needs one page, not 256 KiB.
- * A window that continues that of another process does not have its bitmap, so it refuses all numbers up to the
- * highest that the other process accepted.
+ * Sequence numbers are divided into windows of 2^20. There are two bitmaps, for the current window and the previous
+ * one. Each bitmap is an array of pointers to pages, and a page is allocated when its first bit is set. So a quiet
+ * connection needs one page instead of 256 KiB.
+ *
+ * After a handover, the new process does not have the bitmaps of its predecessor. It therefore refuses all numbers up
+ * to the highest that the predecessor accepted.
  */
 #include <stdlib.h>
 
@@ -20,14 +22,14 @@ typedef struct bitmap {
 struct wn_window {
     uint64_t current;
     uint64_t floor; /* lower numbers count as used */
-    uint64_t next;  /* one more than the highest that was accepted */
-    bitmap maps[2]; /* by parity of the window's number */
+    uint64_t next;  /* one more than the highest accepted number */
+    bitmap maps[2]; /* indexed by the parity of the window's number */
     size_t pages;
 };
 
 wn_window *wn_window_new(void) { return calloc(1, sizeof(wn_window)); }
 
-static void empty(wn_window *window, bitmap *map)
+static void clear_bitmap(wn_window *window, bitmap *map)
 {
     for (uint32_t i = 0; i < PAGES; i++) {
         if (map->pages[i])
@@ -41,8 +43,8 @@ void wn_window_free(wn_window *window)
 {
     if (!window)
         return;
-    empty(window, &window->maps[0]);
-    empty(window, &window->maps[1]);
+    clear_bitmap(window, &window->maps[0]);
+    clear_bitmap(window, &window->maps[1]);
     free(window);
 }
 
@@ -51,8 +53,8 @@ static uint8_t **page_of(wn_window *window, uint64_t sequence)
     return &window->maps[sequence >> WN_WINDOW_BITS & 1u].pages[(sequence >> PAGE_BITS) % PAGES];
 }
 
-/* Return the page with the bit of a number that is not in the current window, or whose page does not exist yet. NULL:
- * the number is too old, or there is no memory; the datagram is then dropped rather than a replay risked. */
+/* Return the page for a sequence number on the slow path: advance the window and allocate the page as needed. Return
+ * NULL if the number is too old or there is no memory. The caller then drops the datagram rather than risk a replay. */
 __attribute__((noinline)) static uint8_t *provide_page(wn_window *window, uint64_t sequence)
 {
     const uint64_t number = sequence >> WN_WINDOW_BITS;
@@ -60,9 +62,9 @@ __attribute__((noinline)) static uint8_t *provide_page(wn_window *window, uint64
     if (ahead < -1)
         return NULL;
     if (ahead > 0) {
-        empty(window, &window->maps[~window->current & 1u]);
+        clear_bitmap(window, &window->maps[~window->current & 1u]);
         if (ahead > 1)
-            empty(window, &window->maps[window->current & 1u]);
+            clear_bitmap(window, &window->maps[window->current & 1u]);
         window->current = number;
     }
     uint8_t **page = page_of(window, sequence);

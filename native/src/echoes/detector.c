@@ -1,50 +1,62 @@
-/* detector.c - the rule by which a link is given up and taken back, after BFD (RFC 5880). No I/O and no clock.
+/* detector.c - decides from echo responses whether a link is alive or silent, in the manner of BFD (RFC 5880).
  *
  *   unknown --response--> alive --time-out--> silent --response--> held --hold-down is over--> alive
  *      '----------------time-out----------------^ ^-----time-out-----'
  *
- * Until its first response a link counts as a long one, since its round trip is not known.
+ * Frames avoid a link while it is silent or held down. Each change from alive or unknown to silent counts as a flap.
+ * Until a link's first response its round-trip time is unknown, so a long one is assumed.
  *
- * Two faults recur, and each has its own damping. A host that pauses answers its requests late, which lengthens the
- * time-out. A link that loses them is given up as fast as ever, but held down longer each time.
+ * Two kinds of faults tend to recur, and each is damped in its own way:
+ *   - A peer that pauses sends its responses late. The longest recent round-trip time, the peak, then adds an allowance
+ *     to the time-out.
+ *   - A link that loses the requests keeps its time-out, but is held down for longer after each flap.
  *
- * Source of truth: docs/protocol/echoes.md#the-rule.
+ * Sans-IO: the caller supplies the time. Ref: docs/protocol/echoes.md#the-rule.
  */
 #include "echoes.h"
 
-/* Intervals of requests: with frames, after SLOW_AFTER_TRIES without a response, and without frames. */
+/* The interval between requests on a link that has frames. */
 #define INTERVAL_MS 500u
+/* The interval after SLOW_AFTER_TRIES requests in a row have had no response. */
 #define SLOW_MS 2000u
 #define SLOW_AFTER_TRIES 60u
+/* The interval on a link without frames. */
 #define IDLE_MS 30000u
 
+/* The margin on top of the round-trip time after which a response is overdue. */
 #define OVERDUE_MS 200u
+/* The time without a response after which a link is silent; the shorter value applies to a suspected link. */
 #define TIMEOUT_MS 1000u
 #define SUSPECT_TIMEOUT_MS 600u
+/* The minimum number of unanswered requests before a link is silent. */
 #define TRIES_MIN 6u
-/* A longer time between two ticks is a pause of our own, in which responses may have waited unread. */
+/* The maximum time that one tick adds to the wait. A longer gap between two ticks means that this router has paused,
+ * and responses may be waiting unread. */
 #define STEP_MAX_MS 300u
 
-/* The most that late responses add to the time-out: at first, and after PATIENT_FLAPS. */
+/* The maximum that late responses add to the time-out. The higher limit applies from PATIENT_FLAPS flaps on. */
 #define ALLOWANCE_MS 750u
 #define PATIENT_ALLOWANCE_MS 8000u
 #define PATIENT_FLAPS 2u
-/* The peak loses a quarter in each PEAK_DECAY_MS. Once it is small, one flap is forgotten in each FLAP_DECAY_MS. */
+/* The peak round-trip time shrinks by a quarter in each PEAK_DECAY_MS. */
 #define PEAK_DECAY_MS 30000u
+/* While the link is alive and its peak is below TIMEOUT_MS, one flap is forgotten in each FLAP_DECAY_MS. */
 #define FLAP_DECAY_MS 120000u
 
-/* Each late tick adds to a score, which loses a fifth of the elapsed time. Single pauses stay below OVERLOAD_FROM_MS.
- */
+/* Each late tick adds LATE_TICK_SCORE_MS to this host's overload score. Between punctual ticks, the score falls by a
+ * fifth of the elapsed time. The part above OVERLOAD_FROM_MS is added to all time-outs, so one pause has no effect. */
 #define LATE_TICK_SCORE_MS 500u
 #define OVERLOAD_FROM_MS 1000u
 #define OVERLOAD_MAX_MS 4000u
 
+/* The duration of the hold-down after the first flap, the second flap, and so on. */
 static const uint32_t hold_down_ms[] = {1000, 3000, 10000, 30000, 60000};
 #define FLAPS_MAX (sizeof hold_down_ms / sizeof *hold_down_ms)
 
 static uint32_t at_most(uint64_t value, uint32_t limit) { return value < limit ? (uint32_t)value : limit; }
 
-/* Intervals are counted from time 0, so that the requests of all links share a tick and a system call. */
+/* Return true if an interval has ended between two times. Intervals are aligned to time 0, so that the requests of all
+ * links fall into the same tick and share a system call. */
 static bool is_new_interval(uint64_t before_ms, uint64_t now_ms, uint32_t interval_ms)
 {
     return before_ms / interval_ms != now_ms / interval_ms;
@@ -61,8 +73,8 @@ static uint32_t allowance_ms(const wn_detector *d)
     return at_most(d->peak_ms + d->peak_ms / 4, d->flaps < PATIENT_FLAPS ? ALLOWANCE_MS : PATIENT_ALLOWANCE_MS);
 }
 
-/* Neighbours often share the cause of an overload, and each verdict makes more work for all of them. So an overloaded
- * host is slower to blame others, as with the local health of Lifeguard in memberlist. */
+/* Neighbours are often overloaded for a common reason, and each link that is declared silent makes more work for all of
+ * them. So an overloaded host waits longer before it declares a link silent, like Lifeguard in memberlist. */
 uint32_t wn_overload_tick(wn_overload *overload, uint64_t now_ms)
 {
     const uint64_t elapsed_ms = now_ms - overload->ticked_ms;
@@ -81,7 +93,8 @@ void wn_detector_measured(wn_detector *d, uint32_t last_ms, uint32_t longest_ms)
         d->peak_ms = at_most(longest_ms, PATIENT_ALLOWANCE_MS);
 }
 
-/* On a long link the repetitions begin before the response is due, or too few of them could return in time. */
+/* Retries begin after only half the round-trip time. On a link with a long round trip, too few of their responses could
+ * otherwise return before the time-out. */
 bool wn_detector_is_overdue(const wn_detector *d)
 {
     return !is_silent(d) && d->tries && (d->suspected || d->waited_ms >= rtt_ms(d) / 2 + OVERDUE_MS);
@@ -104,6 +117,7 @@ static void take_response(wn_detector *d, uint64_t now_ms)
     }
 }
 
+/* Declare the link silent if enough requests have gone unanswered for long enough. */
 static void judge(wn_detector *d, uint32_t overload_ms)
 {
     const uint32_t timeout_ms = (d->suspected ? SUSPECT_TIMEOUT_MS : TIMEOUT_MS) + allowance_ms(d) + overload_ms;

@@ -1,4 +1,4 @@
-/* links.c - the settings and the status of watched links, for Python; see weft_echoes.h. */
+/* links.c - lets Python choose the links that are watched by echoes, and read their status; see weft_echoes.h. */
 #include "echoes.h"
 #include "fast_path/fast.h"
 #include "fast_path/fast_maps.h"
@@ -38,9 +38,10 @@ int wn_link_watch(wn_datapath *dp, uint16_t forwarder, int overlay, uint64_t uid
     __atomic_store_n(&f->liveness.uid, uid, __ATOMIC_RELAXED);
     __atomic_store_n(&f->liveness.links[overlay].signs, 0, __ATOMIC_RELAXED);
     f->liveness.links[overlay].watched = true;
-    f->liveness.used_ms = dp->echoes.used_ms = wn_echoes_clock_us(dp) / 1000; /* it may be about to get frames */
+    /* A new link does not start as idle, since it may be about to get frames. */
+    f->liveness.used_ms = dp->echoes.used_ms = wn_echoes_clock_us(dp) / 1000;
     dp->echoes.watched[forwarder / 64] |= 1ull << forwarder % 64;
-    if (overlay == WN_BY_VXLAN) /* the kernel's counts include those of earlier links */
+    if (overlay == WN_BY_VXLAN) /* The kernel's counters include earlier links with the same peer index. */
         wn_skip_kernel_counts(wn_fdb_fast(dp->fdb), f);
     return WN_OK;
 }

@@ -1,39 +1,41 @@
-/* loss.c - the share of a link's echoes that gets no response, and the verdict on it. No I/O and no clock.
+/* loss.c - estimates the share of a link's echo requests that are lost, and decides whether the link is lossy.
  *
- * The verdict is a cumulative sum (CUSUM): a lost request adds LOST_POINTS, and a response takes one point away. So the
- * sum rises above a loss of one in eight, and stays near zero at a few percent. A link is lossy from a high sum until
- * the sum is zero again, which is its hold-down.
+ * The decision uses a cumulative sum (CUSUM) of points: a lost request adds LOST_POINTS, and a response subtracts one.
+ * So the sum rises if more than one request in eight is lost, and stays near zero if only a few percent are. A link
+ * becomes lossy when the sum is high, and stays lossy until the sum is zero again, which acts as a hold-down.
  *
- * The kernel only counts responses, so each one stands for the oldest request that waits.
+ * On VXLAN the kernel only counts the responses, without identifying them. So on both overlays, each response is
+ * matched with the oldest request that is still waiting.
  *
- * Source of truth: docs/protocol/echoes.md#loss.
+ * Sans-IO: the caller supplies the time. Ref: docs/protocol/echoes.md#loss.
  */
 #include "echoes.h"
 
 #define LOST_POINTS 7u
-/* The sum at which a link is lossy, if it has been above zero for LOSSY_AFTER_MS; and its limit. */
+/* A link becomes lossy when its sum reaches LOSSY_POINTS and has been above zero for LOSSY_AFTER_MS. */
 #define LOSSY_POINTS 56u
 #define LOSSY_AFTER_MS 10000u
 #define POINTS_MAX 80u
-/* From this sum on, or with so many lost echoes in its history, a link is suspect. Its witnesses are then measured, to
- * be ready at the verdict. */
+/* A link is suspect if its sum reaches SUSPECT_POINTS, or if SUSPECT_LOST of the echoes in its history were lost. The
+ * witnesses (witnesses.c) are measured from then on, so that their results are ready if the link becomes lossy. */
 #define SUSPECT_POINTS 28u
 #define SUSPECT_LOST 8
-/* A bit for each of the last echoes among which two lost ones keep the verdict open, also at a sum of zero. */
+/* Selects the last 24 echoes in the history. If two of them were lost, measuring continues even at a sum of zero. */
 #define RECENT_MASK 0xffffffu
-/* The opposite sum, at which a link is clean; and its limit. */
+/* The credit is the opposite sum: a response adds one, and a loss subtracts LOST_POINTS. A link is clean, and so
+ * fit to be a detour, while its credit is at least CLEAN_CREDIT. */
 #define CLEAN_CREDIT 64u
 #define CREDIT_MAX 96u
-/* No share is given for fewer echoes. */
+/* The minimum number of echoes for which a loss rate is reported. */
 #define SAMPLES_MIN 5u
 #define SAMPLES_MAX 64u
 
-static uint32_t least(uint32_t a, uint32_t b) { return a < b ? a : b; }
+static uint32_t min_u32(uint32_t a, uint32_t b) { return a < b ? a : b; }
 
 static void sample(wn_loss *loss, bool is_lost)
 {
     loss->history = loss->history << 1 | is_lost;
-    loss->samples = least(loss->samples + 1, SAMPLES_MAX);
+    loss->samples = min_u32(loss->samples + 1, SAMPLES_MAX);
 }
 
 static bool has_lost_many(const wn_loss *loss) { return __builtin_popcountll(loss->history) >= SUSPECT_LOST; }
@@ -49,7 +51,7 @@ static void count_lost(wn_loss *loss, uint64_t now_ms)
 {
     if (!loss->points)
         loss->losing_since_ms = now_ms;
-    loss->points = least(loss->points + LOST_POINTS, POINTS_MAX);
+    loss->points = min_u32(loss->points + LOST_POINTS, POINTS_MAX);
     loss->is_suspect |= loss->points >= SUSPECT_POINTS || has_lost_many(loss);
     if (loss->points >= LOSSY_POINTS && now_ms >= loss->losing_since_ms + LOSSY_AFTER_MS)
         set_lossy(loss);
@@ -61,13 +63,13 @@ static void count_response(wn_loss *loss)
         loss->settled++;
     } else if (loss->overdue) {
         loss->overdue--;
-    } else { /* it is late, and its request may have been counted as lost */
+    } else { /* No request is waiting, so this late response belongs to a request that may have counted as lost. */
         loss->history &= loss->history - 1;
-        loss->points -= least(LOST_POINTS, loss->points);
+        loss->points -= min_u32(LOST_POINTS, loss->points);
     }
     sample(loss, false);
-    loss->points -= least(1, loss->points);
-    loss->credit = least(loss->credit + 1, CREDIT_MAX);
+    loss->points -= min_u32(1, loss->points);
+    loss->credit = min_u32(loss->credit + 1, CREDIT_MAX);
     loss->is_lossy &= loss->points > 0;
     loss->is_suspect &= loss->points > 0 || has_lost_many(loss);
 }
@@ -81,18 +83,19 @@ void wn_loss_asked(wn_loss *loss, uint64_t now_ms)
     loss->asked_ms[loss->asked++ % WN_ECHOES_IN_FLIGHT] = (uint32_t)now_ms;
 }
 
-/* Overdue requests count only at the next response, which shows what kept them: a silence and a pause are no loss. */
+/* Overdue requests are counted as lost only when the next response arrives. Only then is the cause known: requests that
+ * went unanswered during a silence or a pause are not loss. */
 void wn_loss_tick(wn_loss *loss, uint32_t responses, wn_blame blame, uint32_t wait_ms, uint64_t now_ms)
 {
-    for (uint32_t i = 0; i < least(responses, SAMPLES_MAX); i++)
+    for (uint32_t i = 0; i < min_u32(responses, SAMPLES_MAX); i++)
         count_response(loss);
-    if (responses && blame == WN_BLAME_PAUSE) { /* a peer does not answer all requests that have waited for it */
+    if (responses && blame == WN_BLAME_PAUSE) { /* After a pause, a peer may not respond to all earlier requests. */
         loss->settled = loss->asked;
         loss->overdue = 0;
     }
-    for (uint32_t i = 0; responses && i < least(loss->overdue, SAMPLES_MAX); i++) {
+    for (uint32_t i = 0; responses && i < min_u32(loss->overdue, SAMPLES_MAX); i++) {
         sample(loss, true);
-        loss->credit -= least(LOST_POINTS, loss->credit);
+        loss->credit -= min_u32(LOST_POINTS, loss->credit);
         if (blame == WN_BLAME_LINK)
             count_lost(loss, now_ms);
     }
@@ -103,7 +106,7 @@ void wn_loss_tick(wn_loss *loss, uint32_t responses, wn_blame blame, uint32_t wa
             break;
 }
 
-/* Both ends measure the same round trip, so the one that is sure first decides. */
+/* Both ends measure the same round trip, so the end that first finds the link lossy decides for both. */
 void wn_loss_concur(wn_loss *loss)
 {
     if (loss->is_suspect)

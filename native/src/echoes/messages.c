@@ -2,8 +2,9 @@
  *
  *   14 zeros | UID (8) | kind | flags | witness (4) | the requester's time in microseconds (4)
  *
- * The thread that receives a request answers it, and that which receives the response reads the clock. So the round
- * trip is that of frames, and Python has no part in it. On VXLAN the kernel does both (native/bpf/fast.bpf.c).
+ * The thread that receives a request sends the response, and the thread that receives the response reads the clock.
+ * Python is not involved, so an echo has the same round-trip time as an ordinary frame. On VXLAN, a BPF program sends
+ * the responses and counts those that arrive (native/bpf/fast.bpf.c).
  *
  * Ref: docs/protocol/echoes.md.
  */
@@ -18,7 +19,8 @@
 #define FLAGS_AT 23u
 #define WITNESS_AT 24u
 #define STAMP_AT 28u
-/* Further flags, next to WN_ECHO_HEARD. The first is shifted by the overlay that it is about. */
+/* The flags of a request, in addition to WN_ECHO_HEARD. FLAG_MISSED is shifted left by the index of the overlay on
+ * which the sender misses responses. */
 #define FLAG_MISSED 2u
 #define FLAG_PAUSE 8u
 #define FLAG_IDLE 16u
@@ -48,7 +50,7 @@ bool wn_echo_take(wn_datapath *dp, uint16_t forwarder, uint8_t *frame)
     const uint64_t uid = (uint64_t)wn_get32(frame + WN_ETH_LEN) << 32 | wn_get32(frame + WN_ETH_LEN + 4);
     const bool is_ours = uid == __atomic_load_n(&live->uid, __ATOMIC_RELAXED);
     if (frame[KIND_AT] == WN_ECHO_REQUEST) {
-        /* Any UID gets a response: while a control restarts, the two ends may have different connections. */
+        /* Respond whatever the UID is. While a control restarts, the two ends may have different connections. */
         if (is_ours)
             take_flags(live, frame[FLAGS_AT]);
         if (is_ours && wn_get32(frame + WITNESS_AT))
@@ -91,7 +93,8 @@ static void request_by_sleeve(wn_datapath *dp, wn_batch *batch, uint16_t forward
     wn_batch_put_message(dp, batch, forwarder, 1, record, sizeof record);
 }
 
-/* It leaves by the router's port like a heartbeat. If the kernel refuses it, it counts as lost. */
+/* Send a request on the router's port, like a VXLAN heartbeat, so that the BPF program encapsulates it. If the kernel
+ * refuses to send the request, it counts as lost. */
 static void request_by_vxlan(const wn_tick *t, const wn_forwarder *f, uint32_t flags)
 {
     const struct sockaddr_ll port = {.sll_family = AF_PACKET, .sll_ifindex = (int)t->fast->port};
@@ -107,9 +110,9 @@ void wn_echo_request(const wn_tick *t, uint16_t forwarder, int overlay)
     wn_forwarder *f = &t->dp->forwarders[forwarder];
     wn_link *links = f->liveness.links;
     uint32_t flags = t->now_ms < links[overlay].receiving_until_ms ? WN_ECHO_HEARD : 0;
-    for (int each = 0; each < WN_OVERLAYS; each++)
-        if (wn_detector_misses(&links[each].detector))
-            flags |= FLAG_MISSED << each;
+    for (int i = 0; i < WN_OVERLAYS; i++)
+        if (wn_detector_misses(&links[i].detector))
+            flags |= FLAG_MISSED << i;
     wn_loss_asked(&links[overlay].loss, t->now_ms);
     if (overlay == WN_BY_SLEEVE)
         request_by_sleeve(t->dp, t->batch, forwarder, flags | (f->liveness.says_idle ? FLAG_IDLE : 0));

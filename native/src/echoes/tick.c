@@ -1,4 +1,4 @@
-/* tick.c - the periodic check of all watched links.
+/* tick.c - checks all watched links periodically. echoes.h explains the terms.
  *
  * A tick collects what has happened on each link since the previous tick, and passes it to the link's silence
  * detector (detector.c) and loss estimate (loss.c). It then sends the echo requests that are due (messages.c).
@@ -10,34 +10,40 @@
 #include "fast_path/fast_maps.h"
 #include "tables/tables.h"
 
-/* So many frames in one tick may be a part of bulk traffic. */
+/* A link that receives at least this many frames in one tick may have bulk traffic. */
 #define BULK_FRAMES 2u
-/* How long received frames, and the peer's flags, count. */
+/* How long after such frames our requests have the flag WN_ECHO_HEARD. */
 #define RECEIVING_MS 300u
+/* How long the peer's report that it misses our responses remains valid. */
 #define MISSED_MS 2500u
+/* How long missing responses are excused after the peer has announced a pause. */
 #define PAUSE_MS 4000u
-/* A round trip that differs from the median by a factor of two, and by more than this, is measured again. */
+/* A round-trip time is measured again if it differs from the median by a factor of two, plus this margin. */
 #define JITTER_US 250u
 
-/* A link is idle after this long without frames. After UNUSED_MS its loss no longer matters. */
+/* A link is idle after this long without frames. */
 #define IDLE_AFTER_MS 10000u
+/* After this long without frames, the loss of a link is forgotten. */
 #define UNUSED_MS 60000u
-/* The interval of requests to relays while no link of this router has had frames for UNUSED_MS. */
+/* The interval between requests to relays, while no link of this router has had frames for UNUSED_MS. */
 #define IDLE_TRANSIT_MS 5000u
-/* Our own frames saturate a link if so many of them wait in a queue on it. A policer or a short queue adds no delay,
- * so the same is assumed from a high rate on. */
+/* Our own frames are assumed to saturate a link if at least QUEUED_FRAMES of them wait in a queue on that link, and the
+ * queue's delay is at least QUEUED_US. */
 #define QUEUED_FRAMES 4u
 #define QUEUED_US 5000u
+/* Saturation is also assumed from this rate of frames on, because a policer or a short queue drops without a delay. */
 #define SATURATING_PER_S 1000u
-/* The round trip without a queue may rise by this much with each response, since the underlay's route may change. */
+/* The estimate of the round-trip time without queuing (base_us) creeps up by this step, since the underlay's route may
+ * become longer. */
 #define BASE_CREEP_US 100u
-/* A response that takes this much longer than the recent ones has waited for a host. */
+/* If a response takes this much longer than the median, one of the two hosts is assumed to have paused. */
 #define LATE_US 200000u
-/* A very lossy link is often silent for a moment. After this long without a response it is down instead. */
+/* A very lossy link is often silent for a moment. It counts as down, not lossy, after this long without a response. */
 #define DOWN_AFTER_MS 20000u
-/* With this loss a witness would not prove clean, so it gets no additional requests. */
+/* A link with this loss, in thousandths, could not prove to be clean, so it gets no additional requests. */
 #define HOPELESS_PERMILLE 125
-/* How long a reason to leave a lossy link holds. Requests that renew it are lost too. */
+/* How long frames avoid a lossy link after a better detour was last confirmed. The confirmations arrive on the lossy
+ * link itself, so this time must outlast several lost ones. */
 #define DETOUR_MS 30000u
 
 /* What has happened on a link since the last tick. */
@@ -47,6 +53,7 @@ typedef struct activity {
     uint64_t frames;
 } activity;
 
+/* Return the increase of a counter since its value *kept, and store the new value there. */
 static uint64_t increase(uint64_t *kept, uint64_t count)
 {
     const uint64_t before = *kept;
@@ -59,7 +66,7 @@ static bool is_new_interval(const wn_tick *t, uint32_t interval_ms)
     return t->before_ms / interval_ms != t->now_ms / interval_ms;
 }
 
-/* Take a link's signs, with those that follow from its counts. */
+/* Return and clear the signs of a link, and add the signs that follow from its counters. */
 static activity take_activity(wn_link *link, uint64_t rx_frames, uint32_t responses, uint64_t now_ms)
 {
     const uint64_t received = increase(&link->rx_frames, rx_frames);
@@ -70,9 +77,11 @@ static activity take_activity(wn_link *link, uint64_t rx_frames, uint32_t respon
         link->missed_until_ms = now_ms + MISSED_MS;
     if (received >= BULK_FRAMES) {
         link->receiving_until_ms = now_ms + RECEIVING_MS;
-        signs |= WN_SIGN_SENT; /* the sender needs our requests, for their flag */
+        /* The peer needs our requests, because their flag WN_ECHO_HEARD reports that its frames arrive. */
+        signs |= WN_SIGN_SENT;
+        /* A peer that sends frames also sends requests, in which it would have reported missing responses. */
         if (now_ms >= link->missed_until_ms)
-            signs |= WN_SIGN_HEARD; /* it probes too, and would have said that it misses us */
+            signs |= WN_SIGN_HEARD;
     }
     return (activity){signs, responses, received};
 }
@@ -85,7 +94,8 @@ static activity take_sleeve_activity(wn_forwarder *f, uint64_t now_ms)
     const uint64_t sent = increase(&live->tx_frames, __atomic_load_n(&f->tx_frames, __ATOMIC_RELAXED));
     const uint32_t responses = __atomic_exchange_n(&live->responses, 0, __ATOMIC_ACQUIRE);
     activity found = take_activity(link, __atomic_load_n(&f->rx_frames, __ATOMIC_RELAXED), responses, now_ms);
-    if (has_sent) /* the count includes special frames, and leaves out those that still wait */
+    /* The counter alone is not reliable: it includes special frames, and omits frames that are still queued. */
+    if (has_sent)
         found.frames += sent ? sent : 1;
     return found;
 }
@@ -129,8 +139,8 @@ uint32_t wn_median_rtt_us(const wn_liveness *live)
     return n ? sorted[(n - 1) / 2] : 0;
 }
 
-/* Return the shortest of the last round trips: a queue that it includes is a standing one. */
-static uint32_t least_us(const wn_liveness *live)
+/* Return the shortest of the recent round-trip times. Any queuing delay in this minimum comes from a standing queue. */
+static uint32_t min_rtt_us(const wn_liveness *live)
 {
     uint32_t found = UINT32_MAX;
     for (uint32_t i = 0; i < WN_RTT_SAMPLES && i < live->n_samples; i++)
@@ -138,7 +148,7 @@ static uint32_t least_us(const wn_liveness *live)
     return found;
 }
 
-/* Take the round trips since the last tick; return true if a response was late. */
+/* Record the round-trip times since the last tick; return true if a response was later than LATE_US allows. */
 static bool measure(wn_liveness *live)
 {
     const uint32_t last_us = __atomic_load_n(&live->last_us, __ATOMIC_RELAXED);
@@ -156,21 +166,23 @@ static bool measure(wn_liveness *live)
     return longest_us > (uint64_t)usual_us + LATE_US;
 }
 
-/* Frames get through and echoes do not: a full queue drops them, and both overlays share that queue. */
+/* Return true if frames get through a link although its echoes do not. A full queue is then dropping the echoes. */
 static bool is_congested(const wn_link *link, uint8_t signs)
 {
     return (signs & (WN_SIGN_HEARD | WN_SIGN_RESPONSE)) == WN_SIGN_HEARD && wn_detector_is_overdue(&link->detector);
 }
 
-/* By Little's law, the delay in a queue times the rate of our frames is the number of them that wait there. */
+/* Return true if our own frames saturate a link. By Little's law, the number of our frames in a queue is their rate
+ * multiplied by the queuing delay. */
 static bool is_saturated(const wn_liveness *live)
 {
-    const uint32_t queue_us = live->n_samples && least_us(live) > live->base_us ? least_us(live) - live->base_us : 0;
+    const uint32_t queue_us =
+        live->n_samples && min_rtt_us(live) > live->base_us ? min_rtt_us(live) - live->base_us : 0;
     return live->frames_per_s >= SATURATING_PER_S ||
            (queue_us >= QUEUED_US && (uint64_t)queue_us * live->frames_per_s >= QUEUED_FRAMES * 1000000u);
 }
 
-/* Count a forwarder's frames. Return true if it has become idle or is used again, which the peer has to learn. */
+/* Count a forwarder's frames. Return true if it has become idle or is in use again; the peer must be notified. */
 static bool note_use(const wn_tick *t, wn_liveness *live, uint64_t frames)
 {
     const bool said_idle = live->says_idle;
@@ -185,7 +197,8 @@ static bool note_use(const wn_tick *t, wn_liveness *live, uint64_t frames)
     return live->says_idle != said_idle;
 }
 
-/* Add the signs that follow from the state of a forwarder and of its other link. */
+/* Add the signs that follow from the state of a forwarder and of both its links. WN_SIGN_SENT makes a link send
+ * requests as often as if it had frames. */
 static void add_signs(const wn_tick *t, wn_liveness *live, activity *sleeve, activity *vxlan)
 {
     const wn_link *links = live->links;
@@ -195,11 +208,12 @@ static void add_signs(const wn_tick *t, wn_liveness *live, activity *sleeve, act
         sleeve->signs |= WN_SIGN_SENT;
     if (sleeve->signs & WN_SIGN_PAUSE)
         live->paused_until_ms = t->now_ms + PAUSE_MS;
-    /* Most faults hit both overlays, which must not time out one after the other. */
+    /* Most faults affect both overlays. Probe them together, so that they do not time out one after the other. */
     if (!live->is_rtt_settled || (vxlan->signs & WN_SIGN_SENT) || wn_detector_is_overdue(&links[WN_BY_VXLAN].detector))
         sleeve->signs |= WN_SIGN_SENT;
     if (wn_detector_is_overdue(&links[WN_BY_SLEEVE].detector))
         vxlan->signs |= WN_SIGN_SENT;
+    /* Congestion excuses both overlays, since they share the underlay's queues. */
     if (t->now_ms < live->paused_until_ms || is_congested(&links[WN_BY_SLEEVE], sleeve->signs) ||
         is_congested(&links[WN_BY_VXLAN], vxlan->signs)) {
         sleeve->signs |= WN_SIGN_EXCUSED;
@@ -207,7 +221,7 @@ static void add_signs(const wn_tick *t, wn_liveness *live, activity *sleeve, act
     }
 }
 
-/* Count a link's lost echoes, and ask for more echoes while the verdict is open. */
+/* Count a link's lost echoes, and ask for more echoes while it is undecided whether the link is lossy. */
 static void count_loss(const wn_tick *t, const wn_liveness *live, wn_link *link, activity *seen, bool is_late)
 {
     wn_loss *loss = &link->loss;
@@ -226,7 +240,8 @@ static void count_loss(const wn_tick *t, const wn_liveness *live, wn_link *link,
         seen->signs |= WN_SIGN_MEASURE;
 }
 
-/* Have a sleeve measured that may become the detour of another link, or of its own VXLAN. Older credit is void. */
+/* Measure a sleeve until it proves clean, if it is wanted as a detour for another link or for its own VXLAN. While it
+ * is not wanted, its credit is reset, so that the proof rests only on recent echoes. */
 static void prove_sleeve(wn_liveness *live, activity *seen, bool is_wanted)
 {
     wn_link *link = &live->links[WN_BY_SLEEVE];
@@ -240,6 +255,7 @@ static void prove_sleeve(wn_liveness *live, activity *seen, bool is_wanted)
         seen->signs |= WN_SIGN_MEASURE;
 }
 
+/* Make frames avoid a link while it is lossy and a better detour has been confirmed within DETOUR_MS. */
 static void leave_if_lossy(wn_link *link, bool has_detour, uint64_t now_ms)
 {
     if (!link->loss.is_lossy)
@@ -257,7 +273,8 @@ static bool is_witness(const wn_echoes *echoes, uint16_t forwarder)
     return false;
 }
 
-/* Judge the loss of a forwarder's links. The kernel uses VXLAN whatever the routes, so that is left with its sleeve. */
+/* Decide for both links of a forwarder whether they are lossy, and whether frames avoid them. If frames avoid the
+ * sleeve, they must avoid a lossy VXLAN too, because the kernel would go on using VXLAN whatever the routes say. */
 static void judge_loss(wn_tick *t, uint16_t forwarder, activity seen[WN_OVERLAYS], bool is_late)
 {
     wn_liveness *live = &t->dp->forwarders[forwarder].liveness;
@@ -265,7 +282,7 @@ static void judge_loss(wn_tick *t, uint16_t forwarder, activity seen[WN_OVERLAYS
     const uint32_t tag = __atomic_exchange_n(&live->witness, 0, __ATOMIC_RELAXED);
     for (int overlay = 0; overlay < WN_OVERLAYS; overlay++)
         count_loss(t, live, &live->links[overlay], &seen[overlay], is_late);
-    if (tag) /* only an end that finds the link lossy names a witness */
+    if (tag) /* The peer names a witness only if it has found the link lossy. */
         wn_loss_concur(&sleeve->loss);
     if (sleeve->is_left)
         wn_loss_concur(&vxlan->loss);
@@ -275,13 +292,13 @@ static void judge_loss(wn_tick *t, uint16_t forwarder, activity seen[WN_OVERLAYS
     t->needs_witnesses |= sleeve->loss.is_suspect;
 }
 
-/* Return a number that changes with all that a link's owner acts on. */
-static uint32_t summary(const wn_link *link)
+/* Pack the parts of a link's state that Python acts on into one number, so that changes are easy to detect. */
+static uint32_t packed_state(const wn_link *link)
 {
     return wn_link_state(link) << 2 | (uint32_t)link->is_left << 1 | link->loss.is_lossy;
 }
 
-/* Return true if a forwarder's owner has to learn of a change in its use. */
+/* Return true if Python must be notified that a forwarder has become idle or active, or has sent a long frame. */
 static bool has_new_use(const wn_tick *t, wn_forwarder *f)
 {
     wn_liveness *live = &f->liveness;
@@ -291,24 +308,24 @@ static bool has_new_use(const wn_tick *t, wn_forwarder *f)
     return live->is_idle != was_idle || live->is_long_reported != was_reported;
 }
 
-/* Return true if the state of one of the forwarder's links has changed. */
+/* Process one tick for a forwarder. Return true if Python must be notified of a change. */
 static bool tick_forwarder(wn_tick *t, uint16_t forwarder)
 {
     wn_forwarder *f = &t->dp->forwarders[forwarder];
     wn_liveness *live = &f->liveness;
-    const uint32_t before[WN_OVERLAYS] = {summary(&live->links[0]), summary(&live->links[1])};
+    const uint32_t before[WN_OVERLAYS] = {packed_state(&live->links[0]), packed_state(&live->links[1])};
     activity seen[WN_OVERLAYS] = {take_sleeve_activity(f, t->now_ms), take_kernel_activity(t->fast, f, t->now_ms)};
     const bool is_late = seen[WN_BY_SLEEVE].responses && measure(live);
     add_signs(t, live, &seen[WN_BY_SLEEVE], &seen[WN_BY_VXLAN]);
     judge_loss(t, forwarder, seen, is_late);
     bool changed = has_new_use(t, f);
-    /* VXLAN first, since a request on the sleeve reports its state */
+    /* Process VXLAN first, since a request on the sleeve also reports the state of VXLAN. */
     for (int overlay = WN_OVERLAYS; overlay-- > 0;) {
         wn_link *link = &live->links[overlay];
         if (link->watched && wn_detector_tick(&link->detector, seen[overlay].signs, t->overload_ms, t->now_ms))
             wn_echo_request(t, forwarder, overlay);
         t->retries |= wn_detector_is_overdue(&link->detector) || (seen[overlay].signs & WN_SIGN_MEASURE);
-        if (summary(link) != before[overlay]) {
+        if (packed_state(link) != before[overlay]) {
             __atomic_store_n(&link->given_up, wn_link_state(link) >= WN_LINK_SILENT, __ATOMIC_RELAXED);
             changed = true;
         }
@@ -334,7 +351,7 @@ static uint16_t next_watched(wn_datapath *dp, uint32_t from)
     return WN_FORWARDERS_MAX;
 }
 
-/* This thread alone changes tables and forwarders, so it reads them without the lock. */
+/* Only the main loop's thread changes tables and forwarders. This function runs on that thread, so it needs no lock. */
 int wn_echoes_tick(wn_datapath *dp, wn_batch *batch, int vxlan_fd, uint16_t *changed)
 {
     const uint64_t now_ms = wn_echoes_clock_us(dp) / 1000;
@@ -343,19 +360,22 @@ int wn_echoes_tick(wn_datapath *dp, wn_batch *batch, int vxlan_fd, uint16_t *cha
     t.overload_ms = wn_overload_tick(&dp->echoes.overload, now_ms);
     int n = 0;
     wn_batch_reset(batch);
-    for (uint16_t each = next_watched(dp, 0); each < WN_FORWARDERS_MAX; each = next_watched(dp, each + 1u))
-        if (tick_forwarder(&t, each))
-            changed[n++] = each;
+    for (uint16_t forwarder = next_watched(dp, 0); forwarder < WN_FORWARDERS_MAX;
+         forwarder = next_watched(dp, forwarder + 1u))
+        if (tick_forwarder(&t, forwarder))
+            changed[n++] = forwarder;
     dp->echoes.n_witnesses = 0;
     if (t.needs_witnesses)
-        for (uint16_t each = next_watched(dp, 0); each < WN_FORWARDERS_MAX; each = next_watched(dp, each + 1u))
-            wn_witness_offer(dp, each);
+        for (uint16_t forwarder = next_watched(dp, 0); forwarder < WN_FORWARDERS_MAX;
+             forwarder = next_watched(dp, forwarder + 1u))
+            wn_witness_offer(dp, forwarder);
     return n | (t.retries ? WN_MORE : 0);
 }
 
 void wn_echoes_announce_pause(wn_datapath *dp, wn_batch *batch)
 {
     wn_batch_reset(batch);
-    for (uint16_t each = next_watched(dp, 0); each < WN_FORWARDERS_MAX; each = next_watched(dp, each + 1u))
-        wn_echo_send_pause(dp, batch, each);
+    for (uint16_t forwarder = next_watched(dp, 0); forwarder < WN_FORWARDERS_MAX;
+         forwarder = next_watched(dp, forwarder + 1u))
+        wn_echo_send_pause(dp, batch, forwarder);
 }

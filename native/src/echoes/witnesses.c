@@ -1,12 +1,14 @@
-/* witnesses.c - decides whether a detour is better than a lossy link. No I/O and no clock.
+/* witnesses.c - decides whether a detour through another peer would be better than a lossy link.
  *
- * The loss may be that of either end's uplink, or of the line between two sites. A detour then has the same loss and
- * more hops. So each end measures its links to some other neighbours, the witnesses, and names the clean ones in turn
- * in its requests on the lossy link. The link is left for a witness that both ends reach without loss.
+ * The loss may occur on the uplink of either end, or on the line between two sites. A detour would then have the same
+ * loss, and more hops. To rule that out, each end measures its links to some other neighbours, called witnesses. In its
+ * echo requests on the lossy link, it names its clean witnesses in turn: those that it reaches with little loss. Frames
+ * leave the lossy link only if some witness is clean for both ends.
  *
- * All hosts take the neighbours with the lowest tags, so that they have the same witnesses in a full mesh.
+ * A witness is named by its tag, the last four bytes of its peer name. Every host chooses the neighbours with the
+ * lowest tags, so in a full mesh all hosts have the same witnesses.
  *
- * Source of truth: docs/protocol/echoes.md#loss.
+ * Sans-IO. Ref: docs/protocol/echoes.md#loss.
  */
 #include "echoes.h"
 #include "packets/bytes.h"
@@ -50,11 +52,12 @@ uint32_t wn_witness_next(const wn_datapath *dp, wn_liveness *lossy)
     return 0;
 }
 
-/* In a partial mesh the ends may share no neighbour. It then has to do that neither's own uplink is at fault. */
+/* In a partial mesh, the peer's witness may not be one of ours. Any clean witness of ours is then enough, since it
+ * shows at least that the loss is not on our own uplink. */
 bool wn_witness_agrees(const wn_datapath *dp, uint16_t forwarder, uint32_t tag)
 {
     bool has_clean = false;
-    /* for a connection, control knows whether there is another route */
+    /* A direct path needs a route to fall back on. For a connection, control checks whether there is another route. */
     if (!tag || (wn_is_path(forwarder) && dp->tables->peers[dp->forwarders[forwarder].peer].via == WN_FORWARDER_NONE))
         return false;
     for (uint32_t i = 0; i < dp->echoes.n_witnesses; i++) {

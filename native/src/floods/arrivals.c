@@ -1,4 +1,8 @@
-/* arrivals.c - the receiver's part: directed frames, and reverse ARP frames that end the flooding of unicast.
+/* arrivals.c - handles received frames for the limiting of floods. floods.h explains the terms.
+ *
+ * This file restores the destination MAC address of directed frames, and learns from received group frames. It also
+ * responds to a frame for a local container with a reverse ARP frame from that container's MAC address. The sender's
+ * FDB then learns the address, so the sender stops flooding even if the container never sends anything.
  *
  * Ref: docs/protocol/floods.md#received-frames, docs/protocol/floods.md#silent-containers.
  */
@@ -19,7 +23,7 @@ void wn_restore(wn_datapath *dp, wn_frame *frame)
     wn_view view;
     wn_frame_parse(frame->data, frame->len, &view);
     if (view.ethertype == WN_TYPE_RARP)
-        frame->deliver = 0; /* a reverse ARP frame, which is only for the FDB */
+        frame->deliver = 0; /* A reverse ARP frame only serves to update the FDB. */
     else if (!wn_group_mac(frame->data, &view, frame->data))
         withhold(dp, frame, WN_C_DROP_BAD_DIRECTED);
 }
@@ -35,12 +39,14 @@ void wn_group_arrived(wn_datapath *dp, wn_frame *frame, uint32_t now_s)
         return;
     wn_sighting_note(dp, frame, &seen.sender);
     wn_contest_note(floods, &seen);
-    /* our own listeners would keep silent, and we would not learn of them (RFC 4541 2.1.1) */
+    /* Listeners on our bridge would suppress their own reports if they saw this one, and we would not learn of them
+     * (RFC 4541 2.1.1). */
     if (seen.kind == WN_GROUP_OLD_REPORT && floods->settings.snoops && now_s >= floods->router_until_s)
         withhold(dp, frame, WN_C_CONTAINED_FRAMES);
 }
 
-/* Return true once a minute for each MAC address and connection. Pairs that share a bit do so for one minute only. */
+/* Return true at most once a minute for each pair of a destination MAC address and a connection to the source peer.
+ * Two pairs may collide in the bitmap, but the hash includes the minute, so a collision does not persist. */
 static bool is_due(wn_floods *floods, const wn_frame *frame, uint32_t now_s)
 {
     const uint32_t minute = now_s / 60;
@@ -64,7 +70,8 @@ void wn_notify_sender(wn_datapath *dp, wn_batch *batch, const wn_frame *frame, u
     uint8_t *out = batch->arena + WN_ICMP_AT + batch->icmp_used;
     batch->icmp_used += RARP_ROOM;
     memset(out, 0, RARP_LEN);
-    /* an older peer floods on whatever is not for a MAC address of its own */
+    /* A peer that does not accept directed frames would flood the frame further, unless the destination is one of its
+     * own MAC addresses. */
     memcpy(out, wn_takes_directed(dp, frame->src_peer) ? wn_directed_mac : frame->data + WN_MAC_LEN, WN_MAC_LEN);
     memcpy(out + WN_MAC_LEN, frame->data, WN_MAC_LEN);
     memcpy(out + 2 * WN_MAC_LEN, rarp_request, sizeof rarp_request);

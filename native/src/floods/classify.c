@@ -1,6 +1,7 @@
-/* classify.c - reads the frames for groups: ARP, neighbour discovery, IGMP, MLD and multicast data.
+/* classify.c - parses broadcast and multicast frames: ARP, neighbour discovery, IGMP, MLD and multicast data.
  *
- * What is malformed or unusual is WN_GROUP_OTHER, and so is flooded. Checksums are left to the receivers.
+ * A malformed or unusual frame is classified as WN_GROUP_OTHER, and is therefore flooded. Checksums are not verified
+ * here; that is left to the frame's receivers.
  *
  * Ref: RFC 826, RFC 5227 (ARP); RFC 4861 4.3, 4.4; RFC 2236, RFC 3376 4.2 (IGMP); RFC 2710, RFC 3810 5.2 (MLD).
  */
@@ -25,7 +26,7 @@ static wn_addr addr_at(const uint8_t *at, uint8_t len)
     return addr;
 }
 
-/* Return true for groups other than those of the link itself: 224.0.0.0/24, and IPv6 up to link scope. */
+/* Return true for a multicast address that is not link-local: outside of 224.0.0.0/24, or above IPv6's link scope. */
 static bool is_beyond_link(const uint8_t *group, uint8_t len)
 {
     if (len == 4)
@@ -63,13 +64,14 @@ static void read_arp(const uint8_t *arp, uint32_t len, wn_group_frame *out)
         return;
     const uint8_t *sender = arp + 14, *target = arp + 24;
     if (!wn_get32(sender))
-        return; /* a probe for duplicates */
+        return; /* An ARP probe, which detects duplicate addresses, must reach all hosts. */
     out->sender = addr_at(sender, 4);
     out->target = addr_at(target, 4);
     if (wn_get16(arp + 6) == ARP_REQUEST && memcmp(sender, target, 4) != 0)
         out->kind = WN_GROUP_REQUEST;
 }
 
+/* Return true if `addr` is the IPv6 link-local address that EUI-64 derives from a MAC address. */
 static bool is_link_local_of(const uint8_t *addr, const uint8_t *mac)
 {
     const uint8_t expected[16] = {0xfe, 0x80, [8] = mac[0] ^ 2, mac[1], mac[2], 0xff, 0xfe, mac[3], mac[4], mac[5]};
@@ -97,7 +99,7 @@ static uint8_t kind_of_igmp(uint8_t type)
     return type == IGMP_V3_REPORT ? WN_GROUP_REPORT : WN_GROUP_ROUTER;
 }
 
-/* Return the kind of an ICMPv6 message of MLD or of RFC 4286; WN_GROUP_OTHER for the rest. */
+/* Return the kind of an ICMPv6 message of MLD or of multicast router discovery (RFC 4286); else WN_GROUP_OTHER. */
 static uint8_t kind_of_mld(uint8_t type)
 {
     if (type == MLD_V1_REPORT || type == MLD_DONE)
@@ -169,7 +171,7 @@ void wn_report_groups(const wn_group_frame *report, wn_report_visit *visit, void
     for (uint32_t left = wn_get16(data + 6); left && at + 4 + addr_len <= len; left--) {
         const uint8_t *record = data + at;
         const uint32_t sources = wn_get16(record + 2);
-        /* the sources that a listener blocks may be its last ones, which only a query can show */
+        /* A listener that blocks sources may be blocking its last ones. Treat that as a leave, which a query checks. */
         const bool leaves =
             record[0] == BLOCK_SOURCES || (!sources && (record[0] == IS_INCLUDE || record[0] == TO_INCLUDE));
         visit_group(record + 4, addr_len, !leaves, visit, context);

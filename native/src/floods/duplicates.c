@@ -1,11 +1,13 @@
-/* duplicates.c - suppresses the further copies of a frame that is flooded on several trees.
+/* duplicates.c - suppresses duplicates of flooded frames, which occur while a change of routes is in progress.
  *
- * Frames have no sequence number, so they are recognised by a hash, as in the hash-based detection of RFC 6621. But a
- * sender may repeat a frame byte for byte. So the copies from each neighbour are counted, and a copy is new if its
- * neighbour has brought more than were delivered. A neighbour's own repetitions therefore always pass.
+ * After such a change, routers flood for a while on both the old and the new broadcast tree, so a frame may arrive from
+ * several neighbours. Frames have no sequence number, so copies are recognised by a hash, as in RFC 6621.
  *
- * An entry is never evicted within WINDOW_MS, or a frame in a loop could pass for new. A frame that finds no room is
- * taken only from the parent.
+ * However, a sender may legitimately repeat a frame byte for byte. To let these repetitions pass, the copies are
+ * counted for each neighbour. A copy is delivered if its neighbour has now sent more copies than we have delivered.
+ *
+ * An entry is never evicted within WINDOW_MS, because a looping frame could then be mistaken for a new frame. If the
+ * table has no room for a frame, the frame is accepted only from our parent in the source's current tree.
  *
  * Ref: docs/protocol/sleeve.md#changes-of-routes.
  */
@@ -16,18 +18,20 @@
 #include "packets/bytes.h"
 #include "tables/tables.h"
 
-/* Below the second after which ARP and VRRP repeat their frames. */
+/* How long a frame is remembered. This is less than the second after which ARP and VRRP repeat their frames. */
 #define WINDOW_MS 900u
-/* The same for copies on a previous tree, which may have waited for a handover. The parent brings any repetition. */
+/* The same limit for copies that arrive on a previous tree, which a handover may have delayed. The longer window loses
+ * no repetitions, since these also arrive from the current parent. */
 #define LATE_WINDOW_MS 4000u
-/* A neighbour's first copy is taken for the first of the latest burst of equal frames. */
+/* Identical frames within this time form a burst. The first copy from a neighbour is assumed to be a copy of the first
+ * frame of the latest burst. */
 #define BURST_MS 20u
-/* Enough for all headers, whose checksums stand for the rest. */
+/* The number of leading bytes that are hashed. They include all headers, whose checksums cover the payload. */
 #define HASHED_LEN 192u
-/* Unicast is mostly not flooded, and must leave room for the frames that are. */
+/* Unicast for our own bridge may use only this many entries of a bucket. Most such frames were not flooded, and they
+ * must leave room for the frames that were. */
 #define UNICAST_WAYS 2u
-/* The time for which neighbours may flood on a source's previous tree: HOLD_S in router/held_routes.py, and a margin.
- */
+/* How long neighbours may still flood on a source's previous tree: HOLD_S in router/held_routes.py, plus a margin. */
 #define OVERLAP_MS 6000u
 
 void wn_floods_set_clock(wn_datapath *dp, uint64_t now_ms) { dp->floods.simulated_ms = now_ms; }
@@ -56,7 +60,7 @@ uint64_t wn_frame_hash(const uint8_t *frame, uint32_t len, uint32_t salt)
     return mix(mix(hash, wn_load_u64(frame + len - 8)), 0);
 }
 
-/* Return the entry of a frame, which may be a new one; NULL if there is no room. */
+/* Find or create the entry of a frame, and set *key to the entry's key. Return NULL if the bucket has no room. */
 static wn_copies *find_copies(wn_duplicates *table, const wn_frame *frame, uint32_t now_ms, uint32_t window_ms,
                               wn_frame_key **key)
 {
@@ -85,17 +89,17 @@ static wn_copies *find_copies(wn_duplicates *table, const wn_frame *frame, uint3
     return memset(&table->copies[vacant][bucket], 0, sizeof(wn_copies));
 }
 
-/* Return the count of a neighbour's copies; NULL if too many other neighbours bring this frame. */
+/* Find or create the count of a neighbour's copies; return NULL if too many other neighbours have sent this frame. */
 static wn_copy_count *find_count(wn_copies *copies, uint16_t forwarder, uint16_t now_ms, uint32_t window_ms)
 {
     const uint16_t ingress = (uint16_t)(forwarder + 1);
     wn_copy_count *vacant = NULL;
-    for (wn_copy_count *each = copies->from; each < copies->from + WN_DUPLICATE_SENDERS; each++) {
-        if (!each->ingress || (uint16_t)(now_ms - each->seen_ms) > window_ms) {
-            each->ingress = 0;
-            vacant = each;
-        } else if (each->ingress == ingress) {
-            return each;
+    for (wn_copy_count *count = copies->from; count < copies->from + WN_DUPLICATE_SENDERS; count++) {
+        if (!count->ingress || (uint16_t)(now_ms - count->seen_ms) > window_ms) {
+            count->ingress = 0;
+            vacant = count;
+        } else if (count->ingress == ingress) {
+            return count;
         }
     }
     if (vacant)
@@ -103,7 +107,8 @@ static wn_copy_count *find_count(wn_copies *copies, uint16_t forwarder, uint16_t
     return vacant;
 }
 
-/* Count a copy as a delivered one, unless another neighbour has brought it first. Counts wrap around. */
+/* Count a neighbour's copy. Return true if it is to be delivered, because no other neighbour has sent it first. The
+ * counts wrap around. */
 static bool is_new(wn_copies *copies, wn_frame_key *key, wn_copy_count *from, uint32_t now_ms)
 {
     from->seen_ms = (uint16_t)now_ms;
@@ -131,7 +136,8 @@ void wn_suppress_duplicate(wn_datapath *dp, wn_frame *frame, uint64_t now_ms)
     if (copies) {
         wn_copy_count *from = find_count(copies, frame->from, (uint16_t)now_ms, window_ms);
         frame->deliver = from && is_new(copies, key, from, (uint32_t)now_ms);
-        /* An older peer may pass two copies on, which would count as a repetition and could go round for ever. */
+        /* A neighbour that does not suppress duplicates may pass on two copies. They would count as a repetition, and
+         * could circulate for ever. So only copies from neighbours that overlap are flooded regardless of the tree. */
         const bool may_flood = frame->flood || (overlaps && !frame->here && source->n_hops > 0);
         frame->flood = may_flood && copies->unforwarded > 0;
         copies->unforwarded = (uint16_t)(copies->unforwarded - frame->flood);

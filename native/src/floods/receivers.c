@@ -1,8 +1,9 @@
-/* receivers.c - the table of which peer needs which frames: the ring, listed addresses, and groups.
+/* receivers.c - keeps the table that says which peers need which group frames. floods.h explains the terms.
  *
- * It is one sorted array, so each lookup is a binary search. An update merges into a copy while frames go on, which
- * costs a pass over memory and no sorting. Entries have names instead of indices, so peers can come and go by
- * themselves.
+ * The table holds the ring, the addresses that peers have listed, and the multicast groups that they listen to;
+ * weft_floods.h describes its entries. It is one sorted array, so each lookup is a binary search. An update merges the
+ * changes into a copy of the array, while forwarding continues with the original. This takes one pass and no sorting.
+ * Entries refer to peers by name instead of by index, so the table stays valid when peers come and go.
  */
 #include <stdlib.h>
 
@@ -94,7 +95,8 @@ void wn_receivers_check(wn_datapath *dp)
     for (uint16_t peer = 0; tables && peer < tables->n_peers; peer++) {
         if (listed[peer] || !tables->peers[peer].known || peer == tables->ourself)
             continue;
-        /* snooping ends when control finds that the peer has come back as an older peer */
+        /* A peer that has lost its entry, as while its control restarts, is assumed to listen to all groups. If it
+         * comes back without support for directed frames, our control ends that by turning `snoops` off. */
         if (floods->took_directed[peer] && floods->settings.snoops && floods->n_unlisted < WN_RECEIVERS_MAX)
             floods->unlisted[floods->n_unlisted++] = peer;
         else
@@ -144,11 +146,11 @@ bool wn_takes_directed(const wn_datapath *dp, uint16_t peer)
 bool wn_to_ring(const wn_datapath *dp, wn_addr *addr)
 {
     const wn_flood_settings *settings = &dp->floods.settings;
-    const uint32_t number = wn_get32(addr->bytes + 12);
-    if (number < settings->first || number > settings->last)
+    const uint32_t ring_address = wn_get32(addr->bytes + 12);
+    if (ring_address < settings->first || ring_address > settings->last)
         return false;
     if (settings->has_prefix && memcmp(addr->bytes, settings->prefix, sizeof settings->prefix) == 0)
-        *addr = wn_addr_of_ipv4(htonl(number));
+        *addr = wn_addr_of_ipv4(htonl(ring_address));
     return wn_addr_family(addr) == WN_IPV4;
 }
 
@@ -160,8 +162,10 @@ uint16_t wn_ring_owner(const wn_datapath *dp, const wn_addr *addr)
     size_t after = lower_bound(floods, &probe);
     if (after < floods->n_receivers && compare(&floods->receivers[after], &probe) == 0)
         after++;
+    /* An address before the first token belongs to the last token, since the ring wraps around. That token is the last
+     * entry of the table, because WN_RECEIVER_TOKEN is the highest kind. */
     if (after == 0 || floods->receivers[after - 1].kind != WN_RECEIVER_TOKEN)
-        after = floods->n_receivers; /* before the first token: the last piece wraps, and tokens are the last kind */
+        after = floods->n_receivers;
     if (after == 0 || floods->receivers[after - 1].kind != WN_RECEIVER_TOKEN)
         return WN_PEER_NONE;
     return wn_tables_find(dp->tables, floods->receivers[after - 1].name);

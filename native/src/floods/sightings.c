@@ -1,10 +1,12 @@
-/* sightings.c - addresses that are in use where the ring does not expect them, as with VRRP or MetalLB.
+/* sightings.c - tracks IP addresses that are used on another host than the ring implies, as with VRRP or MetalLB.
  *
- * A sighting only adds a receiver, and a repeated request is flooded anyway. So the table may lose entries or keep
- * stale ones, and has neither chains nor timers.
+ * A sighting records the peer from which ARP or neighbour discovery for such an address was last seen. It only adds one
+ * target to the requests for that address, and a repeated request is flooded anyway. So it does no harm if the table
+ * loses entries or keeps stale ones, and the table needs neither collision chains nor timers.
  *
- * If the address is of our own space, neighbours now know it at another MAC address than the derived one. Control is
- * notified of that claim, and announces the next container that gets the address.
+ * A sighting of an address in our own part of the ring is also a claim: ARP caches may now map that address to a MAC
+ * address other than the derived one. Control is notified of each claim, and then sends an announcement when it gives
+ * the address to the next container. floods.h explains the other terms.
  */
 #include "floods.h"
 #include "packets/bytes.h"
@@ -33,7 +35,7 @@ void wn_sighting_note(wn_datapath *dp, const wn_frame *frame, const wn_addr *sen
     }
     if (ours && !listed) {
         if (floods->n_claims == WN_CLAIMS_MAX)
-            return; /* without a sighting, its next frame is a claim again */
+            return; /* Record no sighting either, so that the next frame of this address makes the claim again. */
         floods->claims[floods->n_claims++] = wn_get32(addr.bytes + 12);
         wn_floods_notify(floods);
     }
@@ -48,19 +50,26 @@ uint16_t wn_sighted_at(const wn_datapath *dp, const wn_addr *addr)
     return valid ? slot->peer : (uint16_t)WN_PEER_NONE;
 }
 
-static uint32_t contest_of(const wn_addr *addr) { return wn_slot_of(addr, sizeof *addr, NULL, 0, WN_CONTESTED_SLOTS); }
+static uint32_t contested_slot_of(const wn_addr *addr)
+{
+    return wn_slot_of(addr, sizeof *addr, NULL, 0, WN_CONTESTED_SLOTS);
+}
 
-/* The mark stays, since the container with that MAC address may start later. A needless one costs two floods. */
+/* The mark is never removed, since our container with that MAC address may start later. A needless mark costs only two
+ * flooded frames. */
 void wn_contest_note(wn_floods *floods, const wn_group_frame *seen)
 {
     const uint8_t *mac = floods->settings.mac_prefix;
     const uint8_t ours[] = {0xfe, 0x80, [8] = mac[0] ^ 2, mac[1], mac[2], 0xff, 0xfe};
     const wn_addr *addr = seen->kind == WN_GROUP_REQUEST ? &seen->sender : &seen->target;
     if (memcmp(addr->bytes, ours, sizeof ours) == 0)
-        floods->contested[contest_of(addr)] = true;
+        floods->contested[contested_slot_of(addr)] = true;
 }
 
-bool wn_is_contested(const wn_floods *floods, const wn_addr *addr) { return floods->contested[contest_of(addr)]; }
+bool wn_is_contested(const wn_floods *floods, const wn_addr *addr)
+{
+    return floods->contested[contested_slot_of(addr)];
+}
 
 size_t wn_claims_take(wn_datapath *dp, uint32_t *out)
 {

@@ -1,11 +1,12 @@
-/* snoop.c - learns from IGMP and MLD who listens to which group on our bridge.
+/* snoop.c - learns from IGMP and MLD reports which MAC addresses on our bridge listen to which multicast groups.
  *
- * Silence alone does not end a membership, since a listener's firewall may drop queries. It ends when queries go
- * unanswered after the listener has left, or after its MAC address has left the FDB. For the same reason reports are
- * read even while nobody needs the result.
+ * A listener's firewall may drop our queries, so a membership does not end just because no reports arrive. It ends only
+ * if a round of queries goes unanswered after the listener has sent a leave, or after its MAC address has left the FDB.
+ * For the same reason, reports are read even while the network is too small to need the result: we may not be able to
+ * ask for them later.
  *
- * The table is set-associative, so a report costs the same however many memberships a container invents. If one does
- * not fit, the host listens to all groups.
+ * The table is set-associative, so a report costs the same however many memberships a container invents. If a
+ * membership does not fit, the host asks its peers for the frames of all groups.
  */
 #include <sys/eventfd.h>
 
@@ -13,6 +14,7 @@
 
 #define WAYS 16u
 
+/* The listener whose report is being processed. `changed` is set if the report changes a membership. */
 typedef struct reporter {
     wn_floods *floods;
     const uint8_t *mac;
@@ -35,62 +37,63 @@ void wn_floods_watch(wn_datapath *dp, int fd)
     pthread_mutex_unlock(&dp->fdb_lock);
 }
 
-/* Return the entry of a membership, else a free one, else NULL. */
+/* Return the entry of a membership. If there is none, return a free entry for it, or NULL if its set is full. */
 static wn_member *find(wn_floods *floods, uint32_t group, const uint8_t *mac)
 {
     wn_member *set =
         &floods->members[WAYS * wn_slot_of(mac, WN_MAC_LEN, &group, sizeof group, WN_MEMBERSHIPS_MAX / WAYS)];
     wn_member *unused = NULL;
-    for (wn_member *each = set; each < set + WAYS; each++) {
-        if (!each->in_use)
-            unused = each;
-        else if (each->of.group == group && memcmp(each->of.mac, mac, WN_MAC_LEN) == 0)
-            return each;
+    for (wn_member *member = set; member < set + WAYS; member++) {
+        if (!member->in_use)
+            unused = member;
+        else if (member->of.group == group && memcmp(member->of.mac, mac, WN_MAC_LEN) == 0)
+            return member;
     }
     return unused;
 }
 
-static void note(void *context, uint32_t group, bool listens)
+static void update_membership(void *context, uint32_t group, bool listens)
 {
-    reporter *by = context;
-    wn_member *member = find(by->floods, group, by->mac);
+    reporter *listener = context;
+    wn_member *member = find(listener->floods, group, listener->mac);
     if (!listens) {
         if (member && member->in_use && !member->of.left) {
-            /* it lasts until the next queries, which wake the listeners that this one has kept silent */
+            /* Keep the membership until the next queries. This listener's reports may have suppressed those of other
+             * listeners, which the queries will reveal. */
             member->of.left = true;
-            member->reported_s = by->now_s;
-            by->changed = true;
+            member->reported_s = listener->now_s;
+            listener->changed = true;
         }
     } else if (member) {
-        by->changed |= !member->in_use || member->of.left;
-        *member = (wn_member){.of.group = group, .reported_s = by->now_s, .in_use = true};
-        memcpy(member->of.mac, by->mac, WN_MAC_LEN);
+        listener->changed |= !member->in_use || member->of.left;
+        *member = (wn_member){.of.group = group, .reported_s = listener->now_s, .in_use = true};
+        memcpy(member->of.mac, listener->mac, WN_MAC_LEN);
     } else {
-        by->changed |= !by->floods->refused_s;
-        by->floods->refused_s = by->now_s;
+        listener->changed |= !listener->floods->refused_s;
+        listener->floods->refused_s = listener->now_s;
     }
 }
 
 bool wn_snoop(wn_datapath *dp, const wn_frame *frame, const wn_group_frame *seen, uint32_t now_s)
 {
     wn_floods *floods = &dp->floods;
-    reporter by = {floods, frame->data + WN_MAC_LEN, now_s, false};
+    reporter listener = {floods, frame->data + WN_MAC_LEN, now_s, false};
     if (seen->kind == WN_GROUP_ROUTER) {
         if (now_s >= floods->router_until_s)
             wn_floods_notify(floods);
         floods->router_until_s = now_s + WN_ROUTER_S;
     } else if (seen->report) {
-        wn_report_groups(seen, note, &by);
+        wn_report_groups(seen, update_membership, &listener);
     }
-    if (by.changed)
+    if (listener.changed)
         wn_floods_notify(floods);
-    return by.changed;
+    return listener.changed;
 }
 
 void wn_snoop_add(wn_datapath *dp, const wn_membership *membership, uint32_t now_s)
 {
     pthread_mutex_lock(&dp->fdb_lock);
-    note(&(reporter){&dp->floods, membership->mac, now_s, false}, membership->group, true);
+    update_membership(&(reporter){&dp->floods, membership->mac, now_s, false}, membership->group, true);
     pthread_mutex_unlock(&dp->fdb_lock);
 }
 
@@ -113,10 +116,10 @@ void wn_snoop_sweep(wn_datapath *dp, uint32_t queried_s, uint32_t now_s)
     wn_floods *floods = &dp->floods;
     wn_rdlock(&dp->lock);
     pthread_mutex_lock(&dp->fdb_lock);
-    for (wn_member *each = floods->members; dp->tables && each < floods->members + WN_MEMBERSHIPS_MAX; each++)
-        if (each->in_use && each->reported_s < queried_s &&
-            (each->of.left || wn_fdb_lookup(dp->fdb, each->of.mac, now_s) != dp->tables->ourself))
-            each->in_use = false;
+    for (wn_member *member = floods->members; dp->tables && member < floods->members + WN_MEMBERSHIPS_MAX; member++)
+        if (member->in_use && member->reported_s < queried_s &&
+            (member->of.left || wn_fdb_lookup(dp->fdb, member->of.mac, now_s) != dp->tables->ourself))
+            member->in_use = false;
     if (floods->refused_s < queried_s)
         floods->refused_s = 0;
     pthread_mutex_unlock(&dp->fdb_lock);

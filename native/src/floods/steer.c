@@ -1,12 +1,13 @@
-/* steer.c - chooses the hosts that get a captured frame for a group (docs/protocol/floods.md#captured-frames).
+/* steer.c - chooses the hosts that get a captured broadcast or multicast frame. floods.h explains the terms.
  *
- * The frame arrives here marked for flooding, and stays so unless its receivers are known.
+ * On entry, the frame is marked for flooding. That mark is removed only if all hosts that need the frame are known, or
+ * if the rate limit for floods is exceeded. Ref: docs/protocol/floods.md#captured-frames.
  */
 #include "floods.h"
 
-/* Hosts repeat a request after a second; times here are whole seconds. */
+/* A request counts as a retry within this many seconds. Hosts retry after a second, and our clock has whole seconds. */
 #define RETRY_S 3u
-/* The budget for floods holds those of so many seconds. */
+/* The token buckets that limit floods can save up the tokens of this many seconds. */
 #define BURST_S 16u
 
 static void keep_here(wn_frame *frame, uint16_t counter)
@@ -15,8 +16,8 @@ static void keep_here(wn_frame *frame, uint16_t counter)
     frame->drop = counter;
 }
 
-/* Send a frame to its targets only; `marked`: they take directed frames. */
-static void set_targets(wn_frame *frame, const wn_targets *targets, bool marked)
+/* Send a frame only to its targets. If `as_directed` is set, they all accept directed frames, so make it one. */
+static void set_targets(wn_frame *frame, const wn_targets *targets, bool as_directed)
 {
     if (!targets->n) {
         keep_here(frame, WN_C_CONTAINED_FRAMES);
@@ -24,11 +25,12 @@ static void set_targets(wn_frame *frame, const wn_targets *targets, bool marked)
     }
     frame->flood = 0;
     frame->n_targets = targets->n;
-    if (marked)
+    if (as_directed)
         memcpy(frame->data, wn_directed_mac, WN_MAC_LEN);
 }
 
-static bool has_room(wn_budget *budget, uint32_t per_s, uint32_t now_s)
+/* Refill a token bucket at `per_s` tokens a second, and return true if it has a token. */
+static bool has_token(wn_budget *budget, uint32_t per_s, uint32_t now_s)
 {
     if (now_s > budget->at_s) {
         const uint64_t earned = (uint64_t)(now_s - budget->at_s) * per_s;
@@ -38,21 +40,22 @@ static bool has_room(wn_budget *budget, uint32_t per_s, uint32_t now_s)
     return budget->spent < (uint64_t)per_s * BURST_S;
 }
 
-/* Take one flood from the budget, of which one sender gets at most half. */
+/* Take a token for one flood; return false if there is none. A single sender may use at most half of the rate. */
 static bool may_flood(wn_floods *floods, const uint8_t *mac, uint32_t now_s)
 {
     const uint32_t per_s = floods->settings.floods_per_s;
     wn_budget *own = &floods->sender_budgets[wn_slot_of(mac, WN_MAC_LEN, NULL, 0, WN_SENDER_SLOTS)];
     if (!per_s)
         return true;
-    if (!has_room(own, per_s - per_s / 2, now_s) || !has_room(&floods->budget, per_s, now_s))
+    if (!has_token(own, per_s - per_s / 2, now_s) || !has_token(&floods->budget, per_s, now_s))
         return false;
     own->spent++;
     floods->budget.spent++;
     return true;
 }
 
-/* Return true if this sender has just asked for this address. Requests that share a slot are only flooded sooner. */
+/* Record a request, and return true if the same sender has asked for the same address within RETRY_S. Different
+ * requests may collide in the hash table, which only causes an unnecessary flood. */
 static bool is_retry(wn_floods *floods, const uint8_t *mac, const wn_addr *target, uint32_t now_s)
 {
     uint32_t *until_s = &floods->retry_until_s[wn_slot_of(mac, WN_MAC_LEN, target, sizeof *target, WN_REQUEST_SLOTS)];
@@ -74,18 +77,19 @@ static void steer_request(wn_datapath *dp, wn_frame *frame, wn_addr addr, wn_tar
     }
     wn_targets_add(dp, targets, wn_sighted_at(dp, &addr));
     wn_receivers_add(dp, targets, WN_RECEIVER_LAN, NULL);
-    bool marked = true;
+    bool as_directed = true;
     for (uint8_t i = 0; i < targets->n; i++)
-        marked = marked && wn_takes_directed(dp, targets->peers[i]);
-    if ((!known || repeated || !marked || targets->too_many) && may_flood(&dp->floods, mac, now_s))
+        as_directed = as_directed && wn_takes_directed(dp, targets->peers[i]);
+    if ((!known || repeated || !as_directed || targets->too_many) && may_flood(&dp->floods, mac, now_s))
         wn_count(dp, WN_C_FLOODED_REQUESTS, 1);
     else if (known || targets->n)
-        set_targets(frame, targets, marked);
+        set_targets(frame, targets, as_directed);
     else
         keep_here(frame, WN_C_DROP_FLOOD_LIMIT);
 }
 
-/* Find the listeners of a group, or with NULL those of all; false if some peer's are unknown, or there are too many. */
+/* Add the peers that listen to all groups to the targets, and those that listen to `group` unless it is NULL. Return
+ * false if the groups of some peer are unknown, or if there are too many targets. */
 static bool find_listeners(const wn_datapath *dp, const wn_addr *group, wn_targets *targets)
 {
     if (!dp->floods.all_known)
@@ -102,7 +106,7 @@ static bool find_listeners(const wn_datapath *dp, const wn_addr *group, wn_targe
 void wn_steer(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint32_t now_s)
 {
     const wn_flood_settings *settings = &dp->floods.settings;
-    if (wn_is_directed(frame->data)) { /* control's way to keep a MAC address in our FDB */
+    if (wn_is_directed(frame->data)) { /* Control sends such frames only to keep their source in our FDB. */
         keep_here(frame, WN_C_CONTAINED_FRAMES);
         return;
     }
@@ -113,7 +117,9 @@ void wn_steer(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint32_t now_s)
         return;
     wn_sighting_note(dp, frame, &seen.sender);
     const bool derived = memcmp(frame->data + WN_MAC_LEN, settings->mac_prefix, sizeof settings->mac_prefix) == 0;
-    /* Other routers may know its source at another host. Reports are no sign of that: a new router asks for them. */
+    /* Flood the first frame of a moved or new MAC address, since other routers may have that address at another host.
+     * This does not apply to a new derived address, which no other host uses. Nor does it apply to a report: after a
+     * restart, our own queries cause reports from addresses that are new only to this router. */
     if (frame->origin == WN_ORIGIN_MOVED || (frame->origin == WN_ORIGIN_NEW && !derived && !seen.report))
         return;
     wn_targets targets = {.peers = wn_targets_of(batch, frame)};
@@ -125,6 +131,6 @@ void wn_steer(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint32_t now_s)
         if (find_listeners(dp, seen.report ? NULL : &seen.target, &targets))
             set_targets(frame, &targets, true);
         else if (seen.report && !changed && now_s >= dp->floods.remote_router_until_s)
-            keep_here(frame, WN_C_CONTAINED_FRAMES); /* no querier waits for it */
+            keep_here(frame, WN_C_CONTAINED_FRAMES); /* It changes nothing, and no remote querier waits for it. */
     }
 }

@@ -1,6 +1,6 @@
-/* bytes.h - unaligned big-endian loads and stores.
+/* bytes.h - loads and stores integers at unaligned addresses. wn_get and wn_put use network byte order.
  *
- * Every function reads or writes exactly the number of bytes in its name; the caller has checked that they exist. */
+ * Every function reads or writes exactly the number of bits in its name. The caller must have checked the bounds. */
 #ifndef WEFT_BYTES_H
 #define WEFT_BYTES_H
 

@@ -1,11 +1,11 @@
-/* checksum.c - the Internet checksum: full, incremental, and the choice of an implementation.
+/* checksum.c - computes and updates the Internet checksum, with the fastest implementation that the CPU supports.
  *
- * Buffers below WN_CSUM_WIDE bytes (headers) use scalar code: an indirect call and the horizontal
- * addition of a vector cost more than their few loads. For longer buffers a pointer, set once before
- * main(), leads to the implementation with vectors, if the CPU has them.
+ * Buffers shorter than WN_CSUM_WIDE bytes, such as headers, use scalar code. For them, an indirect call and the
+ * horizontal addition of a vector would cost more than their few loads. Longer buffers use the implementation that a
+ * constructor selects once, when the library is loaded.
  *
- * Every sum that leaves this file is folded to 16 bits and thus canonical: equal sums give the same
- * number, however they were added, and 0 means that every byte was 0.
+ * The functions of weft_native.h return sums that are folded to 16 bits, and thus canonical: the result does not depend
+ * on the order of the additions, and it is 0 only if every byte was 0. checksum.h defines the term "raw sum".
  *
  * Ref: RFC 1071, RFC 1624. */
 #include "checksum.h"
@@ -22,7 +22,7 @@ uint64_t wn_csum_raw_portable(const uint8_t *data, size_t len)
     uint64_t sum1 = 0;
     uint64_t sum2 = 0;
     uint64_t sum3 = 0;
-    /* four chains run in parallel, since each add-with-carry waits for the one before it */
+    /* Use four independent sums, which the CPU adds in parallel. In one sum, each addition waits for the last carry. */
     while (len >= 32) {
         sum0 = wn_csum_add64(sum0, wn_load_u64(data));
         sum1 = wn_csum_add64(sum1, wn_load_u64(data + 8));
@@ -45,7 +45,7 @@ static const wn_csum_backend_entry PORTABLE = {"portable", wn_csum_raw_portable}
 static const wn_csum_backend_entry AVX2 = {"avx2", wn_csum_raw_avx2};
 #endif
 
-/* Set once by the constructor below, before this library has any thread. */
+/* The implementation for long buffers. choose_backend sets it once, before this library has any threads. */
 static const wn_csum_backend_entry *chosen = &PORTABLE;
 
 /* Return the named implementation; NULL if this CPU cannot run it. */
@@ -75,7 +75,7 @@ __attribute__((constructor)) static void choose_backend(void)
 /* Add a raw sum and a sum of big-endian words, and fold the result. */
 static uint16_t finish(uint64_t raw, uint32_t sum)
 {
-    /* reversing all four bytes swaps those of both words, and the order of words does not matter */
+    /* htobe32 converts both 16-bit halves of `sum`. It may also exchange them, which does not affect their sum. */
     return be16toh(wn_csum_fold64(wn_csum_add64(raw, htobe32(sum))));
 }
 
@@ -106,7 +106,8 @@ const char *wn_csum_backend(void) { return chosen->name; }
 
 uint16_t wn_csum_fold(uint32_t sum) { return wn_csum_fold32(sum); }
 
-/* Without padding, protocol and length are the same in the pseudo headers of IPv4 and IPv6. */
+/* Return the sum of a pseudo header. Apart from the addresses, the pseudo headers of IPv4 and IPv6 differ only in their
+ * order and in zero padding, which do not affect the sum. */
 static uint32_t pseudo(const uint8_t *addrs, size_t addrs_len, uint8_t proto, uint32_t l4_len)
 {
     const uint32_t fixed = (uint32_t)proto + (l4_len >> 16) + (l4_len & 0xffffu);

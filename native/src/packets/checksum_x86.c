@@ -1,14 +1,15 @@
-/* checksum_x86.c - raw sums with AVX2.
+/* checksum_x86.c - computes raw sums (see checksum.h) with AVX2.
  *
- * AVX-512 would be quicker by itself, but lowers the clock of Skylake Xeons: an encrypted TCP stream loses a seventh.
+ * AVX-512 would compute a sum faster, but it lowers the clock rate of Skylake Xeons so much that an encrypted TCP
+ * stream loses a seventh of its throughput.
  *
- * The cheapest way to widen 16-bit words is to multiply them by one and add: a single instruction adds
- * neighbouring words into 32-bit lanes. The instruction is signed, so each word w is replaced by
- * w - 0x8000 (one xor that takes its operand from memory), and one multiplication at the end corrects
- * the sum. This takes three instructions per vector; to separate the halves by mask and shift takes five.
+ * The 16-bit words must be widened before they are added. The cheapest method is to multiply them by one with VPMADDWD,
+ * which also adds each pair of adjacent words into a 32-bit lane. That instruction is signed, so each word w is first
+ * replaced by w - 0x8000, with an xor that takes its operand directly from memory. This bias is added back once at the
+ * end. The method takes three instructions for each vector, whereas masking and shifting would take five.
  *
- * Lanes: a chunk of 64 KiB has 2^15 words of magnitude <= 2^15, so even the sum over all lanes fits in
- * 32 bits signed, and the whole horizontal addition can use 32 bits. */
+ * A buffer is summed in chunks of at most 64 KiB. A chunk has at most 2^15 words, each of a magnitude of at most 2^15.
+ * So even the sum over all lanes fits in a signed 32-bit integer. */
 #include "checksum.h"
 
 #ifdef WN_CSUM_X86
@@ -39,7 +40,7 @@ __attribute__((target("avx2"))) static inline __m256i add_words(__m256i sum, __m
     return _mm256_add_epi32(sum, _mm256_madd_epi16(centred, _mm256_set1_epi16(1)));
 }
 
-/* Add n vectors, and advance *data; n is a constant, so that the loop is unrolled. */
+/* Add `n` vectors to the sum, and advance *data. Callers pass a constant `n`, so that the loop is unrolled. */
 __attribute__((target("avx2"))) static inline __m256i add_vectors(__m256i sum, const uint8_t **data, size_t n)
 {
     for (size_t i = 0; i < n; i++, *data += WN_VECTOR)
@@ -47,10 +48,10 @@ __attribute__((target("avx2"))) static inline __m256i add_vectors(__m256i sum, c
     return sum;
 }
 
-/* Sum one chunk; len is even, and from WN_VECTOR to WN_CHUNK. */
+/* Return the raw sum of one chunk. `len` must be even, and between WN_VECTOR and WN_CHUNK. */
 __attribute__((target("avx2"))) static inline uint64_t sum_chunk(const uint8_t *data, size_t len)
 {
-    /* the bytes that fill no whole vector come first, in a vector whose other bytes are cleared */
+    /* Begin with the len % WN_VECTOR bytes that do not fill a vector: load a whole vector, and mask the other bytes. */
     static const uint64_t ones_then_zeros[8] = {~0ull, ~0ull, ~0ull, ~0ull};
     const size_t head = len % WN_VECTOR, vectors = len / WN_VECTOR;
     const __m256i mask = load((const uint8_t *)ones_then_zeros + WN_VECTOR - head);
@@ -68,15 +69,15 @@ __attribute__((target("avx2"))) static inline uint64_t sum_chunk(const uint8_t *
     return (uint64_t)((int64_t)add_lanes(sum) + (int64_t)((vectors + 1) * (WN_VECTOR / 2) * WN_BIAS));
 }
 
-/* Sum a buffer that is no single chunk. */
+/* Return the raw sum of a buffer that is too short or too long for sum_chunk, or has an odd length. */
 __attribute__((target("avx2"), noinline)) static uint64_t sum_chunks(const uint8_t *data, size_t len)
 {
     uint64_t sum = 0;
     while (len >= WN_VECTOR) {
-        const size_t take = len < WN_CHUNK ? len & ~(size_t)1 : WN_CHUNK;
-        sum += sum_chunk(data, take);
-        data += take;
-        len -= take;
+        const size_t chunk_len = len < WN_CHUNK ? len & ~(size_t)1 : WN_CHUNK;
+        sum += sum_chunk(data, chunk_len);
+        data += chunk_len;
+        len -= chunk_len;
     }
     return wn_csum_raw_tail(data, len, sum);
 }

@@ -1,19 +1,19 @@
-/* frame.c - reads an Ethernet frame's headers into a wn_view, without a copy and without trust in any field.
+/* frame.c - parses the headers of an Ethernet frame into a wn_view. It copies nothing, and trusts no field.
  *
  *     frame                 l3_off        l4_off              payload_off
  *     | dst | src | (tag)*2 | IP header(s)| TCP or UDP header | payload ...            | padding |
  *                           |<------------------- ip_len ------------------------------>|
  *
  * Callers may rely on these rules:
- *   - WN_VIEW_L4 means more than a readable header: the frame has the whole packet, and the packet is not a
- *     fragment, so that its length may be used to check, split or join it. A packet whose length field exceeds
- *     the frame keeps WN_VIEW_IPV4 (DF still decides its channel) and ip_version, but its ip_len is limited to
- *     the frame and it has no WN_VIEW_L4;
- *   - l3_off <= l4_off <= payload_off <= l3_off + ip_len <= len when ip_version is not 0; without
- *     WN_VIEW_L4 payload_off equals l4_off; with ip_version 0 the three offsets are equal, ip_len is 0;
- *   - without WN_VIEW_L4, l4_proto is the first protocol that was not parsed: for an incomplete or unknown IPv6
- *     extension header its own number, with l4_off at its first byte;
- *   - an IPv6 payload length of 0 means 0: jumbograms (RFC 2675) do not fit in Ethernet frames.
+ *   - WN_VIEW_L4 guarantees more than a readable TCP or UDP header. The frame also holds the whole packet, and the
+ *     packet is not a fragment. So the caller may use ip_len to verify, segment or coalesce the packet.
+ *   - If a packet's length field exceeds the frame, ip_len is limited to the frame, and WN_VIEW_L4 is not set. The
+ *     packet keeps its ip_version and WN_VIEW_IPV4, so that its DF bit still selects the sleeve's channel.
+ *   - If ip_version is not 0, then l3_off <= l4_off <= payload_off <= l3_off + ip_len <= len. If it is 0, the three
+ *     offsets are equal and ip_len is 0.
+ *   - Without WN_VIEW_L4, payload_off equals l4_off, and l4_proto is the first protocol that was not parsed. If parsing
+ *     stopped at an incomplete or unknown IPv6 extension header, l4_proto and l4_off refer to that header.
+ *   - An IPv6 payload length of 0 is taken literally, since jumbograms (RFC 2675) do not fit in Ethernet frames.
  *
  * Ref: RFC 791, RFC 8200 section 4, RFC 6946, IEEE 802.1Q and 802.1ad; Weave Net 2.8 router/ethernet_decoder.go. */
 #include "bytes.h"
@@ -31,7 +31,7 @@
 #define IP4_MF_OFFSET 0x3fffu
 #define IP6_LEN 40u
 #define IP6_OFFSET 0xfff8u
-#define IP6_EXT_MAX 8 /* our limit; a packet by RFC 8200 4.1 has at most seven */
+#define IP6_EXT_MAX 8 /* maximum number of extension headers to parse; RFC 8200 4.1 expects at most seven */
 
 #define PROTO_HOP_BY_HOP 0u
 #define PROTO_TCP 6u
@@ -45,7 +45,7 @@
 
 static void set_flag(wn_view *view, unsigned flag) { view->flags = (uint8_t)(view->flags | flag); }
 
-/* Find the payload after a complete TCP or UDP header; l4_off is set, and the packet is complete. */
+/* If a complete TCP or UDP header is at l4_off, set payload_off and WN_VIEW_L4. The packet must be complete. */
 static void parse_l4(const uint8_t *frame, wn_view *view)
 {
     const uint8_t *l4 = frame + view->l4_off;
@@ -65,7 +65,7 @@ static void parse_l4(const uint8_t *frame, wn_view *view)
     set_flag(view, WN_VIEW_L4);
 }
 
-/* Parse an IPv4 header; left: bytes of the frame from l3_off on. */
+/* Parse the IPv4 header at l3_off. `left` is the number of bytes from there to the end of the frame. */
 static void parse_ip4(const uint8_t *frame, uint32_t left, wn_view *view)
 {
     const uint8_t *ip = frame + view->l3_off;
@@ -102,7 +102,7 @@ static void parse_ip4(const uint8_t *frame, uint32_t left, wn_view *view)
     }
 }
 
-/* Skip the known extension headers from l4_off on; l4_proto is the type of the first. */
+/* Advance l4_off and l4_proto past the known IPv6 extension headers. */
 static void skip_ip6_extensions(const uint8_t *frame, wn_view *view)
 {
     for (int i = 0; i < IP6_EXT_MAX; i++) {
@@ -135,7 +135,7 @@ static void skip_ip6_extensions(const uint8_t *frame, wn_view *view)
         view->l4_off += size;
         view->payload_off = view->l4_off;
         if ((view->flags & WN_VIEW_LATER) != 0) {
-            return; /* the rest is payload of a later fragment, without a header */
+            return; /* A later fragment has only payload after its fragment header. */
         }
     }
 }
@@ -164,7 +164,7 @@ int wn_frame_parse(const uint8_t *frame, size_t len, wn_view *view)
     if (len < WN_ETH_LEN) {
         return WN_ERR_TRUNCATED;
     }
-    /* offsets have 32 bits; no real frame is that long, and bytes beyond the limit are never read */
+    /* Limit the length so that offsets fit in 32 bits. No real frame is that long. */
     const uint32_t end = len < 0x7fffffffu ? (uint32_t)len : 0x7fffffffu;
     uint32_t l3_off = WN_ETH_LEN;
     uint16_t type = wn_get16(frame + 12);

@@ -1,14 +1,15 @@
-/* icmp.c - the error for a frame that is too big: ICMP "fragmentation needed", ICMPv6 "packet too big".
+/* icmp.c - builds the error for a packet that exceeds the MTU: ICMP "fragmentation needed" or ICMPv6 "packet too big".
  *
- * The error has the addresses of the frame's destination as its source, MAC included. So it needs no address of
- * ours, and the MAC tables on its path learn where the destination is (docs/protocol/sleeve.md#icmp-errors).
+ * The error appears to come from the packet's destination, by both its IP and its MAC address. The router therefore
+ * needs no address of its own, and the MAC tables along the error's path learn where the destination is
+ * (docs/protocol/sleeve.md#icmp-errors). The quote at the end of the error is the beginning of the original packet:
  *
  *     | dst = its src MAC | src = its dst MAC | tags, type | IP 20 / 40 | ICMP 8 | quote |
  *
- * With VLAN tags the ICMPv6 error quotes less, so that its frame is not longer than a link with the minimum MTU
- * of IPv6 allows.
+ * If the frame has VLAN tags, the ICMPv6 error quotes fewer bytes, so that the tagged frame still fits a link with
+ * IPv6's minimum MTU. Ethernet padding is never quoted.
  *
- * Weave sends an error for every packet. We send none where the RFCs forbid one. Ethernet padding is never quoted.
+ * Weave Net sends an error for every packet that is too big. We send none where the RFCs forbid it.
  *
  * Ref: Weave Net 2.8 router/sleeve.go (handleFragmentation), RFC 792, RFC 1122 3.2.2, RFC 1191 4,
  * RFC 4443 2.4 and 3.2. */
@@ -29,7 +30,7 @@
 #define PROTO_ICMP6 58u
 #define ICMP6_LEN 8u
 #define ICMP6_TOO_BIG 2u
-#define ICMP6_INFO_BIT 0x80u /* types below are errors */
+#define ICMP6_INFO_BIT 0x80u /* set in the types of informational messages, and clear in those of errors */
 
 /* Return 1 for ICMP errors and, as Linux does, for undefined types. */
 static int is_icmp4_error(uint8_t type)
@@ -37,8 +38,8 @@ static int is_icmp4_error(uint8_t type)
     return type == 3 || type == 4 || type == 5 || type == 11 || type == 12 || type > 18;
 }
 
-/* Return 1 if an address can be that of a single host. 240/4 counts, although RFC 1122 excludes class E: clusters
- * use it for pods, and without ICMP errors their long packets would silently be lost. */
+/* Return 1 if an address can belong to a single host. This includes 240.0.0.0/4 (class E), although RFC 1122 excludes
+ * it. Clusters use that range for pods, whose long packets would be lost silently without ICMP errors. */
 static int is_ip4_host(const uint8_t *addr)
 {
     return addr[0] != 0 && addr[0] != 127 && (addr[0] & 0xf0u) != 224 && wn_get32(addr) != 0xffffffffu;
@@ -52,14 +53,14 @@ static int is_ip6_host(const uint8_t *addr)
 
 static int is_group_mac(const uint8_t *mac) { return (mac[0] & 1u) != 0; }
 
-/* Return the type of the ICMP message in the packet; -1 if the packet does not have it. */
+/* Return the type of the packet's ICMP message; -1 if the packet is a later fragment or ends before the type. */
 static int icmp_type(const uint8_t *frame, const wn_view *view)
 {
     const int readable = (view->flags & WN_VIEW_LATER) == 0 && view->l4_off < view->l3_off + view->ip_len;
     return readable ? frame[view->l4_off] : -1;
 }
 
-/* Write the Ethernet header of the error: the MACs are swapped, the tags are kept. */
+/* Write the Ethernet header of the error: that of `frame` with the MAC addresses swapped, including its VLAN tags. */
 static void put_ethernet(uint8_t *out, const uint8_t *frame, size_t header_len)
 {
     memcpy(out, frame + WN_MAC_LEN, WN_MAC_LEN);
@@ -126,14 +127,14 @@ static int error_allowed_ip6(const uint8_t *frame, const wn_view *view)
     if (view->ip_version != 6 || is_group_mac(frame) || is_group_mac(frame + WN_MAC_LEN)) {
         return 0;
     }
-    /* RFC 4443 (2.4 e.3) requires an error even for multicast destinations, but from the router's own address,
-     * which a bridge port does not have. */
+    /* RFC 4443 (2.4 e.3) requires an error even if the destination is multicast. But that error would have to come from
+     * the router's own address, and we have none. */
     const uint8_t *ip = frame + view->l3_off;
     if (!is_ip6_host(ip + 8) || !is_ip6_host(ip + 24)) {
         return 0;
     }
     if (view->l4_proto == PROTO_ICMP6) {
-        /* a later fragment does not have the type: it may belong to an error, so none is sent */
+        /* A later fragment does not show the type. It may be part of an ICMP error, so it gets no error. */
         const int type = icmp_type(frame, view);
         return type >= 0 && (type & (int)ICMP6_INFO_BIT) != 0;
     }
@@ -151,7 +152,7 @@ static size_t build_error_ip6(const uint8_t *frame, const wn_view *view, uint32_
         quote = view->ip_len;
     }
     const size_t icmp_len = ICMP6_LEN + quote;
-    const size_t frame_len = view->l3_off + IP6_LEN + icmp_len; /* 102 and more: never padded */
+    const size_t frame_len = view->l3_off + IP6_LEN + icmp_len; /* at least 102 bytes, so it needs no padding */
     if (frame_len > cap) {
         return 0;
     }
@@ -187,8 +188,8 @@ size_t wn_icmp_too_big(const uint8_t *frame, size_t len, uint32_t mtu, uint8_t *
 size_t wn_icmp4_too_big(const uint8_t *frame, size_t len, uint16_t mtu, uint8_t *out, size_t cap)
 {
     wn_view view;
-    const int ours = wn_frame_parse(frame, len, &view) == WN_OK && (view.flags & WN_VIEW_IPV4) != 0;
-    return ours ? build_error_ip4(frame, &view, mtu, out, cap) : 0;
+    const int is_ipv4 = wn_frame_parse(frame, len, &view) == WN_OK && (view.flags & WN_VIEW_IPV4) != 0;
+    return is_ipv4 ? build_error_ip4(frame, &view, mtu, out, cap) : 0;
 }
 
 size_t wn_icmp6_too_big(const uint8_t *frame, size_t len, uint32_t mtu, uint8_t *out, size_t cap)

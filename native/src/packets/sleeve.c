@@ -1,9 +1,9 @@
-/* sleeve.c - the records of an unencrypted sleeve datagram, and special frames.
+/* sleeve.c - parses and writes the records of a sleeve datagram, and recognises special frames such as heartbeats.
  *
  *     sender name (6) | { src peer (6) | dst peer (6) | length L (2) | Ethernet frame (L) } repeated
  *
- * The functions take the bytes after the sender name, or the plaintext of a sealed datagram. Records before an
- * error are valid: the caller has processed them already, as Weave does.
+ * The parser takes the bytes after the sender's name, or the plaintext of an encrypted datagram. If a record is
+ * malformed, the records before it remain valid. The caller has already processed them, as Weave Net does.
  *
  * Ref: Weave Net 2.8 router/sleeve.go (forEach, handleSpecialFrame), router/consts.go. */
 #include "bytes.h"
@@ -42,12 +42,12 @@ int wn_sleeve_special(const uint8_t *frame, size_t len, int *all_zero)
     if (all_zero != NULL) {
         *all_zero = 0;
     }
-    /* the two loads overlap: bytes 0..7 and 6..13 */
+    /* Test the first 14 bytes with two overlapping loads, of bytes 0..7 and 6..13. */
     if (len < WN_ETH_LEN || (wn_load_u64(frame) | wn_load_u64(frame + 6)) != 0) {
         return WN_SPECIAL_NONE;
     }
     if (all_zero != NULL) {
-        /* the first byte is zero: if each byte equals the next, all are zero */
+        /* The first byte is zero, so all bytes are zero if each byte equals the next. */
         *all_zero = memcmp(frame, frame + 1, len - 1) == 0;
     }
     switch (len) {

@@ -1,6 +1,6 @@
-/* conntrack.c - the search in a dump of the conntrack table; see weft_conntrack.h.
+/* conntrack.c - searches a netlink dump of the conntrack table for addresses and ports; see weft_conntrack.h.
  *
- * Source of truth: Linux net/netfilter/nf_conntrack_netlink.c, ctnetlink_fill_info(). */
+ * Ref: Linux net/netfilter/nf_conntrack_netlink.c, ctnetlink_fill_info(). */
 #include <linux/netfilter/nfnetlink_conntrack.h>
 #include <linux/netlink.h>
 #include <stdbool.h>
@@ -19,7 +19,7 @@ typedef struct span {
 
 static size_t padded(size_t len) { return (len + 3) & ~(size_t)3; }
 
-/* Return the value of an attribute in a list; it is empty if the attribute is missing. */
+/* Return the value of a netlink attribute in a list of attributes; an empty span if the attribute is missing. */
 static span value_of(span list, unsigned type)
 {
     for (size_t at = 0; at + 4 <= list.len;) {
@@ -58,6 +58,7 @@ static bool has_key(const wn_ct_search *search, const uint8_t *key)
     return bsearch(key, search->keys, search->key_count, WN_CT_KEY_LEN, compare_keys) != NULL;
 }
 
+/* Return the slot in the hash table of ignored flows that belongs to the flow that was found last. */
 static wn_ct_flow *slot_of_found(const wn_ct_search *search)
 {
     uint32_t hash = 2166136261u; /* FNV-1a */
@@ -66,6 +67,7 @@ static wn_ct_flow *slot_of_found(const wn_ct_search *search)
     return &search->ignored[hash % WN_CT_IGNORED_MAX];
 }
 
+/* Return true if a conntrack entry matches one of the keys and is not ignored. Store a matching flow in `found`. */
 static bool is_wanted(wn_ct_search *search, span entry)
 {
     const span original = value_of(entry, CTA_TUPLE_ORIG), reply = value_of(entry, CTA_TUPLE_REPLY);

@@ -1,9 +1,14 @@
-/* fdb.c - the table from MAC addresses to peers: open addressing, linear probing (docs/protocol/sleeve.md#mac-table).
+/* fdb.c - implements the forwarding database (FDB), which maps MAC addresses to peers.
  *
- * An entry has 16 bytes: 48-bit MAC with a used bit, peer, last seen. The table doubles at 3/4 load up to
- * WN_FDB_CAPACITY entries. After that new addresses are not learned, so that frames to them are flooded, and the
- * caller counts them. Deletion moves the following entries back, so there are no tombstones, and lookups stay short
- * however often addresses change. There is no lock here: the datapath holds its own around the calls.
+ * The FDB is a hash table with open addressing and linear probing. An entry has 16 bytes: the MAC address with a bit
+ * that marks the slot as used, the peer's index, and the time when the address was last seen. The table doubles when it
+ * is three quarters full, up to WN_FDB_CAPACITY entries. Beyond that, new addresses are not learned: the caller counts
+ * them, and frames to them are flooded.
+ *
+ * A deletion moves the following entries back instead of leaving a tombstone, so lookups stay short however often
+ * addresses change. This file takes no locks; callers hold wn_datapath.fdb_lock.
+ *
+ * Ref: docs/protocol/sleeve.md#mac-table.
  */
 #include <stdlib.h>
 #include <sys/random.h>
@@ -24,8 +29,8 @@ struct wn_fdb {
     slot *slots;
     size_t mask;
     size_t size;
-    uint64_t seed;       /* containers choose their MACs, but must not be able to choose the slots */
-    const wn_fast *fast; /* the kernel's copy; NULL: there is none */
+    uint64_t seed;       /* a secret for the hash, so that a container cannot choose MAC addresses that collide */
+    const wn_fast *fast; /* the fast path, which has a copy of the FDB in the kernel; NULL: there is no copy */
 };
 
 static uint64_t key_of(const uint8_t mac[WN_MAC_LEN])
@@ -37,6 +42,7 @@ static uint64_t key_of(const uint8_t mac[WN_MAC_LEN])
     return USED | ((uint64_t)high << 16) | low;
 }
 
+/* Return the index of the slot at which the search for a key begins. */
 static size_t home_of(const wn_fdb *fdb, uint64_t key)
 {
     uint64_t hash = (key ^ fdb->seed) * 0x9e3779b97f4a7c15ull;
@@ -68,7 +74,7 @@ void wn_fdb_free(wn_fdb *fdb)
     }
 }
 
-/* Return the slot that has the key, or the free slot for it. */
+/* Return the slot that holds the key, or else the free slot in which the key belongs. */
 static slot *find(wn_fdb *fdb, uint64_t key)
 {
     size_t at = home_of(fdb, key);
@@ -106,7 +112,8 @@ static void mac_of(const slot *entry, uint8_t mac[WN_MAC_LEN])
     memcpy(mac + 4, &low, 2);
 }
 
-/* Refresh an entry with the time of frames that the kernel forwarded. A system call: only for entries that seem old. */
+/* Update an entry's time from the kernel, which forwards frames that the router never sees. This costs a system call,
+ * so it is done only for entries that seem old. */
 static void refresh_from_kernel(const wn_fdb *fdb, slot *entry)
 {
     uint8_t mac[WN_MAC_LEN];
@@ -118,20 +125,20 @@ static void refresh_from_kernel(const wn_fdb *fdb, slot *entry)
         entry->last_seen_s = seen_s;
 }
 
-static bool silent(const slot *entry, uint32_t now_s, uint32_t most_s)
+static bool is_older_than(const slot *entry, uint32_t now_s, uint32_t max_age_s)
 {
-    return now_s >= entry->last_seen_s && now_s - entry->last_seen_s > most_s;
+    return now_s >= entry->last_seen_s && now_s - entry->last_seen_s > max_age_s;
 }
 
 static bool expired(const wn_fdb *fdb, slot *entry, uint32_t now_s)
 {
-    if (!silent(entry, now_s, WN_FDB_LIFETIME_S))
+    if (!is_older_than(entry, now_s, WN_FDB_LIFETIME_S))
         return false;
     refresh_from_kernel(fdb, entry);
-    return silent(entry, now_s, WN_FDB_LIFETIME_S);
+    return is_older_than(entry, now_s, WN_FDB_LIFETIME_S);
 }
 
-/* Copy an entry to the kernel after it was added or given to another peer. */
+/* Copy an entry to the kernel, after it was added or has moved to another peer. */
 static void sync_to_kernel(const wn_fdb *fdb, const slot *entry)
 {
     uint8_t mac[WN_MAC_LEN];
@@ -179,11 +186,12 @@ int wn_fdb_learn_local(wn_fdb *fdb, const uint8_t mac[WN_MAC_LEN], uint16_t ours
         return insert(fdb, key, ourself, now_s);
     if (entry->peer == ourself)
         return refresh(entry, now_s);
-    /* Weave Net drops the frames of a container that moves here until the old entry expires, as a protection
-     * against loops. In a loop the other peer's frames keep arriving, so a short silence proves that there is none. */
-    if (silent(entry, now_s, WN_FDB_TAKEOVER_S))
+    /* The address is known at another peer, so either the container has moved here or there is a loop. To be safe from
+     * loops, Weave Net drops such frames until the old entry expires. But in a loop, frames with this source would keep
+     * arriving from the other peer. So we accept the move once none has arrived for WN_FDB_TAKEOVER_S. */
+    if (is_older_than(entry, now_s, WN_FDB_TAKEOVER_S))
         refresh_from_kernel(fdb, entry);
-    if (!silent(entry, now_s, WN_FDB_TAKEOVER_S))
+    if (!is_older_than(entry, now_s, WN_FDB_TAKEOVER_S))
         return WN_LEARN_CONFLICT;
     entry->peer = ourself;
     entry->last_seen_s = now_s;
@@ -213,7 +221,7 @@ uint16_t wn_fdb_lookup(wn_fdb *fdb, const uint8_t mac[WN_MAC_LEN], uint32_t now_
     return entry->peer;
 }
 
-/* Empty the slot at `hole`, and move back the entries that were placed after it by probing. */
+/* Remove the entry at index `hole`, and move back the entries that probing had displaced beyond that slot. */
 static void remove_at(wn_fdb *fdb, size_t hole)
 {
     size_t at = hole;
@@ -241,30 +249,30 @@ static void remove_at(wn_fdb *fdb, size_t hole)
 
 size_t wn_fdb_expire(wn_fdb *fdb, uint32_t now_s)
 {
-    size_t gone = 0;
+    size_t removed = 0;
     for (size_t i = 0; i <= fdb->mask;) {
         if (fdb->slots[i].key && expired(fdb, &fdb->slots[i], now_s)) {
             remove_at(fdb, i); /* may move another entry to i, so check i again */
-            gone++;
+            removed++;
         } else {
             i++;
         }
     }
-    return gone;
+    return removed;
 }
 
 size_t wn_fdb_forget_peer(wn_fdb *fdb, uint16_t peer)
 {
-    size_t gone = 0;
+    size_t removed = 0;
     for (size_t i = 0; i <= fdb->mask;) {
         if (fdb->slots[i].key && fdb->slots[i].peer == peer) {
             remove_at(fdb, i);
-            gone++;
+            removed++;
         } else {
             i++;
         }
     }
-    return gone;
+    return removed;
 }
 
 size_t wn_fdb_size(const wn_fdb *fdb) { return fdb->size; }

@@ -1,7 +1,8 @@
-/* paths.c - the data path's part of direct paths (docs/protocol/paths.md).
+/* paths.c - chooses between a direct path and a relay for each frame, and records how the paths are used.
  *
- * It chooses between a path and the relay, and notes what Python needs for its decisions: which peers lack a path, and
- * which paths had frames. Neither makes a batch leave the workers.
+ * A direct path sends UDP to a peer with which we have no connection (docs/protocol/paths.md). Python opens and closes
+ * the paths. For that, it needs to know which peers lack a path, and which paths have forwarded frames. This file
+ * records both in shared state, so the workers never have to pass a batch to Python.
  */
 #include <sys/eventfd.h>
 
@@ -20,7 +21,8 @@ void wn_path_want(wn_datapath *dp, uint16_t peer, uint32_t now_s)
     eventfd_write(wanted->fd, 1);
 }
 
-static bool takes_frames(const wn_forwarder *f)
+/* Return true if a direct path is up, and the echoes have found it neither silent nor lossy enough to bypass. */
+static bool is_usable(const wn_forwarder *f)
 {
     return f->path.up && !__atomic_load_n(&f->liveness.links[WN_BY_SLEEVE].given_up, __ATOMIC_RELAXED);
 }
@@ -28,13 +30,13 @@ static bool takes_frames(const wn_forwarder *f)
 uint16_t wn_present_hop(const wn_datapath *dp, uint16_t peer)
 {
     const uint16_t own = wn_forwarder_of(dp, peer);
-    return wn_is_path(own) && takes_frames(&dp->forwarders[own]) ? own : dp->tables->peers[peer].via;
+    return wn_is_path(own) && is_usable(&dp->forwarders[own]) ? own : dp->tables->peers[peer].via;
 }
 
-/* A lossy path that closed as idle would be opened again at once, without its verdict. */
+/* Mark a bypassed path as used. Otherwise a lossy path would close as idle, reopen, and forget that it is lossy. */
 void wn_path_bypassed(wn_datapath *dp, uint16_t own)
 {
-    if (wn_is_path(own) && dp->forwarders[own].path.up && !takes_frames(&dp->forwarders[own]))
+    if (wn_is_path(own) && dp->forwarders[own].path.up && !is_usable(&dp->forwarders[own]))
         wn_path_used(&dp->forwarders[own], WN_PATH_SENT);
 }
 
@@ -43,7 +45,7 @@ uint16_t wn_first_hop(wn_datapath *dp, uint16_t peer, uint32_t frame_len, uint32
     const uint16_t own = wn_forwarder_of(dp, peer);
     if (own == WN_FORWARDER_NONE)
         wn_path_want(dp, peer, now_s);
-    if (!wn_is_path(own) || !takes_frames(&dp->forwarders[own])) {
+    if (!wn_is_path(own) || !is_usable(&dp->forwarders[own])) {
         wn_path_bypassed(dp, own);
         return dp->tables->peers[peer].via;
     }
@@ -54,7 +56,8 @@ uint16_t wn_first_hop(wn_datapath *dp, uint16_t peer, uint32_t frame_len, uint32
 const wn_forwarder *wn_path_by_vni(const wn_datapath *dp, const wn_addr *addr, uint32_t vni)
 {
     for (uint16_t peer = 0; vni && dp->tables && peer < dp->tables->n_peers; peer++) {
-        const uint16_t successor = dp->tables->peers[peer].forwarder; /* see wn_forwarder_succeed */
+        /* A connection that has replaced a direct path accepts the path's VNI for a while; see wn_forwarder_succeed. */
+        const uint16_t successor = dp->tables->peers[peer].forwarder;
         const wn_forwarder *f = &dp->forwarders[successor == WN_FORWARDER_NONE ? wn_path_of(peer) : successor];
         if (f->path.vni == vni && wn_is_address_of(f, addr))
             return f;
@@ -99,6 +102,7 @@ int wn_path_set(wn_datapath *dp, uint16_t peer, int up, uint32_t vni)
     return in_use ? WN_OK : WN_ERR_RANGE;
 }
 
+/* Return the WN_PATH_ bits for the frames that the kernel has forwarded on a path since the last call. */
 static uint8_t use_in_kernel(const wn_fast *fast, uint16_t peer, wn_path *path)
 {
     wn_fast_counts now;

@@ -1,4 +1,4 @@
-/* tables.c - peers and routes; control's messages set them, and the stages read them. */
+/* tables.c - builds the tables of peers and routes. Python fills them from control's messages; the stages read them. */
 #include <stdlib.h>
 
 #include "tables.h"
