@@ -19,7 +19,7 @@ import msgspec
 from weftnet.base.log import NICKNAMES, kv
 from weftnet.base.names import PeerName
 from weftnet.base.trigger import Notification
-from weftnet.contract.ipc import Delta, PathAddress, PathVerdicts, Snapshot, ToControl
+from weftnet.contract.ipc import PathAddress, PathVerdicts, Snapshot, SnapshotDelta, ToControl
 from weftnet.crypto.sealed import Progress
 from weftnet.router.connections.connections import SleeveConnections
 from weftnet.router.connections.forwarder import State
@@ -62,7 +62,9 @@ class ControlState:
         self._reported: dict[bytes, PathAddress] = {}
         connections.subscribe(self._link_changed)
 
-    def apply(self, update: Snapshot | Delta, used: Mapping[int, Progress] | None = None) -> None:
+    def apply(
+        self, update: Snapshot | SnapshotDelta, used: Mapping[int, Progress] | None = None
+    ) -> None:
         """Apply a snapshot or a delta. ``used`` is for a handover; see :meth:`PeerTable.swap`.
 
         Raises:

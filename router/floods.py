@@ -33,7 +33,13 @@ from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.ip import checksum
 from weftnet.base.log import kv
 from weftnet.contract.floods import GROUPS_MAX
-from weftnet.contract.ipc import AddressesClaimed, FloodSettings, FloodUpdate, Listeners, ToControl
+from weftnet.contract.ipc import (
+    AddressesClaimed,
+    FloodSettings,
+    FloodUpdate,
+    GroupListeners,
+    ToControl,
+)
 from weftnet.native.datapath import VNET_LEN, Datapath
 from weftnet.native.floods import FloodTable, Snooped
 
@@ -49,7 +55,7 @@ _ROBUSTNESS: Final = 2
 _SOURCE_MAC: Final = b"\x02weft\0"
 
 _PAUSE_S: Final = 0.05
-_LEARNING: Final = Listeners(None, "the router is asking its containers")
+_LEARNING: Final = GroupListeners(None, "the router is asking its containers")
 
 log = logging.getLogger(__name__)
 
@@ -139,7 +145,7 @@ class Floods:
         self._emit = emit
         self._settings: FloodSettings | None = None
         self._querier = Querier()
-        self._reported: Listeners | None = None
+        self._reported: GroupListeners | None = None
         self._wake: int | None = None
 
     def update(self, message: FloodUpdate) -> None:
@@ -220,10 +226,10 @@ class Floods:
             self._querier.stop()
             self._querier.start(now)
 
-    def _listeners(self, snooped: Snooped) -> Listeners:
+    def _listeners(self, snooped: Snooped) -> GroupListeners:
         groups = {each.group for each in (*snooped.joined, *snooped.left)}
         if snooped.router:
-            return Listeners(None, "a multicast router is on the bridge")
+            return GroupListeners(None, "a multicast router is on the bridge")
         if snooped.overflow or len(groups) > GROUPS_MAX:
-            return Listeners(None, "containers have joined too many groups")
-        return Listeners(tuple(sorted(groups))) if self._querier.has_learned else _LEARNING
+            return GroupListeners(None, "containers have joined too many groups")
+        return GroupListeners(tuple(sorted(groups))) if self._querier.has_learned else _LEARNING

@@ -40,7 +40,7 @@ from anyio.abc import UNIXSocketStream
 
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
-from weftnet.contract.ipc import SCHEMA_VERSION, BroadcastRoute, Connection, Snapshot
+from weftnet.contract.ipc import SCHEMA_VERSION, BroadcastRoute, ConnectionSpec, Snapshot
 from weftnet.crypto.sealed import Progress, progress
 from weftnet.native.datapath import Datapath
 from weftnet.native.floods import FloodTable, Membership
@@ -156,7 +156,9 @@ def handover_data(
     return HandoverData(instance, state, used, macs, gso_types, paths, memberships, keys)
 
 
-def _with_current_state(connection: Connection, sleeve: SleeveConnection | None) -> Connection:
+def _with_current_state(
+    connection: ConnectionSpec, sleeve: SleeveConnection | None
+) -> ConnectionSpec:
     """Return a connection with its current address, state and key, which control may not know."""
     if sleeve is None:
         return connection

@@ -12,7 +12,7 @@ lost in between. Each router therefore *holds* its previous routes:
   timer is stopped while any router reaches the peer over a retained connection
   (:mod:`weftnet.router.retention`).
 
-A route is held only if its next hop follows these rules too (``Connection.overlaps``), or is
+A route is held only if its next hop follows these rules too (``ConnectionSpec.overlaps``), or is
 reached over a retained connection. Any other neighbour cannot suppress duplicates. So it gets a
 flood by a held route only if no current tree leads to it.
 
@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, UnicastRoute
+from weftnet.contract.ipc import BroadcastRoute, ConnectionSpec, PeerSpec, UnicastRoute
 
 #: The time for which a connection or route is kept without any sign that its peer still forwards.
 RETENTION_S: Final = 10.0
@@ -50,8 +50,8 @@ class RoutingState(msgspec.Struct, frozen=True):
     """
 
     name: bytes
-    known: dict[bytes, Peer]
-    connections: dict[bytes, Connection]
+    known: dict[bytes, PeerSpec]
+    connections: dict[bytes, ConnectionSpec]
     unicast: tuple[UnicastRoute, ...] = ()
     broadcast: tuple[BroadcastRoute, ...] = ()
     u_turns: dict[bytes, bytes] = {}
@@ -96,7 +96,7 @@ class HeldRoutes:
         #: The time at which the result of :meth:`apply` changes even without a new state.
         self.deadline = math.inf
         self._now = 0.0
-        self._known: Mapping[bytes, Peer] = {}
+        self._known: Mapping[bytes, PeerSpec] = {}
         #: The next hop that control has chosen, by destination.
         self._wanted: dict[bytes, bytes] = {}
         #: The next hop that is applied, by destination.

@@ -33,7 +33,7 @@ from weftnet.base.errors import CryptoError, RemoteProtocolError
 from weftnet.base.ip import RECURSIVE_ROUTE, Family
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
-from weftnet.contract.ipc import Connection, Delta, Peer, Snapshot
+from weftnet.contract.ipc import ConnectionSpec, PeerSpec, Snapshot, SnapshotDelta
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import Progress, resume, set_key
 from weftnet.native import lib
@@ -85,7 +85,7 @@ class Neighbour(msgspec.Struct, frozen=True):
     """A neighbour's forwarder index and its connection, as control described it."""
 
     forwarder: int
-    connection: Connection
+    connection: ConnectionSpec
 
 
 class SnapshotFlags(msgspec.Struct, frozen=True, kw_only=True):
@@ -143,7 +143,7 @@ class PeerTable:
         self.revoked: frozenset[bytes] = frozenset()
         #: The peers to which we have a direct path. They keep their index even while they are
         #: missing from the desired state.
-        self.pinned: dict[bytes, Peer] = {}
+        self.pinned: dict[bytes, PeerSpec] = {}
         #: The pinned peers whose release suppresses duplicates of flooded frames.
         self.deduplicating: set[bytes] = set()
         #: The sequence number of control's last update; -1 before the first snapshot.
@@ -185,7 +185,7 @@ class PeerTable:
         }
 
     @property
-    def peers(self) -> Mapping[bytes, Peer]:
+    def peers(self) -> Mapping[bytes, PeerSpec]:
         """All peers by name, including this node itself."""
         return self._applied.known
 
@@ -207,7 +207,7 @@ class PeerTable:
         """Return the name of the peer with an index; None if the index is free."""
         return self._peers.names.get(index)
 
-    def peer_at(self, index: int) -> Peer | None:
+    def peer_at(self, index: int) -> PeerSpec | None:
         """Return the peer with an index; None if the index is free."""
         name = self.name_of(index)
         return None if name is None else self._applied.known[name]
@@ -227,7 +227,7 @@ class PeerTable:
                 behind[route.via].append(route.dst)
         return {name: tuple(sorted(peers)) for name, peers in behind.items()}
 
-    def peers_by_index(self) -> dict[int, Peer]:
+    def peers_by_index(self) -> dict[int, PeerSpec]:
         """Return all peers by index."""
         return {number: self._applied.known[name] for name, number in self._peers.of.items()}
 
@@ -235,7 +235,7 @@ class PeerTable:
         """Return the name of the neighbour with a forwarder index; None if the index is free."""
         return self._forwarders.names.get(forwarder)
 
-    def plan(self, update: Snapshot | Delta, now: float) -> list[RoutingState]:
+    def plan(self, update: Snapshot | SnapshotDelta, now: float) -> list[RoutingState]:
         """Accept an update from control; return the states that the caller must :meth:`swap` in.
 
         Usually there is one state. If the indices would run out, another state precedes it, which
@@ -244,7 +244,7 @@ class PeerTable:
         Raises:
             RemoteProtocolError: the update is inconsistent; the old state stays applied.
         """
-        if isinstance(update, Delta):
+        if isinstance(update, SnapshotDelta):
             if self.seq < 0:
                 raise RemoteProtocolError("control link: a delta before the first snapshot")
             states = self._plan(_with_delta(self._desired, update), update.cut, now)
@@ -351,7 +351,7 @@ class PeerTable:
         return changed
 
     def _set_forwarder(
-        self, name: bytes, connection: Connection, used: Mapping[int, Progress] | None
+        self, name: bytes, connection: ConnectionSpec, used: Mapping[int, Progress] | None
     ) -> None:
         before = self._applied.connections.get(name)
         if before is not None and before.conn == connection.conn != 0:
@@ -395,7 +395,7 @@ class PeerTable:
         if name not in self.keys_refused:
             self._send_to(self._applied.connections[name], addr, port)
 
-    def _send_to(self, connection: Connection, addr: str, port: int) -> None:
+    def _send_to(self, connection: ConnectionSpec, addr: str, port: int) -> None:
         name = connection.peer
         self.recursive.discard(name)
         if self.is_recursive(addr, connection.source):
@@ -478,12 +478,12 @@ class PeerTable:
 
 def _of_snapshot(snapshot: Snapshot) -> RoutingState:
     known = {peer.name: peer for peer in snapshot.peers}
-    known.setdefault(snapshot.name, Peer(snapshot.name, snapshot.nick))
+    known.setdefault(snapshot.name, PeerSpec(snapshot.name, snapshot.nick))
     connections = {connection.peer: connection for connection in snapshot.connections}
     return RoutingState(snapshot.name, known, connections, snapshot.unicast, snapshot.broadcast)
 
 
-def _with_delta(before: RoutingState, delta: Delta) -> RoutingState:
+def _with_delta(before: RoutingState, delta: SnapshotDelta) -> RoutingState:
     known = dict(before.known)
     for name in delta.peers_gone:
         known.pop(name, None)
@@ -537,7 +537,7 @@ def _check(state: RoutingState, checked: RoutingState) -> None:
         raise RemoteProtocolError("control link: a broadcast route names a neighbour twice")
 
 
-def _check_connection(connection: Connection) -> None:
+def _check_connection(connection: ConnectionSpec) -> None:
     try:
         addr_to_c(connection.addr)
         addr_to_c(connection.source)

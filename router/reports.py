@@ -13,7 +13,7 @@ import msgspec
 
 from weftnet.base.ip import join_host_port
 from weftnet.contract.counters import Counter
-from weftnet.contract.ipc import ForwarderReport, MacReport, Peer
+from weftnet.contract.ipc import ForwarderReport, MacReport, PeerSpec
 from weftnet.contract.overlays import FAST, TCP, LinkState
 from weftnet.contract.status import LOSSY
 from weftnet.native import lib
@@ -53,7 +53,7 @@ def mac_reports(
     peers = table.peers_by_index()
     now_s = int(time.monotonic())
     entries, total = datapath.fdb_entries(limit)
-    unknown = Peer(b"\0" * 6, "")
+    unknown = PeerSpec(b"\0" * 6, "")
     found = tuple(
         MacReport(
             mac,
@@ -142,7 +142,7 @@ def path_reports(
 
 
 def _report(
-    peer: Peer,
+    peer: PeerSpec,
     stats: ForwarderStats,
     cipher: str,
     kernel: FastCounts,

@@ -32,7 +32,7 @@ from typing import Final
 
 import msgspec
 
-from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, UnicastRoute
+from weftnet.contract.ipc import BroadcastRoute, ConnectionSpec, PeerSpec, UnicastRoute
 from weftnet.router.held_routes import RETENTION_S, HeldRoutes, RoutingState
 
 #: A neighbour announces a change within a second, and the other peers then need time to compute
@@ -44,8 +44,8 @@ class _Retained(msgspec.Struct):
     """A retained connection. It was lost at ``since``, and is retained until ``until``."""
 
     since: float
-    peer: Peer
-    connection: Connection
+    peer: PeerSpec
+    connection: ConnectionSpec
     #: Frames for the neighbour itself used this connection, so the direct route is preferred.
     was_direct: bool
     #: Frames for the neighbour itself went through a relay.
@@ -132,7 +132,7 @@ class Retention:
         """Stop retaining a neighbour's connection now, for example after a close for a fault."""
         self._retained.pop(name, None)
 
-    def is_retained(self, name: bytes, connection: Connection) -> bool:
+    def is_retained(self, name: bytes, connection: ConnectionSpec) -> bool:
         """Return True if this connection is applied only because it is retained."""
         retained = self._retained.get(name)
         return retained is not None and retained.connection is connection

@@ -13,7 +13,7 @@ from tests.api.views import SEEDED, seen
 from tests.tree import ROOT
 from weftnet.api.node_view import Remedies
 from weftnet.api.views.warnings import warnings
-from weftnet.contract.members import Member, MembersView, Role
+from weftnet.contract.members import MemberRecord, MemberRole, MembersView
 from weftnet.contract.warnings import WarningCode
 from weftnet.ipam.status import Waiting, WaitReason
 from weftnet.kube_pod.control import PodRemedies
@@ -56,7 +56,9 @@ def test_harmful_advice_is_recognised(text: str) -> None:
     assert is_harmful(text)
 
 
-def lost_owner(role: Role | None, remedies: Remedies, *, locked: bool = True) -> dict[str, str]:
+def lost_owner(
+    role: MemberRole | None, remedies: Remedies, *, locked: bool = True
+) -> dict[str, str]:
     """Return the remedies of a node that has no address left, since the other owner is lost."""
     ours, theirs = SEEDED.entries
     lost = replace(SEEDED.shares[1], reachable=False)
@@ -66,7 +68,9 @@ def lost_owner(role: Role | None, remedies: Remedies, *, locked: bool = True) ->
         shares=(SEEDED.shares[0], lost),
         waiting=(Waiting("c1", "a free address", WaitReason.UNREACHABLE_PEER),),
     )
-    members = role and MembersView("ab", locked, "", (Member(str(lost.peer), "h2", "", role),))
+    members = role and MembersView(
+        "ab", locked, "", (MemberRecord(str(lost.peer), "h2", "", role),)
+    )
     found = warnings(replace(seen(status), members=members, remedies=remedies))
     return {each.code: each.remedy.replace(str(lost.peer), "NAME") for each in found}
 
@@ -75,11 +79,16 @@ def lost_owner(role: Role | None, remedies: Remedies, *, locked: bool = True) ->
     ("role", "locked", "remedies", "action"),
     [
         (None, False, Remedies(), "run 'weft rmpeer NAME'"),
-        (Role.MEMBER, True, Remedies(), "run 'weft revoke --gone NAME' on an admin"),
-        (Role.MEMBER, False, Remedies(), "run 'weft rmpeer NAME'"),
-        (Role.REVOKED, True, Remedies(), "run 'weft rmpeer NAME'"),
-        (Role.ADMIN, True, Remedies(), "run 'weft admin remove --revoke --gone --keep all NAME'"),
-        (Role.MEMBER, True, PodRemedies(), "delete its Node"),
+        (MemberRole.MEMBER, True, Remedies(), "run 'weft revoke --gone NAME' on an admin"),
+        (MemberRole.MEMBER, False, Remedies(), "run 'weft rmpeer NAME'"),
+        (MemberRole.REVOKED, True, Remedies(), "run 'weft rmpeer NAME'"),
+        (
+            MemberRole.ADMIN,
+            True,
+            Remedies(),
+            "run 'weft admin remove --revoke --gone --keep all NAME'",
+        ),
+        (MemberRole.MEMBER, True, PodRemedies(), "delete its Node"),
     ],
 )
 def test_the_removal_of_an_owner_comes_last_and_fits_the_network(role, locked, remedies, action):

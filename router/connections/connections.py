@@ -33,7 +33,7 @@ from weftnet.base.reconciler import keep_running
 from weftnet.base.timers import TimerTask, wall_clock_origin
 from weftnet.contract.counters import COUNTER_NAMES, Counter
 from weftnet.contract.ipc import (
-    Connection,
+    ConnectionSpec,
     OverlayEstablished,
     OverlayFailed,
     OverlayMessage,
@@ -312,7 +312,9 @@ class SleeveConnections:
         self._run_actions(name, sleeve, now)
         return sleeve
 
-    def _repeat_state(self, name: bytes, sleeve: SleeveConnection, connection: Connection) -> None:
+    def _repeat_state(
+        self, name: bytes, sleeve: SleeveConnection, connection: ConnectionSpec
+    ) -> None:
         """Report a connection's state again, since a new control process may not know it."""
         forwarder = sleeve.forwarder
         match forwarder.state.value:
@@ -391,7 +393,7 @@ class SleeveConnections:
                 self._run_actions(name, sleeve, now)
                 self._notify(name)
 
-    def _chosen_source(self, connection: Connection, addr: str) -> str:
+    def _chosen_source(self, connection: ConnectionSpec, addr: str) -> str:
         """Return the kernel's source address towards ``addr``; "" if it must not be used."""
         path = find_route(addr)
         if path is None or not connection.trusts(path.source):

@@ -27,7 +27,7 @@ from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.reconciler import Reconciler
 from weftnet.base.timer_scale import scaled
-from weftnet.contract.ipc import Connection
+from weftnet.contract.ipc import ConnectionSpec
 from weftnet.crypto.ciphers import Cipher
 from weftnet.linux.routes import is_local
 from weftnet.native.datapath import Datapath
@@ -138,7 +138,9 @@ class StaticLinks:
         if changed or force:
             self._set(name, connection, state, changed=changed and not force)
 
-    def _set(self, name: bytes, connection: Connection, state: StaticMtu, *, changed: bool) -> None:
+    def _set(
+        self, name: bytes, connection: ConnectionSpec, state: StaticMtu, *, changed: bool
+    ) -> None:
         self._datapath.set_mtu(
             self._neighbours[name].forwarder,
             state.mtu,

@@ -32,7 +32,7 @@ import msgspec
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.timers import TimerTask, last_tick
-from weftnet.contract.ipc import Connection, OverlayMessage, ToControl
+from weftnet.contract.ipc import ConnectionSpec, OverlayMessage, ToControl
 from weftnet.contract.overlays import (
     STREAM_CLOSED,
     STREAM_LEAVE,
@@ -245,7 +245,7 @@ class Streams:
 
     # --- inside ----------------------------------------------------------------------------------
 
-    def _allows(self, connection: Connection, addr: str) -> bool:
+    def _allows(self, connection: ConnectionSpec, addr: str) -> bool:
         has_key = connection.peer not in self._table.keys_refused
         return connection.streams and has_key and connection.trusts(addr)
 
@@ -276,7 +276,7 @@ class Streams:
         self._emit(OverlayMessage(name, conn, state, overlay=TCP))
 
 
-def _ends(connection: Connection) -> tuple[str, str]:
+def _ends(connection: ConnectionSpec) -> tuple[str, str]:
     return connection.source, connection.remote
 
 

@@ -30,7 +30,7 @@ from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 from weftnet.base.timer_scale import scaled
-from weftnet.contract.ipc import Candidate
+from weftnet.contract.ipc import PathCandidate
 from weftnet.contract.overlays import LinkState
 from weftnet.native import lib
 from weftnet.native.paths import Use
@@ -148,7 +148,7 @@ class Path:
 
     def __init__(
         self,
-        candidates: Iterable[Candidate],
+        candidates: Iterable[PathCandidate],
         measure: Callable[[Endpoint], tuple[int, int]],
         now: float,
         *,

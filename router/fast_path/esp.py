@@ -26,7 +26,7 @@ import anyio
 from weftnet.base.errors import NetlinkError, PlatformError
 from weftnet.base.ip import Family
 from weftnet.base.timer_scale import scaled
-from weftnet.contract.ipc import Connection
+from weftnet.contract.ipc import ConnectionSpec
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.esp import Offer
 from weftnet.crypto.renewal import Key, Renewal
@@ -158,7 +158,7 @@ class EspManager:
         if self.ipsec is not None:
             self.ipsec.close()
 
-    def remove_inherited(self, connections: Iterable[Connection], now: float) -> None:
+    def remove_inherited(self, connections: Iterable[ConnectionSpec], now: float) -> None:
         """Remove the predecessor's associations, once INHERITED_S has passed.
 
         Their keys could decrypt all traffic that was sent with them, so they must not stay. But a
@@ -173,7 +173,7 @@ class EspManager:
                 self.ipsec.remove(each.direction, each.spi)
                 self._inherited.remove(each)
 
-    def refusal(self, name: bytes, connection: Connection) -> str:
+    def refusal(self, name: bytes, connection: ConnectionSpec) -> str:
         """Return why the kernel cannot encrypt for a neighbour; "" if it can."""
         if connection.cipher == Cipher.GCM.label:
             return f"it is encrypted with {connection.cipher}, which is faster in the router"
@@ -223,7 +223,7 @@ class EspManager:
         """Stop using ESP for a neighbour. The router encrypts until this connection ends."""
         self._given_up[name] = conn, reason
 
-    def take_over(self, connections: Iterable[Connection]) -> None:
+    def take_over(self, connections: Iterable[ConnectionSpec]) -> None:
         """Do not use ESP on the connections that were taken over in a handover.
 
         New associations would get the same keys that the predecessor's associations may have used.

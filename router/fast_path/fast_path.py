@@ -36,7 +36,7 @@ from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
 from weftnet.base.timers import TimerTask
 from weftnet.base.trigger import Trigger
-from weftnet.contract.ipc import Connection, OverlayFailed, OverlayMessage, Peer, ToControl
+from weftnet.contract.ipc import ConnectionSpec, OverlayFailed, OverlayMessage, PeerSpec, ToControl
 from weftnet.contract.overlays import FAST, FAST_OFFER, FAST_RETRY_S, FAST_SILENCE, VXLAN_PORT_STEP
 from weftnet.linux import uapi
 from weftnet.linux.event_socket import EventSocket, route_events
@@ -67,7 +67,7 @@ _ON_STREAM: Final = "frames go over TCP"
 class _Entry(msgspec.Struct):
     """A neighbour whose frames the kernel may forward."""
 
-    connection: Connection
+    connection: ConnectionSpec
     peer: int
     forwarder: int
     link: FastLink
@@ -113,7 +113,7 @@ class NoFastPath:
     def subscribe(self, listener: Callable[[], None]) -> None:
         """Do nothing: there are no links that could change."""
 
-    def withdraw(self, connections: Mapping[bytes, Connection]) -> None:
+    def withdraw(self, connections: Mapping[bytes, ConnectionSpec]) -> None:
         """Do nothing: the kernel has no neighbours."""
 
     def offer(self, changed: Iterable[bytes] | None = None) -> None:
@@ -152,7 +152,7 @@ class FastPath:
         self._emit = emit
         self._port = kernel.esp_manager.vxlan_port - VXLAN_PORT_STEP
         self._links: dict[bytes, _Entry] = {}
-        self._peers: Mapping[bytes, Peer] = {}
+        self._peers: Mapping[bytes, PeerSpec] = {}
         self._short_ids: dict[int, bytes] = {}
         #: The cached result of ``route_refusal``, by connection number and addresses. It is valid
         #: until the host's routes change.
@@ -201,7 +201,7 @@ class FastPath:
 
     # --- links begin and end ---------------------------------------------------------------------
 
-    def withdraw(self, connections: Mapping[bytes, Connection]) -> None:
+    def withdraw(self, connections: Mapping[bytes, ConnectionSpec]) -> None:
         """End each link that ``connections`` no longer allow. Call this before they are applied."""
         for name, entry in list(self._links.items()):
             after = connections.get(name)
@@ -599,9 +599,9 @@ def _direction(sleeve: SleeveConnection) -> Direction:
     return Direction(sleeve.source, sleeve.forwarder.addr)
 
 
-def _wants_esp(connection: Connection) -> bool:
+def _wants_esp(connection: ConnectionSpec) -> bool:
     return connection.fast and not _is_unencrypted(connection)
 
 
-def _is_unencrypted(connection: Connection) -> bool:
+def _is_unencrypted(connection: ConnectionSpec) -> bool:
     return connection.cipher == "none" and not connection.key

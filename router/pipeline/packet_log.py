@@ -24,7 +24,7 @@ from typing import Any, Final
 from weftnet.base.log import UNLIMITED, kv
 from weftnet.base.names import PeerName, format_peer
 from weftnet.contract.counters import Counter
-from weftnet.contract.ipc import Peer
+from weftnet.contract.ipc import PeerSpec
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch
 
@@ -42,7 +42,7 @@ class PacketLog:
     """
 
     def __init__(
-        self, peer_at: Callable[[int], Peer | None], clock: Callable[[], float] = time.monotonic
+        self, peer_at: Callable[[int], PeerSpec | None], clock: Callable[[], float] = time.monotonic
     ) -> None:
         log.setLevel(logging.DEBUG)
         self._peer_at = peer_at

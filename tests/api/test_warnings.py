@@ -10,7 +10,7 @@ from tests.api.views import SEEDED, member, node, seen
 from weftnet.api.views import metrics, report, status
 from weftnet.api.views.printable import json_text
 from weftnet.api.views.warnings import warnings
-from weftnet.contract.members import Member, MembersView, Role
+from weftnet.contract.members import MemberRecord, MemberRole, MembersView
 from weftnet.contract.warnings import NodeWarning, WarningCode, from_report
 from weftnet.control.password import NO_PASSWORD
 from weftnet.host.service import HostView
@@ -81,7 +81,9 @@ def test_addresses_of_unreachable_peers_do_not_count_as_free():
 
 def test_an_unreachable_owner_has_its_nickname_from_the_member_list():
     lost = replace(SEEDED.shares[1], nick="", reachable=False)
-    members = MembersView("", True, "", (Member(str(lost.peer), "db1", "", Role.MEMBER),))
+    members = MembersView(
+        "", True, "", (MemberRecord(str(lost.peer), "db1", "", MemberRole.MEMBER),)
+    )
     view = seen(replace(SEEDED, shares=(SEEDED.shares[0], lost)))
     (warning,) = warnings(replace(view, members=members))
     assert warning.text.startswith(f"{lost.peer}(db1) is unreachable")

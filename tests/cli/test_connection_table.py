@@ -20,7 +20,7 @@ from weftnet.base.names import PeerName
 from weftnet.cli.commands import node as commands
 from weftnet.cli.connection_table import connection_table
 from weftnet.cli.terminal import display_width
-from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerPath, PeerRecord, Route
+from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerPath, PeerRecord, RouteKind
 
 TABLE = r"""HOST                ADDRESS    STATE        PATH       ENCRYPTION   RTT       LOSS  MTU
 host2               10.95.0.2  established  UDP        aes-256-gcm  0.42 ms   -     1414
@@ -81,7 +81,7 @@ def test_a_narrow_terminal_gets_labelled_values_in_place_of_columns() -> None:
 
 def test_a_link_that_is_left_for_its_loss_is_not_called_pending() -> None:
     left = live(state="pending", rtt_ms=2.0, loss=0.3, degraded="lossy: frames take a detour")
-    relayed = PeerPath(str(THEM), "host2", Route.RELAYED, "host1")
+    relayed = PeerPath(str(THEM), "host2", RouteKind.RELAYED, "host1")
     _, row, reason = connection_table([left], [relayed], 100, NOW_S).splitlines()
     assert " ".join(row.split()) == "host2 10.95.0.2 lossy via host1 none 2.0 ms 30% -"
     assert reason == "    lossy: frames take a detour"
@@ -138,7 +138,9 @@ def test_nicknames_neither_shift_the_columns_nor_imitate_another_host() -> None:
 
 
 def test_the_idle_peers_of_a_thin_mesh_are_counted() -> None:
-    idle = [PeerPath(str(PeerName.from_int(n)), f"h{n}", Route.IDLE, str(THEM)) for n in range(977)]
+    idle = [
+        PeerPath(str(PeerName.from_int(n)), f"h{n}", RouteKind.IDLE, str(THEM)) for n in range(977)
+    ]
     lines = connection_table([live()], idle, 80, NOW_S).splitlines()
     assert lines[2:] == ["977 more peers are idle; see 'weft status paths'"]
 

@@ -26,5 +26,7 @@ def test_unreadable_bodies_are_the_other_ends_fault(decode: object, body: bytes)
 
 
 def test_keys_are_not_shown() -> None:
-    connection = ipc.Connection(b"\xce\0\0\0\0\1", "192.0.2.1", 6783, key=b"secret-secret-secret")
+    connection = ipc.ConnectionSpec(
+        b"\xce\0\0\0\0\1", "192.0.2.1", 6783, key=b"secret-secret-secret"
+    )
     assert "secret" not in repr(ipc.Snapshot(1, b"", "", connections=(connection,)))

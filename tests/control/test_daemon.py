@@ -18,13 +18,13 @@ from tests.control.router_link.fake_router import READY, FakeRouter, report
 from tests.waiting import until_sync
 from weftnet.base import timer_scale
 from weftnet.contract.ipc import (
-    Connection,
-    Delta,
+    ConnectionSpec,
     NeedSnapshot,
     PathMtuChanged,
-    Peer,
+    PeerSpec,
     ReportRequest,
     Snapshot,
+    SnapshotDelta,
     UnicastRoute,
 )
 
@@ -45,22 +45,22 @@ def test_snapshot_then_delta_on_sighup(control: Control) -> None:
         first = router.receive()
         assert isinstance(first, Snapshot)
         assert (first.seq, first.name, first.nick) == (1, HOST1, "host1")
-        assert first.peers == (Peer(HOST2, "host2"),)
+        assert first.peers == (PeerSpec(HOST2, "host2"),)
         (connection,) = first.connections
         assert (connection.peer, connection.addr, connection.port) == (HOST2, "10.0.0.2", 6783)
         assert first.unicast == (UnicastRoute(HOST2, HOST2),)
         control.peers.write_text(PEERS + PEER_3)
         control.signal(signal.SIGHUP)
         delta = router.receive()
-        assert isinstance(delta, Delta)
+        assert isinstance(delta, SnapshotDelta)
         assert delta.seq == 2
-        assert delta.peers == (Peer(HOST3, "host3"),)
+        assert delta.peers == (PeerSpec(HOST3, "host3"),)
         assert [(each.peer, each.port) for each in delta.connections] == [(HOST3, 7000)]
         assert delta.unicast == (UnicastRoute(HOST2, HOST2), UnicastRoute(HOST3, HOST3))
         control.peers.write_text(PEERS)
         control.signal(signal.SIGHUP)
         back = router.receive()
-        assert isinstance(back, Delta)
+        assert isinstance(back, SnapshotDelta)
         assert (back.seq, back.peers_gone, back.connections_gone) == (3, (HOST3,), (HOST3,))
         router.send(NeedSnapshot(have=1, got=3))
         again = router.receive()
@@ -94,7 +94,7 @@ def test_a_bad_file_on_sighup_keeps_the_old_table(
         router.send(NeedSnapshot(0, 9))
         kept = router.receive()
         assert isinstance(kept, Snapshot)
-        assert (kept.seq, kept.peers) == (1, (Peer(HOST2, "host2"),))
+        assert (kept.seq, kept.peers) == (1, (PeerSpec(HOST2, "host2"),))
 
 
 def test_an_unchanged_file_sends_nothing(control: Control) -> None:
@@ -174,7 +174,7 @@ def test_a_new_router_replaces_the_old_one(control: Control) -> None:
             assert old.receive() is None
             control.peers.write_text(PEERS + PEER_3)
             control.signal(signal.SIGHUP)
-            assert isinstance(new.receive(), Delta)
+            assert isinstance(new.receive(), SnapshotDelta)
 
 
 def test_a_client_that_is_no_router_is_rejected(control: Control) -> None:
@@ -209,7 +209,7 @@ def test_restart_after_sigkill(tmp_path: Path) -> None:
         with FakeRouter(second.link) as router:
             snapshot = router.receive()
             assert isinstance(snapshot, Snapshot)
-            assert isinstance(snapshot.connections[0], Connection)
+            assert isinstance(snapshot.connections[0], ConnectionSpec)
 
 
 def test_stop_removes_the_sockets_and_modes_are_tight(control: Control) -> None:

@@ -10,7 +10,7 @@ from tests.members.hosts import ROOT, admit, founder, key_of, revoke
 from tests.sim.mesh.net import PORT, SimulatedMesh, ip_of, name_of
 from weftnet.base.ip import Family
 from weftnet.contract.features import Feature
-from weftnet.contract.ipc import Candidate, OpenPath, PathRefused, PathWanted
+from weftnet.contract.ipc import OpenPath, PathCandidate, PathRefused, PathWanted
 from weftnet.control.paths import messages, offers
 from weftnet.control.paths.offers import PathOffers
 from weftnet.members.roster import SignedRoster
@@ -54,7 +54,7 @@ class ThreeHostsInLine:
 def test_without_a_password_the_path_is_unencrypted():
     ours, _ = ThreeHostsInLine().agree()
     assert (ours.cipher, ours.key) == ("none", b"")
-    assert ours.candidates == (Candidate(ip_of(3), PORT, own=True),)
+    assert ours.candidates == (PathCandidate(ip_of(3), PORT, own=True),)
 
 
 @pytest.mark.parametrize("ciphers", [BOTH, "secretbox"])
@@ -135,8 +135,8 @@ def test_only_a_neighbour_says_how_it_sees_us():
         seen = messages.encode(messages.Seen(messages.pack_endpoint(ip, 40000)))
         line.offers[3].on_unicast(name_of(source), seen, line.net.now)
     assert set(line.agree()[0].candidates) == {
-        Candidate(ip_of(3), PORT, own=True),
-        Candidate("11.0.0.3", 40000, own=False),
+        PathCandidate(ip_of(3), PORT, own=True),
+        PathCandidate("11.0.0.3", 40000, own=False),
     }
 
 

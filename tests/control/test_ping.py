@@ -17,7 +17,7 @@ from tests.api.views import forwarder, member, node, target
 from weftnet.api.node_view import KnownNetworks
 from weftnet.api.ping import PingRequest
 from weftnet.base.names import PeerName
-from weftnet.contract.ipc import Connection, Snapshot, UnicastRoute
+from weftnet.contract.ipc import ConnectionSpec, Snapshot, UnicastRoute
 from weftnet.contract.status import LinkRecord, PeerRecord
 from weftnet.control.ping import mtu
 from weftnet.control.ping.frames import PASSIVE, SIZE_MIN, Hop, Reply
@@ -79,7 +79,7 @@ class Star:
                     heard_ago_s=time.monotonic() - self.heard_at,
                 ),
             ),
-            snapshot=Snapshot(1, US.octets, "h1", (), (Connection(HUB.octets, "", 0),), routes),
+            snapshot=Snapshot(1, US.octets, "h1", (), (ConnectionSpec(HUB.octets, "", 0),), routes),
         )
         features = () if self.old else (CHANNEL,)
         return Network(view, {each: PeerInfo(each.octets, 1, 1, features) for each in names})

@@ -47,8 +47,8 @@ SNAPSHOT: Final = ipc.Snapshot(
     1,
     NAMES[0].octets,
     "host1",
-    (ipc.Peer(NAMES[1].octets, "host2"),),
-    (ipc.Connection(NAMES[1].octets, "192.0.2.2", 6783, cipher="secretbox", key=KEY),),
+    (ipc.PeerSpec(NAMES[1].octets, "host2"),),
+    (ipc.ConnectionSpec(NAMES[1].octets, "192.0.2.2", 6783, cipher="secretbox", key=KEY),),
     (ipc.UnicastRoute(NAMES[1].octets, NAMES[1].octets),),
     (ipc.BroadcastRoute(NAMES[0].octets, (NAMES[1].octets,)),),
 )
@@ -58,7 +58,7 @@ ADDRESSES: Final = (
 )
 LINK_MESSAGES: Final = (
     SNAPSHOT,
-    ipc.Delta(2, peers_gone=(NAMES[1].octets,)),
+    ipc.SnapshotDelta(2, peers_gone=(NAMES[1].octets,)),
     ipc.ReportRequest(1),
     ipc.RouterHello(2, 1, 1),
     ipc.NeedSnapshot(1, 3),

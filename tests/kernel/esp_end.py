@@ -26,7 +26,14 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 
 from tests.router.fakes import FakeSocket, new_control_state, new_table
 from weftnet.capture.tap import TapPort, open_tap
-from weftnet.contract.ipc import Connection, Delta, OverlayMessage, Peer, Snapshot, ToControl
+from weftnet.contract.ipc import (
+    ConnectionSpec,
+    OverlayMessage,
+    PeerSpec,
+    Snapshot,
+    SnapshotDelta,
+    ToControl,
+)
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native.datapath import Batch, Datapath
 from weftnet.router.connections.connections import SleeveConnections
@@ -65,7 +72,7 @@ class EspEnd:
 
     def __init__(self, side: int, other_address: str) -> None:
         ours, theirs = _name(side), _name(3 - side)
-        self.connection = Connection(
+        self.connection = ConnectionSpec(
             theirs,
             other_address,
             6783,
@@ -94,7 +101,7 @@ class EspEnd:
         self.state = new_control_state(
             self.datapath, self.table, self.connections, fast_ref, self.said.append
         )
-        peers = (Peer(ours, "us", side), Peer(theirs, "they", 3 - side))
+        peers = (PeerSpec(ours, "us", side), PeerSpec(theirs, "they", 3 - side))
         snapshot = Snapshot(
             1, ours, "us", peers, (self.connection,), is_encrypted=True, allows_unencrypted=False
         )
@@ -115,7 +122,7 @@ class EspEnd:
             2: {"fast_heard_us": False},
         }
         self.connection = msgspec.structs.replace(self.connection, **changes[kind])
-        delta = Delta(self.table.seq + 1, connections=(self.connection,))
+        delta = SnapshotDelta(self.table.seq + 1, connections=(self.connection,))
         self.state.apply(delta)
 
 

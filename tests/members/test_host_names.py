@@ -8,7 +8,7 @@ from tests.members.test_service import MemberWithoutRouter, network
 from tests.sim.mesh.net import name_of
 from tests.waiting import until
 from weftnet.base.errors import ConfigError
-from weftnet.contract.members import Role
+from weftnet.contract.members import MemberRole
 from weftnet.contract.warnings import WarningCode
 from weftnet.members import commands, service
 
@@ -116,7 +116,7 @@ async def test_a_lie_redirects_no_revocation(tmp_path):
         with pytest.raises(ConfigError, match="ambiguous"):  # and not done before
             await admin.do.revoke(["host4"], gone=True)
         await admin.do.revoke(["host4"])
-        assert row(admin, other).role is Role.REVOKED
+        assert row(admin, other).role is MemberRole.REVOKED
 
 
 async def test_a_lie_keeps_no_host_of_a_removed_admin(tmp_path):
@@ -161,4 +161,4 @@ async def test_a_gone_admin_is_never_its_replacement(tmp_path):
         for unchanged in ((), (f"{name_of(2)}(host2)",)):
             outcome = await admin.do.remove_admin("", "host2", None, revoke=True, gone=True)
             assert outcome.unchanged == unchanged
-        assert (revoked(admin), row(admin, new).role) == ({2}, Role.ADMIN)
+        assert (revoked(admin), row(admin, new).role) == ({2}, MemberRole.ADMIN)

@@ -15,7 +15,7 @@ import pytest
 from tests.sim.mesh.net import name_of
 from tests.waiting import until
 from weftnet.base.errors import ConfigError, StartRefusedError, WriteError
-from weftnet.contract.members import Role
+from weftnet.contract.members import MemberRole
 from weftnet.contract.warnings import WarningCode
 from weftnet.members import commands, join_client, roster, service, status, storage
 from weftnet.members.commands import MemberCommands
@@ -171,7 +171,7 @@ async def test_an_admission_that_cannot_be_stored_is_not_made(tmp_path):
             await admin.invite()
         with pytest.raises(ConfigError, match="the inviter cannot store the admission"):
             await newcomer.do.join(token)
-        assert admin.roles() == {1: Role.ADMIN}
+        assert admin.roles() == {1: MemberRole.ADMIN}
         blocked.rmdir()
         await admin.stop()
         await admin.start(tasks)
@@ -272,7 +272,7 @@ async def test_a_host_that_cannot_dial_its_inviter_joins(tmp_path, closed_addres
 async def test_a_peer_of_an_open_network_joins_over_its_connection(tmp_path, closed_address):
     async with network(tmp_path, 2, version_min=2) as (_, (admin, peer)):
         assert (await peer.do.join(await admin.invite(address=closed_address))).applied
-        await until(lambda: admin.roles() == {1: Role.ADMIN, 2: Role.MEMBER})
+        await until(lambda: admin.roles() == {1: MemberRole.ADMIN, 2: MemberRole.MEMBER})
 
 
 async def test_a_host_leaves_no_network_for_a_strangers_token(tmp_path):
@@ -320,11 +320,13 @@ async def test_a_host_that_leaves_is_not_waited_for_and_ends_no_token(tmp_path):
     async with network(tmp_path, 3) as (_, (admin, leaving, last)):
         await admin.invite()
         assert await leaving.do.leave()
-        await until(lambda: admin.roles() == last.roles() == {1: Role.ADMIN, 3: Role.MEMBER})
+        await until(
+            lambda: admin.roles() == last.roles() == {1: MemberRole.ADMIN, 3: MemberRole.MEMBER}
+        )
         assert admin.service.view().tokens == 1
         assert (await admin.do.unlock("", no_password=True)).unconfirmed == ()
         assert await admin.do.leave()
-        await until(lambda: last.roles() == {3: Role.MEMBER})
+        await until(lambda: last.roles() == {3: MemberRole.MEMBER})
         with pytest.raises(ConfigError, match=r"all admins have left.*--root-key.*new-root"):
             await last.invite()
 
@@ -378,7 +380,12 @@ async def test_the_root_key_replaces_a_lost_admin_on_any_member(tmp_path, monkey
             (f"{name_of(1)}(host1)", f"{name_of(4)}(host4)"),
             (),
         )
-        assert kept.roles() == {1: Role.REVOKED, 2: Role.ADMIN, 3: Role.MEMBER, 4: Role.REVOKED}
+        assert kept.roles() == {
+            1: MemberRole.REVOKED,
+            2: MemberRole.ADMIN,
+            3: MemberRole.MEMBER,
+            4: MemberRole.REVOKED,
+        }
         await until(lambda: not dropped.mesh.connections())
         assert kept.mesh.neighbour_address(name_of(2))
 
@@ -398,14 +405,18 @@ async def test_admins_go_on_without_the_root_key_and_a_new_one_takes_the_hosts_a
             await member.do.join(old)
         await member.connect(admin)
         await until(lambda: not thief.mesh.connections())
-        assert member.roles() == {1: Role.ADMIN, 2: Role.MEMBER}
+        assert member.roles() == {1: MemberRole.ADMIN, 2: MemberRole.MEMBER}
 
 
 @pytest.mark.fake_clock
 async def test_the_lock_names_hosts_without_keys_and_rival_roots(tmp_path):
     async with network(tmp_path, 3, password=b"secret") as (tasks, (admin, one, other)):
         await admin.invite()
-        await until(lambda: admin.roles() == {1: Role.ADMIN, 2: Role.WAITING, 3: Role.WAITING})
+        await until(
+            lambda: (
+                admin.roles() == {1: MemberRole.ADMIN, 2: MemberRole.WAITING, 3: MemberRole.WAITING}
+            )
+        )
         assert WarningCode.KEY_NOT_APPROVED in {each.code for each in one.service.warnings()}
         await admin.do.approve([one.service.view().key[:8]])
         with pytest.raises(ConfigError, match=r"have no key: \S+\(host3\);"):
@@ -501,7 +512,7 @@ async def test_the_limit_of_admissions_is_announced_and_its_remedy_works(tmp_pat
         with pytest.raises(ConfigError, match=r"limit of 5 admissions.*weft admin add"):
             await admin.invite()
         await admin.do.add_admin("", "host2")
-        await until(lambda: heir.roles() == {1: Role.ADMIN, 2: Role.ADMIN})
+        await until(lambda: heir.roles() == {1: MemberRole.ADMIN, 2: MemberRole.ADMIN})
         await heir.do.remove_admin(admin.root_key(), str(name_of(1)), None, revoke=False)
         assert heir.service.roster.room(Admit) == 4
         assert not heir.service.roster.list.left

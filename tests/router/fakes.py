@@ -10,7 +10,7 @@ import anyio
 import anyio.lowlevel
 
 from tests.native.batch_content import Message, messages_of, put_datagram
-from weftnet.contract.ipc import Delta, Snapshot, ToControl
+from weftnet.contract.ipc import Snapshot, SnapshotDelta, ToControl
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
@@ -107,6 +107,6 @@ def new_control_state(
     return ControlState(table, static_links, connections, fast, paths, emit)
 
 
-def apply(table: PeerTable, update: Snapshot | Delta, now: float) -> set[bytes]:
+def apply(table: PeerTable, update: Snapshot | SnapshotDelta, now: float) -> set[bytes]:
     """Plan an update and swap it in; return the neighbours that are new or changed."""
     return set().union(*(table.swap(state) for state in table.plan(update, now)))

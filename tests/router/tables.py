@@ -9,7 +9,14 @@ import msgspec
 from tests.native.batch_content import messages_of, put_datagram
 from tests.native.world import BROADCAST, captured_batch, datagram, frame_of, record, split_datagram
 from tests.router.fakes import apply, new_table
-from weftnet.contract.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
+from weftnet.contract.ipc import (
+    BroadcastRoute,
+    ConnectionSpec,
+    PeerSpec,
+    Snapshot,
+    SnapshotDelta,
+    UnicastRoute,
+)
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
 
@@ -23,12 +30,12 @@ def name(number: int) -> bytes:
 US, P1, P2, P3 = (name(number) for number in range(4))
 
 
-def peer(of: bytes) -> Peer:
-    return Peer(of, f"nick{of[-1]}")
+def peer(of: bytes) -> PeerSpec:
+    return PeerSpec(of, f"nick{of[-1]}")
 
 
-def connection(of: bytes, **changes: object) -> Connection:
-    return msgspec.structs.replace(Connection(of, f"10.0.0.{of[5]}", 6783), **changes)
+def connection(of: bytes, **changes: object) -> ConnectionSpec:
+    return msgspec.structs.replace(ConnectionSpec(of, f"10.0.0.{of[5]}", 6783), **changes)
 
 
 #: P1 and P2 are neighbours, P3 is behind P1.
@@ -57,7 +64,7 @@ class TableWithDatapath:
         return apply(self.table, msgspec.structs.replace(snapshot, **changes), self.now)
 
     def delta(self, **changes: object) -> set[bytes]:
-        delta = msgspec.structs.replace(Delta(self.table.seq + 1), **changes)
+        delta = msgspec.structs.replace(SnapshotDelta(self.table.seq + 1), **changes)
         return apply(self.table, delta, self.now)
 
     def send(self, dst: int | bytes) -> list[tuple[bytes | None, bytes]]:

@@ -19,7 +19,6 @@ from weftnet.base.errors import RemoteProtocolError
 from weftnet.contract.counters import COUNTER_NAMES
 from weftnet.contract.ipc import (
     SCHEMA_VERSION,
-    Delta,
     MessageReader,
     NeedSnapshot,
     OverlayEstablished,
@@ -29,6 +28,7 @@ from weftnet.contract.ipc import (
     RouterHello,
     RouterReport,
     Snapshot,
+    SnapshotDelta,
     ToControl,
     ToRouter,
     decode_for_control,
@@ -162,7 +162,12 @@ async def test_messages_are_handled_in_order_however_they_are_split(path: Path) 
     handled: list[ToRouter] = []
     async with control_at(path) as control, dialling(path, handled.append):
         end = await control.link()
-        messages: list[ToRouter] = [Snapshot(1, NAME, "a"), Delta(2), ReportRequest(9), Delta(3)]
+        messages: list[ToRouter] = [
+            Snapshot(1, NAME, "a"),
+            SnapshotDelta(2),
+            ReportRequest(9),
+            SnapshotDelta(3),
+        ]
         data = b"".join(map(encode, messages))
         for at in range(0, len(data), 7):
             await end.stream.send(data[at : at + 7])
@@ -243,8 +248,8 @@ async def test_garbage_closes_the_link_and_it_is_dialled_again(
         assert "control link closed" in caplog.text
         again = await control.link()
         await again.hello()
-        await again.send(Delta(5))
-        await until(lambda: handled == [Delta(5)])
+        await again.send(SnapshotDelta(5))
+        await until(lambda: handled == [SnapshotDelta(5)])
 
 
 async def test_a_message_that_contradicts_itself_closes_the_link(path: Path) -> None:
@@ -253,7 +258,7 @@ async def test_a_message_that_contradicts_itself_closes_the_link(path: Path) -> 
 
     async with control_at(path) as control, dialling(path, refuse):
         end = await control.link()
-        await end.send(Delta(1))
+        await end.send(SnapshotDelta(1))
         await end.closed()
         await (await control.link()).hello()
 
@@ -290,7 +295,7 @@ async def test_after_a_good_message_the_next_dial_is_quick_again(
     async with control_at(path) as control, dialling(path, handled.append):
         for _ in range(4):
             end = await control.link()
-            await end.send(Delta(1))
+            await end.send(SnapshotDelta(1))
             count = len(handled)
             await until(lambda before=count: len(handled) > before)  # type: ignore[misc]
             await end.stream.aclose()
@@ -329,14 +334,14 @@ async def test_a_gap_asks_for_a_snapshot(path: Path) -> None:
     async with control_at(path) as control, routing(path):
         end = await control.link()
         await end.hello()
-        await end.send(Delta(5))
+        await end.send(SnapshotDelta(5))
         assert await end.read() == NeedSnapshot(-1, 5)
 
 
 async def test_a_delta_before_any_snapshot_closes_the_link(path: Path) -> None:
     async with control_at(path) as control, routing(path):
         end = await control.link()
-        await end.send(Delta(0))
+        await end.send(SnapshotDelta(0))
         await end.closed()
         await (await control.link()).hello()
 

@@ -17,7 +17,7 @@ from tests.native.batch_content import Message, messages_of, put_captured, put_d
 from tests.native.world import DatapathHarness, datagram, frame_of, record
 from tests.router.fakes import FakeSocket, apply, new_table
 from tests.router.tables import P1, P2, US
-from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot
+from weftnet.contract.ipc import BroadcastRoute, ConnectionSpec, PeerSpec, Snapshot
 from weftnet.contract.overlays import LinkState
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
@@ -39,10 +39,10 @@ class ProbingRouter:
         self.delay_s = 0.001
         self.sent = 0
         self.datapath, self.batch = Datapath(), Batch()
-        connection = Connection(peer, "127.0.0.1", 6783, uid=UID, conn=1)
+        connection = ConnectionSpec(peer, "127.0.0.1", 6783, uid=UID, conn=1)
         floods = (BroadcastRoute(name, (peer,)),)
-        peers, table = (Peer(peer, ""), Peer(P2, "")), new_table(self.datapath)
-        connections = (connection, Connection(P2, "127.0.0.2", 6783, uid=UID, conn=2))
+        peers, table = (PeerSpec(peer, ""), PeerSpec(P2, "")), new_table(self.datapath)
+        connections = (connection, ConnectionSpec(P2, "127.0.0.2", 6783, uid=UID, conn=2))
         for count in (1, 2):  # else the hash seed orders the forwarders
             apply(table, Snapshot(count, name, "", peers, connections[:count], (), floods), 0.0)
         self.liveness = Liveness(self.datapath, FakeSocket(self.send), SealedBox(self.datapath))

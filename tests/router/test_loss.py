@@ -13,7 +13,7 @@ import pytest
 
 from tests.native.batch_content import Message, messages_of, put_captured, put_datagram
 from tests.router.fakes import FakeSocket, apply, new_table
-from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot
+from weftnet.contract.ipc import BroadcastRoute, ConnectionSpec, PeerSpec, Snapshot
 from weftnet.contract.overlays import LinkState
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
@@ -45,8 +45,8 @@ class RouterOnLossyLines:
         self.mesh, self.number, self.paused_until = mesh, number, 0.0
         self.datapath, self.batch = Datapath(), Batch()
         name, table = name_of(number), new_table(self.datapath)
-        peers = tuple(Peer(name_of(each), "") for each in others)
-        connections = tuple(Connection(each.name, "127.0.0.1", 6783, conn=1) for each in peers)
+        peers = tuple(PeerSpec(name_of(each), "") for each in others)
+        connections = tuple(ConnectionSpec(each.name, "127.0.0.1", 6783, conn=1) for each in peers)
         floods = (BroadcastRoute(name, (name_of(1),)),) if number == 0 else ()
         for count in range(1, len(others) + 1):  # else the hash seed orders the forwarders
             apply(table, Snapshot(count, name, "", peers, connections[:count], (), floods), 0.0)

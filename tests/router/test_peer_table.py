@@ -13,7 +13,7 @@ from tests.native.world import (
 )
 from tests.router.tables import P1, P2, P3, SNAPSHOT, US, TableWithDatapath, connection, name, peer
 from weftnet.base.errors import RemoteProtocolError
-from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot, UnicastRoute
+from weftnet.contract.ipc import BroadcastRoute, ConnectionSpec, PeerSpec, Snapshot, UnicastRoute
 from weftnet.native.paths import forwarder_of
 
 
@@ -206,7 +206,7 @@ def test_removing_an_unknown_peer_is_harmless(router: TableWithDatapath) -> None
 
 
 def test_a_new_nick(router: TableWithDatapath) -> None:
-    router.delta(peers=(Peer(P1, "renamed"),))
+    router.delta(peers=(PeerSpec(P1, "renamed"),))
     assert {one.nick for one in router.table.peers_by_index().values()} >= {"renamed"}
 
 
@@ -237,7 +237,7 @@ CONTRADICTIONS: dict[str, dict[str, object]] = {
     "too many neighbours": {
         "peers": tuple(peer(b"\1" + n.to_bytes(5, "big")) for n in range(4100)),
         "connections": tuple(
-            Connection(b"\1" + n.to_bytes(5, "big"), "10.0.0.1", 1) for n in range(4100)
+            ConnectionSpec(b"\1" + n.to_bytes(5, "big"), "10.0.0.1", 1) for n in range(4100)
         ),
     },
     "too many peers": {

@@ -13,11 +13,11 @@ from tests.router.fakes import FakeSocket, apply, new_table
 from tests.router.tables import P1, P2, US
 from weftnet.contract.ipc import (
     BroadcastRoute,
-    Connection,
+    ConnectionSpec,
     ForwarderReport,
     OverlayFailed,
     OverlayMessage,
-    Peer,
+    PeerSpec,
     Snapshot,
     ToControl,
     UnicastRoute,
@@ -59,9 +59,12 @@ class RouterWithFakeNeighbour:
         self.run(3)
 
     def route(self, via: bytes) -> None:
-        first = Connection(P1, HOME, 6783, uid=UID, conn=1, established=True, echoes=True)
+        first = ConnectionSpec(P1, HOME, 6783, uid=UID, conn=1, established=True, echoes=True)
         connections = (first, replace(first, peer=P2, addr="192.0.2.3", conn=2, echoes=False))
-        peers, routes = (Peer(P1, ""), Peer(P2, "")), (UnicastRoute(P1, via), UnicastRoute(P2, P2))
+        peers, routes = (
+            (PeerSpec(P1, ""), PeerSpec(P2, "")),
+            (UnicastRoute(P1, via), UnicastRoute(P2, P2)),
+        )
         floods = (BroadcastRoute(US, (P1,)),)
         apply(self.table, Snapshot(1, US, "", peers, connections, routes, floods), self.now)
         self.connections.update(is_snapshot=True)

@@ -24,11 +24,11 @@ from tests.router.tables import (
 )
 from weftnet.contract.ipc import (
     BroadcastRoute,
-    Connection,
-    Delta,
+    ConnectionSpec,
     PathGrant,
-    Peer,
+    PeerSpec,
     Snapshot,
+    SnapshotDelta,
     UnicastRoute,
 )
 from weftnet.native import lib
@@ -216,7 +216,7 @@ def test_retained_peers_give_up_their_indices_when_these_run_out() -> None:
             name=US,
             nick="us",
             peers=tuple(map(peer, many)),
-            connections=tuple(Connection(one, "10.0.0.1", 1) for one in many),
+            connections=tuple(ConnectionSpec(one, "10.0.0.1", 1) for one in many),
             young=True,
         )
     )
@@ -244,7 +244,7 @@ def states(draw: st.DrawFn) -> RoutingState:
     ]
     return RoutingState(
         US,
-        {one: Peer(one, "") for one in sorted(near | far | {US})},
+        {one: PeerSpec(one, "") for one in sorted(near | far | {US})},
         {
             one: connection(one, conn=draw(st.integers(1, 3)), overlaps=one > P2)
             for one in sorted(near)
@@ -261,7 +261,7 @@ def test_the_applied_state_stays_consistent_whatever_is_lost(
 ) -> None:
     router, now = TableWithDatapath(), 0.0
     router.snapshot(Snapshot(seq=1, name=US, nick=""))
-    retention, applied = Retention(never_responds), RoutingState(US, {US: Peer(US, "")}, {})
+    retention, applied = Retention(never_responds), RoutingState(US, {US: PeerSpec(US, "")}, {})
     for wanted, cut, passed_s in history:
         now += passed_s
         if cut:
@@ -299,14 +299,14 @@ def test_deltas_name_aborted_connections() -> None:
         SNAPSHOT, connections=SNAPSHOT.connections[1:], cut=(P1, P4), young=True
     )
     delta = diff(SNAPSHOT, after)
-    assert delta == Delta(8, connections_gone=(P1,), cut=(P1,))
+    assert delta == SnapshotDelta(8, connections_gone=(P1,), cut=(P1,))
     assert diff(SNAPSHOT, msgspec.structs.replace(SNAPSHOT, young=True, cut=(P4,))) is None
 
 
 def test_a_restarted_router_uses_established_connections_without_routes() -> None:
     us, near, pending, routed = (bytes([0xCE, 0, 0, 0, 0, number]) for number in range(4))
     connections = {
-        name: Connection(name, "192.0.2.1", 6783, established=name != pending)
+        name: ConnectionSpec(name, "192.0.2.1", 6783, established=name != pending)
         for name in (near, pending, routed)
     }
     wanted = RoutingState(us, {}, connections, (UnicastRoute(routed, near),))
@@ -319,7 +319,7 @@ def test_a_restarted_router_uses_established_connections_without_routes() -> Non
 
 def test_retained_routes_keep_their_parents() -> None:
     """P3 is behind P1. Control loses P2, then names P4 as the parent for P3."""
-    known = {one: Peer(one, "") for one in (US, P1, P2, P3, P4)}
+    known = {one: PeerSpec(one, "") for one in (US, P1, P2, P3, P4)}
     connections = {one: connection(one) for one in (P1, P2, P4)}
     unicast = (UnicastRoute(P1, P1), UnicastRoute(P3, P1), UnicastRoute(P2, P2))
     broadcast = (BroadcastRoute(P3, (P2,), P1), BroadcastRoute(P2, (P1,), P2))
@@ -402,7 +402,9 @@ def test_a_passing_detour_to_a_peer_that_all_have_closed_is_not_held(gap: bool) 
 
 
 def test_a_restarted_router_keeps_the_parents() -> None:
-    connections = {one: Connection(one, "192.0.2.1", 6783, established=True) for one in (P1, P2)}
+    connections = {
+        one: ConnectionSpec(one, "192.0.2.1", 6783, established=True) for one in (P1, P2)
+    }
     route = BroadcastRoute(P3, (P2,), P1)
     state = Retention(never_responds, restarted_at=100).apply(
         RoutingState(US, {}, connections, (), (route,)), 101
@@ -413,9 +415,9 @@ def test_a_restarted_router_keeps_the_parents() -> None:
 def test_a_relayed_neighbour_keeps_its_relay_while_its_control_restarts() -> None:
     """Its own connection is retained too, but has never forwarded a frame."""
     us, relay, blocked = (bytes([number]) * 6 for number in range(3))
-    known = {name: Peer(name, "") for name in (us, relay, blocked)}
+    known = {name: PeerSpec(name, "") for name in (us, relay, blocked)}
     links = {
-        name: Connection(name, "192.0.2.1", 6783, conn=1, overlaps=True)
+        name: ConnectionSpec(name, "192.0.2.1", 6783, conn=1, overlaps=True)
         for name in (relay, blocked)
     }
     routes = (UnicastRoute(relay, relay), UnicastRoute(blocked, relay))

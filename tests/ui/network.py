@@ -15,7 +15,7 @@ from tests.api.views import member, node
 from weftnet.api.node_view import NodeView
 from weftnet.base.names import PeerName
 from weftnet.containers.records import Attachment
-from weftnet.contract.ipc import ForwarderReport, Peer, Snapshot, UnicastRoute
+from weftnet.contract.ipc import ForwarderReport, PeerSpec, Snapshot, UnicastRoute
 from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerRecord
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.status import EntryStatus, IpamStatus, IpamView, PeerShare, State
@@ -87,7 +87,7 @@ class SimulatedMeshView:
                 seq=1,
                 name=ours.octets,
                 nick=self.nicks[0],
-                peers=tuple(Peer(name_of(index).octets, self.nicks[index]) for index in others),
+                peers=tuple(PeerSpec(name_of(index).octets, self.nicks[index]) for index in others),
                 unicast=tuple(
                     UnicastRoute(name_of(index).octets, name_of(index).octets) for index in others
                 ),

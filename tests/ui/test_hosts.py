@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from tests.ui.network import SimulatedMeshView, name_of
 from weftnet.api.views.overview import overview
-from weftnet.contract.members import Member, MembersView, Role
+from weftnet.contract.members import MemberRecord, MemberRole, MembersView
 from weftnet.contract.status import ConnectionRecord
 from weftnet.ui.findings import findings
 from weftnet.ui.page import Query, page
@@ -26,27 +26,31 @@ def rows(view, find=""):
 
 
 def with_members(*members):
-    listed = tuple(Member(str(name_of(index)), *rest) for index, *rest in members)
+    listed = tuple(MemberRecord(str(name_of(index)), *rest) for index, *rest in members)
     return replace(
         SimulatedMeshView(["a", "b", "c"]).view(), members=MembersView("", True, "", listed)
     )
 
 
 def test_a_renamed_member_is_shown_and_found_under_both_nicknames():
-    view = with_members((1, "db\x1b", "", Role.MEMBER, True, "", False, "b"))
+    view = with_members((1, "db\x1b", "", MemberRole.MEMBER, True, "", False, "b"))
     for word in ("", "b", "db"):
         assert rows(view, word)[1][0] == "b (joined as db\\x1b)"
 
 
 def test_a_host_that_has_joined_again_has_one_row_with_its_new_key():
-    view = with_members((1, "b", "ab" * 32, Role.ADMIN), (1, "b", "cd" * 32, Role.REVOKED))
+    view = with_members(
+        (1, "b", "ab" * 32, MemberRole.ADMIN), (1, "b", "cd" * 32, MemberRole.REVOKED)
+    )
     assert rows(view)[1][3:5] == ["admin", "ab" * 10]
     assert rows(view, "revoked") == {}
 
 
 def test_members_that_are_down_are_shown_and_former_ones_only_on_request():
     view = with_members(
-        (3, "down", "", Role.MEMBER), (4, "gone", "", Role.REVOKED), (5, "late", "", Role.LAPSED)
+        (3, "down", "", MemberRole.MEMBER),
+        (4, "gone", "", MemberRole.REVOKED),
+        (5, "late", "", MemberRole.LAPSED),
     )
     assert list(rows(view)) == [3, 0, 1, 2]
     assert [each.text for each in findings(overview(view, (), {}))] == ["down is unreachable"]

@@ -13,7 +13,14 @@ from weftnet.api.views.printable import printable
 from weftnet.base.text import milliseconds
 from weftnet.cli.terminal import display_width, highlight, table
 from weftnet.contract.overlays import FAST, SLEEVE, TCP
-from weftnet.contract.status import LOSSY, OVER_TCP, ConnectionRecord, DirectPath, PeerPath, Route
+from weftnet.contract.status import (
+    LOSSY,
+    OVER_TCP,
+    ConnectionRecord,
+    DirectPath,
+    PeerPath,
+    RouteKind,
+)
 from weftnet.options.common import DEFAULT_PORT
 
 _TITLES: Final = ("HOST", "ADDRESS", "STATE", "PATH", "ENCRYPTION", "RTT", "LOSS", "MTU")
@@ -35,7 +42,7 @@ def connection_table(
     connections: Sequence[ConnectionRecord], paths: Sequence[PeerPath], width: int, now_s: float
 ) -> str:
     """Return the table for a terminal of ``width`` columns. Text that peers chose is escaped."""
-    idle = [each for each in paths if each.route is Route.IDLE]
+    idle = [each for each in paths if each.route is RouteKind.IDLE]
     hidden = {each.name for each in idle} if len(idle) > _IDLE_MAX else set()
     rows = list(_rows(connections, [each for each in paths if each.name not in hidden], now_s))
     if not rows:
@@ -99,7 +106,7 @@ def _rows(
             cells, faults = _measurements(path)
         else:
             address, cells = "", [relay(route), *[""] * 4]
-            faults = [route.reason] if route.reason and route.route is not Route.IDLE else []
+            faults = [route.reason] if route.reason and route.route is not RouteKind.IDLE else []
         for dialled_at, target in dialled.get(route.name, ()):
             address = address or dialled_at
             failed = "no connection" if address == dialled_at else f"no connection to {dialled_at}"

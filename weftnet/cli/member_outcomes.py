@@ -24,7 +24,7 @@ from weftnet.cli.member_requests import (
 )
 from weftnet.cli.terminal import notify
 from weftnet.contract.advice import DOUBLE_ALLOCATION
-from weftnet.contract.members import Role
+from weftnet.contract.members import MemberRole
 
 
 class UnconfirmedError(WeftError):
@@ -88,7 +88,7 @@ def _note_successors(http_addr: str, typed: list[str]) -> None:
     wanted = {each.lower() for each in typed}
     for each in rows_of(member_list(http_addr)):
         is_named = wanted & {each.name, each.current_nick.lower()}
-        if is_named and each.role in (Role.ADMIN, Role.MEMBER):
+        if is_named and each.role in (MemberRole.ADMIN, MemberRole.MEMBER):
             notify(
                 f"{printable(str(each))} has taken that host's place, and stays a member; to "
                 f"select it, give its key {shown_key(each.key)}"

@@ -12,7 +12,7 @@ from weftnet.api.views.printable import printable
 from weftnet.base.errors import ConfigError
 from weftnet.base.text import list_some
 from weftnet.cli import client
-from weftnet.contract.members import KEY_SHOWN_LEN, Member, Role
+from weftnet.contract.members import KEY_SHOWN_LEN, MemberRecord, MemberRole
 
 SHOWN_MAX: Final = 20
 
@@ -46,17 +46,17 @@ def _is_from_earlier_release(err: client.ApiError) -> bool:
     return err.status == HTTPStatus.NOT_FOUND or "unknown field" in str(err)
 
 
-def rows_of(listed: dict[str, Any]) -> list[Member]:
+def rows_of(listed: dict[str, Any]) -> list[MemberRecord]:
     """Return the hosts of a member list."""
-    return msgspec.convert(listed["Members"], list[Member])
+    return msgspec.convert(listed["Members"], list[MemberRecord])
 
 
-def with_role(listed: dict[str, Any], role: Role) -> list[Member]:
+def with_role(listed: dict[str, Any], role: MemberRole) -> list[MemberRecord]:
     """Return the hosts of a member list that have a role."""
     return [each for each in rows_of(listed) if each.role is role]
 
 
-def list_hosts(rows: list[Member]) -> str:
+def list_hosts(rows: list[MemberRecord]) -> str:
     """List hosts in a message."""
     return printable(list_some(list(map(str, rows)), SHOWN_MAX))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from weftnet.contract.members import MembersView, Role
+from weftnet.contract.members import MemberRole, MembersView
 
 #: The danger of freeing the addresses of a host that is alive.
 DOUBLE_ALLOCATION: Final = "addresses that are still in use there would be allocated twice"
@@ -41,8 +41,8 @@ def removal(name: str, members: MembersView | None) -> str:
     """Return the action that removes the host with this peer name, and its key if it has one."""
     listed = members.members if members is not None and members.locked else ()
     roles = {each.role for each in listed if each.name == name}
-    if Role.ADMIN in roles:
+    if MemberRole.ADMIN in roles:
         return f"run 'weft admin remove --revoke --gone --keep all {name}' on another admin"
-    if Role.MEMBER in roles:
+    if MemberRole.MEMBER in roles:
         return f"run 'weft revoke --gone {name}' on an admin"
     return f"run 'weft rmpeer {name}'"

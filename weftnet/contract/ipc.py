@@ -5,8 +5,8 @@ Control listens on a Unix stream socket, and the router dials. Each message is a
 length followed by one msgpack-encoded tagged struct.
 
 The router sends :class:`RouterHello` first. Control responds with a :class:`Snapshot`, and then
-sends :class:`Delta` messages whose ``seq`` grows by one. If the router sees a gap in ``seq``, it
-asks for a new snapshot with :class:`NeedSnapshot`. The router may send events at any time.
+sends :class:`SnapshotDelta` messages whose ``seq`` grows by one. If the router sees a gap in
+``seq``, it asks for a new snapshot with :class:`NeedSnapshot`. It may send events at any time.
 
 Both ends treat undecodable bytes as a :class:`~weftnet.base.errors.RemoteProtocolError`. The link
 is then closed and dialled again, and the router keeps forwarding with the state that it has.
@@ -47,7 +47,7 @@ def _without_key(message: msgspec.Struct) -> str:
     return f"{type(message).__name__}({', '.join(shown)})"
 
 
-class Peer(msgspec.Struct, frozen=True, tag=False, gc=False):
+class PeerSpec(msgspec.Struct, frozen=True, tag=False, gc=False):
     """A router of the mesh. It may be a neighbour, a distant peer, or this node's own router.
 
     ``short_id`` is the peer's number in VXLAN datagrams, -1 if the peer has none.
@@ -77,7 +77,7 @@ class PathGrant(msgspec.Struct, frozen=True, tag=False):
         return f"PathGrant(to_owner={self.to_owner})"
 
 
-class Connection(msgspec.Struct, frozen=True, tag=False):
+class ConnectionSpec(msgspec.Struct, frozen=True, tag=False):
     """A connection to a neighbour, as the router needs it in order to exchange datagrams.
 
     Addresses:
@@ -221,8 +221,8 @@ class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
     seq: int
     name: NameBytes
     nick: str
-    peers: tuple[Peer, ...] = ()
-    connections: tuple[Connection, ...] = ()
+    peers: tuple[PeerSpec, ...] = ()
+    connections: tuple[ConnectionSpec, ...] = ()
     unicast: tuple[UnicastRoute, ...] = ()
     broadcast: tuple[BroadcastRoute, ...] = ()
     is_encrypted: bool = msgspec.field(default=False, name="sealed")
@@ -237,7 +237,7 @@ class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
     mixed: bool = False
 
 
-class Delta(msgspec.Struct, frozen=True, tag="delta"):
+class SnapshotDelta(msgspec.Struct, frozen=True, tag="delta"):
     """A change from state ``seq - 1`` to state ``seq``, which the router applies atomically.
 
     Each peer and connection is added, or replaces the one with the same name. ``unicast``,
@@ -246,9 +246,9 @@ class Delta(msgspec.Struct, frozen=True, tag="delta"):
     """
 
     seq: int
-    peers: tuple[Peer, ...] = ()
+    peers: tuple[PeerSpec, ...] = ()
     peers_gone: tuple[NameBytes, ...] = ()
-    connections: tuple[Connection, ...] = ()
+    connections: tuple[ConnectionSpec, ...] = ()
     connections_gone: tuple[NameBytes, ...] = ()
     cut: tuple[NameBytes, ...] = ()
     unicast: tuple[UnicastRoute, ...] | None = None
@@ -256,7 +256,7 @@ class Delta(msgspec.Struct, frozen=True, tag="delta"):
     revoked: frozenset[NameBytes] | None = None
 
 
-class Candidate(msgspec.Struct, frozen=True, tag=False):
+class PathCandidate(msgspec.Struct, frozen=True, tag=False):
     """An address at which a peer may be reachable.
 
     ``own`` is true if the address belongs to the peer's host, and false if it belongs to a NAT.
@@ -289,13 +289,13 @@ class OpenPath(msgspec.Struct, frozen=True, tag="path"):
 
     After this message the router maintains the path by itself. ``outbound`` is true if this node
     made the offer. ``vni_in`` is the VNI that we chose, and ``vni_out`` is the VNI that the peer
-    chose. The other fields are as in :class:`Connection`.
+    chose. The other fields are as in :class:`ConnectionSpec`.
     """
 
     peer: NameBytes
     uid: int
     outbound: bool
-    candidates: tuple[Candidate, ...]
+    candidates: tuple[PathCandidate, ...]
     vni_in: int = 0
     vni_out: int = 0
     trusted: tuple[str, ...] = ()
@@ -405,12 +405,12 @@ class OverlayMessage(msgspec.Struct, frozen=True, tag="overlay"):
 
     If ``overlay`` is "sleeve", kind 1 means "heartbeat received", 2 "fragments received" and 3
     "path MTU verified". Control does not pass kind 1 to the router, but sets
-    ``Connection.heard_us`` instead. Kinds 2 and 3 acknowledge probes that the router repeats, so
-    the loss of one such message is harmless.
+    ``ConnectionSpec.heard_us`` instead. Kinds 2 and 3 acknowledge probes that the router repeats,
+    so the loss of one such message is harmless.
 
     If ``overlay`` is "fastdp", the message is about VXLAN. The router sends kind 0 when it has
     received a heartbeat, and kind 2 when heartbeats no longer arrive. It learns of the neighbour's
-    acknowledgement from ``Connection.fast_heard_us``.
+    acknowledgement from ``ConnectionSpec.fast_heard_us``.
 
     Ref: docs/protocol/sleeve.md#control-messages.
     """
@@ -484,7 +484,7 @@ class PathAddress(msgspec.Struct, frozen=True, tag="path address"):
     behind: tuple[NameBytes, ...] = ()
 
 
-class Listeners(msgspec.Struct, frozen=True, tag="listeners"):
+class GroupListeners(msgspec.Struct, frozen=True, tag="listeners"):
     """An event: the multicast groups that have listeners on the bridge, by their last 32 bits.
 
     If ``groups`` is None, the host needs all multicast, and ``reason`` says why.
@@ -670,7 +670,7 @@ class RouterReport(msgspec.Struct, frozen=True, tag="report"):
 
 ToRouter = (
     Snapshot
-    | Delta
+    | SnapshotDelta
     | ReportRequest
     | OverlayMessage
     | OpenPath
@@ -690,7 +690,7 @@ ToControl = (
     | RemoteAddress
     | PathWanted
     | PathAddress
-    | Listeners
+    | GroupListeners
     | AddressesClaimed
     | Leaving
     | BridgeRepaired

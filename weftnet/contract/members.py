@@ -30,7 +30,7 @@ LOST_ADMIN_REMEDY: Final = (
 TOKEN_SHOWN_LEN: Final = 12
 
 
-class Role(StrEnum):
+class MemberRole(StrEnum):
     """The role of a host in the member list. Listings show the roles in this order."""
 
     ADMIN = "admin"
@@ -45,7 +45,7 @@ class Role(StrEnum):
     REVOKED = "revoked"
 
 
-class Member(msgspec.Struct, frozen=True, rename="pascal"):
+class MemberRecord(msgspec.Struct, frozen=True, rename="pascal"):
     """One host of the member list.
 
     ``key`` is the host's public key in hex. ``signer`` names the admin that admitted or revoked it.
@@ -57,7 +57,7 @@ class Member(msgspec.Struct, frozen=True, rename="pascal"):
     name: str
     nick_name: str
     key: str
-    role: Role
+    role: MemberRole
     reachable: bool = False
     signer: str = ""
     replaced: bool = False
@@ -90,20 +90,20 @@ class MembersView(msgspec.Struct, frozen=True, rename="pascal"):
     network: str
     locked: bool
     key: str
-    members: tuple[Member, ...]
+    members: tuple[MemberRecord, ...]
     tokens: int = 0
 
     @property
-    def counts(self) -> dict[Role, int]:
+    def counts(self) -> dict[MemberRole, int]:
         """The number of hosts for each role."""
         found = Counter(each.role for each in self.members)
-        return {role: found[role] for role in Role}
+        return {role: found[role] for role in MemberRole}
 
     @property
     def summary(self) -> str:
         """The line that ``weft status`` shows about the members."""
         counts = self.counts
-        members = counts.pop(Role.MEMBER) + counts.pop(Role.ADMIN)
+        members = counts.pop(MemberRole.MEMBER) + counts.pop(MemberRole.ADMIN)
         others = "".join(f", {count} {role}" for role, count in counts.items() if count)
         return f"{members} with host keys{others} ({'locked' if self.locked else 'unlocked'})"
 
@@ -137,7 +137,7 @@ class TokenState(msgspec.Struct, frozen=True, rename="pascal"):
     state: str
 
 
-class Joined(msgspec.Struct, frozen=True, rename="pascal"):
+class JoinResult(msgspec.Struct, frozen=True, rename="pascal"):
     """The result of a launch with a token.
 
     ``applied`` is true if the token has changed this host's membership. If the host has left
@@ -149,7 +149,7 @@ class Joined(msgspec.Struct, frozen=True, rename="pascal"):
     warning: str = ""
 
 
-class Outcome(msgspec.Struct, frozen=True, rename="pascal"):
+class ChangeOutcome(msgspec.Struct, frozen=True, rename="pascal"):
     """The result of a change to the member list.
 
     - ``hosts``: the hosts that the change is about.

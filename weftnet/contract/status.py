@@ -179,7 +179,7 @@ class DirectPath(_Record, frozen=True):
         return self.cipher != "none"
 
 
-class Route(enum.StrEnum):
+class RouteKind(enum.StrEnum):
     """How frames reach a peer. ``IDLE`` means that they would be relayed, but there are none."""
 
     CONNECTION = "connection"
@@ -196,7 +196,7 @@ class PeerPath(_OfPeer, frozen=True):
     connection to the peer.
     """
 
-    route: Route
+    route: RouteKind
     via: str | None = None
     reason: str | None = None
     path: DirectPath | None = None

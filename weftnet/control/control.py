@@ -1,7 +1,7 @@
 """The base class of the control plane, which every kind of node derives from.
 
-The control process of any node has a link to its router, a list of tasks (:class:`Part`), and a
-state that the HTTP API shows. The kinds of node are:
+The control process of any node has a link to its router, a list of tasks (:class:`ControlPart`),
+and a state that the HTTP API shows. The kinds of node are:
 
 - :mod:`weftnet.control.static_control`: a node whose peers are fixed by a file.
 - :mod:`weftnet.control.mesh_control`: a node in a mesh.
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from weftnet.policy.status import PolicyView
 
 
-class Part(NamedTuple):
+class ControlPart(NamedTuple):
     """A task of the control process, which runs until it is cancelled.
 
     If ``awaited`` is true, the next part starts only after ``run`` has reported its own start
@@ -90,7 +90,7 @@ class Control(abc.ABC):
         self._settings = SettingsCheck(Settings.take(os.environ))
 
     @abc.abstractmethod
-    def parts(self, api: Part) -> list[Part]:
+    def parts(self, api: ControlPart) -> list[ControlPart]:
         """List the parts, with ``api`` among them, in the order of start and stop."""
 
     @abc.abstractmethod

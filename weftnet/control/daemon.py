@@ -32,7 +32,7 @@ from weftnet.base.errors import WeftError, first_error
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.threads import run_in_thread
 from weftnet.base.watchdog import keeping_alive
-from weftnet.control.control import Control, Part
+from weftnet.control.control import Control, ControlPart
 from weftnet.control.http_servers import HttpServers
 from weftnet.control.run_lock import RunLock
 from weftnet.linux import open_files
@@ -81,8 +81,8 @@ async def _run(options: ControlOptions, kind: MakeControl) -> None:
         api = HttpServers(control, resources, is_first_launch=not has_run)
         listener = await SocketListener.from_socket(link_socket)
         parts = [
-            Part(partial(control.link.serve, listener), awaited=True),
-            *control.parts(Part(api.run, stop=api.stop)),
+            ControlPart(partial(control.link.serve, listener), awaited=True),
+            *control.parts(ControlPart(api.run, stop=api.stop)),
         ]
         async with anyio.create_task_group() as tasks:
             for part in parts:

@@ -52,7 +52,7 @@ from weftnet.containers.records import Attachment
 from weftnet.containers.service import ContainerService
 from weftnet.contract.features import Feature
 from weftnet.contract.floods import GROUPS_MAX, Receives
-from weftnet.contract.ipc import AddressesClaimed, FloodSettings, FloodUpdate, Listeners
+from weftnet.contract.ipc import AddressesClaimed, FloodSettings, FloodUpdate, GroupListeners
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.router_link.link import LinkServer
 from weftnet.host.service import HostService
@@ -93,15 +93,15 @@ FLOODS_PER_S_MIN: Final = 2
 #: Pause after each reconciliation, per peer, since a reconciliation may compare all peers' records.
 _PAUSE_PER_PEER_S: Final = 0.00005
 _NO_SNOOPING: Final = "--no-multicast-snooping is set"
-_STARTING: Final = Listeners(None, "the router is starting")
+_STARTING: Final = GroupListeners(None, "the router is starting")
 
 log = logging.getLogger(__name__)
 
 #: Interval for rereading the kernel's lists while they contain groups that the router has not
 #: snooped. The router would not notice when the last listener leaves such a group.
 REREAD_S: Final = scaled(60.0)
-_UNREAD: Final = Listeners(None, "the groups of its containers are being read")
-_TOO_MANY: Final = Listeners(None, "containers have joined too many groups")
+_UNREAD: Final = GroupListeners(None, "the groups of its containers are being read")
+_TOO_MANY: Final = GroupListeners(None, "containers have joined too many groups")
 _LINK_SCOPE: Final = 2
 
 
@@ -163,7 +163,7 @@ class JoinedGroups:
         with suppress(OSError):
             self._older = frozenset(index for index, _ in socket.if_nameindex())
 
-    def complete(self, snooped: Listeners) -> Listeners:
+    def complete(self, snooped: GroupListeners) -> GroupListeners:
         """Record the router's snooped groups, and return their union with the kernel's groups."""
         if snooped.groups is None:
             self._snooped = None
@@ -188,7 +188,7 @@ class JoinedGroups:
             self._listed = found
             self._on_change()
 
-    def _read(self, records: list[Attachment], other_ports: list[str]) -> Listeners:
+    def _read(self, records: list[Attachment], other_ports: list[str]) -> GroupListeners:
         try:
             groups = _groups(index_of(self._bridge))
         except OSError:
@@ -209,18 +209,18 @@ class JoinedGroups:
         for port in sorted(unread):
             if (index := index_of(port)) and (older is None or index in older):
                 return _unreadable(port)
-        return _united(Listeners(()), groups)
+        return _united(GroupListeners(()), groups)
 
 
-def _unreadable(port: str) -> Listeners:
-    return Listeners(None, f"the groups that were joined behind {port} cannot be read")
+def _unreadable(port: str) -> GroupListeners:
+    return GroupListeners(None, f"the groups that were joined behind {port} cannot be read")
 
 
-def _united(listeners: Listeners, more: Iterable[int]) -> Listeners:
+def _united(listeners: GroupListeners, more: Iterable[int]) -> GroupListeners:
     if listeners.groups is None:
         return listeners
     groups = {*listeners.groups, *more}
-    return _TOO_MANY if len(groups) > GROUPS_MAX else Listeners(tuple(sorted(groups)))
+    return _TOO_MANY if len(groups) > GROUPS_MAX else GroupListeners(tuple(sorted(groups)))
 
 
 def _groups(interface: int | None = None) -> set[int]:
@@ -426,7 +426,7 @@ class FloodService:
             self._mesh.offer(Feature.FLOODS, when=can_limit)
         self._changed.set()
 
-    def _handle_router_event(self, event: Listeners | AddressesClaimed) -> None:
+    def _handle_router_event(self, event: GroupListeners | AddressesClaimed) -> None:
         """Handle the router's report of multicast listeners or used addresses on the bridge."""
         if isinstance(event, AddressesClaimed):
             self._macs.forget(event.numbers)

@@ -50,7 +50,7 @@ from weftnet.containers.recovery import Recovered
 from weftnet.containers.service import ContainerService, find_containers, gateway_use
 from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.contract.networks import NETWORKS_COPY
-from weftnet.control.control import Control, Part, SubsystemViews
+from weftnet.control.control import Control, ControlPart, SubsystemViews
 from weftnet.control.floods import FloodService
 from weftnet.control.mac_history import HistoryKeeper
 from weftnet.control.membership.mesh_service import MeshService
@@ -122,13 +122,13 @@ class MeshControl(Control):
         self._members = self._open_members(options, mesh, store)
         super().__init__(options, mesh.data_plane.snapshot(), mesh.data_plane.handle_router_message)
         self.plan, self.mesh, self._store, self._resources = plan, mesh, store, resources
-        self._parts: list[tuple[Stage, Part]] = []
+        self._parts: list[tuple[Stage, ControlPart]] = []
         self._router_ready = Signal[[]]()
         # The allocator may look up a container's name while it restores its state, which is before
         # the networks are made.
         self.networks: NetworkService | None = None
 
-        self._add_task(Stage.WATCHERS, Part(store.keep_writable))
+        self._add_task(Stage.WATCHERS, ControlPart(store.keep_writable))
         self._add_mesh()
         self._add_password_record()
         self._add_members()
@@ -147,10 +147,12 @@ class MeshControl(Control):
         self._floods = self._add_floods()
         self._mac_history = self._make_mac_history()
         peer_queries = self._add_peer_queries()
-        self._add_task(Stage.RUNTIMES, Part(self._serve_cni, awaited=True))
+        self._add_task(Stage.RUNTIMES, ControlPart(self._serve_cni, awaited=True))
         if docker is not None:
             serve_docker = partial(docker.run, self._names)
-            self._add_task(Stage.RUNTIMES, Part(serve_docker, awaited=True, stop=docker.stop))
+            self._add_task(
+                Stage.RUNTIMES, ControlPart(serve_docker, awaited=True, stop=docker.stop)
+            )
         if self.ipam is not None and self.networks is not None:
             self._connect_networks(self.ipam, self.networks)
         self._subsystems = Subsystems(
@@ -171,7 +173,7 @@ class MeshControl(Control):
             observe=self.observe,
         )
 
-    def _add_task(self, stage: Stage, part: Part) -> None:
+    def _add_task(self, stage: Stage, part: ControlPart) -> None:
         self._parts.append((stage, part))
 
     # --- the subsystems, in the order in which they are made -------------------------------------
@@ -204,18 +206,18 @@ class MeshControl(Control):
             save()
         except ConfigError:
             retry = partial(keep_running, "record that it encrypts", partial(run_in_thread, save))
-            self._add_task(Stage.WATCHERS, Part(retry))
+            self._add_task(Stage.WATCHERS, ControlPart(retry))
 
     def _add_members(self) -> None:
         if (members := self._members) is None:
             return
 
-        self._add_task(Stage.WATCHERS, Part(members.run))
+        self._add_task(Stage.WATCHERS, ControlPart(members.run))
         if isinstance(members, MemberService):
             kept = SharedOptions(self.options)
             self._router_ready.connect(kept.router_started)
             self.mesh.signals.roster_changed.connect(kept.roster_changed)
-            self._add_task(Stage.WATCHERS, Part(kept.run))
+            self._add_task(Stage.WATCHERS, ControlPart(kept.run))
 
     def _add_path_keeper(self) -> PathKeeper:
         node = self.mesh.node
@@ -224,7 +226,7 @@ class MeshControl(Control):
         self.mesh.signals.directory_changed.connect(keeper.directory_changed)
         self.mesh.data_plane.path_reported.connect(keeper.note)
         self.link.router_linked.connect(lambda _: keeper.router_linked())
-        self._add_task(Stage.WATCHERS, Part(keeper.run))
+        self._add_task(Stage.WATCHERS, ControlPart(keeper.run))
         return keeper
 
     def _add_ipam(
@@ -265,7 +267,7 @@ class MeshControl(Control):
             return None
         mesh.signals.topology_changed.connect(ipam.topology_changed)
         mesh.signals.duplicate_name.connect(ipam.set_duplicate_name)
-        self._add_task(Stage.ADDRESSES, Part(ipam.run, awaited=True, stop=ipam.stop))
+        self._add_task(Stage.ADDRESSES, ControlPart(ipam.run, awaited=True, stop=ipam.stop))
         return ipam
 
     def _add_networks(self, stored: NetworkStore, keeper: PathKeeper) -> NetworkService | None:
@@ -280,7 +282,7 @@ class MeshControl(Control):
         signals.started.connect(networks.mesh_started)
         signals.topology_changed.connect(lambda _: networks.peers_changed())
         signals.peer_timed_out.connect(networks.peer_timed_out)
-        self._add_task(Stage.ADDRESSES, Part(networks.run, stop=networks.stop))
+        self._add_task(Stage.ADDRESSES, ControlPart(networks.run, stop=networks.stop))
         return networks
 
     def _add_host(self) -> HostService:
@@ -305,7 +307,7 @@ class MeshControl(Control):
         plane.snapshot_changed.connect(lambda _: list_routers())
         if plane.paths is not None:
             plane.paths.other_ports_changed.connect(list_routers)
-        self._add_task(Stage.HOST, Part(host.run, awaited=True))
+        self._add_task(Stage.HOST, ControlPart(host.run, awaited=True))
         return host
 
     def _add_range_watch(self, allocation: IpamSettings | None) -> RangeWatch | None:
@@ -316,7 +318,7 @@ class MeshControl(Control):
         watch = RangeWatch(ranges, options.bridge, parse_allowed(options.allow_overlap or ()))
         watch.set_networks(networks.own())
         networks.changed.connect(lambda: watch.set_networks(networks.own()))
-        self._add_task(Stage.WATCHERS, Part(watch.run))
+        self._add_task(Stage.WATCHERS, ControlPart(watch.run))
         return watch
 
     def _add_containers(self, found: Recovered) -> ContainerService:
@@ -340,8 +342,8 @@ class MeshControl(Control):
 
         self.mesh.data_plane.snapshot_changed.connect(snapshot_changed)
         self._router_ready.connect(containers.router_started)
-        self._add_task(Stage.CONTAINERS, Part(containers.run, awaited=True))
-        self._add_task(Stage.RUNTIMES, Part(containers.maintain))
+        self._add_task(Stage.CONTAINERS, ControlPart(containers.run, awaited=True))
+        self._add_task(Stage.RUNTIMES, ControlPart(containers.maintain))
         return containers
 
     def _make_docker(self) -> DockerDriver | None:
@@ -372,15 +374,15 @@ class MeshControl(Control):
             has_path=keeper.reaches,
         )
         if names is not None:
-            self._add_task(Stage.NAMES, Part(names.run, awaited=True))
+            self._add_task(Stage.NAMES, ControlPart(names.run, awaited=True))
         return names
 
     def _add_floods(self) -> FloodService:
         mesh, ipam, containers = self.mesh, self.ipam, self.containers
         floods = FloodService(self.options, self.plan, mesh, self.link, ipam, self.host, containers)
         self._router_ready.connect(floods.joined.router_started)
-        self._add_task(Stage.HOST, Part(floods.run))
-        self._add_task(Stage.WATCHERS, Part(floods.joined.run))
+        self._add_task(Stage.HOST, ControlPart(floods.run))
+        self._add_task(Stage.WATCHERS, ControlPart(floods.joined.run))
         return floods
 
     def _make_mac_history(self) -> HistoryKeeper | None:
@@ -391,7 +393,7 @@ class MeshControl(Control):
     def _add_peer_queries(self) -> PeerQueries:
         queries = PeerQueries(self.mesh.node, self.link)
         self._router_ready.connect(queries.announce)
-        self._add_task(Stage.HOST, Part(queries.run))
+        self._add_task(Stage.HOST, ControlPart(queries.run))
         return queries
 
     def _connect_networks(self, ipam: IpamService, networks: NetworkService) -> None:
@@ -420,11 +422,11 @@ class MeshControl(Control):
         closed.changed.connect(list_networks)
         list_networks()
         moves = HostMoves(self.containers.attachments, host.addresses)
-        self._add_task(Stage.RUNTIMES, Part(moves.run))
+        self._add_task(Stage.RUNTIMES, ControlPart(moves.run))
 
     # --- for the daemon and the API --------------------------------------------------------------
 
-    def parts(self, api: Part) -> list[Part]:
+    def parts(self, api: ControlPart) -> list[ControlPart]:
         """List the parts by their stages, then the API, and the mesh last."""
         staged = [*self._parts, *((Stage.POLICY, part) for part in self._policy_parts())]
         staged.sort(key=lambda entry: entry[0])
@@ -493,13 +495,13 @@ class MeshControl(Control):
         """Return whether a port has a duplicate address. Only a pod's node checks."""
         return False
 
-    def _mesh_part(self) -> Part:
+    def _mesh_part(self) -> ControlPart:
         """Return the part that connects to peers."""
-        return Part(self.mesh.run, awaited=True)
+        return ControlPart(self.mesh.run, awaited=True)
 
-    def _policy_parts(self) -> list[Part]:
+    def _policy_parts(self) -> list[ControlPart]:
         """List the parts that replace Weave Net's rules and enforce network policy."""
-        return [Part(self._replace_weave_net)] if self.options.adopt else []
+        return [ControlPart(self._replace_weave_net)] if self.options.adopt else []
 
     def _make_cni(self) -> CniService:
         """Open the socket for CNI plugins."""

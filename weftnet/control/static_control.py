@@ -21,7 +21,7 @@ from weftnet.base.ip import join_host_port
 from weftnet.base.log import kv
 from weftnet.contract.ipc import RouterReport, Snapshot
 from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerRecord
-from weftnet.control.control import Control, Part
+from weftnet.control.control import Control, ControlPart
 from weftnet.control.membership.peers_file import (
     StaticPeer,
     StaticPeers,
@@ -71,7 +71,7 @@ class StaticControl(Control):
             PasswordRecord(options.db_prefix).save(False)
         super().__init__(options, snapshot_of(self._table, ourself))
 
-    def parts(self, api: Part) -> list[Part]:
+    def parts(self, api: ControlPart) -> list[ControlPart]:
         """List only the API, since a peers file does not change by itself."""
         return [api]
 

@@ -29,7 +29,7 @@ from weftnet.contract.advice import if_gone
 from weftnet.contract.features import Feature
 from weftnet.contract.ipc import RouterReport
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.control.control import Part, SubsystemViews
+from weftnet.control.control import ControlPart, SubsystemViews
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.mesh_control import MeshControl
 from weftnet.control.password import GENERATOR
@@ -189,15 +189,15 @@ class KubeControl(MeshControl):
             store.set_or_defer(SETTING, None)
         return None
 
-    def parts(self, api: Part) -> list[Part]:
+    def parts(self, api: ControlPart) -> list[ControlPart]:
         """List the parts of a node in a mesh, then the cluster's."""
-        cluster = [] if self._guard.is_suspicious else [Part(self._kube.run)]
+        cluster = [] if self._guard.is_suspicious else [ControlPart(self._kube.run)]
         if self._annotated is not None:
-            cluster.append(Part(self._annotated.run))
-        cluster += [] if self._gate is None else [Part(self._gate.run)]
-        cluster.append(Part(partial(self._stored.run, self.mesh.change_password)))
+            cluster.append(ControlPart(self._annotated.run))
+        cluster += [] if self._gate is None else [ControlPart(self._gate.run)]
+        cluster.append(ControlPart(partial(self._stored.run, self.mesh.change_password)))
         guard = partial(self._guard.run, self._store)
-        cluster.append(Part(partial(keep_running, "confirm the owner of its state", guard)))
+        cluster.append(ControlPart(partial(keep_running, "confirm the owner of its state", guard)))
         return [*super().parts(api), *cluster]
 
     def services(self) -> Services:
@@ -251,8 +251,8 @@ class KubeControl(MeshControl):
     def _container_mtu(self) -> int:
         return (self._kube.pod_mtu() or self.bridge_mtu()) if self._kube.knows_mtus else 0
 
-    def _mesh_part(self) -> Part:
-        return Part(self._join_later) if self._guard.is_suspicious else super()._mesh_part()
+    def _mesh_part(self) -> ControlPart:
+        return ControlPart(self._join_later) if self._guard.is_suspicious else super()._mesh_part()
 
     async def _join_later(self) -> None:
         """Join mesh and cluster once the state is known to be this node's."""
@@ -263,12 +263,12 @@ class KubeControl(MeshControl):
             await tasks.start(self.mesh.run)
             await self._kube.run()
 
-    def _policy_parts(self) -> list[Part]:
+    def _policy_parts(self) -> list[ControlPart]:
         if self._policy is None:
             return super()._policy_parts()
         return [
-            Part(self._policy.run, awaited=True),
-            Part(partial(self._replace_weave_net, self._policy.has_taken_over)),
+            ControlPart(self._policy.run, awaited=True),
+            ControlPart(partial(self._replace_weave_net, self._policy.has_taken_over)),
         ]
 
     def _make_cni(self) -> CniService:

@@ -25,7 +25,7 @@ from weftnet.base.text import list_some
 from weftnet.base.threads import run_in_thread
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Trigger
-from weftnet.contract.members import Member, MembersView, Role
+from weftnet.contract.members import MemberRecord, MemberRole, MembersView
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.crypto.host_key import PrivateKey
@@ -282,19 +282,23 @@ class ClusterKeys:
         """Return the list for status."""
         roster, reachable = self.roster, self._mesh.peers.reachable()
 
-        def row(source: str, host: Listed, role: Role) -> Member:
-            is_reachable = role is Role.MEMBER and host.name in reachable
-            return Member(
+        def row(source: str, host: Listed, role: MemberRole) -> MemberRecord:
+            is_reachable = role is MemberRole.MEMBER and host.name in reachable
+            return MemberRecord(
                 str(host.name), source.removeprefix(OUTSIDE), host.key.hex(), role, is_reachable
             )
 
-        rows = [row(source, host, Role.MEMBER) for source, host in roster.listed.items()]
-        rows += (row(source, host, Role.REVOKED) for source, host in roster.former.values())
+        rows = [row(source, host, MemberRole.MEMBER) for source, host in roster.listed.items()]
+        rows += (row(source, host, MemberRole.REVOKED) for source, host in roster.former.values())
         is_locked = roster.keyless is Keyless.NONE
         if not is_locked:
             rows += (
-                Member(
-                    str(name), status.nick_of(self._mesh, name), "", Role.KEYLESS, name in reachable
+                MemberRecord(
+                    str(name),
+                    status.nick_of(self._mesh, name),
+                    "",
+                    MemberRole.KEYLESS,
+                    name in reachable,
                 )
                 for name in self._keyless_peers()
             )

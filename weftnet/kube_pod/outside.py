@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from weftnet.control.control import Part
+from weftnet.control.control import ControlPart
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.mesh_control import MeshControl
 from weftnet.kube_api.api import Api
@@ -31,6 +31,6 @@ class OutsideControl(MeshControl):
         keys.follow(self._api, self._nodes, self._api.server.namespace())
         return keys
 
-    def parts(self, api: Part) -> list[Part]:
+    def parts(self, api: ControlPart) -> list[ControlPart]:
         """List the parts of a node in a mesh, after the watch of the Nodes."""
-        return [Part(self._nodes.run), *super().parts(api)]
+        return [ControlPart(self._nodes.run), *super().parts(api)]

@@ -24,9 +24,9 @@ from weftnet.base.threads import run_in_thread
 from weftnet.contract.advice import if_gone
 from weftnet.contract.members import (
     TOKEN_SHOWN_LEN,
+    ChangeOutcome,
     Invite,
-    Joined,
-    Outcome,
+    JoinResult,
     TokenState,
 )
 from weftnet.crypto.host_key import PrivateKey
@@ -131,7 +131,7 @@ class MemberCommands:
         ident = token.id.hex()[:TOKEN_SHOWN_LEN]
         return Invite(token.encode(), self._shared, shown, root_file, ident, needs_password)
 
-    async def join(self, text: str, peers: Sequence[str] = ()) -> Joined:
+    async def join(self, text: str, peers: Sequence[str] = ()) -> JoinResult:
         """Join by a token; ``peers`` are further ``HOST:PORT`` that may lead to its inviter."""
         try:
             token = Token.parse(text)
@@ -249,7 +249,7 @@ class MemberCommands:
 
     # --- members ---------------------------------------------------------------------------------
 
-    async def approve(self, texts: Sequence[str]) -> Outcome:
+    async def approve(self, texts: Sequence[str]) -> ChangeOutcome:
         """Admit hosts that are connected by the password, and have announced their keys."""
         async with self._service.lock:
             roster = self._as_admin
@@ -258,9 +258,9 @@ class MemberCommands:
             found = (names.find(text, [waiting], "waiting host") for text in texts)
             hosts = list({each.key: each for each in found}.values())
             await self._service.commit(roster.signed(Admit, hosts, time.time()))
-        return Outcome(tuple(map(str, hosts)))
+        return ChangeOutcome(tuple(map(str, hosts)))
 
-    async def revoke(self, texts: Sequence[str], *, gone: bool = False) -> Outcome:
+    async def revoke(self, texts: Sequence[str], *, gone: bool = False) -> ChangeOutcome:
         """Revoke members, and wait until the remaining members have confirmed the revocation.
 
         With ``gone``, a name that a new host has taken over selects the former host.
@@ -298,7 +298,7 @@ class MemberCommands:
 
     # --- with the root key -----------------------------------------------------------------------
 
-    async def add_admin(self, root_pem: str, text: str) -> Outcome:
+    async def add_admin(self, root_pem: str, text: str) -> ChangeOutcome:
         """Appoint the member ``text`` as an admin.
 
         Without ``text``, appoint this host, even if it is revoked or not a member.
@@ -319,10 +319,10 @@ class MemberCommands:
                 await self._service.commit(change)
         return await self._outcome([host], change)
 
-    async def invited_by(self, text: str, *, gone: bool = False) -> Outcome:
+    async def invited_by(self, text: str, *, gone: bool = False) -> ChangeOutcome:
         """List the members whose admission depends on this admin alone."""
         invited = self._roster.invited_by(self._admin(text, gone=gone))
-        return Outcome(tuple(map(self._names.describe, invited)))
+        return ChangeOutcome(tuple(map(self._names.describe, invited)))
 
     async def remove_admin(
         self,
@@ -332,7 +332,7 @@ class MemberCommands:
         *,
         revoke: bool,
         gone: bool = False,
-    ) -> Outcome:
+    ) -> ChangeOutcome:
         """Remove an admin.
 
         Of the hosts that the admin invited, only those in ``keep`` stay members. If ``keep`` is
@@ -345,7 +345,9 @@ class MemberCommands:
         if roster.list.admin(admin.key) is None:  # The command is probably being repeated.
             shown = (names.describe(admin),)
             return (
-                await self.revoke([admin.key.hex()]) if revoke else Outcome(shown, unchanged=shown)
+                await self.revoke([admin.key.hex()])
+                if revoke
+                else ChangeOutcome(shown, unchanged=shown)
             )
         async with self._service.lock:
             invited = roster.invited_by(admin)
@@ -360,7 +362,7 @@ class MemberCommands:
         log.info("admin removed", extra=kv(peer=admin.peer, nick=admin.nick))
         return await self._outcome([admin, *dropped], change, connected=connected)
 
-    async def lock(self, root_pem: str, *, force: bool) -> Outcome:
+    async def lock(self, root_pem: str, *, force: bool) -> ChangeOutcome:
         """Lock the network, so that only members can connect.
 
         Unless ``force`` is set, refuse if that would shut out a peer or an owner of addresses.
@@ -382,9 +384,9 @@ class MemberCommands:
                 "them out; " + if_gone("run 'weft rmpeer' for it")
             )
         outcome = await self._set_keyless(root, Keyless.NONE)
-        return Outcome(tuple(names), outcome.unconfirmed)
+        return ChangeOutcome(tuple(names), outcome.unconfirmed)
 
-    async def unlock(self, root_pem: str, *, no_password: bool) -> Outcome:
+    async def unlock(self, root_pem: str, *, no_password: bool) -> ChangeOutcome:
         """Let hosts with the password connect without a key; with ``no_password``, any host."""
         root = await self._root(root_pem)
         if self._mesh.options.password is None and not no_password:
@@ -401,7 +403,7 @@ class MemberCommands:
                 raise ConfigError("this network has no root key yet; 'weft invite' makes the first")
             return await self._found(Keyless.NONE)
 
-    async def _set_keyless(self, root: PrivateKey, keyless: Keyless) -> Outcome:
+    async def _set_keyless(self, root: PrivateKey, keyless: Keyless) -> ChangeOutcome:
         roster = self._roster
         async with self._service.lock:
             change = roster.with_keyless(root, keyless)
@@ -445,7 +447,7 @@ class MemberCommands:
         *,
         unchanged: Sequence[Host] = (),
         connected: Sequence[Host] = (),
-    ) -> Outcome:
+    ) -> ChangeOutcome:
         """Wait for the confirmations of a change that this host has made, and describe it."""
         members = self._roster.list
         epoch = members.admins.epoch
@@ -457,7 +459,7 @@ class MemberCommands:
             )
         admins, describe = members.active_admins(), self._names.describe
         owners = members.revoked_names.intersection(self._service.node.owners())
-        return Outcome(
+        return ChangeOutcome(
             tuple(map(describe, hosts)),
             tuple(unconfirmed),
             tuple(str(each.peer) for each in hosts if each.peer in owners),

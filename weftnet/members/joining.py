@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.base.text import list_some
-from weftnet.contract.members import Joined
+from weftnet.contract.members import JoinResult
 from weftnet.crypto.host_key import PrivateKey
 from weftnet.members.member_list import MemberList
 from weftnet.members.records import InvalidRecordError
@@ -148,16 +148,16 @@ def conclude(
     return Stored(key, members, history=known.history.with_network(known.members.network))
 
 
-def outcome(name: PeerName, known: Stored | None, stored: Stored) -> Joined:
+def outcome(name: PeerName, known: Stored | None, stored: Stored) -> JoinResult:
     """Describe how ``stored``, the result of :func:`conclude`, differs from the state ``known``."""
     if known is None:
-        return Joined(applied=True)
+        return JoinResult(applied=True)
     is_member = known.members.admits(name, known.key.public)
     if known.members.network != stored.members.network:
         others = known.members.members.values() if is_member else ()
         left = sorted(str(each) for each in others if not stored.members.has_name(each.peer))
-        return Joined(applied=True, left=tuple(left))
-    return Joined(applied=not is_member or known.key.public != stored.key.public)
+        return JoinResult(applied=True, left=tuple(left))
+    return JoinResult(applied=not is_member or known.key.public != stored.key.public)
 
 
 def other_members(known: Stored) -> list[str]:

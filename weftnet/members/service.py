@@ -29,7 +29,7 @@ from weftnet.base.names import PeerName
 from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
-from weftnet.contract.members import TOKEN_SHOWN_LEN, Joined, MembersView
+from weftnet.contract.members import TOKEN_SHOWN_LEN, JoinResult, MembersView
 from weftnet.contract.warnings import NodeWarning, not_writable
 from weftnet.members import admission, joining, status, storage
 from weftnet.members.host_names import HostNames, Renamed
@@ -262,7 +262,7 @@ class MemberService:
 
     # --- commands --------------------------------------------------------------------------------
 
-    async def join(self, token: Token, peers: Sequence[str] = ()) -> Joined:
+    async def join(self, token: Token, peers: Sequence[str] = ()) -> JoinResult:
         """Join by a token while the node runs. Raises ConfigError.
 
         ``peers`` are further ``HOST:PORT`` that may lead to the inviter.
@@ -271,18 +271,20 @@ class MemberService:
             host = await self._as_newcomer()
             verdict = joining.judge(token, host, self.state)
             if verdict is Verdict.DISTRUST:
-                return Joined(applied=False, warning=joining.DISTRUSTED)
+                return JoinResult(applied=False, warning=joining.DISTRUSTED)
             if verdict is Verdict.IGNORE:
                 with suppress(ConfigError):  # A full disk has a warning of its own.
                     await self._note(token)
-                return Joined(applied=False)
+                return JoinResult(applied=False)
             async with self.lock:
                 key = await run_in_thread(storage.load_joining_key, self.files)
             mesh = self.node.mesh
             routes = Routes(peers, mesh.host, mesh.divert, self._through_mesh(token.peer))
             client = JoinClient(token, host, self.files, routes, self.node.check)
             admitted = await client.run(key, patient=verdict is Verdict.JOIN)
-            return Joined(applied=False) if admitted is None else await self._join(token, admitted)
+            return (
+                JoinResult(applied=False) if admitted is None else await self._join(token, admitted)
+            )
 
     async def _as_newcomer(self) -> Newcomer:
         mesh = self.node.mesh
@@ -327,7 +329,7 @@ class MemberService:
             if (state := self.state) and (noted := joining.noted(token, state)) is not state:
                 await self._save(noted)
 
-    async def _join(self, token: Token, admitted: Admitted) -> Joined:
+    async def _join(self, token: Token, admitted: Admitted) -> JoinResult:
         name = self.node.mesh.options.name
         async with self.lock:
             known = self.state

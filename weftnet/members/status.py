@@ -8,7 +8,7 @@ from typing import Final
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
 from weftnet.contract.advice import DOUBLE_ALLOCATION
-from weftnet.contract.members import LOST_ADMIN_REMEDY, Member, MembersView, Role
+from weftnet.contract.members import LOST_ADMIN_REMEDY, MemberRecord, MemberRole, MembersView
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.crypto.host_key import fingerprint
 from weftnet.members.host_names import HostNames
@@ -95,12 +95,14 @@ def view(
     names = names or HostNames(members, mesh)
     old = {each.key for each in names.successors()}
 
-    def row(host: Host, role: Role) -> Member:
+    def row(host: Host, role: MemberRole) -> MemberRecord:
         signer = admins.get(host.signer, "") if isinstance(host, Entry) else ""
-        is_reachable = role not in (Role.REVOKED, Role.LAPSED) and host.peer in reachable
+        is_reachable = (
+            role not in (MemberRole.REVOKED, MemberRole.LAPSED) and host.peer in reachable
+        )
         name, key = str(host.peer), host.key.hex()
         renamed_to = names.current(host) if names.is_renamed(host) else ""
-        return Member(
+        return MemberRecord(
             name,
             names.joined_as(host),
             key,
@@ -112,18 +114,18 @@ def view(
         )
 
     rows = [
-        row(each, Role.ADMIN if isinstance(each, Admin) else Role.MEMBER)
+        row(each, MemberRole.ADMIN if isinstance(each, Admin) else MemberRole.MEMBER)
         for each in members.members.values()
     ]
     applicants = waiting(roster, mesh)
-    rows += (row(each, Role.WAITING) for each in applicants)
-    rows += (row(each, Role.LAPSED) for each in lapsed_admissions(roster))
-    rows += (row(each, Role.LAPSED) for each, _ in members.void.values())
-    rows += (row(each, Role.REVOKED) for each in members.revocations.values())
+    rows += (row(each, MemberRole.WAITING) for each in applicants)
+    rows += (row(each, MemberRole.LAPSED) for each in lapsed_admissions(roster))
+    rows += (row(each, MemberRole.LAPSED) for each, _ in members.void.values())
+    rows += (row(each, MemberRole.REVOKED) for each in members.revocations.values())
     if roster.keyless is not Keyless.NONE:
         others = set(keyless(roster, mesh, owners)).difference(each.peer for each in applicants)
         rows += (
-            Member(str(name), nick_of(mesh, name), "", Role.KEYLESS, name in reachable)
+            MemberRecord(str(name), nick_of(mesh, name), "", MemberRole.KEYLESS, name in reachable)
             for name in others
         )
     is_locked = roster.keyless is Keyless.NONE
@@ -132,9 +134,9 @@ def view(
     )
 
 
-def in_order(rows: Iterable[Member]) -> tuple[Member, ...]:
+def in_order(rows: Iterable[MemberRecord]) -> tuple[MemberRecord, ...]:
     """Sort rows by role, and then by nickname."""
-    order = {role: at for at, role in enumerate(Role)}
+    order = {role: at for at, role in enumerate(MemberRole)}
     return tuple(sorted(rows, key=lambda one: (order[one.role], one.label, one.name, one.key)))
 
 

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
-from weftnet.contract.members import Member
+from weftnet.contract.members import MemberRecord
 from weftnet.contract.warnings import NodeWarning
 
 #: A path is slow if its latency is this many times the median of all paths, and at least SLOW_MS.
@@ -93,7 +93,7 @@ class Host(msgspec.Struct, frozen=True):
     via_name: str = ""
     release: str = ""
     encryption: str = ""
-    member: Member | None = None
+    member: MemberRecord | None = None
     #: UDP from the host has stopped on a connection that had worked.
     is_silent: bool = False
 

@@ -10,7 +10,7 @@ import pytest
 from tests.sim.mesh.net import SimulatedMesh
 from tests.waiting import until
 from weftnet.contract.features import Feature
-from weftnet.contract.ipc import Connection
+from weftnet.contract.ipc import ConnectionSpec
 from weftnet.contract.overlays import FAST
 from weftnet.control.membership import fast_offer
 from weftnet.control.membership.fast_offer import FastOffer
@@ -48,7 +48,7 @@ class OfferOnFakeKernel:
         self.checks[part] += 1
         return f"no {part}" if part in self.lacks else ""
 
-    def connection(self) -> Connection:
+    def connection(self) -> ConnectionSpec:
         """Let the mesh settle, and return the connection as the router gets it."""
         self.net.run(10)
         seen = self.host.seen(events.ConnectionAdded | events.ConnectionGone)

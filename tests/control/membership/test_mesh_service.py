@@ -22,8 +22,7 @@ from weftnet.base.names import PeerName
 from weftnet.contract.ipc import (
     SCHEMA_VERSION,
     BroadcastRoute,
-    Connection,
-    Delta,
+    ConnectionSpec,
     MessageReader,
     OverlayEstablished,
     OverlayFailed,
@@ -31,6 +30,7 @@ from weftnet.contract.ipc import (
     RemoteAddress,
     RouterHello,
     Snapshot,
+    SnapshotDelta,
     ToControl,
     decode_for_router,
     encode,
@@ -72,7 +72,7 @@ class FakeRouterLink(LinkServer):
         self._reader = MessageReader()
         self._session = 0
         self.sent: list[OverlayMessage] = []
-        self.connections: dict[bytes, Connection] = {}
+        self.connections: dict[bytes, ConnectionSpec] = {}
         self.snapshot = service.data_plane.snapshot()
         self.join(1)
 
@@ -108,7 +108,7 @@ class FakeRouterLink(LinkServer):
         match message:
             case Snapshot(connections=connections):
                 self.connections = {each.peer: each for each in connections}
-            case Delta(connections=connections, connections_gone=gone):
+            case SnapshotDelta(connections=connections, connections_gone=gone):
                 for name in gone:
                     del self.connections[name]
                 self.connections |= {each.peer: each for each in connections}
@@ -151,7 +151,7 @@ class MeshServiceWithFakeRouter:
     def topology_changed(self, gone: tuple[PeerName, ...]) -> None:
         self.targets.append(self.service.node.count_other_configured_peers())
 
-    def to(self, other: MeshServiceWithFakeRouter) -> Connection | None:
+    def to(self, other: MeshServiceWithFakeRouter) -> ConnectionSpec | None:
         return self.router.connections.get(other.name.octets)
 
 

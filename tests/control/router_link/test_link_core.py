@@ -12,17 +12,17 @@ from weftnet.contract.ipc import (
     SCHEMA_VERSION,
     BridgeRepaired,
     BroadcastRoute,
-    Connection,
-    Delta,
+    ConnectionSpec,
     MessageReader,
     NeedSnapshot,
     OverlayEstablished,
     OverlayMessage,
     PathMtuChanged,
-    Peer,
+    PeerSpec,
     ReportRequest,
     RouterHello,
     Snapshot,
+    SnapshotDelta,
     UnicastRoute,
     decode_for_router,
     encode,
@@ -65,7 +65,7 @@ def test_a_session_counts_only_after_its_hello() -> None:
     core = LinkCore(STATE)
     session = core.open()
     assert core.router_pid is None
-    assert core.replace(Snapshot(1, b"oneof6", "us", peers=(Peer(b"2ndof6", "x"),))) == []
+    assert core.replace(Snapshot(1, b"oneof6", "us", peers=(PeerSpec(b"2ndof6", "x"),))) == []
     actions = core.receive(session, HELLO)
     (snapshot,) = _sent(actions)
     assert isinstance(snapshot, Snapshot)
@@ -76,9 +76,9 @@ def test_a_session_counts_only_after_its_hello() -> None:
 def test_deltas_are_numbered_without_a_gap() -> None:
     core, _ = _connected()
     for count in range(1, 4):
-        peers = tuple(Peer(bytes([0, 0, 0, 0, 0, n]), "x") for n in range(count))
+        peers = tuple(PeerSpec(bytes([0, 0, 0, 0, 0, n]), "x") for n in range(count))
         (delta,) = _sent(core.replace(Snapshot(1, b"oneof6", "us", peers=peers)))
-        assert isinstance(delta, Delta)
+        assert isinstance(delta, SnapshotDelta)
         assert delta.seq == 1 + count
     assert core.replace(core.snapshot) == []
 
@@ -87,8 +87,8 @@ def test_changes_for_a_slow_router_are_merged_into_one() -> None:
     names = [bytes([0, 0, 0, 0, 0, n]) for n in range(5)]
 
     def state(count: int, *cut: bytes) -> Snapshot:
-        peers = tuple(Peer(name, "x") for name in names)
-        links = tuple(Connection(name, "10.0.0.2", 6783, conn=1) for name in names[:count])
+        peers = tuple(PeerSpec(name, "x") for name in names)
+        links = tuple(ConnectionSpec(name, "10.0.0.2", 6783, conn=1) for name in names[:count])
         return Snapshot(1, b"oneof6", "us", peers=peers, connections=links, cut=cut)
 
     core, session = _connected()
@@ -98,12 +98,12 @@ def test_changes_for_a_slow_router_are_merged_into_one() -> None:
     assert core.replace(state(3, names[3])) == []
     assert core.replace(state(2)) == []
     (delta,) = _sent(core.resume(session))
-    assert isinstance(delta, Delta)
+    assert isinstance(delta, SnapshotDelta)
     assert (delta.seq, delta.connections_gone) == (3, tuple(names[2:]))
     assert delta.cut == tuple(names[3:])  # each is reported once
     assert core.resume(session) == []
     (delta,) = _sent(core.replace(state(1)))
-    assert isinstance(delta, Delta)
+    assert isinstance(delta, SnapshotDelta)
     assert (delta.seq, delta.connections_gone, delta.cut) == (4, (names[1],), ())
 
 
@@ -187,14 +187,14 @@ def test_a_second_hello_closes() -> None:
 
 def test_a_fresh_router_never_gets_keys_that_another_may_have_used() -> None:
     names = (b"2ndof6", b"3rdof6")
-    sealed = Connection(names[0], "10.0.0.2", 6783, conn=1, cipher="secretbox", key=b"k" * 32)
-    clear = Connection(names[1], "10.0.0.3", 6783, conn=2)
+    sealed = ConnectionSpec(names[0], "10.0.0.2", 6783, conn=1, cipher="secretbox", key=b"k" * 32)
+    clear = ConnectionSpec(names[1], "10.0.0.3", 6783, conn=2)
     core = LinkCore(
         Snapshot(
             seq=1,
             name=b"oneof6",
             nick="us",
-            peers=tuple(Peer(name, "x") for name in names),
+            peers=tuple(PeerSpec(name, "x") for name in names),
             connections=(sealed, clear),
             unicast=tuple(UnicastRoute(name, name) for name in names),
             broadcast=(BroadcastRoute(b"oneof6", names),),
@@ -223,7 +223,7 @@ def test_overlay_messages_pass_in_both_directions() -> None:
 
 
 def test_keys_are_not_shown() -> None:
-    shown = repr(Connection(b"2ndof6", "10.0.0.2", 6783, cipher="secretbox", key=b"K" * 32))
+    shown = repr(ConnectionSpec(b"2ndof6", "10.0.0.2", 6783, cipher="secretbox", key=b"K" * 32))
     assert "KKK" not in shown
     assert "secretbox" in shown
 
@@ -256,10 +256,12 @@ def test_byte_by_byte_is_the_same(step: int) -> None:
 
 _NAMES = st.sampled_from([bytes([0, 0, 0, 0, 0, n]) for n in range(1, 6)])
 _PEERS = st.dictionaries(_NAMES, st.sampled_from(["a", "b"])).map(
-    lambda peers: tuple(Peer(name, nick) for name, nick in sorted(peers.items()))
+    lambda peers: tuple(PeerSpec(name, nick) for name, nick in sorted(peers.items()))
 )
 _CONNECTIONS = st.dictionaries(_NAMES, st.sampled_from([1, 2])).map(
-    lambda ports: tuple(Connection(name, "10.0.0.1", port) for name, port in sorted(ports.items()))
+    lambda ports: tuple(
+        ConnectionSpec(name, "10.0.0.1", port) for name, port in sorted(ports.items())
+    )
 )
 _UNICAST = st.dictionaries(_NAMES, _NAMES).map(
     lambda routes: tuple(UnicastRoute(*route) for route in sorted(routes.items()))
@@ -279,7 +281,7 @@ _STATES = st.builds(
 )
 
 
-def _apply(old: Snapshot, delta: Delta) -> Snapshot:
+def _apply(old: Snapshot, delta: SnapshotDelta) -> Snapshot:
     """Apply a delta to a snapshot by the rules of weftnet/contract/ipc.py."""
     peers = {peer.name: peer for peer in old.peers} | {peer.name: peer for peer in delta.peers}
     connections = {each.peer: each for each in old.connections}

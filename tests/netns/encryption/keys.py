@@ -23,7 +23,7 @@ import nacl.secret
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from weftnet.contract.ipc import Delta, MessageReader, Snapshot, decode_for_router
+from weftnet.contract.ipc import MessageReader, Snapshot, SnapshotDelta, decode_for_router
 from weftnet.lab.decode import NAME_LEN, Datagram
 
 _TAG = slice(NAME_LEN + 8, NAME_LEN + 24)
@@ -90,7 +90,7 @@ class KeyTap:
         def note(data: bytes) -> None:
             for body in reader.feed(data):
                 message = decode_for_router(body)
-                if isinstance(message, Snapshot | Delta):
+                if isinstance(message, Snapshot | SnapshotDelta):
                     for connection in message.connections:
                         if connection.key:
                             self.keys[connection.key] = connection.cipher

@@ -11,11 +11,11 @@ from tests.router.fakes import FakeSocket, apply, new_table
 from tests.router.tables import P1, US
 from weftnet.contract.counters import COUNTER_NAMES, Counter
 from weftnet.contract.ipc import (
-    Connection,
+    ConnectionSpec,
     OpenPath,
     OverlayFailed,
     OverlayMessage,
-    Peer,
+    PeerSpec,
     Snapshot,
     ToControl,
 )
@@ -32,15 +32,15 @@ from weftnet.router.fast_path.link import SILENT_S
 from weftnet.router.liveness import Liveness
 
 UID = 77
-OUTBOUND = Connection(P1, "192.0.2.2", 6783, uid=UID, conn=1, source="192.0.2.1")
-INBOUND = Connection(P1, "", 0, uid=UID, conn=2, outbound=False, source="2001:db8::1")
+OUTBOUND = ConnectionSpec(P1, "192.0.2.2", 6783, uid=UID, conn=1, source="192.0.2.1")
+INBOUND = ConnectionSpec(P1, "", 0, uid=UID, conn=2, outbound=False, source="2001:db8::1")
 SEALED = msgspec.structs.replace(OUTBOUND, cipher="secretbox", key=bytes(32), renews_keys=True)
 
 
 class RouterWithFakeSocket:
     """A router with one neighbour, over a path of 1500 bytes."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: ConnectionSpec) -> None:
         self.datapath = Datapath()
         self.table = new_table(self.datapath)
         self.said: list[ToControl] = []
@@ -50,8 +50,8 @@ class RouterWithFakeSocket:
         )
         self.connect(connection)
 
-    def connect(self, connection: Connection) -> None:
-        apply(self.table, Snapshot(1, US, "us", (Peer(P1, "one"),), (connection,)), 0.0)
+    def connect(self, connection: ConnectionSpec) -> None:
+        apply(self.table, Snapshot(1, US, "us", (PeerSpec(P1, "one"),), (connection,)), 0.0)
         self.connections.update(is_snapshot=True)
 
     def heartbeat(self, addr: str) -> None:
@@ -112,7 +112,7 @@ def test_the_key_of_a_failed_connection_expires_once_without_control() -> None:
 def test_a_paths_key_expires_likewise(renews: bool) -> None:
     datapath = Datapath()
     table = new_table(datapath)
-    apply(table, Snapshot(1, US, "us", (Peer(P1, "one"),), paths=True), 0.0)
+    apply(table, Snapshot(1, US, "us", (PeerSpec(P1, "one"),), paths=True), 0.0)
     fast = FastPathRef(NoFastPath("none", table, EspManager(6784)))
     udp, box = FakeSocket(), SealedBox(datapath)
     paths = DirectPaths(

@@ -9,7 +9,7 @@ from pyroute2 import IPRoute
 from tests.native.namespace import in_new_netns, set_mtu
 from weftnet.base.errors import ConfigError, UnderlayError
 from weftnet.base.ip import Family
-from weftnet.contract.ipc import Connection
+from weftnet.contract.ipc import ConnectionSpec
 from weftnet.crypto.ciphers import Cipher
 from weftnet.native import lib
 from weftnet.native.datapath import Datapath
@@ -117,8 +117,8 @@ class LinksOnFakeKernel:
             self.datapath, "10.0.0.9", lambda *change: self.reported.append(change)
         )
         self.neighbours = {
-            P1: Neighbour(1, Connection(P1, "10.0.0.1", 6783)),
-            P2: Neighbour(2, Connection(P2, "10.0.0.2", 6783)),
+            P1: Neighbour(1, ConnectionSpec(P1, "10.0.0.1", 6783)),
+            P2: Neighbour(2, ConnectionSpec(P2, "10.0.0.2", 6783)),
         }
         for number, name in ((1, P1), (2, P2)):
             self.datapath.set_forwarder(number, number, name, f"10.0.0.{number}", 6783)
@@ -183,10 +183,10 @@ def test_a_path_too_narrow_for_tcp_is_warned_of(
 
 
 def test_the_configured_mtu_is_an_upper_bound(rig: LinksOnFakeKernel) -> None:
-    rig.neighbours[P1] = Neighbour(1, Connection(P1, "10.0.0.1", 6783, mtu=1000))
+    rig.neighbours[P1] = Neighbour(1, ConnectionSpec(P1, "10.0.0.1", 6783, mtu=1000))
     rig.update(P1)
     assert rig.mtus()[0] == 1000
-    rig.neighbours[P1] = Neighbour(1, Connection(P1, "10.0.0.1", 6783))
+    rig.neighbours[P1] = Neighbour(1, ConnectionSpec(P1, "10.0.0.1", 6783))
     rig.update(P1)
     assert rig.mtus()[0] == 1438
 
@@ -211,7 +211,7 @@ def test_a_neighbour_that_left_is_not_asked_for(rig: LinksOnFakeKernel) -> None:
 
 
 def test_a_neighbour_whose_address_is_not_known_has_no_path(rig: LinksOnFakeKernel) -> None:
-    rig.neighbours[P1] = Neighbour(1, Connection(P1, "", 6783))
+    rig.neighbours[P1] = Neighbour(1, ConnectionSpec(P1, "", 6783))
     rig.update(P1, P2)
     assert rig.kernel.asked == ["10.0.0.2"]
     rig.paths.refused(1)

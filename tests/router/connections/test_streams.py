@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tests.native.io.streams import tcp_pair
 from tests.router.fakes import FakeSocket, new_table
 from tests.router.tables import P1, US, apply
-from weftnet.contract.ipc import Connection, OverlayMessage, Peer, Snapshot, ToControl
+from weftnet.contract.ipc import ConnectionSpec, OverlayMessage, PeerSpec, Snapshot, ToControl
 from weftnet.contract.overlays import (
     SLEEVE,
     STREAM_CLOSED,
@@ -29,7 +29,7 @@ from weftnet.router.connections.connections import SleeveConnections
 from weftnet.router.connections.forwarder import SLOW_HEARTBEAT_S, Forwarder, SendSpecial, State
 from weftnet.router.connections.streams import LINGER_S, PROBE_S, STALLED_S
 
-DIALLED = Connection(
+DIALLED = ConnectionSpec(
     P1,
     "192.0.2.2",
     6783,
@@ -63,8 +63,8 @@ class RouterWithRealStream:
         self.connect(DIALLED)
         self.streams.open(P1, DIALLED.conn, near, self.now)
 
-    def connect(self, connection: Connection) -> None:
-        apply(self.table, Snapshot(1, US, "us", (Peer(P1, "one"),), (connection,)), 0.0)
+    def connect(self, connection: ConnectionSpec) -> None:
+        apply(self.table, Snapshot(1, US, "us", (PeerSpec(P1, "one"),), (connection,)), 0.0)
         self.connections.update(is_snapshot=False)
 
     def wait(self, seconds: float) -> None:

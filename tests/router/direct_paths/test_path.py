@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from weftnet.contract.ipc import Candidate
+from weftnet.contract.ipc import PathCandidate
 from weftnet.native.paths import Use
 from weftnet.router.direct_paths.path import (
     CANDIDATES_MAX,
@@ -41,7 +41,7 @@ class SimulatedPathEnds:
         self._flying = []
         self.ends = [
             Path(
-                [Candidate(ips[1 - end], PORT, ips is PRIVATE) for ips in (PUBLIC, PRIVATE)],
+                [PathCandidate(ips[1 - end], PORT, ips is PRIVATE) for ips in (PUBLIC, PRIVATE)],
                 lambda _: (1500, OVERHEAD),
                 self.now,
                 outbound=not end,

@@ -7,7 +7,14 @@ from types import SimpleNamespace
 import msgspec
 
 from tests.router.fakes import FakeSocket, new_control_state, new_table
-from weftnet.contract.ipc import Connection, Delta, Peer, Snapshot, ToControl, UnicastRoute
+from weftnet.contract.ipc import (
+    ConnectionSpec,
+    PeerSpec,
+    Snapshot,
+    SnapshotDelta,
+    ToControl,
+    UnicastRoute,
+)
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Datapath, Event
@@ -19,12 +26,14 @@ from weftnet.router.fast_path.fast_path import FastPath, FastPathRef, NoFastPath
 US, P1, P2 = (b"\xce\0\0\0\0" + bytes([number]) for number in range(3))
 ADDR = "192.0.2.1"
 UID = 77
-CLEAR = Connection(P1, ADDR, 6783, uid=UID, conn=5, fast=True, fast_heard_us=True, heard_us=True)
+CLEAR = ConnectionSpec(
+    P1, ADDR, 6783, uid=UID, conn=5, fast=True, fast_heard_us=True, heard_us=True
+)
 SNAPSHOT = Snapshot(
     seq=1,
     name=US,
     nick="us",
-    peers=(Peer(US, "us", 0x123), Peer(P1, "one", 0x456)),
+    peers=(PeerSpec(US, "us", 0x123), PeerSpec(P1, "one", 0x456)),
     connections=(CLEAR,),
     unicast=(UnicastRoute(P1, P1),),
 )
@@ -114,7 +123,7 @@ class RouterOnFakeKernel:
         self.fast.start()
 
     def delta(self, **changes: object) -> None:
-        self.state.apply(msgspec.structs.replace(Delta(self.table.seq + 1), **changes))
+        self.state.apply(msgspec.structs.replace(SnapshotDelta(self.table.seq + 1), **changes))
 
     def heartbeat(self, uid: int = UID, length: int = 1452, addr: str = ADDR) -> None:
         self.fast.handle_heartbeat(

@@ -21,7 +21,7 @@ from tests.router.fast_path.node import (
     RouterOnFakeKernel,
 )
 from weftnet.base.errors import NetlinkError
-from weftnet.contract.ipc import Connection, OverlayFailed, OverlayMessage, Peer
+from weftnet.contract.ipc import ConnectionSpec, OverlayFailed, OverlayMessage, PeerSpec
 from weftnet.crypto.esp import Offer
 from weftnet.crypto.renewal import FIRST_S, GRACE_S, Renewal
 from weftnet.linux.routes import Path
@@ -111,7 +111,9 @@ class Devices:
 class SealedNode(RouterOnFakeKernel):
     """A router on a kernel with IPsec; ``connection`` is its only one."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, connection: Connection = SEALED) -> None:
+    def __init__(
+        self, monkeypatch: pytest.MonkeyPatch, connection: ConnectionSpec = SEALED
+    ) -> None:
         monkeypatch.setattr(fast_esp, "route", lambda *_: Path(HERE, INTERFACE))
         super().__init__(msgspec.structs.replace(SNAPSHOT, connections=(), unicast=()))
         self.ipsec = RecordedIpsec()
@@ -214,10 +216,10 @@ def test_keys_are_not_made_again_when_a_link_ends_and_its_connection_goes_on(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node = ready(monkeypatch)
-    node.delta(peers=(Peer(P1, "one", -1),))
+    node.delta(peers=(PeerSpec(P1, "one", -1),))
     assert node.kernel.forwarded == {}
     assert OverlayMessage(P1, 5, 2, overlay="fastdp") in node.said
-    node.delta(peers=(Peer(P1, "one", 0x456),))
+    node.delta(peers=(PeerSpec(P1, "one", 0x456),))
     node.beat()
     assert node.kernel.forwarded == {}
     assert node.ipsec.keys == {}

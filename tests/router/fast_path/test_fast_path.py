@@ -20,7 +20,7 @@ from tests.router.fast_path.node import (
 from weftnet.contract.ipc import (
     OverlayFailed,
     OverlayMessage,
-    Peer,
+    PeerSpec,
     Snapshot,
 )
 from weftnet.contract.overlays import HEARTBEAT_ACK
@@ -72,7 +72,7 @@ def test_an_encrypted_connection_is_never_the_kernels(cipher: str) -> None:
             "x!",
         ),
         ({"connections": (msgspec.structs.replace(CLEAR, conn=6, port=7000),)}, "port 7000"),
-        ({"peers": (Peer(P1, "one", -1),)}, "no short ID"),
+        ({"peers": (PeerSpec(P1, "one", -1),)}, "no short ID"),
     ],
 )
 def test_what_ends_the_fast_path(changes: dict[str, object], reason: str) -> None:
@@ -94,7 +94,7 @@ def test_a_neighbour_that_is_gone_leaves_nothing_behind() -> None:
 def test_another_short_id_is_used_at_once() -> None:
     node = RouterOnFakeKernel()
     node.heartbeat()
-    node.delta(peers=(Peer(US, "us", 0x777),))
+    node.delta(peers=(PeerSpec(US, "us", 0x777),))
     assert node.kernel.forwarded == {1: (ADDR, 0x777, 0x456, 1438)}
     # neighbours may not know it yet
     assert node.kernel.owners == {0x123: US, 0x777: US, 0x456: P1}

@@ -25,7 +25,7 @@ from tests.native.world import (
 )
 from tests.router.fakes import Arrival, FakeSocket
 from weftnet.base.log import setup
-from weftnet.contract.ipc import Peer
+from weftnet.contract.ipc import PeerSpec
 from weftnet.crypto.sealed import SealedBox
 from weftnet.router.pipeline.packet_log import LINES_PER_S, PacketLog
 from weftnet.router.pipeline.pipeline import build_egress, build_ingress
@@ -33,7 +33,7 @@ from weftnet.router.pipeline.sources import CaptureSource, DatagramSource
 from weftnet.router.pipeline.stages import PortRef
 
 OURS, THEIRS, THIRD = 1, 11, 21
-PEERS = {index: Peer(name_of(index), f"host{index}") for index in range(3)}
+PEERS = {index: PeerSpec(name_of(index), f"host{index}") for index in range(3)}
 
 
 class LoggedPipelines:

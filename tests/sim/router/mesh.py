@@ -18,7 +18,14 @@ from tests.native.world import split_datagram
 from tests.router.fakes import Arrival, FakeSocket, apply, new_table
 from weftnet.base.names import PeerName
 from weftnet.contract.counters import COUNTER_NAMES
-from weftnet.contract.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
+from weftnet.contract.ipc import (
+    BroadcastRoute,
+    ConnectionSpec,
+    PeerSpec,
+    Snapshot,
+    SnapshotDelta,
+    UnicastRoute,
+)
 from weftnet.crypto.sealed import SealedBox
 from weftnet.mesh.topology.routes import (
     Graph,
@@ -151,9 +158,9 @@ class InProcessRouterMesh:
             seq=seq,
             name=node.name,
             nick=f"n{node.number}",
-            peers=tuple(Peer(other.name, f"n{other.number}") for other in self.nodes),
+            peers=tuple(PeerSpec(other.name, f"n{other.number}") for other in self.nodes),
             connections=tuple(
-                Connection(peer, f"10.0.0.{number_of(peer)}", 6783)
+                ConnectionSpec(peer, f"10.0.0.{number_of(peer)}", 6783)
                 for peer in sorted(map(bytes, graph.of(ourself)))
             ),
             unicast=tuple(
@@ -178,7 +185,7 @@ class InProcessRouterMesh:
             kept = {connection.peer for connection in whole.connections}
             apply(
                 node.table,
-                Delta(
+                SnapshotDelta(
                     seq=node.table.seq + 1,
                     connections=whole.connections,
                     connections_gone=tuple(

@@ -16,7 +16,7 @@ from tests.native.flows import Segment
 from tests.native.world import BROADCAST, frame_of, mac_of
 from tests.router.fakes import apply
 from tests.sim.router.mesh import MTU, Hop, InProcessRouterMesh, full, line, random_graph, ring
-from weftnet.contract.ipc import Delta
+from weftnet.contract.ipc import SnapshotDelta
 
 pytestmark = pytest.mark.sim
 
@@ -391,7 +391,7 @@ def test_a_flood_does_not_loop_while_views_differ() -> None:
     for number, view in views.items():
         other = InProcessRouterMesh(4, view)
         routes = other.snapshot(other.nodes[number], other.graph()).broadcast
-        apply(mesh.nodes[number].table, Delta(2, broadcast=routes), 0.0)
+        apply(mesh.nodes[number].table, SnapshotDelta(2, broadcast=routes), 0.0)
     mesh.send(0, frame_of(A, BROADCAST, b"hello"))
     hops = sorted((hop.sender, hop.receiver) for hop in mesh.take_hops())
     assert hops == [(0, 1), (0, 2), (0, 3), (1, 2), (2, 3), (3, 1)]

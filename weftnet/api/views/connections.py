@@ -18,7 +18,13 @@ from weftnet.api.views.template import OpenMap
 from weftnet.base.ip import split_host_port
 from weftnet.contract.ipc import ForwarderReport
 from weftnet.contract.offloads import degradation
-from weftnet.contract.status import ConnectionRecord, DirectPath, ForwarderRecord, PeerPath, Route
+from weftnet.contract.status import (
+    ConnectionRecord,
+    DirectPath,
+    ForwarderRecord,
+    PeerPath,
+    RouteKind,
+)
 
 #: All states in the order of the summary; Weave Net does not count the last.
 STATES: Final = ("established", "pending", "retrying", "failed", "connecting", "waiting")
@@ -167,19 +173,21 @@ def peer_paths(view: NodeView) -> list[PeerPath]:
         hop, is_neighbour = hops.get(peer), peer in neighbours
         record = partial(PeerPath, peer.hex(":"), nick, is_neighbour=is_neighbour)
         if peer in paths:
-            return record(Route.DIRECT, path=_direct_path(paths[peer]))
+            return record(RouteKind.DIRECT, path=_direct_path(paths[peer]))
         if hop == peer:
-            return record(Route.CONNECTION)
+            return record(RouteKind.CONNECTION)
         if hop is None:
-            return record(Route.UNREACHABLE, reason=reasons[peer] if is_neighbour else _NO_ROUTE)
+            return record(
+                RouteKind.UNREACHABLE, reason=reasons[peer] if is_neighbour else _NO_ROUTE
+            )
         reason = reasons.get(peer, "" if snapshot.paths else _TURNED_OFF)
-        route = Route.RELAYED if reason else Route.IDLE
+        route = RouteKind.RELAYED if reason else RouteKind.IDLE
         return record(route, hop.hex(":"), reason or _IDLE, via_nick=nicks.get(hop, ""))
 
     return [peer_path(peer, nick) for peer, nick in nicks.items() if peer != snapshot.name]
 
 
-def count_routes(view: NodeView) -> dict[Route, int]:
+def count_routes(view: NodeView) -> dict[RouteKind, int]:
     """Count the peers by the kind of their path."""
     counts = Counter(each.route for each in peer_paths(view))
-    return {route: counts[route] for route in Route}
+    return {route: counts[route] for route in RouteKind}

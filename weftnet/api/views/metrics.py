@@ -33,7 +33,7 @@ from weftnet.containers.attachments import BUCKETS_S, AttachmentsView
 from weftnet.contract.counters import DROP_REASONS, Counter
 from weftnet.contract.ipc import RouterReport
 from weftnet.contract.members import MembersView
-from weftnet.contract.status import ConnectionRecord, DirectPath, Route
+from weftnet.contract.status import ConnectionRecord, DirectPath, RouteKind
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.host.service import HostView
 from weftnet.ipam.status import IpamView
@@ -305,7 +305,7 @@ def _routes(view: NodeView) -> Iterator[Metric]:
         labels=(*_PEER_LABELS, "route", "via", "reason"),
     )
     for each in peer_paths(view):
-        if each.route is not Route.IDLE or not view.membership.is_thin:
+        if each.route is not RouteKind.IDLE or not view.membership.is_thin:
             texts = (each.name, each.nick, each.route, each.via or "", each.reason or "")
             paths_to_peers.add_metric([printable(str(text)) for text in texts], 1)
     yield from (counts, paths_to_peers)

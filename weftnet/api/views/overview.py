@@ -21,8 +21,8 @@ from weftnet.base.names import PeerName
 from weftnet.containers.records import Attachment
 from weftnet.contract import flow_cache
 from weftnet.contract.ipc import ForwarderReport
-from weftnet.contract.members import Member, Role
-from weftnet.contract.status import ConnectionRecord, DirectPath, PeerPath, PeerRecord, Route
+from weftnet.contract.members import MemberRecord, MemberRole
+from weftnet.contract.status import ConnectionRecord, DirectPath, PeerPath, PeerRecord, RouteKind
 from weftnet.ipam.status import IpamStatus
 from weftnet.policy.watch.fair_log import fair_selection
 from weftnet.policy.watch.records import ClusterDenials, Denial
@@ -48,7 +48,7 @@ _OVERLAYS: Final = {
     "sleeve": "the router (sleeve)",
     "tcp": "the router, over TCP (tcp)",
 }
-_STATES: Final = {Route.RELAYED: State.RELAYED, Route.IDLE: State.IDLE}
+_STATES: Final = {RouteKind.RELAYED: State.RELAYED, RouteKind.IDLE: State.IDLE}
 #: Most peers among which missing connections are sought, and most DNS names that a search lists.
 _GAPS_PEERS_MAX: Final = 64
 _RECORDS_MAX: Final = 50
@@ -102,10 +102,10 @@ def overview(
     )
 
 
-def _members(view: NodeView) -> dict[str, Member]:
+def _members(view: NodeView) -> dict[str, MemberRecord]:
     """Return one entry for each peer name; that of a host that has joined again is its new one."""
-    found: dict[str, Member] = {}
-    rank = {role: index for index, role in enumerate(Role)}
+    found: dict[str, MemberRecord] = {}
+    rank = {role: index for index, role in enumerate(MemberRole)}
     for each in sorted(view.members.members if view.members else (), key=lambda m: -rank[m.role]):
         found[each.name] = replace(
             each,
@@ -143,7 +143,7 @@ def counts(
 
 
 def _hosts(
-    view: NodeView, traffic: Mapping[str, Traffic], members: Mapping[str, Member]
+    view: NodeView, traffic: Mapping[str, Traffic], members: Mapping[str, MemberRecord]
 ) -> list[Host]:
     """Return each host that this node knows or dials once, itself first."""
     own = own_connections(view)
@@ -277,14 +277,14 @@ def _neighbour(
     )
 
 
-def _absent(view: NodeView, members: Mapping[str, Member]) -> Iterator[tuple[str, str]]:
+def _absent(view: NodeView, members: Mapping[str, MemberRecord]) -> Iterator[tuple[str, str]]:
     """Yield name and nickname of the hosts that belong here even while they are not in the mesh."""
     for share in view.ipam.status.shares if view.ipam else ():
         if not share.reachable:
             member = members.get(name := str(share.peer))
             yield name, share.nick or (member.current_nick if member else "")
     for name, each in members.items():
-        if each.role not in (Role.REVOKED, Role.LAPSED):
+        if each.role not in (MemberRole.REVOKED, MemberRole.LAPSED):
             yield name, each.current_nick
 
 

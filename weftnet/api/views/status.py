@@ -25,7 +25,7 @@ from weftnet.base.address_plan import AddressPlan
 from weftnet.base.names import format_peer
 from weftnet.base.text import milliseconds
 from weftnet.contract import flow_cache, offloads
-from weftnet.contract.status import ConnectionRecord, DirectPath, PeerPath, PeerRecord, Route
+from weftnet.contract.status import ConnectionRecord, DirectPath, PeerPath, PeerRecord, RouteKind
 from weftnet.ipam.status import IpamStatus, PeerShare
 from weftnet.nameserver.status import NamesView
 
@@ -92,7 +92,7 @@ def _networks(known: KnownNetworks) -> str:
 def _paths_summary(view: NodeView) -> str:
     """Return a line on the paths to the peers, if it leads to some without a connection."""
     counts = count_routes(view)
-    others = counts[Route.DIRECT] + counts[Route.RELAYED] + counts[Route.IDLE]
+    others = counts[RouteKind.DIRECT] + counts[RouteKind.RELAYED] + counts[RouteKind.IDLE]
     if view.membership.protocol is None or not others:
         return ""
     text = ", ".join(f"{count} {route}" for route, count in counts.items() if count)
@@ -163,7 +163,7 @@ def _via(each: PeerPath) -> list[str]:
 def _path(each: PeerPath) -> str:
     peer = printable(each.label)
     if (path := each.path) is None:
-        arrow = "<>" if each.route is Route.CONNECTION else ".."
+        arrow = "<>" if each.route is RouteKind.CONNECTION else ".."
         words = [peer, *_via(each), *([f"reason={_quoted(each.reason)}"] if each.reason else [])]
         return f"{arrow} {'-':<21} {each.route:<11} {' '.join(words)}\n"
     attributes = [*(["nat=true"] if path.nat else []), *_attributes(path)]

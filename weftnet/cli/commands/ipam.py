@@ -17,7 +17,7 @@ from weftnet.cli import client, completion
 from weftnet.cli import options as opt
 from weftnet.cli.terminal import notify
 from weftnet.cli.waiting import reporting_waits
-from weftnet.contract.members import Role
+from weftnet.contract.members import MemberRole
 from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 app = typer.Typer()
@@ -134,7 +134,7 @@ def _listed_member(http_addr: str, peer: str) -> str:
     except WeftError:
         return ""
     for each in listed["Members"] if listed["Network"] and listed["Locked"] else ():
-        is_dead = each["Role"] in (Role.ADMIN, Role.MEMBER) and not each["Reachable"]
+        is_dead = each["Role"] in (MemberRole.ADMIN, MemberRole.MEMBER) and not each["Reachable"]
         if is_dead and peer in (each["Name"], each.get("RenamedTo") or each["NickName"]):
             return str(each["Name"])
     return ""

@@ -40,7 +40,7 @@ from weftnet.cli.member_requests import (
 )
 from weftnet.cli.secret_input import read_secret
 from weftnet.cli.terminal import notify, table
-from weftnet.contract.members import Member, Role
+from weftnet.contract.members import MemberRecord, MemberRole
 from weftnet.contract.warnings import WarningCode, from_report
 from weftnet.options.common import DEFAULT_HTTP_ADDR
 
@@ -267,15 +267,15 @@ def _explain_migration(http_addr: str, *, asks: bool) -> None:
     listed = member_list(http_addr)
     if listed["Locked"]:
         return
-    waiting = with_role(listed, Role.WAITING)
+    waiting = with_role(listed, MemberRole.WAITING)
     if waiting and not _approve(http_addr, waiting, asks=asks):
         notify("admit them with 'weft admin approve'")
-    if keyless := with_role(listed, Role.KEYLESS):
+    if keyless := with_role(listed, MemberRole.KEYLESS):
         notify(f"these hosts need an update or a token: {list_hosts(keyless)}")
     notify("hosts without a key may still connect until you run 'weft admin lock'")
 
 
-def _approve(http_addr: str, waiting: list[Member], *, asks: bool, yes: bool = False) -> bool:
+def _approve(http_addr: str, waiting: list[MemberRecord], *, asks: bool, yes: bool = False) -> bool:
     """Show the waiting hosts, and admit them if the user agrees; return whether they are."""
     lines = (f"  {shown_key(each.key)}  {list_hosts([each])}" for each in waiting)
     notify("these hosts have sent their keys:", *lines)
@@ -301,10 +301,10 @@ def members(as_json: opt.AsJson = False, http_addr: opt.HttpAddr = DEFAULT_HTTP_
         notify(next(refused, "this network has no host keys; 'weft invite' begins to use them"))
         return
 
-    def state(each: Member) -> str:
+    def state(each: MemberRecord) -> str:
         if each.key == listed["Key"]:
             return "this host"
-        if each.role in (Role.REVOKED, Role.LAPSED):
+        if each.role in (MemberRole.REVOKED, MemberRole.LAPSED):
             return "-"
         if each.replaced:
             return "unreachable, replaced by a reinstallation?"
@@ -356,7 +356,7 @@ def approve(
     if hosts:
         for each in post(http_addr, "approve", Hosts=hosts)["Hosts"]:
             print(f"{printable(each)} is a member")
-    elif not (waiting := with_role(member_list(http_addr), Role.WAITING)):
+    elif not (waiting := with_role(member_list(http_addr), MemberRole.WAITING)):
         notify("no host waits for approval; see 'weft members'")
     elif not _approve(http_addr, waiting, asks=True, yes=yes):
         raise ConfigError("no host was admitted; name the hosts, or add --yes")
@@ -480,7 +480,7 @@ def _read_root(file: Path | None, http_addr: str) -> str:
     """Return the root key's text, "" for the node's own file; ask first if the list may be old."""
     text = "" if file is None else read_secret(file, "--root-key")
     listed = member_list(http_addr)
-    members = with_role(listed, Role.ADMIN) + with_role(listed, Role.MEMBER)
+    members = with_role(listed, MemberRole.ADMIN) + with_role(listed, MemberRole.MEMBER)
     others = [each for each in members if each.key != listed["Key"]]
     if others and not any(each.reachable for each in others):
         names = list_hosts(others)

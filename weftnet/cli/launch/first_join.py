@@ -16,7 +16,7 @@ from weftnet.base.ip import IPV6_MTU_MIN, Family
 from weftnet.base.names import PeerName
 from weftnet.cli.commands.peer_name import peer_name
 from weftnet.cli.terminal import notify
-from weftnet.contract.members import Joined
+from weftnet.contract.members import JoinResult
 from weftnet.control.membership.configured_peers import store_inviter
 from weftnet.control.membership.shared_options import store_shared
 from weftnet.control.password import find_password
@@ -52,7 +52,7 @@ class FirstJoin:
         self._host = "" if options.host in ("::", "0.0.0.0") else options.host
         self._is_listening = False
 
-    def run(self, peers: Sequence[str], insists: bool) -> Joined:
+    def run(self, peers: Sequence[str], insists: bool) -> JoinResult:
         """Join; see :func:`weftnet.cli.launch.joining.join_stopped`. Raises ConfigError."""
         options, token, files = self._options, self._token, self._files
         find_password(options.password_file, os.environ)  # refuse a mistake first
@@ -62,19 +62,19 @@ class FirstJoin:
             host = Newcomer(name, options.nickname, host_addresses(), self._known_peers())
             verdict = joining.judge(token, host, known)
             if verdict is Verdict.DISTRUST:
-                return Joined(applied=False, warning=joining.DISTRUSTED)
+                return JoinResult(applied=False, warning=joining.DISTRUSTED)
             if verdict is Verdict.IGNORE:
                 assert known is not None
                 with suppress(ConfigError):  # a node starts with a full disk, too
                     storage.save(files, joining.noted(token, known))
-                return Joined(applied=False)
+                return JoinResult(applied=False)
             try:
                 admitted = anyio.run(self._present, host, peers, verdict is Verdict.JOIN)
-                return Joined(False) if admitted is None else self._store(name, known, admitted)
+                return JoinResult(False) if admitted is None else self._store(name, known, admitted)
             except ConfigError as err:
                 if insists or verdict is Verdict.JOIN:
                     raise
-                return Joined(applied=False, warning=str(err))
+                return JoinResult(applied=False, warning=str(err))
 
     async def _present(
         self, host: Newcomer, peers: Sequence[str], patient: bool
@@ -99,7 +99,7 @@ class FirstJoin:
                             self._is_listening = True
                 await anyio.sleep_forever()
 
-    def _store(self, name: PeerName, known: Stored | None, admitted: Admitted) -> Joined:
+    def _store(self, name: PeerName, known: Stored | None, admitted: Admitted) -> JoinResult:
         """Store the list last, since a repeated launch then ignores the token."""
         stored = joining.conclude(self._token, name, admitted.key, known, admitted.response)
         if (joined := joining.outcome(name, known, stored)).applied:

@@ -29,7 +29,7 @@ from weftnet.cli.launch.arguments import explicit
 from weftnet.cli.launch.service import WARNING
 from weftnet.cli.secret_input import STANDARD_INPUT, read_secret
 from weftnet.cli.terminal import notify
-from weftnet.contract.members import TOKEN_SHOWN_LEN, Joined
+from weftnet.contract.members import TOKEN_SHOWN_LEN, JoinResult
 from weftnet.contract.warnings import WarningCode, from_report
 from weftnet.members import storage
 from weftnet.members.tokens import Token, TokenError, TruncatedTokenError
@@ -104,7 +104,7 @@ def _parse_words(text: str, peers: list[str]) -> Token:
             text += peers.pop(0)
 
 
-def join_running(options: LaunchOptions, context: typer.Context, token: Token) -> Joined:
+def join_running(options: LaunchOptions, context: typer.Context, token: Token) -> JoinResult:
     """Have a node join whose options stay, and wait for its connection. Raises WeftError."""
     running.check_options(options, explicit(context) - {"peers"})
     note = _note(options)
@@ -117,7 +117,7 @@ def join_running(options: LaunchOptions, context: typer.Context, token: Token) -
     return joined
 
 
-def announce_running(joined: Joined) -> None:
+def announce_running(joined: JoinResult) -> None:
     """Say whether the running node has used the token."""
     done = "has joined" if joined.applied else "is a member already, and needs no token"
     notify(f"the running node {done}; see weft members")
@@ -128,7 +128,7 @@ def _note(options: LaunchOptions) -> running.Note | None:
     return node and node.note
 
 
-def ask_node(options: LaunchOptions, token: Token) -> Joined:
+def ask_node(options: LaunchOptions, token: Token) -> JoinResult:
     """Give the token to the running node. Raises WeftError."""
 
     def post(**more: object) -> Any:
@@ -139,12 +139,12 @@ def ask_node(options: LaunchOptions, token: Token) -> Joined:
     peers = _peers(options, token) if _note(options) else []
     with _explaining_wait():
         found = post(Peers=peers) if peers else post()
-    return _announced(msgspec.convert(found or {"Applied": True}, Joined))
+    return _announced(msgspec.convert(found or {"Applied": True}, JoinResult))
 
 
 def join_stopped(
     options: LaunchOptions, given: frozenset[str], token: Token, *, insists: bool = True
-) -> Joined:
+) -> JoinResult:
     """Join before the node starts; ``given`` are the fields of the user's options.
 
     Unless the command ``insists``, a member starts even if the inviter refuses the token.
@@ -155,7 +155,7 @@ def join_stopped(
     _check_kind(options, "take it out of the stored options, or add --no-stored-options")
     known = storage.load(KeyFiles(options.db_prefix))
     if known is not None and token.id in known.history.tokens:
-        return Joined(applied=False)
+        return JoinResult(applied=False)
     from weftnet.cli.launch.first_join import FirstJoin  # a repeated launch needs no TLS
 
     with _explaining_wait():
@@ -182,7 +182,7 @@ def _peers(options: LaunchOptions, token: Token) -> list[str]:
     ]
 
 
-def _announced(joined: Joined) -> Joined:
+def _announced(joined: JoinResult) -> JoinResult:
     if joined.warning:
         notify(f"{WARNING}{printable(joined.warning)}")
     if joined.left:
@@ -206,7 +206,7 @@ def _explaining_wait() -> Iterator[None]:
         timer.join()
 
 
-def check_connected(options: LaunchOptions, joined: Joined | None) -> None:
+def check_connected(options: LaunchOptions, joined: JoinResult | None) -> None:
     """Check that the node is a member, and connected if it has just ``joined``.
 
     After a launch without a token, only warn if the node's peers refuse it.

@@ -28,12 +28,12 @@ from weftnet.base.names import PeerName
 from weftnet.contract.features import Feature
 from weftnet.contract.ipc import (
     BroadcastRoute,
-    Connection,
+    ConnectionSpec,
     OverlayEstablished,
     OverlayFailed,
     OverlayMessage,
     PathGrant,
-    Peer,
+    PeerSpec,
     RemoteAddress,
     Snapshot,
     UnicastRoute,
@@ -56,7 +56,7 @@ from weftnet.crypto.renewal import filler_key
 from weftnet.mesh import events
 from weftnet.mesh.endpoints import split_addr
 from weftnet.mesh.interface import Mesh
-from weftnet.mesh.topology.peer import Peer as MeshPeer
+from weftnet.mesh.topology.peer import Peer
 
 OverlayUpdate = OverlayMessage | OverlayEstablished | OverlayFailed | RemoteAddress
 
@@ -65,8 +65,8 @@ OverlayUpdate = OverlayMessage | OverlayEstablished | OverlayFailed | RemoteAddr
 class Link:
     """The datagram state of one mesh connection.
 
-    Most fields are explained at :class:`~weftnet.contract.ipc.Connection`. ``key`` is empty if the
-    datagrams are unencrypted.
+    Most fields are explained at :class:`~weftnet.contract.ipc.ConnectionSpec`. ``key`` is empty if
+    the datagrams are unencrypted.
     """
 
     conn: int
@@ -107,9 +107,9 @@ class Link:
         """True if a restarted router may continue with the connection."""
         return not self.key and self.established and self.acked
 
-    def connection(self) -> Connection:
+    def connection(self) -> ConnectionSpec:
         """Return the connection as it is sent to the router."""
-        return Connection(
+        return ConnectionSpec(
             peer=self.peer.octets,
             addr=self.addr,
             port=self.port,
@@ -143,7 +143,7 @@ class _Topology(NamedTuple):
     """The cached parts of a snapshot that grow with the mesh. ``made_of`` is the cache key."""
 
     made_of: tuple[int, frozenset[PeerName]]
-    peers: tuple[Peer, ...]
+    peers: tuple[PeerSpec, ...]
     unicast: tuple[UnicastRoute, ...]
     broadcast: tuple[BroadcastRoute, ...]
 
@@ -186,7 +186,7 @@ class MeshLinks:
         self._kept: _Topology | None = None
         self._taken: _Topology | None = None
         #: The peers sorted by name, cached under a value of ``Peers.identities``.
-        self._listed: tuple[int, dict[PeerName, Peer]] = (-1, {})
+        self._listed: tuple[int, dict[PeerName, PeerSpec]] = (-1, {})
         # Copy the routes now, so that a report shows our own broadcast route, which is still empty.
         self.routes_changed()
 
@@ -468,17 +468,17 @@ class MeshLinks:
         self._kept = _Topology(made_of, tuple(known.values()), tuple(unicast), tuple(broadcast))
         return self._kept
 
-    def _listed_peers(self) -> dict[PeerName, Peer]:
+    def _listed_peers(self) -> dict[PeerName, PeerSpec]:
         peers = self._mesh.peers
         if self._listed[0] != peers.identities:
             listed = {
-                peer.name: Peer(peer.name.octets, peer.nick, self._short_id(peer))
+                peer.name: PeerSpec(peer.name.octets, peer.nick, self._short_id(peer))
                 for peer in sorted(peers, key=lambda peer: peer.name.octets)
             }
             self._listed = peers.identities, listed
         return self._listed[1]
 
-    def _short_id(self, peer: MeshPeer) -> int:
+    def _short_id(self, peer: Peer) -> int:
         """Return the short ID that a peer owns; -1 if it has none, or another peer owns it."""
         owner = None if peer.short_id is None else self._mesh.peers.short_ids.owner(peer.short_id)
         return peer.short_id if peer.short_id is not None and owner == peer.name else -1

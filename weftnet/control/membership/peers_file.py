@@ -33,7 +33,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, join_host_port, split_host_port
 from weftnet.base.names import UNKNOWN_PEER, PeerName, parse_nickname
 from weftnet.base.text import EncodingError, decode_text, is_quoted_number, list_some
-from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot, UnicastRoute
+from weftnet.contract.ipc import BroadcastRoute, ConnectionSpec, PeerSpec, Snapshot, UnicastRoute
 from weftnet.mesh.endpoints import PORT
 from weftnet.mesh.topology.routes import Graph, Link, broadcast_routes, unicast_routes
 from weftnet.options.common import DEFAULT_PORT
@@ -415,10 +415,12 @@ def snapshot_of(table: StaticPeers, ourself: StaticPeer, seq: int = 1) -> Snapsh
         name=ourself.name.octets,
         nick=ourself.nick,
         peers=tuple(
-            Peer(peer.name.octets, peer.nick) for peer in table.peers if peer.name != ourself.name
+            PeerSpec(peer.name.octets, peer.nick)
+            for peer in table.peers
+            if peer.name != ourself.name
         ),
         connections=tuple(
-            Connection(
+            ConnectionSpec(
                 peer=peer.name.octets,
                 addr=peer.address_for(ourself)[0],
                 port=peer.address_for(ourself)[1],

@@ -13,7 +13,7 @@ import msgspec
 
 from weftnet.base.ip import pack, unpack
 from weftnet.contract.ipc import (
-    Candidate,
+    PathCandidate,
 )
 from weftnet.control.paths.handshake import Flight
 from weftnet.mesh.gossip.peer_info import is_remote
@@ -48,11 +48,11 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
     clear: bool = False
     renews: bool = False
 
-    def candidates(self) -> tuple[Candidate, ...]:
+    def candidates(self) -> tuple[PathCandidate, ...]:
         """Return the addresses at which our router must probe the sender of these terms."""
         is_own = dict.fromkeys(self.seen, False) | dict.fromkeys(self.own, True)
         endpoints = ((unpack_endpoint(data), own) for data, own in is_own.items())
-        return tuple(Candidate(*each, own) for each, own in endpoints if each is not None)
+        return tuple(PathCandidate(*each, own) for each, own in endpoints if each is not None)
 
 
 class Offer(Terms, frozen=True, tag="offer"):

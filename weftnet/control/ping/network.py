@@ -17,8 +17,8 @@ from weftnet.base.names import PeerName, format_peer
 from weftnet.containers.records import Attachment
 from weftnet.contract.features import Feature
 from weftnet.contract.ipc import ForwarderReport
-from weftnet.contract.members import Member, Role
-from weftnet.contract.status import PeerPath, Route
+from weftnet.contract.members import MemberRecord, MemberRole
+from weftnet.contract.status import PeerPath, RouteKind
 from weftnet.control.ping.frames import Hop
 from weftnet.control.ping.results import Link, Path
 from weftnet.mesh.connection.close_reason import CloseReason
@@ -65,10 +65,10 @@ class Network:
         return {each.peer: each for each in peer_paths(self.view)}
 
     @cached_property
-    def members(self) -> dict[PeerName, Member]:
+    def members(self) -> dict[PeerName, MemberRecord]:
         """The hosts that the member list admits, including those that are down."""
         listed = () if self.view.members is None else self.view.members.members
-        admitted = (each for each in listed if each.role in (Role.ADMIN, Role.MEMBER))
+        admitted = (each for each in listed if each.role in (MemberRole.ADMIN, MemberRole.MEMBER))
         return {PeerName.parse(each.name): each for each in admitted}
 
     @cached_property
@@ -198,7 +198,11 @@ class Network:
         is_neighbour = peer in self.routes and self.routes[peer].is_neighbour
         sealed = {each.encrypted for each in links}
         return Path(
-            route=Route.RELAYED if via else Route.CONNECTION if is_neighbour else Route.DIRECT,
+            route=RouteKind.RELAYED
+            if via
+            else RouteKind.CONNECTION
+            if is_neighbour
+            else RouteKind.DIRECT,
             address=None if via or peer not in self.links else self.links[peer].addr or None,
             via=via,
             return_via=back,

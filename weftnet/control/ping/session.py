@@ -19,7 +19,7 @@ from weftnet.api.ping import Emit, PingRequest
 from weftnet.base.ip import Address
 from weftnet.base.names import Mac, PeerName
 from weftnet.contract.overlays import FAST, TCP
-from weftnet.contract.status import Route
+from weftnet.contract.status import RouteKind
 from weftnet.control.ping import causes, mtu
 from weftnet.control.ping.frames import BY_ROUTER, PASSIVE, Reply
 from weftnet.control.ping.network import Network
@@ -201,7 +201,7 @@ class Session:
             result.notes.append(f"{lossy.text}; {lossy.remedy}")
         elif route is not None and route.is_neighbour and (path.via or path.overlay == TCP):
             result.notes.append(causes.detour(network, peer))
-        elif path.via and route is not None and route.route is Route.RELAYED:
+        elif path.via and route is not None and route.route is RouteKind.RELAYED:
             result.notes.append(f"why it is relayed: {route.reason}")
         if peer in network.links and (degraded := network.links[peer].degraded):
             result.notes.append(f"the connection is degraded: {degraded}")
@@ -223,7 +223,7 @@ class Session:
             network = await self._refresh()
         route, link = network.routes.get(peer), network.links.get(peer)
         is_late = link is not None and link.heard_ago_s > HEARTBEAT_LATE_S
-        if route is None or route.route is Route.UNREACHABLE or (is_late and route.via is None):
+        if route is None or route.route is RouteKind.UNREACHABLE or (is_late and route.via is None):
             result.fail(await self._diagnose(peer))
         elif is_probed and (cause := await self._check_relays(peer)):
             result.fail(cause)
@@ -332,7 +332,7 @@ class Session:
 
     async def _diagnose_container(self, target: Container, host: PeerName) -> Cause:
         network = await self._refresh()
-        if host not in network.routes or network.routes[host].route is Route.UNREACHABLE:
+        if host not in network.routes or network.routes[host].route is RouteKind.UNREACHABLE:
             return await self._diagnose(host)
         if not network.answers(host):
             replies = await self._find_responder(host) is not None

@@ -19,7 +19,7 @@ from weftnet.base.names import PeerName
 from weftnet.base.text import list_some
 from weftnet.base.threads import run_in_thread
 from weftnet.contract.overlays import FAST, VXLAN_PORT_STEP
-from weftnet.contract.status import Route
+from weftnet.contract.status import RouteKind
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.ping.frames import BY_ROUTER, PASSIVE, SIZE_MIN
 from weftnet.control.ping.network import Network, address_in
@@ -134,7 +134,7 @@ class _Trial:
         self._state = await ask(self._peer)
 
     def _by_heartbeats(self) -> Outcome:
-        if self._network.routes[self._peer].route is Route.UNREACHABLE:
+        if self._network.routes[self._peer].route is RouteKind.UNREACHABLE:
             return Outcome.SILENT
         if self._link is None:
             return Outcome.UNTESTED

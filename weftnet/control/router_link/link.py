@@ -30,8 +30,8 @@ from weftnet.contract.ipc import (
     BridgeRepaired,
     Drain,
     FloodUpdate,
+    GroupListeners,
     Leaving,
-    Listeners,
     OpenPath,
     OpenStream,
     OverlayMessage,
@@ -105,7 +105,7 @@ class LinkServer:
         #: The router is about to stop, and waits for :meth:`send_drain`.
         self.router_leaving = Signal[[]]()
         #: The router has seen multicast listeners, or addresses in use, on the bridge.
-        self.snooped = Signal[[Listeners | AddressesClaimed]]()
+        self.snooped = Signal[[GroupListeners | AddressesClaimed]]()
 
     @property
     def core(self) -> LinkCore:
@@ -264,7 +264,7 @@ class LinkServer:
                     self._on_readiness(True)
                 case RouterJoined() | OverlayEvent() | Leaving():
                     self._notify(action)
-                case Listeners() | AddressesClaimed():
+                case GroupListeners() | AddressesClaimed():
                     self.snooped.emit(action)
                 case RouterLost(pid, was_ready):
                     self._lost(pid, was_ready)

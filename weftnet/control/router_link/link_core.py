@@ -24,11 +24,10 @@ from weftnet.contract.ipc import (
     AddressesClaimed,
     BridgeRepaired,
     BroadcastRoute,
-    Delta,
     Drain,
     FloodUpdate,
+    GroupListeners,
     Leaving,
-    Listeners,
     MessageReader,
     NeedSnapshot,
     OpenPath,
@@ -46,6 +45,7 @@ from weftnet.contract.ipc import (
     RouterReady,
     RouterReport,
     Snapshot,
+    SnapshotDelta,
     decode_for_control,
     encode,
 )
@@ -126,7 +126,7 @@ Action = (
     | RouterEvent
     | OverlayEvent
     | ReportArrived
-    | Listeners
+    | GroupListeners
     | AddressesClaimed
     | Leaving
 )
@@ -248,7 +248,7 @@ class LinkCore:
             return [BecameReady(state.hello.pid, message)]
         if isinstance(message, RouterReport):
             return [ReportArrived(message)]
-        if isinstance(message, Listeners | AddressesClaimed | Leaving):
+        if isinstance(message, GroupListeners | AddressesClaimed | Leaving):
             return [message]
         if isinstance(message, PathMtuChanged):
             return state.note_path_mtu(message)
@@ -385,7 +385,7 @@ def without_keys(state: Snapshot) -> Snapshot:
     )
 
 
-def diff(old: Snapshot, new: Snapshot) -> Delta | None:
+def diff(old: Snapshot, new: Snapshot) -> SnapshotDelta | None:
     """Return the delta that turns ``old`` into ``new``, or None if they are equivalent.
 
     The delta's ``seq`` is ``old.seq + 1``, regardless of ``new.seq``. Both states must belong to
@@ -402,7 +402,7 @@ def diff(old: Snapshot, new: Snapshot) -> Delta | None:
     new_peers = {} if same_peers else {peer.name: peer for peer in new.peers}
     old_connections = {connection.peer: connection for connection in old.connections}
     new_connections = {connection.peer: connection for connection in new.connections}
-    delta = Delta(
+    delta = SnapshotDelta(
         seq=old.seq + 1,
         peers=tuple(peer for name, peer in new_peers.items() if old_peers.get(name) != peer),
         peers_gone=tuple(name for name in old_peers if name not in new_peers),
@@ -417,4 +417,4 @@ def diff(old: Snapshot, new: Snapshot) -> Delta | None:
         broadcast=None if old.broadcast == new.broadcast else new.broadcast,
         revoked=None if old.revoked == new.revoked else new.revoked,
     )
-    return None if delta == Delta(seq=delta.seq) else delta
+    return None if delta == SnapshotDelta(seq=delta.seq) else delta
