@@ -17,7 +17,7 @@ class MemoryStore:
         self._holdings: dict[int, Allocation] = {}
         self._drained = False
         self._fixed: tuple[int, ...] | None = None
-        self._resting: tuple[Range, ...] = ()
+        self._cooldown: tuple[Range, ...] = ()
 
     def load(self) -> Stored:
         """Return a copy of the stored state."""
@@ -28,7 +28,7 @@ class MemoryStore:
             tuple(self._holdings.values()),
             self._drained,
             self._fixed,
-            self._resting,
+            self._cooldown,
         )
 
     def commit(self, change: Change) -> None:
@@ -51,5 +51,5 @@ class MemoryStore:
             self._fixed = change.fixed
         if change.drained is not None:
             self._drained = change.drained
-        if change.resting is not None:
-            self._resting = change.resting
+        if change.cooldown is not None:
+            self._cooldown = change.cooldown

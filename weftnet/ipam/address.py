@@ -1,10 +1,10 @@
-"""IPv4 addresses, half-open ranges and CIDRs, all as plain numbers.
+"""IPAM represents IPv4 addresses, ranges and CIDRs as plain integers, with these types.
 
-An address is the 32-bit number formed by its octets, the first octet being the most significant. A
-range is ``[start, end)``. Sums never wrap in this module: a range that would end at 2^32 is refused
-when it is parsed.
+An address is the 32-bit integer that its octets form, with the first octet most significant. A
+range is half-open: ``[start, end)``. Address arithmetic never overflows 32 bits, because
+:func:`parse_universe` refuses an allocation range that would end at 2^32.
 
-Source of truth: docs/protocol/addresses.md#numbers-ranges-and-subnets; vectors ``ipam_space.json``
+Ref: docs/protocol/addresses.md#numbers-ranges-and-subnets; vectors ``ipam_space.json``
 (ranges) and ``ipam_gossip.json`` (subnets).
 """
 
@@ -20,7 +20,7 @@ from weftnet.base.errors import ConfigError
 ADDRESS_MAX: Final = 0xFFFFFFFF
 BITS: Final = 32
 _BITS_V6: Final = 128
-#: The smallest subnet that addresses are allocated from: /30.
+#: Minimum number of addresses in a subnet to allocate from, which is a /30.
 SUBNET_SIZE_MIN: Final = 4
 
 
@@ -91,7 +91,7 @@ class Range(NamedTuple):
     def as_cidr_text(self) -> str:
         """Format the range as ``start/prefix`` if its size is a power of two, else ``first-last``.
 
-        An empty range has no last address; it is written as its start, as Weave Net does.
+        An empty range has no last address. It is written as ``start/32``, as in Weave Net.
         """
         size = self.size
         if size & (size - 1) == 0:
@@ -114,12 +114,12 @@ class Cidr(NamedTuple):
         """Parse ``a.b.c.d/len``.
 
         Raises:
-            AddressError: the text is anything else; the message is the one that Weave Net's clients
-                match.
+            AddressError: the text has another form. Weave Net's clients depend on the wording of
+                the message.
         """
         head, _, tail = text.partition("/")
         value = _octets(head)
-        # leading zeros are allowed in the length: no program reads it as octal
+        # The prefix length may have leading zeros, because no program reads it as octal.
         digits = tail.lstrip("0") or tail[:1]
         if not (digits.isascii() and digits.isdecimal() and len(digits) <= 3):
             raise AddressError(f"invalid CIDR address: {text}")
@@ -134,7 +134,8 @@ class Cidr(NamedTuple):
         """Parse a subnet to allocate addresses from: no host bits, /30 or larger, not /0.
 
         Raises:
-            AddressError: a rule is broken; the message names it, and the size is checked first.
+            AddressError: the subnet breaks a rule, which the message names. The size is checked
+                before the host bits.
         """
         found = cls.parse(text)
         if found.prefix_len == 0 or found.size < SUBNET_SIZE_MIN:
@@ -157,7 +158,7 @@ class Cidr(NamedTuple):
 
     @property
     def range(self) -> Range:
-        """Range that starts at the address as written and is as large as the prefix says."""
+        """Range of :attr:`size` addresses that starts at ``addr``, even if host bits are set."""
         return _range_of(self, 0)
 
     @property
@@ -175,7 +176,7 @@ def _range_of(cidr: Cidr, margin: int) -> Range:
 
 
 def parse_universe(text: str) -> Cidr:
-    """Parse the address range that the user gave to allocate from.
+    """Parse the allocation range (``--ipalloc-range``), from which all nodes allocate.
 
     Raises:
         AddressError: the text is not a usable subnet, or the subnet contains 255.255.255.255.
@@ -187,10 +188,10 @@ def parse_universe(text: str) -> Cidr:
 
 
 def biggest_aligned(where: Range) -> Range:
-    """Return the block to donate from a range.
+    """Return a large CIDR block inside ``where``, which can be donated to another peer.
 
-    Its size is a power of two, it is aligned to its size, and it covers more than a quarter of
-    ``where``.
+    The block's size is a power of two, and its start is a multiple of that size. The block covers
+    more than a quarter of ``where``.
     """
     size = where.size
     if size == 0:
@@ -220,23 +221,26 @@ def cidrs(where: Range) -> Iterator[Cidr]:
 
 
 def merge_adjacent(ranges: Iterable[Range]) -> list[Range]:
-    """Join those of the sorted, disjoint ranges that touch each other."""
+    """Join the ranges that touch each other. ``ranges`` must be sorted and disjoint."""
     out: list[Range] = []
-    for one in ranges:
-        if out and out[-1].end == one.start:
-            out[-1] = Range(out[-1].start, one.end)
+    for run in ranges:
+        if out and out[-1].end == run.start:
+            out[-1] = Range(out[-1].start, run.end)
         else:
-            out.append(one)
+            out.append(run)
     return out
 
 
 def subtract(ranges: Iterable[Range], minus: Iterable[Range]) -> list[Range]:
-    """Return the sorted, disjoint ``ranges`` without the sorted, disjoint ranges ``minus``."""
+    """Return the parts of ``ranges`` that are not in ``minus``.
+
+    Each of the two arguments must be sorted and disjoint.
+    """
     out: list[Range] = []
     holes = list(minus)
     index = 0
-    for one in ranges:
-        start, end = one
+    for run in ranges:
+        start, end = run
         while index < len(holes) and holes[index].end <= start:
             index += 1
         at = index

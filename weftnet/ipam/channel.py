@@ -1,10 +1,15 @@
-"""IPAM's gossip channels on the mesh: for the ring, for its deltas, and for addresses outside it.
+"""This module connects the allocator to IPAM's three gossip channels on the mesh.
 
-A message that the allocator causes is sent only after its cause is durable. So another peer's
-broadcast is forwarded later, by :meth:`MeshChannel.broadcast`. State is encoded when a connection
-is ready to send it, as everywhere in the mesh.
+One channel transports the whole ring. The second transports *deltas*, which are a few entries of
+the ring (:mod:`weftnet.ipam.ring.delta`). The third transports lists of the addresses that hosts
+use without owning them (:mod:`weftnet.ipam.allocator.outside`).
 
-Source of truth: docs/protocol/addresses.md#messages; docs/protocol/mesh.md#gossip.
+The allocator sends a message only after the change that caused it is on disk. Therefore another
+peer's broadcast of the ring is not forwarded when it arrives, but after the commit, by
+:meth:`MeshChannel.broadcast`. As everywhere in the mesh, state is encoded only when a connection is
+ready to send it.
+
+Ref: docs/protocol/addresses.md#messages; docs/protocol/mesh.md#gossip.
 """
 
 from __future__ import annotations
@@ -26,12 +31,13 @@ from weftnet.ipam.wire import encode_ring_update
 from weftnet.mesh.gossip.gossip import Blobs, GossipData, UnicastOnly, WithoutGossip
 from weftnet.mesh.interface import Mesh
 
-#: A delta is broadcast if at most so many peers, and one in so many, need the whole ring instead.
+#: A delta is broadcast only if few peers need the whole ring instead: at most this number of peers,
+#: and at most the fraction 1 / _FEW_PEERS of all peers.
 _FEW_PEERS: Final = 16
 
 
 class CurrentState(msgspec.Struct, frozen=True):
-    """Gossip data that is encoded as it is when it is sent."""
+    """Gossip data that reads and encodes the state at the moment of sending."""
 
     payloads: Callable[[], list[bytes]]
 
@@ -40,12 +46,12 @@ class CurrentState(msgspec.Struct, frozen=True):
         return self.payloads()
 
     def merge(self, _: GossipData) -> GossipData:
-        """Return this object: later data of the channel is the same state, encoded later."""
+        """Return this object, since it will encode the newest state anyway."""
         return self
 
 
 class OutsideChannel(WithoutGossip):
-    """The mesh's handler for lists of addresses outside the range.
+    """The mesh's handler for lists of the addresses that hosts use without owning them.
 
     Broadcasts are forwarded unchanged, as their senders encoded them.
     """
@@ -65,7 +71,10 @@ class OutsideChannel(WithoutGossip):
 
 
 class DeltaChannel(UnicastOnly):
-    """The mesh's handler for deltas. They are durable at their source, and go on at once."""
+    """The mesh's handler for deltas of the ring.
+
+    A delta is forwarded without waiting for our commit, because its sender has already stored it.
+    """
 
     def __init__(self, allocator: Allocator, wake: Callable[[], None]) -> None:
         self._allocator = allocator
@@ -92,7 +101,8 @@ def reads_deltas(mesh: Mesh | None, peer: PeerName) -> bool:
 class MeshChannel:
     """The connection between the mesh and the allocator.
 
-    ``wake`` is called after every input, so that the service handles the outcome.
+    ``wake`` is called after every input, so that the service commits the resulting changes and
+    sends the resulting messages.
     """
 
     def __init__(self, mesh: Mesh, allocator: Allocator, wake: Callable[[], None]) -> None:
@@ -101,7 +111,7 @@ class MeshChannel:
         self._state = CurrentState(lambda: [allocator.encode_state()])
         self._wake = wake
         self._topology: tuple[KnownPeer, ...] = ()
-        self._made_of: object = None
+        self._topology_key: object = None
         self._targets = -1
         #: Our digest at the last round of periodic gossip.
         self._gossiped: bytes | None = None
@@ -122,31 +132,35 @@ class MeshChannel:
         return channel.send(peer, data)
 
     def broadcast(self, source: PeerName | None, delta: bytes = b"") -> None:
-        """Send our state or a delta to every peer, or our state along the route of ``source``."""
+        """Broadcast our state, or ``delta`` instead if nearly all peers accept deltas.
+
+        With a ``source``, relay that peer's broadcast: send our state along its broadcast route.
+        """
         if source is not None:
             self._ring_channel.relay(source, self._state)
-        elif delta and (others := self._few_without_deltas()) is not None:
+        elif delta and (others := self._peers_needing_ring()) is not None:
             self._delta_channel.broadcast(Blobs((delta,)))
             for peer in others:
                 self.send(peer, encode_ring_update(self._allocator.encode_state()))
         else:
             self._ring_channel.broadcast(self._state)
 
-    def _few_without_deltas(self) -> list[PeerName] | None:
-        """List the peers that are known not to read deltas; None if too many may not.
+    def _peers_needing_ring(self) -> list[PeerName] | None:
+        """List the peers that need the whole ring because they do not accept deltas.
 
-        A peer whose record is still on its way has just got the ring from its neighbours.
+        Return None if too many peers may lack that feature. A peer whose features have not arrived
+        yet is not listed: it has just joined, and has received the ring from its neighbours.
         """
         mesh = self._mesh
         peers = mesh.peers.reachable() - {mesh.options.name}
         lacking = sorted(peer for peer in peers if not reads_deltas(mesh, peer))
-        silent = set(mesh.legacy_peers())
-        known = [peer for peer in lacking if peer in silent or mesh.peer_info(peer) is not None]
+        legacy = set(mesh.legacy_peers())
+        known = [peer for peer in lacking if peer in legacy or mesh.peer_info(peer) is not None]
         is_few = len(known) <= _FEW_PEERS and len(lacking) * _FEW_PEERS <= len(peers)
         return known if is_few else None
 
     def announce_outside(self) -> None:
-        """Send the list of our addresses outside the range to every peer."""
+        """Broadcast the list of the addresses that this host uses without owning them."""
         self._outside_channel.broadcast(self._outside)
 
     # --- from the mesh (Gossiper, PartGossiper and WholeGossiper) --------------------------------
@@ -188,9 +202,11 @@ class MeshChannel:
         return len(self._allocator.encode_state())
 
     def next_digests(self, neighbours: Iterable[PeerName]) -> dict[PeerName, tuple[str, bytes]]:
-        """Return our digest for the neighbours that read deltas, unless the ring has changed.
+        """Return the digests to send in this round of gossip in place of the whole ring.
 
-        A changed ring is sent whole, since a hub requests the rings of only a few neighbours.
+        Only neighbours that accept deltas get a digest. If the ring has changed since the last
+        round, no neighbour gets one, and the whole ring is sent. A digest would not be enough then,
+        because a node with many neighbours requests the rings of only a few of them.
         """
         digest = self._allocator.encode_digest()
         before, self._gossiped = self._gossiped, digest
@@ -212,8 +228,8 @@ class MeshChannel:
             self._allocator.peers_gone(gone, now)
         reachable = mesh.peers.reachable()
         targets = mesh.count_other_configured_peers()
-        before, self._made_of = self._made_of, (mesh.peers.identities, reachable, targets)
-        if before == self._made_of and not gone:
+        before, self._topology_key = self._topology_key, (mesh.peers.identities, reachable, targets)
+        if before == self._topology_key and not gone:
             return
         peers = tuple(
             KnownPeer(peer.name, peer.nick, peer.uid)

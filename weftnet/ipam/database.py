@@ -1,12 +1,12 @@
-"""IPAM's part of the state file: the ring as this node knows it, and the addresses in use.
+"""This module stores IPAM's state in the state file: the ring, and the addresses in use here.
 
-One :class:`weftnet.ipam.store.Change` is stored whole, and is durable when ``commit`` returns.
-The name and the range that the state belongs to are stored with it, so that a node with another
-name or range does not mistake the state for its own. The allocator decides what to do then.
+Each :class:`weftnet.ipam.store.Change` is written atomically, and is durable when ``commit``
+returns. The node's peer name and allocation range are stored too. The allocator compares them at
+the start, so that a node with another name or range does not mistake the state for its own.
 
-Numbers are stored unchanged: addresses and versions have 32 bits, peer names 48.
+Addresses and versions are stored as 32-bit integers, and peer names as 48-bit integers.
 
-Source of truth: docs/protocol/addresses.md#stored-state; tables: :mod:`weftnet.state.store`.
+Ref: docs/protocol/addresses.md#stored-state; tables: :mod:`weftnet.state.store`.
 """
 
 from __future__ import annotations
@@ -27,32 +27,32 @@ _NAME: Final = "ipam_name"
 _RANGE: Final = "ipam_range"
 _DRAINED: Final = "ipam_drained"
 _FIXED: Final = "ipam_fixed"
-_RESTING: Final = "ipam_resting"
+_COOLDOWN: Final = "ipam_resting"
 
-# All rows of a change go in as one JSON parameter. executemany would take the GIL once per row, and
-# each time wait for the event loop, which is busy with the next requests. (The operator ->> is
-# newer than SQLite 3.34, which Red Hat Enterprise Linux 9 has.)
-_FOUR: Final = ", ".join(f"json_extract(value, '$[{column}]')" for column in range(4))
+# All rows of a change are passed as one JSON parameter. executemany would take the GIL once per
+# row, and each time wait for the event loop, which is busy with the next requests. The statements
+# use json_extract, because SQLite 3.34 of Red Hat Enterprise Linux 9 lacks the operator ->>.
+_FOUR_COLUMNS: Final = ", ".join(f"json_extract(value, '$[{column}]')" for column in range(4))
 _DROP_ENTRIES: Final = "DELETE FROM ipam_ring WHERE token IN (SELECT value FROM json_each(?))"
 _PUT_ENTRIES: Final = (
     "INSERT OR REPLACE INTO ipam_ring (token, peer, version, free) "
-    f"SELECT {_FOUR} FROM json_each(?)"
+    f"SELECT {_FOUR_COLUMNS} FROM json_each(?)"
 )
 _DROP_ALLOCATIONS: Final = (
     "DELETE FROM ipam_owned WHERE address IN (SELECT value FROM json_each(?))"
 )
 _PUT_ALLOCATIONS: Final = (
     "INSERT INTO ipam_owned (address, prefix_len, ident, is_container, position) "
-    f"SELECT {_FOUR}, json_extract(value, '$[4]') FROM json_each(?) "
-    "WHERE true "  # without it the parser reads ON as a join's
+    f"SELECT {_FOUR_COLUMNS}, json_extract(value, '$[4]') FROM json_each(?) "
+    "WHERE true "  # Without a WHERE clause, SQLite would parse ON as part of a join.
     "ON CONFLICT (address) DO UPDATE SET prefix_len = excluded.prefix_len, "
     "ident = excluded.ident, is_container = excluded.is_container"
 )
 
 
-# Finds numbers that SQLite accepts and no node writes. The allocator checks whether the numbers
-# agree with each other.
-_NO_SUCH_NUMBERS: Final = (
+# This query finds values that SQLite accepts but that no node writes, which indicate a damaged
+# file. Whether the values are consistent with each other is checked by the allocator.
+_FIND_INVALID_VALUES: Final = (
     "SELECT 1 FROM ipam_seed WHERE peer NOT BETWEEN 0 AND 0xFFFFFFFFFFFF "
     "UNION ALL SELECT 1 FROM ipam_ring WHERE token NOT BETWEEN 0 AND 0xFFFFFFFF "
     "OR peer NOT BETWEEN 0 AND 0xFFFFFFFFFFFF OR version NOT BETWEEN 0 AND 0xFFFFFFFF "
@@ -78,7 +78,7 @@ class IpamStore:
             ConfigError: the state cannot be read, or contradicts itself.
         """
         state = self._state
-        if state.rows(_NO_SUCH_NUMBERS):
+        if state.rows(_FIND_INVALID_VALUES):
             raise ConfigError(
                 f"--db-prefix: {state.path} is damaged: it holds impossible addresses or peers; "
                 "move it away to start afresh"
@@ -104,12 +104,12 @@ class IpamStore:
             ),
             drained=state.setting(_DRAINED) is not None,
             fixed=self._fixed(),
-            resting=self._resting(),
+            cooldown=self._cooldown(),
         )
 
-    def _resting(self) -> tuple[Range, ...]:
+    def _cooldown(self) -> tuple[Range, ...]:
         try:
-            found = msgspec.json.decode(self._state.setting(_RESTING) or "", type=list[Range])
+            found = msgspec.json.decode(self._state.setting(_COOLDOWN) or "", type=list[Range])
         except msgspec.DecodeError:
             return ()  # the list is only a hint
         return tuple(one for one in found if 0 <= one.start < one.end <= ADDRESS_MAX)
@@ -130,7 +130,7 @@ class IpamStore:
         return str(found[0][0]) if found else None
 
     def containers(self) -> dict[int, str]:
-        """Return the ident of each address that ends with its container, as of the last commit.
+        """Map each address that is freed when its container dies to its ident, as last committed.
 
         Raises:
             ConfigError: the state cannot be read.
@@ -166,7 +166,7 @@ class IpamStore:
             if change.reset:
                 for table in ("ipam_ring", "ipam_seed", "ipam_owned"):
                     connection.execute(f"DELETE FROM {table}")
-                keys = (_NAME, _RANGE, _DRAINED, _FIXED, _RESTING)
+                keys = (_NAME, _RANGE, _DRAINED, _FIXED, _COOLDOWN)
                 connection.execute("DELETE FROM setting WHERE key IN (?, ?, ?, ?, ?)", keys)
             if change.identity is not None:
                 _set_identity(connection, change.identity)
@@ -187,7 +187,7 @@ class IpamStore:
                 connection.execute(SET_SETTING, (_DRAINED, "yes"))
             elif change.drained is False:
                 connection.execute("DELETE FROM setting WHERE key = ?", (_DRAINED,))
-            for key, listed in ((_FIXED, change.fixed), (_RESTING, change.resting)):
+            for key, listed in ((_FIXED, change.fixed), (_COOLDOWN, change.cooldown)):
                 if listed is not None:
                     connection.execute(SET_SETTING, (key, msgspec.json.encode(listed).decode()))
             write_more(connection)

@@ -1,8 +1,9 @@
-"""The events that the allocator emits to its service.
+"""The allocator reports results and outgoing messages to its service by these events.
 
-No event shows a state that is not durable yet: the events of an input are buffered until its change
-was committed (:mod:`weftnet.ipam.store`). Source of truth:
-docs/protocol/addresses.md#address-allocation.
+No event reveals state that is not on disk yet: the events that an input causes are buffered until
+the input's change is committed (:mod:`weftnet.ipam.store`).
+
+Ref: docs/protocol/addresses.md#address-allocation.
 """
 
 from __future__ import annotations
@@ -13,13 +14,14 @@ from weftnet.base.errors import AllocationError
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr
 
-#: The result of a request: a :class:`Cidr` for allocate, the ident's addresses, oldest first, for
-#: lookup, the number of addresses gained for take_over, None for the others.
+#: The value of a successful request. ``allocate`` yields a :class:`Cidr`. ``lookup`` yields the
+#: ident's addresses, oldest first. ``take_over`` yields the number of addresses gained. All other
+#: requests yield None.
 Value = Cidr | tuple[Cidr, ...] | int | None
 
 
 class RequestResult(msgspec.Struct, frozen=True):
-    """The result of a request: ``error`` None means success; otherwise ``value`` is None.
+    """The result of a request. On success ``error`` is None, and on failure ``value`` is None.
 
     The error's text is the line that HTTP clients parse, without the prefixes ``Unable to claim:``
     and ``Unable to free:``. RequestCancelledError is reported with the body ``cancelled``.
@@ -44,9 +46,9 @@ class SendUnicast(msgspec.Struct, frozen=True):
 class Broadcast(msgspec.Struct, frozen=True):
     """A request to send our state, as ``Allocator.encode_state`` returns it at the time of sending.
 
-    Without a ``source`` the state goes to every peer as our own broadcast. With a ``source`` it
-    follows the broadcast route of that peer, whose broadcast we relay. Peers that read deltas may
-    get ``delta`` in place of the state, unless it is empty.
+    If ``source`` is None, the state goes to every peer as our own broadcast. Otherwise this node
+    relays a broadcast of ``source``, and the state follows that peer's broadcast route. If
+    ``delta`` is not empty, peers that accept deltas may get the delta in place of the whole state.
     """
 
     source: PeerName | None = None
@@ -58,7 +60,7 @@ class AnnounceOutside(msgspec.Struct, frozen=True):
 
 
 class Notice(msgspec.Struct, frozen=True):
-    """A line for the operator: a ``warning``, or just a change of state."""
+    """A line for the log: a warning if ``warning`` is set, else a report of a change of state."""
 
     text: str
     warning: bool = False

@@ -1,10 +1,10 @@
-"""The idents that are not a container's ID.
+"""This module names the special idents, which IPAM uses for addresses of no container.
 
-An *ident* identifies whom an address is allocated to: a container's ID, ``weave:expose`` for the
-bridge itself, or ``_`` for an anonymous allocation, which is recorded with the address as its
-ident.
+An *ident* is the name under which an address is allocated. Usually it is a container's ID. The
+bridge's own addresses have the ident ``weave:expose``. A request with the ident ``_`` is anonymous,
+and the allocated address itself is then recorded as the ident.
 
-Source of truth: docs/protocol/addresses.md#requests.
+Ref: docs/protocol/addresses.md#requests.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ ANONYMOUS_IDENT: Final = "_"
 
 
 def expose_ident(bridge: str = "") -> str:
-    """Return the ident of a bridge's addresses; ``bridge`` "" is the node's own."""
+    """Return the ident of a bridge's addresses; an empty ``bridge`` means the node's own bridge."""
     return f"{EXPOSE_IDENT}:{bridge}" if bridge else EXPOSE_IDENT
 
 
 def exposed_bridge(ident: str) -> str | None:
-    """Return the bridge that an ident of :func:`expose_ident` names; None for other idents."""
+    """Return the bridge from which :func:`expose_ident` made an ident; None for other idents."""
     head, _, bridge = ident.rpartition(":")
     if ident == EXPOSE_IDENT:
         return ""

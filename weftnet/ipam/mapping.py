@@ -1,10 +1,15 @@
-"""Translation between the addresses that users name, of either family, and the ring's numbers.
+"""This module translates between the addresses of interfaces and the addresses in IPAM's ring.
 
-An address of the range and its mapped address stand for one number, and an interface gets what the
-network's plan has for that number. An address of a custom subnet stands for a number of that
-subnet's slot. Any other address is given as it is.
+The ring records only IPv4 addresses of the allocation range. They are called *ring addresses*.
 
-Source of truth: docs/protocol/addresses.md#ipv6.
+- An IPv4 address of the range is its own ring address. The corresponding IPv6 address, the *mapped
+  address*, has the same ring address. The :class:`AddressPlan` says which of the two an interface
+  gets.
+- A *custom subnet* lies outside the range. A block of the range, its *slot*, represents it in the
+  ring. The slot's *window* is the part of the custom subnet that has ring addresses.
+- Any other address is assigned to the interface without translation.
+
+Ref: docs/protocol/addresses.md#ipv6.
 """
 
 from __future__ import annotations
@@ -27,7 +32,8 @@ from weftnet.ipam.address import ADDRESS_MAX, Cidr
 
 _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
 _ADDRESS: Final = re.compile(r"\b\d+\.\d+\.\d+\.\d+(?:/\d+)?")
-#: A smaller ``ip_range`` is left to the containers.
+#: Minimum size of an ``ip_range`` from which hosts take their own addresses. A smaller one is left
+#: to the containers.
 _RANGE_MIN: Final = 32
 
 
@@ -44,20 +50,21 @@ def host_pool(subnet: IPv4Network, ip_range: IPv4Network | None) -> IPv4Network:
 
 
 def ring_address_of(address: Address) -> IPv4Address:
-    """Return the last 32 bits, by which the addresses of one ident belong to its numbers.
+    """Return the last 32 bits of an address, which match it to a ring address of the same ident.
 
-    This needs no prefix, so a number is also freed after the network's prefix has changed.
+    The function does not need the IPv6 prefix, so a ring address can be found and freed even after
+    the network's prefix has changed.
     """
     return IPv4Address(int(address) & ADDRESS_MAX)
 
 
 def ring_addresses_of(addresses: Iterable[Address]) -> set[IPv4Address]:
-    """Return :func:`ring_address_of` each address."""
+    """Return the results of :func:`ring_address_of` for all addresses."""
     return set(map(ring_address_of, addresses))
 
 
 def to_ring(plan: AddressPlan, cidr: Cidr) -> Cidr:
-    """Return what the allocator has for an address; only those of a window differ."""
+    """Return the ring address of ``cidr``; only addresses in a slot's window are translated."""
     slot = plan.custom.slot_of(address := IPv4Address(cidr.addr)) if plan.custom.slots else None
     if slot is None or address not in slot.window or cidr.prefix_len < slot.subnet.prefixlen:
         return cidr
@@ -65,16 +72,17 @@ def to_ring(plan: AddressPlan, cidr: Cidr) -> Cidr:
 
 
 def from_ring(plan: AddressPlan, cidr: Cidr) -> Cidr:
-    """Return the address for which an allocation stands; see :func:`to_ring`."""
+    """Return the interface address for a ring address; this reverses :func:`to_ring`."""
     slot = plan.custom.slot_with(IPv4Address(cidr.addr)) if plan.custom.slots else None
-    if slot is None or cidr.prefix_len < slot.window.prefixlen:  # as for the default network
+    # A subnet that is wider than the window, such as the default subnet, is not a custom subnet.
+    if slot is None or cidr.prefix_len < slot.window.prefixlen:
         return cidr
     is_whole = cidr.prefix_len == slot.window.prefixlen
     return Cidr(cidr.addr + slot.offset, slot.subnet.prefixlen if is_whole else cidr.prefix_len)
 
 
 def subnet_to_ring(plan: AddressPlan, subnet: IPv4Network) -> Cidr:
-    """Return the numbers for a subnet, or for a part of a custom one."""
+    """Return the ring subnet for a subnet, which may be a custom subnet or a part of one."""
     slot = plan.custom.slot_of(subnet.network_address)
     if slot is None or not subnet.subnet_of(slot.subnet):
         return cidr_of(subnet)
@@ -82,7 +90,7 @@ def subnet_to_ring(plan: AddressPlan, subnet: IPv4Network) -> Cidr:
 
 
 def network_to_ring(network: NamedNetwork) -> NamedNetwork:
-    """Return a network as the allocator has to see it."""
+    """Return a network with its subnet and gateway translated to ring addresses."""
     if (slot := network.slot) is None:
         return network
     gateway = network.gateway
@@ -91,7 +99,7 @@ def network_to_ring(network: NamedNetwork) -> NamedNetwork:
 
 
 def with_addresses(plan: AddressPlan, text: str) -> str:
-    """Replace the numbers of slots in a message of the allocator by their addresses."""
+    """Replace the ring addresses in an allocator's message by the addresses that users know."""
 
     def translate(match: re.Match[str]) -> str:
         with suppress(ValueError):
@@ -109,30 +117,35 @@ def container_at(
     peer: PeerName,
     addr: int,
 ) -> str:
-    """Return the name of a peer's container that has a number or an IPv6 address, or ""."""
+    """Return the name of the container on ``peer`` that has ``addr``, or "" if none is known.
+
+    ``addr`` is a ring address or an IPv6 address.
+    """
     wanted = {addr} if addr > ADDRESS_MAX else {addr, from_ring(plan, Cidr(addr, 32)).addr}
-    for each in endpoints().get(peer, ()):
-        if not wanted.isdisjoint(map(int, (*each.addresses, *ring_addresses_of(each.addresses)))):
-            return each.label or each.container[:12]
+    for endpoint in endpoints().get(peer, ()):
+        if not wanted.isdisjoint(
+            map(int, (*endpoint.addresses, *ring_addresses_of(endpoint.addresses)))
+        ):
+            return endpoint.label or endpoint.container[:12]
     return ""
 
 
 class AddressMapping(msgspec.Struct, frozen=True):
-    """The plan of a network, with the range and the default subnet of its ring."""
+    """A node's address plan, together with its allocation range and default subnet."""
 
     plan: AddressPlan = IPV4_ONLY
     universe: IPv4Network = _EVERYWHERE
     default_subnet: IPv4Network = _EVERYWHERE
 
     def serves(self, ring_address: IPv4Address) -> bool:
-        """Return whether an address is of the range, or of a custom subnet of this host."""
+        """Return whether an address is in the allocation range or in a known custom subnet."""
         return ring_address in self.universe or self.plan.custom.slot_of(ring_address) is not None
 
     def ring_address(self, address: Interface) -> IPv4Interface | None:
-        """Return what the allocator records for an address; None for IPv6 outside the range.
+        """Return the IPv4 form of an address; None for an IPv6 address that is not a mapped one.
 
-        A mapped address whose subnet is wider than the range, such as a /64, gets the usual prefix
-        length.
+        If the subnet of a mapped address is wider than the range, as a /64 is, the result gets the
+        prefix length of the default subnet. Outside the default subnet it gets that of the range.
         """
         if isinstance(address, IPv4Interface):
             return address
@@ -149,7 +162,7 @@ class AddressMapping(msgspec.Struct, frozen=True):
         return IPv4Interface((ring_address.ip, usual.prefixlen))
 
     def subnet(self, network: Network) -> IPv4Network:
-        """Return the ring's form of a subnet. The whole IPv6 prefix means the default subnet.
+        """Return the IPv4 form of a subnet. The whole IPv6 prefix means the default subnet.
 
         Raises:
             ConfigError: it is an IPv6 subnet from which nothing is allocated.
@@ -166,7 +179,7 @@ class AddressMapping(msgspec.Struct, frozen=True):
         return self.default_subnet if found is None or not found.prefixlen else found
 
     def check_family(self, asked: Address | Network) -> None:
-        """Raise ConfigError if IPv6 is asked for, and this node gives containers only IPv4."""
+        """Raise ConfigError if ``asked`` is IPv6, but this node gives containers only IPv4."""
         if Family.of(asked) is Family.IPV6 and Family.IPV6 not in self.plan.families:
             raise ConfigError(
                 f"{asked}: this node gives containers only IPv4; see --ipalloc-range6 and "
@@ -177,7 +190,7 @@ class AddressMapping(msgspec.Struct, frozen=True):
         """Return the addresses that an interface gets together with ``asked``, IPv4 first.
 
         Raises:
-            ConfigError: as :meth:`check_family`.
+            ConfigError: ``asked`` is IPv6, but this node gives containers only IPv4.
         """
         ring_address = self.ring_address(asked)
         if ring_address is None or not self.serves(ring_address.ip):
@@ -187,10 +200,10 @@ class AddressMapping(msgspec.Struct, frozen=True):
         return tuple(asked if each.version == asked.version else each for each in given)
 
     def of_all(self, asked: Collection[Interface]) -> list[Interface]:
-        """Return the addresses of an interface for which ``asked`` are requested, IPv4 first.
+        """Return all addresses that an interface gets if ``asked`` are requested, IPv4 first.
 
         Raises:
-            ConfigError: as :meth:`check_family`.
+            ConfigError: an address is IPv6, but this node gives containers only IPv4.
         """
         chosen = {each.ip: each for each in asked}
         found = (chosen.get(each.ip, each) for one in asked for each in self.addresses(one))
@@ -199,10 +212,10 @@ class AddressMapping(msgspec.Struct, frozen=True):
     def not_among(
         self, addresses: Iterable[Interface], held: Collection[IPv4Address]
     ) -> list[Interface]:
-        """Return the addresses that need a number which is not in ``held``."""
-        ring_addresses = ((each, self.ring_address(each)) for each in addresses)
+        """Return those of ``addresses`` that need a ring address which is not in ``held``."""
+        ring_addresses = ((address, self.ring_address(address)) for address in addresses)
         return [
-            each
-            for each, ring_address in ring_addresses
+            address
+            for address, ring_address in ring_addresses
             if ring_address is not None and ring_address.ip not in held
         ]

@@ -1,4 +1,4 @@
-"""The options that an allocator gets at its start."""
+"""This module defines the options that IPAM's allocator gets at its start."""
 
 from __future__ import annotations
 
@@ -18,26 +18,31 @@ class Mode(Enum):
     """How the ring is initialised (``--ipalloc-init``)."""
 
     CONSENSUS = "consensus"  #: by an election among the peers, when the first address is needed
-    SEED = "seed"  #: at once, among the peers that the user listed
-    OBSERVER = "observer"  #: by the other peers; this one does not vote
+    SEED = "seed"  #: at the start, by dividing the range among the peers that the user listed
+    OBSERVER = "observer"  #: by the other peers, without a vote of this node
 
 
 class AllocatorOptions(msgspec.Struct, frozen=True):
     """The node's identity, its address range and the allocator's timers.
 
-    ``uid`` is random for each process run, not 0, and the same as the mesh announces.
-    ``default_subnet`` None means the whole universe. ``expected`` is the number of peers that the
-    cluster starts with, this node included; 0 means that the number is guessed from the targets.
-    ``seeds`` is used only with SEED. ``unix_now`` is the wall-clock time at construction, in
-    seconds; it is sent to peers and not used otherwise.
+    - ``uid`` is the random, non-zero ID of this process run, which the mesh announces too.
+    - ``universe`` is the allocation range. If ``default_subnet`` is None, the whole range is used.
+    - ``expected`` is the number of peers that the cluster starts with, including this node. If it
+      is 0, the number is guessed from the configured peers.
+    - ``seeds`` are the peers among which mode SEED divides the range.
+    - ``unix_now`` is the wall-clock time at construction, in seconds. It is only sent to peers.
 
-    The timers are in seconds. ``reuse_delay_s``: the quarantine of a freed address, while another
-    one is free. ``dead_retention_s``: a dead container's addresses are freed after this time.
-    ``alone_delay_s``: the delay before the node seeds the ring alone, if it has targets and a
-    quorum of 1, or has no targets but found addresses in use at its start. ``stale_s``: the
-    hold-down of ranges from an old state file or from the list of seeds, unless a peer's ring
-    arrives earlier; hosts that know this node reconnect within it. ``boot_delay_s``: how long a
-    node without targets waits for such hosts before it seeds the ring alone.
+    The timers are in seconds:
+
+    - ``reuse_delay_s``: how long a freed address is not reused, provided that another one is free.
+    - ``dead_retention_s``: how long a dead container keeps its addresses.
+    - ``alone_delay_s``: how long the node waits before it seeds the ring alone. This applies if it
+      has configured peers but a quorum of 1, or has none but found addresses in use at its start.
+    - ``stale_s``: how long the node does not allocate from the ranges that it owns according to its
+      state file or to ``seeds``. The wait ends early when a peer's ring arrives. Hosts that know
+      this node reconnect within this time.
+    - ``boot_delay_s``: how long a node without configured peers waits for hosts that know it,
+      before it seeds the ring alone.
     """
 
     name: PeerName
@@ -54,12 +59,12 @@ class AllocatorOptions(msgspec.Struct, frozen=True):
     alone_delay_s: float = 30.0
     stale_s: float = 8.0
     boot_delay_s: float = 0.0
-    #: The node runs on Kubernetes, where freed addresses rest.
+    #: True on Kubernetes, where freed addresses get a cooldown (see ``allocator/cooldown.py``).
     in_cluster: bool = False
 
 
 class KnownPeer(msgspec.Struct, frozen=True):
-    """A reachable peer, over any number of hops."""
+    """A peer that this node can reach, directly or through other peers."""
 
     name: PeerName
     nick: str

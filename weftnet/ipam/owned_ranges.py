@@ -1,10 +1,10 @@
-"""The ranges of addresses that this peer owns, kept up to date from each change of the ring.
+"""This module tracks which ranges of addresses this peer owns in IPAM's ring.
 
-Parts of the host need these ranges (``--no-masq-local``). Most changes of the ring only update the
-number of free addresses. This module recognizes the changes that move a boundary or change an
-owner, without reading the whole ring.
+The host's configuration depends on these ranges, for example with ``--no-masq-local``. Most changes
+of the ring only update a count of free addresses. This module recognises the changes that move a
+boundary or change an owner, without reading the whole ring.
 
-Source of truth: docs/protocol/addresses.md#owned-ranges-on-the-host.
+Ref: docs/protocol/addresses.md#owned-ranges-on-the-host.
 """
 
 from __future__ import annotations
@@ -18,14 +18,17 @@ from weftnet.ipam.store import Change, Entry
 
 
 class OwnedTokens:
-    """The ring's tokens, each with a flag that says whether this peer owns the piece behind it."""
+    """The ring's tokens, each with a flag that says whether this peer owns the token's piece.
+
+    A token is the first address of a piece, and the piece extends to the next token.
+    """
 
     def __init__(self, ourself: PeerName, universe: Range, entries: Iterable[Entry]) -> None:
         self._ourself = int(ourself)
         self._universe = universe
         self._ours: dict[int, bool] = {}
         self._owned = RangeSet()
-        self._note(entries)
+        self._record(entries)
         self._owned = RangeSet(self.ranges())
 
     def apply(self, change: Change) -> bool:
@@ -35,11 +38,11 @@ class OwnedTokens:
             self._ours.clear()
         for token in change.tokens_gone:
             moved |= self._ours.pop(token, None) is not None
-        if moved := self._note(change.entries) or moved:
+        if moved := self._record(change.entries) or moved:
             self._owned = RangeSet(self.ranges())
         return moved
 
-    def _note(self, entries: Iterable[Entry]) -> bool:
+    def _record(self, entries: Iterable[Entry]) -> bool:
         moved = False
         for entry in entries:
             ours = entry.peer == self._ourself

@@ -1,10 +1,10 @@
-"""A set of addresses as a flat, sorted list of boundaries ``[s0, e0, s1, e1, …]``.
+"""A RangeSet stores a set of IPv4 addresses as a sorted list of range boundaries.
 
-Adjacent ranges are always joined. So an address x is inside if the number of boundaries ``<= x`` is
-odd. A boundary takes four bytes, and an operation one binary search, however many addresses the set
-has.
+The list is ``[start0, end0, start1, end1, …]``, and adjacent ranges are always joined. Therefore an
+address x is in the set if the number of boundaries ``<= x`` is odd. A boundary takes four bytes.
+An operation finds its place by binary search, however many addresses the set has.
 
-Source of truth: docs/protocol/addresses.md#free-and-used-addresses; vectors ``ipam_space.json``.
+Ref: docs/protocol/addresses.md#free-and-used-addresses; vectors ``ipam_space.json``.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from weftnet.ipam.address import Range
 
 
 class RangeSet:
-    """A set of addresses, made from ``ranges`` that need be neither sorted nor disjoint."""
+    """A set of addresses. The initial ``ranges`` may be unsorted, and may overlap."""
 
     __slots__ = ("_bounds",)
 
     def __init__(self, ranges: Iterable[Range] = ()) -> None:
         self._bounds = array("I")
-        for one in ranges:
-            self.add(one.start, one.end)
+        for run in ranges:
+            self.add(run.start, run.end)
 
     def __bool__(self) -> bool:
         return bool(self._bounds)
@@ -76,8 +76,8 @@ class RangeSet:
         """Return a copy that also has ``ranges``."""
         copy = RangeSet()
         copy._bounds = self._bounds[:]
-        for one in ranges:
-            copy.add(*one)
+        for run in ranges:
+            copy.add(*run)
         return copy
 
     def clear(self) -> None:

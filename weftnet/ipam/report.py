@@ -1,6 +1,6 @@
-"""The allocator's state as records for status texts, reports and metrics.
+"""This module builds a snapshot of the allocator's state for status texts, reports and metrics.
 
-Source of truth: docs/reference/scripting.md#ipam-status.
+Ref: docs/reference/scripting.md#ipam-status.
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ def make_status(
     if state is State.ELECTING and paxos is not None:
         text += f" (quorum: {paxos.quorum}, known: {paxos.known_nodes})"
     universe = context.options.universe
-    claims = [(one.ident, one.cidr) for one in requests.claims.values() if one.cidr is not None]
+    claims = [
+        (claim.ident, claim.cidr) for claim in requests.claims.values() if claim.cidr is not None
+    ]
     claims += [
         (held.ident, Cidr(held.addr, held.prefix_len))
         for addr in context.state.to_claim()
@@ -40,7 +42,11 @@ def make_status(
         requests.default_subnet,
         *_ownership(context),
         tuple(claims),
-        tuple((o.ident, o.cidr) for o in requests.allocates.values() if o.cidr is not None),
+        tuple(
+            (request.ident, request.cidr)
+            for request in requests.allocates.values()
+            if request.cidr is not None
+        ),
         tuple(context.outside.conflicts(_refused(context, donations))),
         list_waiting(context, requests),
         tuple(refusals),

@@ -1,24 +1,25 @@
-"""Address allocation as a service: one task runs the allocator, its store and its timer.
+"""IpamService is the interface through which the rest of the node allocates and frees addresses.
 
-Callers hand their inputs to the allocator at once, without a queue. Then one task makes the changes
-durable and publishes the responses and messages that they caused:
+Callers pass their inputs directly to the sans-IO allocator, without a queue. One task then writes
+the resulting changes to disk, and afterwards publishes the responses and messages:
 
     inputs ──▶ Allocator ──▶ change ──▶ commit (worker thread) ──▶ results, messages
-      ▲ more come in while a commit is in progress and share the next one ◀┘
+       ▲ inputs that arrive during a commit share the next commit ◀┘
 
-The allocator can undo only one change, so it has one commit in progress at a time, which shares its
-flush with the state file's other changes. A commit that fails (disk full, read-only) is undone: its
-callers get the reason, and the service goes on.
-Snapshots for status are taken from memory and never wait.
+Only one commit is in progress at a time, because the allocator can undo only one. The commit shares
+its disk flush with other changes of the state file. If a commit fails, as on a full or read-only
+disk, the change is undone, its callers get the reason, and the service continues. Snapshots for
+status are taken from memory, and never wait for the disk.
 
-When a request returns, its changes are durable. Cancelling the task that waits in a request
-withdraws it, and no record of it stays unless it had been granted already.
+When a request returns, its changes are durable. If the task that waits for a request is cancelled,
+the request is withdrawn. It then leaves no record, unless it had already been granted.
 
-Requests take and return the types of :mod:`ipaddress`, and translate between the addresses of
-custom subnets and the numbers of their slots (:mod:`weftnet.ipam.mapping`). The methods with
-``number`` in their names translate nothing: Weave Net's HTTP API works on the ring's own numbers.
+Requests take and return the types of :mod:`ipaddress`. They translate between the addresses of
+custom subnets and *ring addresses*, which the allocator records (:mod:`weftnet.ipam.mapping`). The
+methods with ``ring`` in their names do not translate, because Weave Net's HTTP API uses ring
+addresses. An *ident* is the name under which an address is allocated, such as a container's ID.
 
-Source of truth: docs/protocol/addresses.md#requests.
+Ref: docs/protocol/addresses.md#requests.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ from weftnet.state.store import StateStore
 log = logging.getLogger(__name__)
 
 IDENT_LEN_MAX: Final = 1024
-#: The time after which the log says what a request waits for.
+#: Seconds that a request waits before the cause of the wait is logged.
 EXPLAIN_AFTER_S: Final = 1.0
 _SHARE_S: Final = 2.0
 
@@ -94,8 +95,8 @@ Guard = Callable[[int | None], Awaitable[None]]
 class _Request(msgspec.Struct):
     """A pending request.
 
-    ``cause`` names what the request waits for, if that takes long. ``disk_error`` is the reason why
-    the disk does not respond, if the request has ended because of that.
+    If the request takes long, ``cause`` says what it waits for. If the request was ended because
+    the disk does not respond, ``disk_error`` has the reason.
     """
 
     done: anyio.Event = msgspec.field(default_factory=anyio.Event)
@@ -107,8 +108,8 @@ class _Request(msgspec.Struct):
 class IpamService:
     """The address allocation of one node.
 
-    All methods are for the event loop's thread. Every request that changes something may raise
-    NotStoredError, as for a full disk.
+    Call all methods from the event loop's thread. Every request that changes state may raise
+    NotStoredError, for example if the disk is full.
     """
 
     def __init__(
@@ -129,12 +130,13 @@ class IpamService:
     ) -> None:
         """Load the state from the store.
 
-        ``in_use`` are addresses found on this host, ``on_bridge`` those found on the bridge. An
-        address on the bridge may have another owner in the store; then the store is right.
+        ``in_use`` are the addresses that were found in use on this host, and they override the
+        store. ``on_bridge`` are the addresses that were found on the bridge. If the store has
+        another ident for an address on the bridge, the store wins.
 
         Without a ``mesh`` no other peer is reachable.
         ``disk_error`` returns the reason why nothing can be recorded now, or None.
-        ``forwarding`` returns the peers whose containers are reached while their control is down.
+        ``forwarding`` returns the peers that still forward frames although their control is down.
         A node in Kubernetes has a ``guard``, which protects the fixed addresses of pods.
         ``listed_nick`` and ``container_at`` supply the names of hosts and containers for messages.
 
@@ -152,25 +154,25 @@ class IpamService:
                 f"--db-prefix: the state file is damaged: {err}; move it away to start afresh"
             ) from err
         self._owned = OwnedTokens(options.name, options.universe.range, stored.entries)
-        #: The addresses that containers get for the numbers that requests take and return.
+        #: Says which IPv4 and IPv6 addresses a container gets for an allocated address.
         self.plan = plan
         #: The range that all peers allocate from.
         self.universe = IPv4Network(tuple(options.universe))
-        #: The subnet for requests that name none; it overlaps the universe.
+        #: The subnet for requests that name no subnet. It overlaps ``universe``.
         self.default_subnet = IPv4Network(tuple(options.default_subnet or options.universe))
         #: The number of changes made durable, and of changes that failed.
         self.commits = self.failures = 0
         self._forwarding = forwarding
         self._disk_error = disk_error
-        #: The ranges that this peer owns, at the start and after every change of them.
+        #: Emitted with the ranges that this peer owns, at the start and whenever they change.
         self.ranges_changed = Signal[[list[Range]]]()
-        #: A change is durable; ``ranges_changed``, callers and peers learn of it afterwards.
+        #: Emitted when a change is durable, before ``ranges_changed`` and before any response.
         self.committed = Signal[[Change]]()
-        #: An ident allocates or claims an address, maybe one that it has already.
+        #: Emitted with the ident of each allocation or claim, even if it has the address already.
         self.requested = Signal[[str]]()
-        #: The user has removed the peer with this name or nickname.
+        #: Emitted with the name or nickname of a peer that the user has removed (``rmpeer``).
         self.peer_removed = Signal[[str]]()
-        #: This node begins to leave the network (True), or takes part again (False).
+        #: Emitted with True when this node begins to leave the network, with False when it resumes.
         self.leaving = Signal[[bool]]()
         self._guard = guard
         self._requests: dict[int, _Request] = {}
@@ -182,7 +184,7 @@ class IpamService:
         self._work = Trigger()
         self._worked = Notification()
         self._channel = None if mesh is None else MeshChannel(mesh, self.allocator, self._work.set)
-        #: A thread of our own: name lookups share the default threads and may be slow.
+        #: Commits have their own thread limit, since slow DNS lookups may fill the default pool.
         self._threads = anyio.CapacityLimiter(1)
 
     def topology_changed(self, gone: tuple[PeerName, ...]) -> None:
@@ -191,17 +193,17 @@ class IpamService:
             self._channel.topology_changed(gone)
 
     def set_duplicate_name(self, exists: bool) -> None:
-        """Set whether peers refuse this node for its name; while they do, nothing is allocated."""
+        """Set whether another host has this node's name; while that is so, nothing is allocated."""
         self.allocator.set_duplicate_name(time.monotonic(), exists=exists)
         self._work.set()
 
     def set_leased(self, leased: Mapping[int, bool]) -> None:
-        """See :meth:`weftnet.ipam.allocator.allocator.Allocator.set_leased`."""
+        """Set the addresses that Kubernetes Leases grant; see :meth:`Allocator.set_leased`."""
         self.allocator.set_leased(leased, time.monotonic())
         self._work.set()
 
     def set_fixed_ipv6(self, idents: Mapping[IPv6Address, str]) -> None:
-        """Set this host's IPv6 addresses that are not mapped, so that duplicates are reported."""
+        """Set this host's IPv6 addresses that have no ring address, to detect duplicates."""
         if idents != self._fixed_ipv6:
             self._fixed_ipv6 = idents
             self.allocator.outside.set_ipv6(idents)
@@ -220,12 +222,13 @@ class IpamService:
     ) -> IPv4Interface:
         """Return the address that ``ident`` has in ``subnet``, or allocate one.
 
-        The call waits for consensus and for space from other peers, without a limit or for
-        ``timeout_s``. With ``is_container`` the address is freed when the container is reported
-        dead. A free address of ``preferred`` is taken first, even in its quarantine.
+        The call waits for the ring to be initialised and for free addresses from other peers, for
+        at most ``timeout_s`` if that is given. With ``is_container`` the address is freed when the
+        container is reported dead. A free address in ``preferred`` is taken first, even if it was
+        freed only recently.
 
         Raises:
-            OutOfBoundsError: the subnet is outside the universe.
+            OutOfBoundsError: the subnet is outside the allocation range.
             NoAddressError: no address was available within ``timeout_s``.
             RequestCancelledError: the container died, or address allocation was shut down.
         """
@@ -248,16 +251,16 @@ class IpamService:
         no_error_on_unknown: bool = False,
         timeout_s: float | None = None,
     ) -> None:
-        """Record that ``ident`` uses a specific address, inside the universe or not.
+        """Record that ``ident`` uses a specific address, inside or outside the allocation range.
 
         With ``no_error_on_unknown`` the call returns at once if the address's owner is unknown or
         unreachable, and the claim is retried in the background.
 
         Raises:
-            ClaimConflictError: another ident uses the address, on this host or at the address's
-                owner.
+            ClaimConflictError: another ident uses the address, on this host or on the peer that
+                owns the address.
             NoAddressError: the address's owner has not granted it within ``timeout_s``.
-            RequestCancelledError: as for :meth:`allocate`.
+            RequestCancelledError: the container died, or address allocation was shut down.
         """
         with self._errors_in_addresses():
             await self.claim_in_ring(
@@ -269,7 +272,7 @@ class IpamService:
             )
 
     async def lookup(self, ident: str, subnet: IPv4Network | None = None) -> list[IPv4Interface]:
-        """List the addresses of ``ident`` in the subnet, except its first and last."""
+        """List the addresses of ``ident`` in a subnet, except the subnet's first and last one."""
         where = cidr_of(subnet or self.default_subnet).host_range
         found = map(self._address, await self.lookup_in_ring(ident, Cidr(0, 0)))
         return [each for each in found if where.contains(int(each))]
@@ -279,7 +282,7 @@ class IpamService:
         await self.free_in_ring(ident, self._recorded_ring_address(ident, address))
 
     async def reassign(self, ident: str, address: IPv4Address, to: str) -> None:
-        """Make ``to`` the owner of an address of ``ident``. Raises NotHeldError."""
+        """Move an address from ``ident`` to the ident ``to``. Raises NotHeldError."""
         ring_address = self._recorded_ring_address(ident, address)
         await self._submit(self.allocator.reassign, ident, ring_address, to)
 
@@ -288,16 +291,17 @@ class IpamService:
         await self._submit(self.allocator.delete, ident)
 
     async def next_contested(self) -> IPv4Address:
-        """Wait until a container needs the host's own address in an isolated network."""
+        """Wait until a container needs the host's own address in an isolated network; return it."""
         while not self.allocator.contested:
             await self._worked.wait()
         return self._address(Cidr(min(self.allocator.contested), 32)).ip
 
     @contextmanager
     def giving_up(self, address: IPv4Address) -> Iterator[None]:
-        """Let the block allocate another address for the host, and free this one.
+        """Wrap a ``with`` block that moves the host from ``address`` to another address.
 
-        Otherwise the claims that wait for it fail, with the block's error as their reason.
+        The block must allocate the new address and free the old one. If it does not free the old
+        address, the claims that wait for that address fail, with the block's error as their reason.
         """
         ring_address, reason = self._ring_address(address), "its move was interrupted"
         self.allocator.contest(ring_address)
@@ -312,10 +316,14 @@ class IpamService:
                 self._work.set()
 
     def check_subnet(self, ident: str, subnet: IPv4Network) -> None:
-        """Check the subnet of an interface, since :meth:`allocate` takes it for an ``ip_range``.
+        """Check that an interface of ``ident`` may have this subnet.
+
+        :meth:`allocate` cannot make this check, because it accepts a part of an isolated network as
+        that network's ``ip_range``.
 
         Raises:
-            OutOfBoundsError: it is a part of an isolated network, and new to ``ident``.
+            OutOfBoundsError: the subnet is only a part of an isolated network, and ``ident`` has no
+                address in it yet.
         """
         with self._errors_in_addresses():
             self.check_ring_subnet(ident, subnet_to_ring(self.plan, subnet))
@@ -327,13 +335,16 @@ class IpamService:
         return to_ring(self.plan, Cidr(int(address), 32)).addr
 
     def _recorded_ring_address(self, ident: str, address: IPv4Address) -> int:
-        """Return the number of an address; one with a wider subnet is recorded as it is."""
+        """Return the ring address under which the allocator has recorded an address of ``ident``.
+
+        An address whose subnet is wider than its custom subnet was recorded without translation.
+        """
         is_as_given = self.allocator.holder(int(address)) == ident
         return int(address) if is_as_given else self._ring_address(address)
 
     @contextmanager
     def _errors_in_addresses(self) -> Iterator[None]:
-        """Let the errors of the block name addresses, not the numbers of slots."""
+        """Translate the ring addresses in the block's errors to the addresses that users know."""
         try:
             yield
         except AllocationError as err:
@@ -341,7 +352,7 @@ class IpamService:
                 err.args = (with_addresses(self.plan, str(err)),)
             raise
 
-    # --- requests in the ring's numbers ----------------------------------------------------------
+    # --- requests with ring addresses ------------------------------------------------------------
 
     async def allocate_in_ring(
         self,
@@ -352,7 +363,7 @@ class IpamService:
         preferred: Iterable[int] = (),
         timeout_s: float | None = None,
     ) -> Cidr:
-        """Allocate a number; see :meth:`allocate`."""
+        """Allocate a ring address; see :meth:`allocate`."""
         if self._guard is not None and not self.allocator.held(ident):
             await self._guard(None)
         self.requested.emit(ident)
@@ -379,7 +390,7 @@ class IpamService:
         no_error_on_unknown: bool = False,
         timeout_s: float | None = None,
     ) -> None:
-        """Claim a number; see :meth:`claim`."""
+        """Claim a ring address; see :meth:`claim`."""
         if self._guard and not no_error_on_unknown and self.allocator.holder(cidr.addr) is None:
             await self._guard(cidr.addr)
         self.requested.emit(ident)
@@ -395,14 +406,14 @@ class IpamService:
         )
 
     async def lookup_in_ring(self, ident: str, subnet: Cidr | None = None) -> tuple[Cidr, ...]:
-        """List the numbers of ``ident`` in ``subnet``; None means the default subnet."""
+        """List the ring addresses of ``ident`` in ``subnet``; None means the default subnet."""
         value = await self._submit(self.allocator.lookup, ident, subnet)
         if not isinstance(value, tuple) or isinstance(value, Cidr):
             raise AssertionError("lookup returns Cidrs")
         return value
 
     async def free_in_ring(self, ident: str, ring_address: int) -> None:
-        """Free one number of ``ident``. Raises NotHeldError."""
+        """Free one ring address of ``ident``. Raises NotHeldError."""
         await self._submit(self.allocator.free, ident, ring_address)
 
     def check_ring_subnet(self, ident: str, subnet: Cidr) -> None:
@@ -423,29 +434,30 @@ class IpamService:
         await self._submit(partial(self.allocator.prime, deadline=self._deadline(timeout_s)))
 
     def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
-        """Set the networks of all hosts, whose gateways and isolated subnets are then kept free."""
+        """Set all hosts' networks, so that allocation avoids gateways and isolated subnets."""
         self.allocator.set_networks(map(network_to_ring, networks))
         if self.allocator.shares.is_due or self.allocator.shares.needs_ticks:
             self._work.set()
 
     def take_default_share(self) -> None:
-        """Request a part of the default subnet as soon as there is a ring, unless there is one."""
+        """Request a part of the default subnet once there is a ring, if this node owns none."""
         self.allocator.shares.add_default()
         self._work.set()
 
     async def take_share(self, subnet: IPv4Network, ip_range: IPv4Network | None = None) -> None:
-        """Get a fair part of an isolated network, for containers and for the host itself.
+        """Request a fair part of an isolated network's subnet, for containers and for the host.
 
-        The call waits briefly; the requests outlast the wait.
+        The call waits at most ``_SHARE_S`` seconds. After that the requests continue in the
+        background.
         """
         pools = (ip_range or subnet, host_pool(subnet, ip_range))
-        subnets = {subnet_to_ring(self.plan, one) for one in pools}
-        for one in subnets:
-            self.allocator.take_share(one, time.monotonic())
+        subnets = {subnet_to_ring(self.plan, pool) for pool in pools}
+        for pool in subnets:
+            self.allocator.take_share(pool, time.monotonic())
         self._work.set()
         is_expected = self.allocator.shares.is_expected
         with anyio.move_on_after(_SHARE_S):
-            while any(is_expected(one.range, time.monotonic()) for one in subnets):
+            while any(is_expected(pool.range, time.monotonic()) for pool in subnets):
                 await self._worked.wait()
 
     def seed_ring(self) -> None:
@@ -454,7 +466,11 @@ class IpamService:
         self._work.set()
 
     async def take_over(self, peer: str, *, force: bool = False) -> int:
-        """Take a dead peer's ranges; return how many addresses. Raises TakeOverRefusedError."""
+        """Take over a dead peer's ranges, and return the number of addresses gained.
+
+        Raises:
+            TakeOverRefusedError: see :meth:`Allocator.take_over`.
+        """
         request = partial(self.allocator.take_over, force=force, forwarding=self._forwarding())
         value = await self._submit(request, peer)
         if not isinstance(value, int):
@@ -465,7 +481,7 @@ class IpamService:
     async def shutdown(self, *, persistent: bool = False) -> None:
         """Give this node's ranges to another peer, and cancel all other requests from now on.
 
-        ``persistent``: also after a restart, until :meth:`resume`.
+        With ``persistent`` the node stays in this state across restarts, until :meth:`resume`.
         """
         self.leaving.emit(True)
         await self._submit(partial(self.allocator.shutdown, persistent=persistent))
@@ -506,9 +522,9 @@ class IpamService:
             if not self._ending:
                 await request.done.wait()
         except anyio.get_cancelled_exc_class():
-            # A request that completes in the same moment can no longer be withdrawn: its caller
-            # has to get the address to be able to free it. The cancellation comes again at the
-            # caller's next wait.
+            # If the request completed at the moment of the cancellation, it cannot be withdrawn.
+            # Return its result, so that the caller knows the address and can free it. The
+            # cancellation is raised again at the caller's next await.
             if request.result is None:
                 raise
         finally:
@@ -528,7 +544,7 @@ class IpamService:
         return request.result.value
 
     async def _watch_waits(self) -> None:
-        """Log what requests wait for if that takes long, and end those that wait for the disk.
+        """Log why slow requests wait, and fail them if the disk does not respond.
 
         One task does this for all requests, since a timer for each would slow every request down.
         """
@@ -548,10 +564,12 @@ class IpamService:
                     request.done.set()
 
     def _explain(self, number: int, request: _Request) -> None:
-        for one in self.allocator.waiting(number):
-            request.cause = one.cause
-            who = one.ident or "weft prime"
-            log.warning("no address yet", extra=kv(container=who, reason=f"waits for {one.cause}"))
+        for waiting in self.allocator.waiting(number):
+            request.cause = waiting.cause
+            who = waiting.ident or "weft prime"
+            log.warning(
+                "no address yet", extra=kv(container=who, reason=f"waits for {waiting.cause}")
+            )
 
     # --- status ----------------------------------------------------------------------------------
 
@@ -572,8 +590,8 @@ class IpamService:
     def owned(self) -> Iterator[tuple[str, tuple[IPv4Interface, ...]]]:
         """Iterate over all idents and their addresses, as they are at the time of the call."""
         return (
-            (ident, tuple(map(self._address, numbers)))
-            for ident, numbers in list(self.allocator.owned())
+            (ident, tuple(map(self._address, ring_addresses)))
+            for ident, ring_addresses in list(self.allocator.owned())
         )
 
     def holder(self, address: IPv4Address) -> str | None:
@@ -581,7 +599,7 @@ class IpamService:
         return self.allocator.holder(self._ring_address(address))
 
     def refused(self, ident: str) -> list[IPv4Interface]:
-        """List the addresses of ``ident`` that the peer who owns them has allocated too."""
+        """List the addresses of ``ident`` that their owner in the ring has allocated too."""
         return list(map(self._address, self.allocator.refused(ident)))
 
     def owns(self, address: IPv4Address) -> bool:
@@ -591,7 +609,7 @@ class IpamService:
     # --- the task --------------------------------------------------------------------------------
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled; report the start after one attempt to store the restored state."""
+        """Serve until cancelled. Signal the start after trying to commit the restored state."""
         await self._commit()
         self.ranges_changed.emit(self._owned.ranges())
         async with anyio.create_task_group() as tasks:
@@ -620,7 +638,7 @@ class IpamService:
                 self.failures += 1
                 self.allocator.rollback(str(err))
             except BaseException:
-                # cancelled before the thread took the change: no caller is left to get a result
+                # The task was cancelled before the thread started the commit. No caller is left.
                 self.allocator.rollback("the node is shutting down")
                 raise
             else:
@@ -692,9 +710,11 @@ def make_ipam(
     if settings is None:
         return None
 
-    def in_ring(one: Allocation) -> Allocation:
+    def in_ring(allocation: Allocation) -> Allocation:
         return Allocation(
-            *to_ring(plan, Cidr(one.addr, one.prefix_len)), one.ident, one.is_container
+            *to_ring(plan, Cidr(allocation.addr, allocation.prefix_len)),
+            allocation.ident,
+            allocation.is_container,
         )
 
     return IpamService(

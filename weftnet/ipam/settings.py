@@ -1,7 +1,8 @@
-"""The options of address allocation, checked and turned into the allocator's options.
+"""This module parses the ``--ipalloc-*`` options, and turns them into the allocator's options.
 
-``--ipalloc-range ""`` turns address allocation off. Source of truth:
-docs/protocol/addresses.md#initialising-the-ring.
+``--ipalloc-range ""`` turns address allocation off.
+
+Ref: docs/protocol/addresses.md#initialising-the-ring.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ from weftnet.options.node import IpamOptions
 
 #: The largest number of peers that can vote.
 _PEERS_MAX: Final = 10_000
-#: A node without peers may have been reinstalled if its machine booted less than the first time
-#: ago. Such a node seeds the ring alone only after the second time, because hosts that know the
-#: node connect to it earlier.
+#: A machine with a shorter uptime than this has just booted, and may have been reinstalled.
 _BOOTED_S: Final = 300.0
+#: Seconds that a node without configured peers waits on such a machine before it seeds the ring
+#: alone. Hosts that knew the node before connect within this time, and bring their ring.
 _BOOT_DELAY_S: Final = 8.0
 _INIT: Final = "--ipalloc-init"
 
@@ -41,14 +42,14 @@ class IpamSettings(msgspec.Struct, frozen=True):
     in_cluster: bool = False
 
     def mapping(self, plan: AddressPlan) -> AddressMapping:
-        """Return the translation between addresses and this range's numbers."""
+        """Return the translation between interface addresses and this range's ring addresses."""
         universe, default = tuple(self.universe), tuple(self.default_subnet)
         return AddressMapping(plan, IPv4Network(universe), IPv4Network(default))
 
     def options(self, name: PeerName, nick: str, uid: int) -> AllocatorOptions:
         """Return the allocator's options for the peer ``name``.
 
-        ``uid`` is the number of the process run that the mesh announces.
+        ``uid`` is the random ID of this process run, which the mesh announces.
         """
         return AllocatorOptions(
             name=name,
@@ -73,7 +74,7 @@ def parse_allocation(
     options: IpamOptions, *, in_cluster: bool
 ) -> tuple[IpamSettings | None, AddressPlan]:
     """Parse all options of address allocation; see :func:`parse_ipam`. Raises ConfigError."""
-    # in a cluster the API server decides who seeds the ring, unless the user does
+    # On Kubernetes the API server decides which node seeds the ring, unless --ipalloc-init is set.
     init = options.ipalloc_init or ("observer" if in_cluster and options.ipalloc_range else "")
     settings = parse_ipam(options.ipalloc_range or "", options.ipalloc_default_subnet, init)
     plan = parse_plan(options.ipalloc_range6, options.ip_families)
@@ -85,7 +86,7 @@ def parse_allocation(
 def parse_ipam(range_text: str, subnet_text: str, init_text: str) -> IpamSettings | None:
     """Parse ``--ipalloc-range``, ``--ipalloc-default-subnet`` and ``--ipalloc-init``.
 
-    Return None if the range is "": then addresses are not allocated.
+    Return None if the range is "", which turns address allocation off.
 
     Raises:
         ConfigError: an option is wrong, or does not fit the others.
@@ -136,7 +137,7 @@ def _parse_init(text: str) -> tuple[Mode, int, tuple[PeerName, ...]]:
 
 
 def _parse_count(text: str) -> int:
-    """Parse the number of peers; anything below 1 becomes 0, a guess, as in Weave Net."""
+    """Parse the number of peers. As in Weave Net, any value below 1 gives 0, meaning "guess"."""
     try:
         if not text.removeprefix("-").isascii() or len(text) > 12:
             raise ValueError

@@ -1,6 +1,6 @@
-"""Plain records of the allocator's state, for status texts, reports and metrics.
+"""These records describe the allocator's state for status texts, reports and metrics.
 
-Source of truth: docs/reference/scripting.md#ipam-status.
+Ref: docs/reference/scripting.md#ipam-status.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from weftnet.ipam.address import Cidr
 
 
 class State(Enum):
-    """The state of the allocator. The value is the word that status shows, where there is one."""
+    """The state of the allocator. Each value is the text that status shows for the state."""
 
     IDLE = "idle"
     ELECTING = "awaiting consensus"
@@ -28,17 +28,18 @@ class State(Enum):
 
     @property
     def fact(self) -> str:
-        """The value without Weave Net's advice, which only scripts that read status still need."""
+        """The text without Weave Net's advice, which is kept only for scripts that parse status."""
         return self.value.partition(" - ")[0]
 
 
 class PaxosStatus(msgspec.Struct, frozen=True):
-    """The state of the election.
+    """The state of the election that initialises the ring.
 
-    ``quorum`` is 0 before the election. ``known_nodes`` is the number of nodes whose claims are
-    known. ``voters`` are the nodes that have voted and count, ``missing`` the other reachable
-    peers, and ``unseen`` is the number of peers that are expected and not connected. ``text`` is a
-    line for the user, "" before the election.
+    - ``quorum`` is the number of votes needed; it is 0 before the election.
+    - ``known_nodes`` is the number of nodes whose Paxos state this node knows.
+    - ``voters`` are the nodes whose votes count, and ``missing`` are the other reachable peers.
+    - ``unseen`` is the number of peers that are expected but not connected.
+    - ``text`` is a line for the user; it is "" before the election.
     """
 
     elector: bool
@@ -51,9 +52,10 @@ class PaxosStatus(msgspec.Struct, frozen=True):
 
 
 class EntryStatus(msgspec.Struct, frozen=True, gc=False):
-    """One piece of the ring; a piece that wraps appears as two.
+    """One piece of the ring. A piece that wraps around the end of the range appears as two.
 
-    ``free`` is the number of free addresses in it that the owner has reported.
+    ``token`` is the first address of the piece. ``free`` is the number of free addresses that the
+    owner has reported for the piece.
     """
 
     token: int
@@ -90,7 +92,7 @@ class WaitReason(enum.Enum):
 
 
 class Waiting(msgspec.Struct, frozen=True):
-    """A waiting request: its ident, "" for ``weft prime``, and its reason, also in words."""
+    """A waiting request. ``ident`` is "" for ``weft prime``; ``cause`` is ``reason`` in words."""
 
     ident: str
     cause: str
@@ -105,11 +107,13 @@ class Waiting(msgspec.Struct, frozen=True):
 class IpamStatus(msgspec.Struct, frozen=True):
     """Everything that ``/status``, ``/status/ipam`` and ``/report`` show.
 
-    ``paxos`` is None once there is a ring. ``active_ips`` is the number of addresses of the range
-    in use here. ``shares`` begins with this node; the others are sorted by name. ``text`` is the
-    line of ``/status``. ``conflicts`` are lines for the user: addresses in use whose claim was
-    denied, and duplicate addresses outside the range. ``refusals`` are the reasons why rings of
-    peers are refused. ``waiting`` are all waiting requests, primes first.
+    - ``paxos`` is None once there is a ring.
+    - ``text`` is the line that ``/status`` shows.
+    - ``active_ips`` is the number of addresses of the range that are in use on this host.
+    - ``shares`` begins with this node; the other peers are sorted by name.
+    - ``conflicts`` has a line for each address that is in use both here and on another host.
+    - ``waiting`` has all waiting requests, beginning with those of ``weft prime``.
+    - ``refusals`` are the reasons why this node refuses the rings of peers.
     """
 
     state: State
@@ -131,9 +135,9 @@ class IpamStatus(msgspec.Struct, frozen=True):
     def stuck(self) -> list[str]:
         """Lines about waits that do not end by themselves: one for each cause, with the remedy."""
         causes: dict[str, list[str]] = {}
-        for one in self.waiting:
-            if one.stuck:
-                causes.setdefault(one.cause, []).append(one.ident)
+        for request in self.waiting:
+            if request.stuck:
+                causes.setdefault(request.cause, []).append(request.ident)
         return [
             f"{list_some(idents, 1)} {'waits' if len(idents) == 1 else 'wait'} for {cause}"
             for cause, idents in causes.items()
@@ -154,7 +158,7 @@ class IpamStatus(msgspec.Struct, frozen=True):
 class IpamView(msgspec.Struct, frozen=True):
     """A snapshot of address allocation: its status and its counters.
 
-    ``counters`` are the messages ignored and merges refused, by reason.
+    ``counters`` has the numbers of ignored messages and refused merges, by reason.
     ``gateways`` are addresses removed from the bridge that containers still use as their gateway.
     """
 

@@ -1,4 +1,4 @@
-"""The state that must be durable, and the interface of its store.
+"""This module defines IPAM's persistent state, and the interface of the store that keeps it.
 
 The service handles any number of inputs, takes the change that they made together, commits the
 change as **one** transaction, and only then publishes results and messages:
@@ -9,7 +9,7 @@ change as **one** transaction, and only then publishes results and messages:
 More inputs may come in while a commit is in progress; they belong to the next change. A change that
 is rolled back leaves no trace: the next change starts from the state before it.
 
-Source of truth: docs/protocol/addresses.md#stored-state.
+Ref: docs/protocol/addresses.md#stored-state.
 """
 
 from __future__ import annotations
@@ -26,8 +26,9 @@ from weftnet.ipam.address import Range
 class Entry(NamedTuple):
     """An entry of the ring: ``peer`` owns the addresses from ``token`` to the next token.
 
-    ``token`` is the key, ``peer`` the 48-bit number of the peer. Only the owner raises ``version``.
-    ``free`` is the number of free addresses in the piece that the owner reported last.
+    ``token`` is the first address of the piece, and the key of the entry. ``peer`` is the owner's
+    name as a 48-bit integer. Only the owner raises ``version``, except in a take-over. ``free`` is
+    the number of free addresses that the owner last reported for the piece.
     """
 
     token: int
@@ -59,10 +60,11 @@ class Identity(msgspec.Struct, frozen=True):
 class Stored(msgspec.Struct, frozen=True):
     """The whole content of a store; ``identity`` is None before the first commit.
 
-    ``allocations`` come in the order in which they were first committed, and can be read only once.
-    ``drained``: the node allocates no addresses until it is resumed. ``fixed`` are the addresses
-    that were last claimed, the oldest first; None if no list has been stored. ``resting`` are the
-    ranges that rested at the last commit.
+    - ``allocations`` are in the order of their first commit, and can be iterated only once.
+    - ``drained`` is true if the node allocates no addresses until it is resumed.
+    - ``fixed`` are the addresses whose last use began with a claim, oldest first. It is None if no
+      such list has been stored.
+    - ``cooldown`` are the ranges that were in their cooldown at the last commit.
     """
 
     identity: Identity | None = None
@@ -71,16 +73,18 @@ class Stored(msgspec.Struct, frozen=True):
     allocations: Iterable[Allocation] = ()
     drained: bool = False
     fixed: tuple[int, ...] | None = None
-    resting: tuple[Range, ...] = ()
+    cooldown: tuple[Range, ...] = ()
 
 
 class Change(msgspec.Struct, frozen=True):
     """The content of one transaction, applied in the order of the fields.
 
     - ``reset``: delete everything first.
-    - ``identity``, ``seeds``, ``drained``, ``fixed``, ``resting``: set each unless it is None.
-    - ``tokens_gone``: delete these entries. ``entries``: insert or replace these.
-    - ``addrs_gone``: delete the allocations of these. ``allocations``: insert or replace these.
+    - ``identity``, ``seeds``, ``drained``, ``fixed``, ``cooldown``: set each unless it is None.
+    - ``tokens_gone``: delete the ring entries with these tokens.
+    - ``entries``: insert or replace these ring entries.
+    - ``addrs_gone``: delete the allocations of these addresses.
+    - ``allocations``: insert or replace these allocations.
     """
 
     reset: bool = False
@@ -92,7 +96,7 @@ class Change(msgspec.Struct, frozen=True):
     allocations: tuple[Allocation, ...] = ()
     drained: bool | None = None
     fixed: tuple[int, ...] | None = None
-    resting: tuple[Range, ...] | None = None
+    cooldown: tuple[Range, ...] | None = None
 
 
 class Store(Protocol):

@@ -1,14 +1,16 @@
-"""Encoding and decoding of the allocator's messages: state by gossip, and three kinds of unicast.
+"""This module encodes and decodes IPAM's messages: the gossiped state, and three kinds of unicast.
 
-The messages are gob streams that a Weave 2.8 peer reads and writes. Type IDs are arbitrary; only
-the structure matters. Zero numbers and absent parts are left out. An empty Paxos map is sent as an
-empty map: without a map, Weave Net mistakes this node for an observer that wants an election. An
-empty unicast, or a unicast of a kind that Weave Net does not know, would crash its process or block
-its connection; this module makes neither.
+The messages are streams in Go's gob format, which Weave Net 2.8 reads and writes. Type IDs are
+arbitrary; only the structure matters. Zero values and absent parts are left out.
 
-Every number is checked against its valid range and every collection against a maximum size, so
-decoded values can be used without further checks. Source of truth:
-docs/protocol/addresses.md#messages; vectors ``ipam_gossip.json``.
+Weave Net needs two precautions. An empty Paxos map is sent, not left out, because without the map
+Weave Net takes this node for an observer that wants an election. An empty unicast, or one of an
+unknown kind, would crash Weave Net or block its connection, so this module encodes neither.
+
+The decoder checks every number against its valid range and every collection against a maximum size,
+so decoded values can be used without further checks.
+
+Ref: docs/protocol/addresses.md#messages; vectors ``ipam_gossip.json``.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ _ENTRY_FIELDS: Final = ("Token", "Peer", "Version", "Free")
 _STATE_FIELDS: Final = frozenset(("Now", "Nicknames", "Paxos", "Ring"))
 _RING_FIELDS: Final = frozenset(("Start", "End", "Peer", "Entries", "Seeds"))
 _RANGE_FIELDS: Final = frozenset(("Start", "End"))
-# types that Go encodes first as an element of another type have no name
+# As in Go's encoder, a type that first occurs as an element of another type has no name.
 _STATE_TYPES: Final = b"".join(
     (
         gob.define_struct(
@@ -185,10 +187,10 @@ def encode_ring_update(state: bytes) -> bytes:
 
 
 def encode_inquiry(now: int, nicknames: Mapping[int, str]) -> bytes:
-    """Encode a unicast that makes a peer with a ring send its ring: a state without a ring.
+    """Encode a unicast that requests a peer's ring.
 
-    The map of votes is empty, not absent: if it were absent, a peer without a ring would begin an
-    election.
+    The request is a state without a ring, to which a peer responds with its own ring. The Paxos map
+    is empty, not absent: if it were absent, a peer without a ring would begin an election.
     """
     return encode_ring_update(encode_state(GossipState(now, nicknames, {})))
 
@@ -201,7 +203,10 @@ def _range(where: Range) -> bytes:
 
 
 def decode_state(data: bytes, repeats: gob.Repeats | None = None) -> GossipState:
-    """Decode a gossip payload; with ``repeats``, nicknames and entries only if they have changed.
+    """Decode a gossip payload.
+
+    ``repeats`` is a cache that avoids decoding nicknames and ring entries again if they are
+    unchanged since an earlier payload.
 
     Raises:
         GobError: the payload is malformed, or exceeds a limit.
@@ -241,8 +246,8 @@ def decode_range(data: bytes) -> Range:
 def _top(data: bytes, known: frozenset[str], repeats: gob.Repeats | None = None) -> dict[str, Any]:
     """Decode the stream's first value, which has to be a struct.
 
-    Fields other than the ``known`` ones may be present, but a struct without any known field is
-    refused as something else.
+    The struct may have fields that are not in ``known``. If it has fields but none of them is
+    known, it is refused as a value of another type.
     """
     decoder = gob.Decoder(data, _ENTRY_FIELDS, repeats)
     decoder.skip_definitions(_STATE_TYPES)
@@ -313,7 +318,7 @@ def _proposal_id(value: Any) -> ProposalId:
     found = _struct(value)
     proposer = found.get("Proposer")
     node = NO_NODE if proposer is None else _node_id(_struct(proposer))
-    # the highest round that another proposal can still exceed
+    # The limit leaves room for a later proposal with a higher round.
     return ProposalId(_number(found, "Round", 0, (1 << 63) - 1), node)
 
 
@@ -325,7 +330,7 @@ def _ring_state(found: dict[str, Any]) -> RingState:
     if universe.start > universe.end or len(rows) > universe.size:
         raise gob.GobError("gob: bad range of the ring")
     entries = tuple(map(_entry, rows))
-    # the sender declares the types, so a field may also be text or a signed number
+    # The sender declares the field types, so a field could be a string or a negative number.
     for column, high in zip(zip(*entries, strict=True), _ENTRY_MAX, strict=False):
         if set(map(type, column)) != {int} or min(column) < 0 or max(column) > high:
             raise gob.GobError("gob: bad ring entry")

@@ -1,1 +1,1 @@
-"""The allocator of one node, without sockets, clocks and files."""
+"""This package has the sans-IO allocator of one node; ``allocator.py`` is its interface."""

@@ -1,13 +1,15 @@
-"""The table of this host's allocations, compact enough for a million.
+"""AllocationTable records which ident uses each address on this host, in little memory.
 
-An address has one ident, an ident any number of addresses. A Python dict of a million short texts
-takes 150 MB. Here the rows are columns of arrays, and all texts are in one buffer; container IDs,
-being hex, take half their length there. Two open-addressing hash tables of row numbers index the
-rows by ident and by address. This takes about 21 bytes a row and the text. Rows keep the order in
-which they were added.
+An *ident* is the name under which an address is allocated, such as a container's ID. An address has
+one ident, and an ident may have any number of addresses.
 
-Every step is recorded in the journal, and every touched address is collected for the next change of
-the store.
+The table has to hold a million rows, and a Python dict of a million short strings takes 150 MB. So
+each column is an array, and all idents share one buffer. Hexadecimal container IDs are packed to
+half their length. Two open-addressing hash tables find a row's number by ident and by address. A
+row takes about 21 bytes plus its ident. Rows keep the order in which they were added.
+
+Each modification is recorded in the undo journal. Its address is also added to ``touched``, so that
+the next commit writes it to the store.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ _PREFIX, _CONTAINER, _HEX = 0x3F, 0x40, 0x80
 
 @lru_cache(maxsize=1)  # a request looks its ident up, and then adds it
 def _pack(ident: str) -> tuple[bytes, int]:
-    """Return the text as bytes, and whether these are packed hex digits."""
+    """Encode an ident; return its bytes, and ``_HEX`` if these are packed hex digits, else 0."""
     size = len(ident)
     if size >= 8 and not size & 1 and ident.isalnum():
         try:
@@ -203,7 +205,7 @@ class AllocationTable:
     def _rebuild(self) -> None:
         """Rebuild both hash tables, with spare capacity and without tombstones.
 
-        Deleted rows are removed if they are more than half of all.
+        If more than half of the rows are deleted ones, the columns are compacted as well.
         """
         if 2 * self._count < len(self._addrs):
             self._compact()

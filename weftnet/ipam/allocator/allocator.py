@@ -1,14 +1,15 @@
-"""The allocator of one node, without sockets, clocks and files.
+"""Allocator is the sans-IO core of one node's address allocation; IpamService drives it.
 
 Its inputs are requests, messages of other peers, the topology and the time. Its outputs are events
 (:mod:`weftnet.ipam.events`), changes to make durable (:mod:`weftnet.ipam.store`) and the next
-deadline.
+deadline. :mod:`weftnet.ipam` explains the terms *ring*, *piece*, *ident* and *donation*.
 
-The caller chooses the number of a request (any int not in use) and gets exactly one result event
-for it. ``now`` is monotonic time in seconds. ``deadline`` of a request is on the same clock: when
-it passes, the result is a NoAddressError that names what the request waited for.
+The caller gives each request a number, which may be any int that is not in use, and gets exactly
+one result event with that number. ``now`` and a request's ``deadline`` are monotonic times in
+seconds. If the deadline passes, the result is a NoAddressError that says what the request was
+waiting for.
 
-Source of truth: docs/protocol/addresses.md#address-allocation.
+Ref: docs/protocol/addresses.md#address-allocation.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class Allocator:
         lookups: Lookups = NO_LOOKUPS,
     ) -> None:
         self.options = options
-        #: Messages ignored and merges refused, by reason.
+        #: The numbers of ignored messages and refused merges, by reason.
         self.counters: Counter[str] = Counter()
         self._now = self._started = now
         self.peers = peers = PeerRegistry(
@@ -77,7 +78,9 @@ class Allocator:
         universe = options.universe.range
         self._out = EventBuffer(self._state_event)
         self._reads_deltas = lookups.reads_deltas
-        state = LocalState(options.name, universe, options.reuse_delay_s, rests=options.in_cluster)
+        state = LocalState(
+            options.name, universe, options.reuse_delay_s, has_cooldown=options.in_cluster
+        )
         #: Addresses in use, here and on other hosts, that their host does not own in the ring.
         self.outside = OutsideLists(
             state,
@@ -90,7 +93,7 @@ class Allocator:
             lookups.container_at,
             names_remedy=not options.in_cluster,
         )
-        #: The owner of an address has denied a claim; :meth:`refused` may have changed.
+        #: Emitted when an address's owner has denied a claim; :meth:`refused` may have changed.
         self.claim_denied = Signal[[]]()
         self._context = Context(
             options,
@@ -111,7 +114,7 @@ class Allocator:
         self._encoded: bytes | None = None
         self._digest: bytes | None = None
         self._tick_at = now + TICK_S
-        #: After a failed commit, the time at which to store what is still owed to the store.
+        #: After a failed commit, the time at which to retry writing the state that is not stored.
         self._store_at: float | None = None
 
     # --- start -----------------------------------------------------------------------------------
@@ -125,17 +128,21 @@ class Allocator:
     ) -> None:
         """Load the state from the store. Called once, before anything else.
 
-        ``in_use`` are addresses found on this host (attached containers, the bridge's own), whether
-        stored or not. They are claimed before anything is allocated. If another peer owns such an
-        address, it is requested from that peer, and is not allocated again meanwhile. ``on_bridge``
-        are such addresses, too, but count only if the store has no allocation for them. State of
-        another name or another range is dropped, with a Notice; so is a ring without entries.
+        ``in_use`` are the addresses that were found on this host, on attached containers and on the
+        bridge, whether they are stored or not. They are claimed before anything is allocated. If
+        another peer owns such an address, the address is requested from that peer, and is not
+        allocated again meanwhile. ``on_bridge`` are treated like ``in_use``, but only if the store
+        has no allocation for them.
+
+        If the stored state belongs to another peer name or range, it is dropped with a Notice.
         """
         state = self._context.state
         notices = [state.load(stored), *map(state.adopt, in_use)]
-        state.resting.begin(stored.resting, now)
+        state.cooldown.begin(stored.cooldown, now)
         self._context.stopped = stored.drained and notices[0] is None
-        notices += [state.adopt(one) for one in on_bridge if state.allocations.at(one.addr) is None]
+        notices += [
+            state.adopt(found) for found in on_bridge if state.allocations.at(found.addr) is None
+        ]
         for notice in notices:
             if notice is not None:
                 self._out.notice(notice, warning=True)
@@ -156,8 +163,8 @@ class Allocator:
     def prune(self, running: Collection[str], now: float) -> None:
         """Free the addresses of containers that are not among ``running``; may be called hourly.
 
-        ``running`` must also hold the containers with requests in progress, or completed since the
-        list was made.
+        ``running`` must also include the containers whose requests are in progress, or have
+        completed since the caller listed the running containers.
         """
         self._lifecycle.prune(running, now)
 
@@ -174,7 +181,7 @@ class Allocator:
         preferred: Iterable[int] = (),
         deadline: float | None = None,
     ) -> None:
-        """Allocate an address of ``subnet`` for ``ident``, or respond with the one that it has.
+        """Allocate an address of ``subnet`` for ``ident``, unless ``ident`` already has one there.
 
         ``subnet`` None means the default subnet. The ident ``_`` gets a new address each time,
         which is recorded with the address as its ident. The result is a Cidr with the subnet's
@@ -182,8 +189,10 @@ class Allocator:
         """
         waits = "a free address"
         cidr = subnet or self._requests.default_subnet
-        one = AddressRequest(request, ident, cidr, is_container, deadline, waits, tuple(preferred))
-        self._requests.allocate(one, now)
+        pending = AddressRequest(
+            request, ident, cidr, is_container, deadline, waits, tuple(preferred)
+        )
+        self._requests.allocate(pending, now)
 
     def claim(
         self,
@@ -199,13 +208,13 @@ class Allocator:
         """Claim a specific address for ``ident``.
 
         An address outside the range is recorded on this host only. With ``no_error_on_unknown`` the
-        address is recorded even if its owner is unknown, unreachable or does not respond, and is
-        requested again later; an owner that responds may deny it. The result is None,
-        ClaimConflictError, NoAddressError or RequestCancelledError.
+        address is recorded even if its owner is unknown, unreachable or does not respond. The
+        address is then requested from the owner later, and the owner may still deny it. The result
+        is None, ClaimConflictError, NoAddressError or RequestCancelledError.
         """
         self._now = now
-        one = AddressRequest(request, ident, cidr, is_container, deadline, "the address")
-        self._requests.claim(one, now, wait_for_owner=not no_error_on_unknown)
+        pending = AddressRequest(request, ident, cidr, is_container, deadline, "the address")
+        self._requests.claim(pending, now, wait_for_owner=not no_error_on_unknown)
 
     def prime(self, request: int, now: float, *, deadline: float | None = None) -> None:
         """Respond with None once there is a ring; start the election if necessary."""
@@ -232,7 +241,10 @@ class Allocator:
         return ring_name(self._context.state.ring.seeds)
 
     def prescribe_ring(self, name: str) -> None:
-        """Name the ring for which this node gives up any other; "" leaves that to the peers."""
+        """Name the ring that this node adopts in place of any separately seeded ring.
+
+        If ``name`` is "", two nodes with different rings decide by themselves which ring survives.
+        """
         self._peer_states.separate_rings.prescribed = name
 
     def lookup(self, request: int, ident: str, subnet: Cidr | None, now: float) -> None:
@@ -278,17 +290,19 @@ class Allocator:
     ) -> None:
         """Take over a dead peer's ranges (``rmpeer``); respond with the number of addresses gained.
 
-        The result is 0 if no such peer owns addresses. Reachable peers are queried for their rings
-        first, which takes a few seconds if one of them does not respond. ``peer`` is a name or
-        nickname. The result is TakeOverRefusedError for a peer that is reachable or ``forwarding``
-        without its control, unless ``force`` is set, and for a nickname that several peers have.
+        ``peer`` is a name or nickname. The result is 0 if no such peer owns addresses. Reachable
+        peers are first queried for their rings, which takes a few seconds if one does not respond.
+
+        The result is TakeOverRefusedError if several peers have the nickname. Unless ``force`` is
+        set, that is also the result if the peer is reachable or is in ``forwarding``. The peers in
+        ``forwarding`` still forward frames although their control is down.
         """
         self._lifecycle.take_over(request, peer, now, force=force, forwarding=forwarding)
 
     def shutdown(self, request: int, now: float, *, persistent: bool = False) -> None:
         """Hand our ranges to another peer, then respond with None; cancel all other requests.
 
-        ``persistent``: also after a restart, until :meth:`resume`.
+        With ``persistent`` the node stays in this state across restarts, until :meth:`resume`.
         """
         self._lifecycle.shutdown(request, now, persistent=persistent)
 
@@ -302,15 +316,18 @@ class Allocator:
 
     @property
     def contested(self) -> Collection[int]:
-        """The addresses that containers wait for. The host has to free or :meth:`keep` each."""
+        """The host's own addresses that containers have asked for.
+
+        For each address, the caller must either free it or call :meth:`keep`.
+        """
         return self._context.contested.keys()
 
     def contest(self, addr: int) -> None:
-        """Count an address as contested, so that the host's next allocation gets another."""
+        """Mark a host address as contested, so that the host's next allocation gets a new one."""
         self._context.contest(addr)
 
     def keep(self, addr: int, reason: str, now: float) -> None:
-        """Refuse the claims that wait for a contested address."""
+        """Let the host keep a contested address, and refuse the claims that wait for it."""
         self._requests.keep(addr, reason, now)
 
     # --- containers ------------------------------------------------------------------------------
@@ -343,7 +360,7 @@ class Allocator:
         self._retry(now)
 
     def set_targets(self, count: int, now: float) -> None:
-        """Set the number of configured targets, excluding this node."""
+        """Set the number of configured peers, excluding this node."""
         self._context.peers.targets = count
         self._context.election.targets_changed(now)
 
@@ -352,9 +369,11 @@ class Allocator:
         self._context.reservations = Reservations(ranges, exclusive=exclusive)
 
     def set_leased(self, leased: Mapping[int, bool], now: float) -> None:
-        """Set the addresses whose claims need no owner's consent, since a Lease makes them ours.
+        """Set the addresses that Kubernetes Leases grant to this node.
 
-        Those that map to True are requested from their owners afterwards, for peers without Leases.
+        A claim of such an address succeeds without the consent of its owner in the ring. If the
+        address maps to True, it is still requested from its owner afterwards, for the sake of peers
+        that do not read Leases.
         """
         if leased != self._context.state.leased:
             self._context.state.leased = leased
@@ -370,7 +389,7 @@ class Allocator:
         return self._context.subnets.around(subnet.range)
 
     def take_share(self, subnet: Cidr, now: float) -> None:
-        """Begin to request a fair part of a subnet, which is or lies in an isolated network's."""
+        """Start requesting a fair part of ``subnet``, which must lie in an isolated network."""
         self.shares.add(subnet.range)
         self._context.establish(now)
         self._retry(now)
@@ -399,7 +418,7 @@ class Allocator:
     def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
         """Handle a unicast. Raises RemoteProtocolError."""
         kind = data[0] if data else -1
-        self._donations.heard(int(source))
+        self._donations.note_message_from(int(source))
         if kind == wire.RING_UPDATE:
             try:
                 self._retry_if(self._peer_states.on_state(data[1:], source, now), now)
@@ -415,7 +434,7 @@ class Allocator:
             self._requests.retry_waiting(now)
             self.shares.reconcile(now)
         else:
-            # Weave Net crashes or hangs on these; a later protocol may have more kinds
+            # Ignore the message, since a later protocol may add kinds. Weave Net crashes or hangs.
             self.counters["unicasts of unknown kind" if data else "empty unicasts"] += 1
 
     def on_broadcast(self, source: PeerName, data: bytes, now: float) -> None:
@@ -433,7 +452,7 @@ class Allocator:
 
     def on_delta(self, source: PeerName, data: bytes, now: float, *, is_unicast: bool) -> None:
         """Handle a delta that ``source`` has sent or broadcast, or its digest."""
-        self._donations.heard(int(source))
+        self._donations.note_message_from(int(source))
         if len(data) == DIGEST_LEN and data == self.encode_digest():
             return
         self._retry_if(self._peer_states.on_delta(data, source, now, is_unicast=is_unicast), now)
@@ -445,7 +464,7 @@ class Allocator:
         return self._encoded
 
     def has_state(self) -> bool:
-        """Return whether :meth:`encode_state` has a ring, or claims of an election."""
+        """Return whether :meth:`encode_state` contains a ring or the votes of an election."""
         context = self._context
         return bool(context.state.shown.entries or context.election.paxos.known)
 
@@ -499,7 +518,7 @@ class Allocator:
         self._retry_if(is_due, now)
 
     def _end_hold_down(self, now: float) -> None:
-        """Offer ranges whose hold-down has ended: to waiting peers first, then locally."""
+        """End the hold-downs that are due; serve waiting peers first, and then local requests."""
         requests = self._context.hold_down.expire(now)
         if requests is None:
             return
@@ -513,8 +532,8 @@ class Allocator:
     def take_change(self) -> Change | None:
         """Return the change that all inputs since the last call have to make durable, or None.
 
-        After a change, :meth:`committed` or :meth:`rollback` must be called before the next
-        take_change. If the result is None, the events of these inputs are published at once.
+        If a change is returned, :meth:`committed` or :meth:`rollback` must be called before the
+        next call. If the result is None, the events of these inputs are published at once.
 
         Raises:
             LocalProtocolError: a commit is still in progress.
@@ -523,7 +542,8 @@ class Allocator:
             raise LocalProtocolError("a commit is still in progress")
         self.outside.poll(self._now)
         state, change = self._context.state, None
-        # a batch that changes nothing must not fail for what an earlier one could not store
+        # After a failed commit, retry only at `_store_at` or together with new changes. Otherwise
+        # requests that change nothing would fail too, because of the earlier unstored state.
         if self._store_at is None or self._now >= self._store_at or state.has_new_changes:
             change, self._store_at = state.seal(), None
         self._out.seal()
@@ -540,8 +560,8 @@ class Allocator:
     def rollback(self, reason: str) -> None:
         """Undo the last change, which could not be stored, and everything that came after it.
 
-        A success that is undone becomes a NotStoredError with ``reason`` in its text, unless the
-        result is valid without the change. Pending requests stay pending.
+        A request that had succeeded now fails with a NotStoredError that quotes ``reason``, unless
+        its result is valid without the change. Pending requests stay pending.
         """
         context = self._context
         had_ring = bool(context.state.ring)
@@ -584,16 +604,18 @@ class Allocator:
         return None if held is None else held.ident
 
     def is_claiming(self, ident: str) -> bool:
-        """Return whether an ident holds an address that its owner has still to grant."""
-        return any(self._context.state.is_to_claim(one.addr) for one in self.held(ident))
+        """Return whether an ident uses an address that the address's owner has not granted yet."""
+        return any(self._context.state.is_to_claim(cidr.addr) for cidr in self.held(ident))
 
     def refused(self, ident: str) -> list[Cidr]:
         """List the addresses that an ident holds although their owner has denied the claim."""
         ring, denied = self._context.state.ring, self._donations.denied
         unconfirmed = [
-            one for one in self.held(ident) if one.addr in self._context.state.unconfirmed
+            cidr for cidr in self.held(ident) if cidr.addr in self._context.state.unconfirmed
         ]
-        return [one for one in unconfirmed if ring and denied.get(one.addr) == ring.owner(one.addr)]
+        return [
+            cidr for cidr in unconfirmed if ring and denied.get(cidr.addr) == ring.owner(cidr.addr)
+        ]
 
     @property
     def durable_ring(self) -> tuple[Entry, ...]:
@@ -605,7 +627,7 @@ class Allocator:
         return self._context.state.is_mine(addr)
 
     def address_state(self, addr: int, now: float) -> AddressState:
-        """Return what this node knows of an address inside the range; it needs a ring."""
+        """Return what this node knows about an address in the range; the ring must not be empty."""
         return self._context.address_state(addr, now)
 
     def waiting(self, request: int | None = None) -> tuple[Waiting, ...]:

@@ -1,4 +1,4 @@
-"""The objects that the parts of the allocator share."""
+"""Context holds the objects that the parts of IPAM's allocator share, and seeds the ring."""
 
 from __future__ import annotations
 
@@ -23,10 +23,12 @@ from weftnet.ipam.rangeset import RangeSet
 
 
 class AddressState(NamedTuple):
-    """What a node knows of an address: its ``piece`` of the ring, with ``owner`` and ``nick``.
+    """What a node knows about one address.
 
-    ``user`` is the nickname of a reachable peer that uses the address without owning it. ``used``
-    and ``resting`` are this node's such addresses in the same /24.
+    - ``piece`` is the address's piece of the ring; ``owner`` and ``nick`` identify its owner.
+    - ``user`` is the nickname of a reachable peer that uses the address without owning it.
+    - ``used`` are the addresses of the same /24 that this node has allocated.
+    - ``cooling_down`` are the addresses of the same /24 that are in their cooldown on this node.
     """
 
     piece: Range
@@ -35,15 +37,17 @@ class AddressState(NamedTuple):
     user: str | None
     is_held_down: bool
     used: list[int]
-    resting: list[int]
+    cooling_down: list[int]
 
 
 class Context(msgspec.Struct):
     """The state, peers, election, event buffer and other shared parts of one allocator.
 
     ``gossip_changed`` is called when a part of our gossip other than the ring has changed.
-    ``stopped`` is true once this node has begun to leave. ``contested`` has the host's own
-    addresses in isolated networks that containers need, each with the peers that wait for it.
+    ``stopped`` is true once this node has begun to leave.
+
+    An address is *contested* if the host uses it as its own in an isolated network, and a container
+    needs it. ``contested`` maps each such address to the peers that wait for it.
     """
 
     options: AllocatorOptions
@@ -61,7 +65,10 @@ class Context(msgspec.Struct):
     contested: dict[int, set[int]] = {}
 
     def contest(self, addr: int) -> bool:
-        """Ask the host to give up an address; return False unless it is its own in a network."""
+        """Mark an address as contested, so that the host gives it up.
+
+        Return False if the address is not the host's own address in an isolated network.
+        """
         held = self.state.allocations.at(addr)
         if held is None or held.ident != NETWORK_IDENT or self.stopped:
             return False
@@ -75,27 +82,37 @@ class Context(msgspec.Struct):
         state, peers, near = self.state, self.peers, Range(addr & ~0xFF, (addr | 0xFF) + 1)
         owner = state.ring.owner(addr)
         return AddressState(
-            next(one for one in state.ring.pieces(state.ring.index_of(addr)) if one.contains(addr)),
+            next(
+                piece
+                for piece in state.ring.pieces(state.ring.index_of(addr))
+                if piece.contains(addr)
+            ),
             owner,
             peers.nick(owner),
             next(map(peers.nick, filter(peers.reachable, self.outside.users(addr))), None),
             self.hold_down.covers(Range(addr, addr + 1)),
             state.space.used_in(near),
-            [each for run in state.resting.at(now).clipped(near) for each in range(*run)],
+            [cooling for run in state.cooldown.at(now).clipped(near) for cooling in range(*run)],
         )
 
     def excluded_from(self, subnet: Range) -> RangeSet:
-        """Return what is never allocated in a subnet: edges, gateways and other networks."""
+        """Return the addresses of a subnet that are never allocated.
+
+        They are the first and last address, gateways, and the subnets of other isolated networks.
+        """
         edges = Range(subnet.start, subnet.start + 1), Range(subnet.end - 1, subnet.end)
         return self.subnets.others_in(subnet).joined(
             (*edges, *self.subnets.gateways.clipped(subnet))
         )
 
     def usable_in(self, subnet: Range) -> int:
-        """Count this node's free addresses of a subnet that are not excluded, fixed or resting."""
+        """Count this node's free addresses in a subnet that it can allocate without restriction.
+
+        Addresses that are excluded, reserved, fixed or in their cooldown do not count.
+        """
         avoided = self.excluded_from(subnet).joined(self.state.fixed.ranges.clipped(subnet))
         avoided = avoided.joined(
-            (*self.state.resting.ranges, *self.reservations.skipped_in(subnet))
+            (*self.state.cooldown.ranges, *self.reservations.skipped_in(subnet))
         )
         free_in = self.state.space.free_in
         return free_in(subnet) - sum(map(free_in, avoided.clipped(subnet)))
@@ -103,7 +120,8 @@ class Context(msgspec.Struct):
     def free_of_peers(self, subnet: Range) -> dict[int, int]:
         """Count the addresses that each other peer can allocate in a subnet.
 
-        The ring has one count for each piece, so for a part of a piece this is an upper limit.
+        The ring has only one free count for each piece. If a piece extends beyond the subnet, the
+        result is therefore an upper limit.
         """
         ring = self.state.ring
         excluded = self.reservations.skipped_in(subnet).joined(self.excluded_from(subnet))
@@ -114,7 +132,8 @@ class Context(msgspec.Struct):
             for start, end in ring.pieces(index) if peer != ring.peer else ():
                 part = Range(max(start, subnet.start), min(end, subnet.end))
                 unusable = excluded.count_in(part)
-                # edges and gateways count as free; addresses of other networks may be in use
+                # The free count includes gateways and the subnet's first and last address. It may
+                # lack the addresses of other networks, so add those before subtracting `unusable`.
                 count = min(part.size, free + others.count_in(part)) - unusable
                 if count > 0:
                     found[peer] = found.get(peer, 0) + count

@@ -1,10 +1,13 @@
-"""Requests for space between peers, and donations.
+"""This module requests free addresses ("space") from other peers, and donates space to them.
 
-Only one request per subnet is in flight, to one peer, until it responds or the request times out.
-So a burst of allocations does not fragment the ring. A requesting peer gets at most half of the
-free addresses and is rate-limited: a peer that requests in a loop would take all of our space.
+For each subnet only one request is in flight, to one peer, until that peer responds or the request
+times out. So a burst of allocations does not fragment the ring. A requesting peer gets at most half
+of our free addresses. Its requests are also rate-limited, because a peer that requests in a loop
+would otherwise take all of our space.
 
-Source of truth: docs/protocol/addresses.md#donation, docs/protocol/addresses.md#denials.
+A peer is *lost* if it is unreachable, or has not responded to a request within ``SILENT_S``.
+
+Ref: docs/protocol/addresses.md#donation, docs/protocol/addresses.md#denials.
 """
 
 from __future__ import annotations
@@ -22,21 +25,23 @@ from weftnet.ipam.allocator.context import Context
 
 #: The timeout of a request, and the time for which a peer that denied one is skipped.
 REQUEST_TIMEOUT_S: Final = 5.0
-#: A peer that leaves a request for a network's addresses unanswered for this long counts as lost:
-#: a host that has failed stays in the topology for up to a minute.
+#: A peer counts as lost if it does not respond within this time to a request for addresses of an
+#: isolated network. The topology is too slow: a failed host stays in it for up to a minute.
 SILENT_S: Final = 3.0
-#: The rate limit per peer: the burst size, and the seconds to refill one request.
+#: The rate limit of each peer's requests: the burst size, and the seconds to refill one request.
+#: The SINGLE values apply to requests for one address, or for addresses of an isolated network.
 BURST: Final = 64
 BURST_SINGLE: Final = 1024
 REFILL_S: Final = 0.5
 REFILL_SINGLE_S: Final = 0.02
 #: The minimum interval between log lines saying that no peer has free addresses.
 LOG_INTERVAL_S: Final = 60.0
-#: The free addresses of each of its networks that a node keeps while another peer has more.
+#: Number of free addresses that a node keeps in each of its networks while another peer has more.
 RESERVE: Final = 4
 #: A peer that repeats a denied request within this time has found no other donor.
 _REPEAT_S: Final = 3 * REQUEST_TIMEOUT_S
-#: If a requested range has more entries, a denial comes with only ours.
+#: A denial is sent with the ring entries of the requested range. If the range has more entries than
+#: this, only our own entries are sent.
 _DENIAL_ENTRIES_MAX: Final = 64
 
 
@@ -55,12 +60,13 @@ class Donations:
         self._refused: dict[tuple[Range, int], float] = {}
         #: Address → the owner that denied our claim for it.
         self.denied: dict[int, int] = {}
-        #: The requests that were denied to keep a reserve, each until it no longer counts.
+        #: The requests that were denied to keep a reserve, each with the time until which a
+        #: repetition is granted.
         self._deferred: dict[tuple[int, Range], float] = {}
         self._buckets: dict[tuple[int, bool], float] = {}
         self._logged_no_donor: dict[Range, float] = {}
-        #: The peers that owe a response, each with the time from which it counts as lost.
-        self._owing: dict[int, float] = {}
+        #: The peers whose response is outstanding, each with the time from which it counts as lost.
+        self._awaited: dict[int, float] = {}
         self._silent: set[int] = set()
 
     # --- requesting ------------------------------------------------------------------------------
@@ -68,7 +74,7 @@ class Donations:
     def request_space(self, parts: list[Range], now: float) -> bool:
         """Request free addresses from a peer if necessary; return whether a request is in flight.
 
-        ``parts`` are those of a subnet that are not reserved; larger ones come first.
+        ``parts`` are the parts of a subnet that are not reserved. Larger parts are tried first.
         """
         return any(self.in_flight(part, now) for part in parts) or any(
             self.request_part(part, now) for part in sorted(parts, key=lambda one: -one.size)
@@ -84,7 +90,10 @@ class Donations:
         return False
 
     def _donors(self, where: Range) -> list[int]:
-        """List the donors, in an isolated network by the size of the expected donation."""
+        """List the peers that may donate addresses in ``where``, the best first.
+
+        In an isolated network the largest expected donation comes first, and lost peers come last.
+        """
         context = self._context
         donors = context.state.ring.donors(where, context.rng.random)
         if (network := context.subnets.around(where)) is not None:
@@ -131,19 +140,21 @@ class Donations:
         """Return whether a peer is unreachable, or has stopped responding."""
         return peer in self._silent or not self._context.peers.reachable(peer)
 
-    def heard(self, peer: int) -> None:
+    def note_message_from(self, peer: int) -> None:
         """Record that a message of a peer has arrived."""
-        self._owing.pop(peer, None)
+        self._awaited.pop(peer, None)
         self._silent.discard(peer)
 
     def next_deadline(self) -> float | None:
         """Return the time at which the next peer that does not respond counts as lost."""
-        return min(self._owing.values(), default=None)
+        return min(self._awaited.values(), default=None)
 
     def find_silent(self, now: float) -> bool:
         """Count the peers whose response is overdue as lost; return whether there are any."""
-        overdue = {peer for peer, until in self._owing.items() if until <= now}
-        self._owing = {peer: until for peer, until in self._owing.items() if peer not in overdue}
+        overdue = {peer for peer, until in self._awaited.items() if until <= now}
+        self._awaited = {
+            peer: until for peer, until in self._awaited.items() if peer not in overdue
+        }
         self._silent |= overdue
         self._requests = {
             where: request
@@ -153,14 +164,14 @@ class Donations:
         return bool(overdue)
 
     def topology_changed(self) -> None:
-        """Forget the silence of peers that have left, so that they start afresh."""
-        for peer in {*self._owing, *self._silent} - self._context.peers.known.keys():
-            self.heard(peer)
+        """Forget the missing responses of peers that have left, so that they can return afresh."""
+        for peer in {*self._awaited, *self._silent} - self._context.peers.known.keys():
+            self.note_message_from(peer)
 
     def _send_request(self, where: Range, peer: int, now: float) -> None:
         self._requests[where] = _SpaceRequest(peer, now + REQUEST_TIMEOUT_S)
         if peer not in self._silent and self._context.subnets.around(where) is not None:
-            self._owing.setdefault(peer, now + SILENT_S)
+            self._awaited.setdefault(peer, now + SILENT_S)
         self._context.out.send(PeerName.from_int(peer), wire.encode_space_request(where))
 
     def send_failed(self, peer: int, now: float) -> None:
@@ -173,7 +184,7 @@ class Donations:
     def drop_requests(self) -> None:
         """Drop all requests: their messages were rolled back before they were sent."""
         self._requests.clear()
-        self._owing.clear()
+        self._awaited.clear()
 
     def gained(self, ranges: list[Range]) -> None:
         """Complete the requests for addresses inside ``ranges``, which have been granted."""
@@ -191,7 +202,11 @@ class Donations:
         self._logged_no_donor = {
             w: until for w, until in self._logged_no_donor.items() if until > now
         }
-        self.denied = {a: p for a, p in self.denied.items() if a in self._context.state.unconfirmed}
+        self.denied = {
+            addr: owner
+            for addr, owner in self.denied.items()
+            if addr in self._context.state.unconfirmed
+        }
 
     def on_denied(self, source: int, where: Range, now: float) -> bool:
         """Handle a denial from ``source``; return whether it denies a single address.
@@ -213,8 +228,8 @@ class Donations:
     def on_request(self, source: int, where: Range, now: float) -> None:
         """Serve a peer's request for free addresses.
 
-        This also works after this node has left: the peer may not know yet which peer got our
-        space, or space may have been donated to us while our last message was in flight.
+        Requests are served even after this node has left. The requesting peer may not know yet who
+        got our space, or a peer may have donated space to us while our last message was in flight.
         """
         context = self._context
         state, out = context.state, context.out
@@ -222,8 +237,8 @@ class Donations:
             return
         if not state.ring:
             if where.size == 1:
-                # the peer most likely uses the address: it must not be allocated here before this
-                # request is served
+                # The peer most likely uses the address already. Keep the request, so that it is
+                # served before this node can allocate the address.
                 context.hold_down.postpone(source, where)
             return
         name = PeerName.from_int(source)
@@ -234,16 +249,17 @@ class Donations:
             if wanted.size == 1 and state.ring.owner(wanted.start) == source:
                 out.send_state(name, [wanted])  # a duplicate request
                 return
-            # a host may create hundreds of networks at once
-            is_small = wanted.size == 1 or context.subnets.around(wanted) is not None
-            if self._within_rate(source, is_small, now):
+            # Isolated networks get the higher rate limit, since a host may create hundreds at once.
+            has_high_limit = wanted.size == 1 or context.subnets.around(wanted) is not None
+            if self._within_rate(source, has_high_limit, now):
                 if (
                     where.size == 1
                     and context.peers.reachable(source)
                     and context.contest(where.start)
                 ):
                     context.contested[where.start].add(source)
-                    out.send_state(name, [wanted])  # or the peer would take this node for lost
+                    # Respond at once with our ring, or the peer would count this node as lost.
+                    out.send_state(name, [wanted])
                     return
                 chunk = self._chunk_for(source, wanted, now)
             if chunk is None and context.hold_down.covers(wanted):
@@ -258,7 +274,7 @@ class Donations:
             out.send_state(name, [chunk])
 
     def end_contest(self, addr: int, now: float) -> None:
-        """Respond to the peers that wait for an address, which the host has freed or keeps."""
+        """Respond to the peers that wait for an address, after the host has freed or kept it."""
         context, where = self._context, Range(addr, addr + 1)
         for peer in sorted(context.contested.pop(addr, ())):
             if context.state.allocations.at(addr) is not None:
@@ -278,8 +294,8 @@ class Donations:
     def _chunk_for(self, source: int, wanted: Range, now: float) -> Range | None:
         """Return the range to donate to a peer, or None.
 
-        A single address that the peer already uses, and no other peer does, is donated although it
-        is withheld, unless it is held down.
+        An address that peers announce as in use is normally not donated. But if only the requesting
+        peer uses the address, that peer gets it, unless the address is in hold-down.
         """
         if wanted.size > 1:
             return self._block_for(source, wanted, now)
@@ -292,15 +308,17 @@ class Donations:
     def _block_for(self, source: int, wanted: Range, now: float) -> Range | None:
         """Choose a donation outside of other networks and reserved ranges.
 
-        Fixed and resting addresses and the reserve go last.
+        Fixed addresses, addresses in their cooldown and the last ``RESERVE`` addresses of a network
+        are donated only if the requesting peer has no better donor.
         """
         context, state = self._context, self._context.state
         others, network = context.subnets.others_in(wanted), context.subnets.around(wanted)
         others = context.reservations.skipped_in(wanted).joined(others)
-        kept = others.joined((*state.fixed.ranges.clipped(wanted), *state.resting.at(now)))
+        kept = others.joined((*state.fixed.ranges.clipped(wanted), *state.cooldown.at(now)))
         is_member = network is not None and state.name in network.hosts
         if network is not None and not is_member and state.space.first_used([wanted]) is None:
-            # whole pieces need no new tokens when a subnet is used again, by other hosts
+            # Donate a whole free run. That adds no tokens to the ring when other hosts reuse the
+            # subnet of an earlier network.
             runs = state.space.spare_runs(wanted, kept)
             block = max(runs, key=lambda run: run.size, default=None)
         else:
@@ -311,7 +329,10 @@ class Donations:
         return None if block is None or self._defer(source, wanted, now) else block
 
     def _defer(self, source: int, wanted: Range, now: float) -> bool:
-        """Return whether a peer should first try a third one, which reports more free addresses."""
+        """Return whether to deny a request for now, because a third peer has more free addresses.
+
+        If the requesting peer repeats the request within ``_REPEAT_S``, the result is False.
+        """
         self._deferred = {key: until for key, until in self._deferred.items() if until > now}
         if self._deferred.pop((source, wanted), None) is not None:
             return False

@@ -1,24 +1,26 @@
-"""The election that decides when the ring is initialised, and with which seeds.
+"""The election decides when IPAM's ring is initialised, and among which peers it is divided.
 
-The election begins when the first address is needed. Then electors propose with a growing random
-back-off, so that two proposers do not duel forever. An observer asks the others to begin.
+The election uses Paxos, and begins when the first address is needed. Nodes that vote (*electors*)
+then propose with a growing random back-off, so that two proposers do not outbid each other forever.
+A node that does not vote (an *observer*) asks the electors to begin.
 
-The quorum is derived from the number of peers that the user gave, this node included, or from the
-configured targets.
+The quorum is a majority of the expected peers. Either the user gives their number, including this
+node, or the number is guessed from the configured peers (``targets``). These rules prevent a node
+from seeding a separate ring by itself:
 
-A quorum of one although there are targets splits clusters (docs/protocol/addresses.md#quorum: start
-scripts of Kubernetes count the peers without the node itself). Such a node waits until a target
-votes or some time has passed.
+- If the user's number gives a quorum of one although there are configured peers, the node waits
+  until such a peer votes or some time has passed. Start scripts for Kubernetes cause this case,
+  because they do not count the node itself (docs/protocol/addresses.md#quorum).
+- If the number is guessed, all reachable participants are counted too for the first
+  ``REACHABLE_S``. The first node of a cluster has no configured peers, and would otherwise decide
+  alone while the other nodes agree without it.
+- If the number is guessed and the node found addresses in use at its start, it waits for peers even
+  if none is configured. The node was part of a network before, so its peers will connect, and the
+  first of them probably has a ring.
+- If the number is guessed and the machine has just booted, the node waits too, for a shorter time.
+  The machine may have been reinstalled.
 
-If the number is guessed, all reachable participants count too, for a while. The first node of a
-cluster has no targets, and would otherwise decide alone while the others agree without it.
-
-If the number is guessed and the node found addresses in use, it waits for others even without
-targets: the node was part of a network before, its peers will connect, and the first of them
-probably has a ring. A node on a machine that has just booted waits as well, for a shorter time: it
-may have been reinstalled.
-
-Source of truth: docs/protocol/addresses.md#initialising-the-ring.
+Ref: docs/protocol/addresses.md#initialising-the-ring.
 """
 
 from __future__ import annotations
@@ -33,8 +35,8 @@ from weftnet.ipam.ring.paxos import Claims, NodeId, Paxos, seeds_of
 
 RETRY_S: Final = 5.0
 _RETRY_FACTOR_MAX: Final = 6.0
-#: The time for which a guessed majority is a majority of all reachable peers; observers among them
-#: never vote.
+#: Seconds for which a guessed quorum is a majority of all reachable participants. The time is
+#: limited because observers among them never vote.
 REACHABLE_S: Final = 10.0
 SOON_S: Final = 1.0
 
@@ -52,14 +54,14 @@ class Election:
         self._booted_until = now + options.boot_delay_s
         #: True if addresses were in use at the start: then a ring existed before.
         self.had_addresses = False
-        # None before the election
+        #: The end of the time in which all reachable participants count; None before the election.
         self._count_reachable_until: float | None = None
         self._round = 0
         self.elector = options.mode is not Mode.OBSERVER
         self.paxos = Paxos(NodeId(peers.peer, options.uid), 0, peers.is_live)
         #: True while a request waits for a ring.
         self.awaiting = False
-        #: The time of the next step.
+        #: The time of the next proposal, or of an observer's next request for an election.
         self.next_at: float | None = None
 
     def _too_early(self, now: float) -> bool:
@@ -130,7 +132,7 @@ class Election:
                 self.next_at = min(self.next_at, now + SOON_S)
 
     def targets_changed(self, now: float) -> None:
-        """Compute the quorum again, unless a node has accepted a value by the old one.
+        """Recompute the quorum, unless a node has already accepted a value under the old quorum.
 
         If the election could not begin before, it begins now.
         """
@@ -141,7 +143,7 @@ class Election:
                 self.paxos.quorum = self._quorum(now)
 
     def due(self, now: float) -> bool:
-        """Take the next step if it is time; return whether to broadcast our state."""
+        """Take the next step if ``next_at`` has come; return whether to broadcast our state."""
         if not self.awaiting or self.next_at is None or now < self.next_at:
             return False
         return self._act(now)
@@ -169,7 +171,7 @@ class Election:
         return True
 
     def learn(self, claims: Mapping[NodeId, Claims]) -> bool:
-        """Merge the claims of other nodes; return whether our gossip has changed."""
+        """Merge other nodes' Paxos state ("claims"); return whether our gossip has changed."""
         return self.elector and self.paxos.update(claims)
 
     def think(self) -> bool:
@@ -179,7 +181,7 @@ class Election:
     def topology_changed(self) -> bool:
         """Update our own claims after a change of the topology; return whether to broadcast them.
 
-        Claims of a node may have arrived before the node was in the topology, and count only now.
+        A node's claims may arrive before the node is in the topology. They count only from then on.
         """
         return self.elector and bool(self.paxos.known) and self.paxos.think()
 
@@ -194,6 +196,6 @@ class Election:
         self.next_at = None
 
     def undone(self, now: float) -> None:
-        """Restart after a delay, because the ring could not be stored."""
+        """Restart the election after a delay, because the new ring could not be stored."""
         self.awaiting = True
         self.next_at = now + RETRY_S

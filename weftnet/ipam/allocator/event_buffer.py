@@ -1,7 +1,8 @@
-"""Results, messages and notices that are buffered until their cause is durable.
+"""EventBuffer delays the allocator's results, messages and log lines until their cause is on disk.
 
-Events move with their batch: they are sealed while its change is written, and published when that
-is done. State to be sent is encoded at that time, so it is the state just committed.
+New events are added to the *open* batch. When a commit begins, that batch is *sealed* and a new one
+is opened. When the commit has succeeded, the events of the sealed batch are published. Messages
+with our state are encoded only then, so they contain the state that was just committed.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ Redo = Callable[[], RequestResult | None]
 
 
 class _StateFor:
-    """Our state for ``peer``, or for all; with ``ranges`` only their part of the ring is needed."""
+    """A placeholder for a message with our state to ``peer``, or to all peers if that is None.
+
+    Unless ``ranges`` is None, the receiver needs only these parts of the ring.
+    """
 
     __slots__ = ("peer", "ranges")
 
@@ -77,7 +81,8 @@ class EventBuffer:
         """Complete a request successfully.
 
         ``recorded`` is an address newly allocated for the request; a cancellation frees it.
-        ``redo`` is for results that depend on no new state: it recomputes them after a rollback.
+        Pass ``redo`` if the request itself changed no state. After a rollback, ``redo`` is called
+        to compute the result again.
         """
         self._open.events.append(RequestResult(request, value))
         if recorded is not None:
@@ -98,10 +103,12 @@ class EventBuffer:
 
         With ``ranges``, peers that read deltas get only these parts of the ring.
         """
-        if (one := self._open.states.get(peer)) is None:
-            one = self._open.states[peer] = _StateFor(peer)
-            self._open.events.append(one)
-        one.ranges = None if ranges is None or one.ranges is None else one.ranges + ranges
+        if (message := self._open.states.get(peer)) is None:
+            message = self._open.states[peer] = _StateFor(peer)
+            self._open.events.append(message)
+        message.ranges = (
+            None if ranges is None or message.ranges is None else message.ranges + ranges
+        )
 
     def broadcast(self, ranges: list[Range] | None = None) -> None:
         """Send our state to all peers; ``ranges`` are the parts of the ring that have changed."""
@@ -114,7 +121,7 @@ class EventBuffer:
             self._open.events.append(Broadcast(source))
 
     def announce_outside(self) -> None:
-        """Broadcast our addresses outside the range."""
+        """Broadcast the list of the addresses that this host uses without owning them."""
         self._open.events.append(AnnounceOutside())
 
     def notice(self, text: str, *, warning: bool = False) -> None:
@@ -155,7 +162,11 @@ class EventBuffer:
             self._sealed = None
 
     def rollback(self, reason: str) -> None:
-        """Undo both batches: send only relayed broadcasts, and fail or recompute the results."""
+        """Discard both batches after a failed commit.
+
+        Log lines and relayed broadcasts are still published. Successful results are recomputed, or
+        replaced by an error. All other messages are dropped.
+        """
         for batch in (self._sealed, self._open):
             if batch is None:
                 continue
@@ -163,13 +174,17 @@ class EventBuffer:
                 if isinstance(event, Notice | Broadcast):
                     self._published.append(event)
                 elif isinstance(event, RequestResult):
-                    again = self._again(event, batch.redos.get(event.request), reason)
+                    again = self._result_after_rollback(
+                        event, batch.redos.get(event.request), reason
+                    )
                     if again is not None:
                         self._published.append(again)
         self._sealed, self._open = None, _Batch()
 
     @staticmethod
-    def _again(event: RequestResult, redo: Redo | None, reason: str) -> RequestResult | None:
+    def _result_after_rollback(
+        event: RequestResult, redo: Redo | None, reason: str
+    ) -> RequestResult | None:
         if redo is not None:
             return redo()
         if event.error is not None:

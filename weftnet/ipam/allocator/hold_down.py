@@ -1,13 +1,13 @@
-"""Hold-down: free addresses that are not allocated yet, because another host may use them.
+"""A hold-down keeps free addresses from being allocated while another host may still use them.
 
-A range is *held down* for a few seconds if it comes from a take-over, from a host that leaves, or
-from an old state file. Another host may have taken over the same range at the same moment, may have
-been granted it since, or may run containers with addresses in it. During the hold-down these hosts
-send their rings and claim the addresses that they use. Only then is the range allocated from or
-donated; peers' requests for it are deferred until then.
+A range is *held down* for a few seconds if this node got it by a take-over, from a host that
+leaves, or from an old state file. Another host may have taken over the same range at the same
+moment, may have been granted the range since, or may run containers with addresses in it. During
+the hold-down such hosts send their rings and claim the addresses that they use. Only afterwards
+does this node allocate or donate from the range. Peers' requests for it are deferred until then.
 
-Addresses that other hosts announce as in use (:mod:`weftnet.ipam.allocator.outside`) are withheld
-for as long as they are announced.
+Addresses that other hosts announce as in use (:mod:`weftnet.ipam.allocator.outside`) are likewise
+neither allocated nor donated, for as long as they are announced.
 """
 
 from __future__ import annotations
@@ -74,7 +74,8 @@ class HoldDown:
         """Shorten the hold-down of stale ranges, because a peer's ring has arrived."""
         until = now + AFTER_RING_S
         self._ranges = [
-            one._replace(until=min(one.until, until)) if one.stale else one for one in self._ranges
+            held._replace(until=min(held.until, until)) if held.stale else held
+            for held in self._ranges
         ]
 
     def covers(self, where: Range) -> bool:
@@ -83,9 +84,9 @@ class HoldDown:
         if self.has_duplicate_name:
             return is_free(where) > 0
         return any(
-            one.where.overlaps(where)
-            and is_free(Range(max(one.where.start, where.start), min(one.where.end, where.end)))
-            for one in self._ranges
+            held.where.overlaps(where)
+            and is_free(Range(max(held.where.start, where.start), min(held.where.end, where.end)))
+            for held in self._ranges
         )
 
     def postpone(self, source: int, where: Range) -> None:
@@ -95,7 +96,7 @@ class HoldDown:
 
     def next_deadline(self) -> float | None:
         """Return the time at which the next hold-down ends."""
-        return min((one.until for one in self._ranges), default=None)
+        return min((held.until for held in self._ranges), default=None)
 
     def expire(self, now: float) -> list[tuple[int, Range]] | None:
         """End the hold-downs that are due, and return the peers' requests to serve now.
@@ -103,15 +104,16 @@ class HoldDown:
         Requests of hosts that already use the address that they request come first. The result is
         None if no hold-down has ended.
         """
-        still = [one for one in self._ranges if one.until > now]
-        if len(still) == len(self._ranges):
+        remaining = [held for held in self._ranges if held.until > now]
+        if len(remaining) == len(self._ranges):
             return None
-        self._ranges = still
+        self._ranges = remaining
         self.withhold()
-        # a claim must not wait for other ranges: its address can be allocated from now on
-        requests = [one for one in self._requests if not self.covers(one[1])]
-        for one in requests:
-            del self._requests[one]
+        # Serve a request even if other ranges are still held down. Otherwise this node could
+        # allocate a claimed address before it serves the claim.
+        requests = [(peer, where) for peer, where in self._requests if not self.covers(where)]
+        for request in requests:
+            del self._requests[request]
         users = self._outside.users
         return sorted(
             requests, key=lambda one: (one[1].size > 1, one[0] not in users(one[1].start))
@@ -119,7 +121,7 @@ class HoldDown:
 
     def withhold(self) -> None:
         """Exclude held-down addresses, and those that peers announce, from allocation."""
-        withheld = RangeSet(one.where for one in self._ranges)
+        withheld = RangeSet(held.where for held in self._ranges)
         if self.has_duplicate_name:
             withheld.add(*self._state.universe)
         for addr in self._outside.listed_inside():

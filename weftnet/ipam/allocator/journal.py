@@ -1,7 +1,8 @@
-"""The undo log for uncommitted changes.
+"""The journal is the allocator's undo log, which reverts changes that could not be committed.
 
-A part of the allocator that changes its state records the call that undoes the step. The calls
-recorded since the last seal form the open batch. A sealed batch is being written to the disk.
+Whenever a part of the allocator changes its state, it records a call that undoes the step. New
+calls are added to the *open* batch. When a commit begins, that batch is *sealed* and a new one is
+opened. The sealed batch is discarded when its changes are on disk.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ class Journal:
         return bool(self._open)
 
     def record(self, undo: Callable[..., object], *arguments: object) -> None:
-        """Record that ``undo(*arguments)`` undoes the last step; it must not record any step."""
+        """Record that ``undo(*arguments)`` reverts the last step. ``undo`` must record no steps."""
         self._open.append((undo, arguments))
 
     def seal(self) -> None:

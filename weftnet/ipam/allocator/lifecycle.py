@@ -1,14 +1,16 @@
-"""The death of peers and containers, and the departure of this node.
+"""This module handles dead containers, take-overs of dead peers, and this node's own departure.
 
-A node that takes over a dead peer's ranges first queries other peers for their rings. One of them
-may have taken the ranges over already, or may have been granted a part by the peer before it died.
-Two nodes that do not know of each other would both own space that only one can own (#3190, #3632).
+Before a node takes over a dead peer's ranges (``rmpeer``), it queries other peers for their rings.
+Another peer may already have taken over the ranges, or may have been granted a part of them before
+the owner died. Without the query, two nodes could own the same addresses (Weave Net's issues #3190
+and #3632).
 
-A node that leaves announces it first, and waits for the announcements of others that leave at the
-same moment: otherwise they would hand their space to each other. Space that the node receives later
-is handed on until the process ends.
+A node that leaves hands its ranges to another peer, its *heir*. It first announces its departure,
+and waits for the announcements of nodes that leave at the same moment. Otherwise two leaving nodes
+could hand their ranges to each other. Until its process ends, the node also hands on any range
+that it receives later.
 
-Source of truth: docs/protocol/addresses.md#life-of-a-node.
+Ref: docs/protocol/addresses.md#life-of-a-node.
 """
 
 from __future__ import annotations
@@ -25,21 +27,22 @@ from weftnet.ipam.allocator.donations import Donations
 from weftnet.ipam.allocator.hold_down import HOLD_DOWN_S
 from weftnet.ipam.allocator.requests import Requests
 
-#: The time to wait for other peers' rings before a take-over, and the number of peers queried. Any
-#: one of them has most of the updates, and each responds with a whole ring.
+#: Seconds to wait for other peers' rings before a take-over.
 INQUIRY_S: Final = 3.0
+#: Maximum number of peers that are queried. A sample is enough, because any one peer has most of
+#: the updates, and each response is a whole ring.
 INQUIRY_PEERS: Final = 16
-#: The time to wait for a peer that has just died to leave the topology, which takes a second.
+#: Seconds to wait for a peer that has just died to leave the topology, which takes about a second.
 DEPARTURE_S: Final = 2.0
-#: The time to wait for other leaving nodes; a message takes a fraction of it.
+#: Seconds to wait for the announcements of other leaving nodes. A message takes much less time.
 LEAVING_S: Final = 1.0
 
 
 class _TakeOver(msgspec.Struct):
-    """A take-over that waits for the responses of the peers ``silent``.
+    """A pending take-over of the peer that the user has named by ``text``.
 
-    With ``departing`` it waits for that peer to disappear from the mesh, and has queried nobody
-    yet.
+    Normally it waits for the rings of the peers in ``silent``. If ``departing`` is set, it first
+    waits for that peer to disappear from the topology, and has not queried any peer yet.
     """
 
     text: str
@@ -69,18 +72,18 @@ class Lifecycle:
 
     def died(self, ident: str, now: float) -> None:
         """Cancel a container's requests; keep its addresses a while, as it may be restarting."""
-        self._requests.cancel_where(lambda one: one.ident == ident)
+        self._requests.cancel_where(lambda pending: pending.ident == ident)
         if self._is_container(ident):
             self._requests.dead[ident] = now
 
     def prune(self, running: Collection[str], now: float) -> None:
         """Free the addresses of containers that are not running."""
         alive = set(running)
-        # in order of age, not of hashes: addresses are used again in this order
+        # Use a dict, not a set, to keep the order of age: freed addresses are reused in this order.
         gone = dict.fromkeys(
-            one.ident
-            for one in self._context.state.allocations
-            if one.is_container and one.ident not in alive
+            allocation.ident
+            for allocation in self._context.state.allocations
+            if allocation.is_container and allocation.ident not in alive
         )
         for ident in gone:
             self._requests.free_all(ident, now)
@@ -90,10 +93,11 @@ class Lifecycle:
     def free_expired(self, now: float) -> None:
         """Free the addresses of containers that have been dead for long enough."""
         retention_s = self._context.options.dead_retention_s
-        gone = [one for one, since in self._requests.dead.items() if since + retention_s <= now]
+        gone = [dead for dead, since in self._requests.dead.items() if since + retention_s <= now]
         for ident in gone:
             if self._requests.free_all(ident, now):
-                self._requests.dead[ident] = now  # to try again, should the disk refuse the change
+                # Keep the container listed, so that it is freed again if the commit fails.
+                self._requests.dead[ident] = now
         if gone:
             self._requests.retry_waiting(now)
 
@@ -103,7 +107,9 @@ class Lifecycle:
         return None if first is None else first + self._context.options.dead_retention_s
 
     def _is_container(self, ident: str) -> bool:
-        return any(one.is_container for one in self._context.state.allocations.of(ident))
+        return any(
+            allocation.is_container for allocation in self._context.state.allocations.of(ident)
+        )
 
     # --- peers -----------------------------------------------------------------------------------
 
@@ -126,29 +132,33 @@ class Lifecycle:
             context.out.fail(request, TakeOverRefusedError(refusal))
             return
         if context.peers.reachable(peer) and not force:
-            one = _TakeOver(text, force, now + DEPARTURE_S, set(), departing=peer)
-            self._take_overs[request] = one
+            take_over = _TakeOver(text, force, now + DEPARTURE_S, set(), departing=peer)
+            self._take_overs[request] = take_over
             return
         asked = context.peers.taking_part(context.state.ring.peers())
         if len(asked) > INQUIRY_PEERS:
             asked = context.rng.sample(asked, INQUIRY_PEERS)
-        one = _TakeOver(text, force, now + INQUIRY_S, set(asked))
-        self._take_overs[request] = one
+        take_over = _TakeOver(text, force, now + INQUIRY_S, set(asked))
+        self._take_overs[request] = take_over
         for other in asked:
             self._donations.inquire(other)
-        self._take_over_if_ready(request, one, now)
+        self._take_over_if_ready(request, take_over, now)
 
     def _named(self, request: int, text: str) -> int | None:
         """Return the peer to take over; if there is none, complete the request and return None."""
         state, peers, out = self._context.state, self._context.peers, self._context.out
-        # a peer name comes first, since any peer can take it as its nickname
+        # Try the text as a peer name first, since any peer could use that name as its nickname.
         peer = _parse(text)
         named = peers.named(text, state.ring.peers()) if peer is None else [peer]
         if len(named) > 1:
             names = ", ".join(
-                f"{PeerName.from_int(each)} is "
-                + ("reachable" if each == state.peer or peers.reachable(each) else "unreachable")
-                for each in named
+                f"{PeerName.from_int(candidate)} is "
+                + (
+                    "reachable"
+                    if candidate == state.peer or peers.reachable(candidate)
+                    else "unreachable"
+                )
+                for candidate in named
             )
             refusal = f"several peers are called {text}: {names}; give the peer name"
             out.fail(request, TakeOverRefusedError(refusal))
@@ -168,28 +178,28 @@ class Lifecycle:
 
     def peer_responded(self, peer: int, now: float) -> None:
         """Record that a peer has sent its ring, or is unreachable."""
-        for request, one in list(self._take_overs.items()):
-            one.silent.discard(peer)
-            self._take_over_if_ready(request, one, now)
+        for request, take_over in list(self._take_overs.items()):
+            take_over.silent.discard(peer)
+            self._take_over_if_ready(request, take_over, now)
 
     def topology_changed(self, now: float) -> None:
         """Stop waiting for peers that have become unreachable."""
         reachable = self._context.peers.reachable
-        for request, one in list(self._take_overs.items()):
-            if one.departing is not None:
-                if not reachable(one.departing):
+        for request, take_over in list(self._take_overs.items()):
+            if take_over.departing is not None:
+                if not reachable(take_over.departing):
                     del self._take_overs[request]
-                    self.take_over(request, one.text, now, force=one.force)
+                    self.take_over(request, take_over.text, now, force=take_over.force)
                 continue
-            one.silent = {peer for peer in one.silent if reachable(peer)}
-            self._take_over_if_ready(request, one, now)
+            take_over.silent = {peer for peer in take_over.silent if reachable(peer)}
+            self._take_over_if_ready(request, take_over, now)
 
     def expire(self, now: float) -> None:
         """Finish take-overs that have waited long enough, and leave if it is time."""
         if self._leaving is not None and self._leaving[1] <= now:
             self._leave(now)
-        for request, one in list(self._take_overs.items()):
-            self._take_over_if_ready(request, one, now)
+        for request, take_over in list(self._take_overs.items()):
+            self._take_over_if_ready(request, take_over, now)
 
     def cancel(self, request: int) -> bool:
         """Cancel a take-over whose caller has left; return whether there was one."""
@@ -200,26 +210,26 @@ class Lifecycle:
 
     def next_deadline(self) -> float | None:
         """Return the time at which a take-over stops waiting, or this node leaves."""
-        moments = [one.until for one in self._take_overs.values()]
+        moments = [take_over.until for take_over in self._take_overs.values()]
         if self._leaving is not None:
             moments.append(self._leaving[1])
         return min(moments, default=None)
 
-    def _take_over_if_ready(self, request: int, one: _TakeOver, now: float) -> None:
-        if now < one.until and (one.silent or one.departing is not None):
+    def _take_over_if_ready(self, request: int, take_over: _TakeOver, now: float) -> None:
+        if now < take_over.until and (take_over.silent or take_over.departing is not None):
             return
         del self._take_overs[request]
-        # the rings received may have changed which peer is meant, and what there is to take
-        peer = self._named(request, one.text)
+        # Resolve the name again: the received rings may have changed the peers and their ranges.
+        peer = self._named(request, take_over.text)
         if peer is None:
             return
         context = self._context
-        if context.peers.reachable(peer) and not one.force:
-            self._refuse_reachable(request, one.text)
+        if context.peers.reachable(peer) and not take_over.force:
+            self._refuse_reachable(request, take_over.text)
             return
         free_before = context.state.space.free_in(context.state.universe)
         gained = context.state.take_over(peer)
-        context.state.resting.begin(gained, now)
+        context.state.cooldown.begin(gained, now)
         if len(context.state.ring.peers()) > 1 or context.peers.known or context.hold_down:
             context.hold_down.begin(gained, now + HOLD_DOWN_S)
         if not context.peers.reachable(peer):
@@ -234,7 +244,7 @@ class Lifecycle:
     def shutdown(self, request: int, now: float, *, persistent: bool) -> None:
         """Stop allocating, and hand all of our ranges to another peer soon.
 
-        ``persistent``: stay drained after a restart, until :meth:`resume`.
+        With ``persistent`` the node stays drained across restarts, until :meth:`resume`.
         """
         context = self._context
         if persistent:
@@ -283,7 +293,8 @@ class Lifecycle:
             return
         heir = context.peers.heir(state.ring.heir, self._heirs)
         if heir:
-            self._heirs.add(heir)  # if the space comes back from there, that peer has left, too
+            # Never choose this heir again: if it hands the ranges back, it has left too.
+            self._heirs.add(heir)
             state.hand_over(heir, now)
             context.out.broadcast(owned)
             if context.peers.reachable(heir):

@@ -1,18 +1,20 @@
-"""Lists of addresses that a host uses but does not own, broadcast to detect duplicates.
+"""Hosts broadcast lists of the addresses that they use but do not own, to detect duplicates.
 
-There are two kinds of such addresses. The user chooses an address outside the range (``weave attach
-10.9.0.1/24``), and only its host knows it: Weave Net does not report when another host uses it,
-too. An address inside the range that belongs to another peer is unconfirmed
-(:mod:`weftnet.ipam.allocator.state`): the owner may have allocated it too.
+There are two kinds of such addresses:
 
-Peers broadcast their lists on a channel that Weave Net does not know and forwards unread; peers
-that run Weave Net send no list. A duplicate address is reported to the operators of both hosts, and
-neither host refuses it: a container may have moved here from a host that will notice later. The
-owner of a listed address inside the range does not allocate it, or donate it to another peer
+- An address outside the allocation range, which the user has chosen (``weave attach 10.9.0.1/24``).
+  The ring does not record it, so Weave Net does not notice if another host uses it too.
+- An address inside the range that another peer owns, and may have allocated too. Such an address is
+  called *unconfirmed* (:mod:`weftnet.ipam.allocator.state`).
+
+The lists have a gossip channel that Weave Net does not know and forwards unread. Peers that run
+Weave Net send no list. Both hosts report a duplicate address to their operators, but neither
+refuses it: the container may have moved, and its former host may notice that only later. If a
+listed address is inside the range, its owner neither allocates it nor donates it to a third peer
 (:mod:`weftnet.ipam.allocator.hold_down`).
 
-A peer that is about to leave announces that on the same channel, so that no other peer hands its
-space to it.
+A peer that is about to leave announces its departure on the same channel, so that no other peer
+hands ranges to it.
 
 A message, big-endian, is the whole list of one peer::
 
@@ -21,13 +23,15 @@ A message, big-endian, is the whole list of one peer::
     | form 1 | process run, 64 | number, 64      | address, 32     | …      ascending, unique
     +--------+-----------------+-----------------+-----------------+----
 
-Fixed IPv6 addresses that are not mapped have a list of their own: form 3, with addresses of 128
-bits. It is sent only by a process that has had such an address; earlier releases skip it.
+The first byte gives the message's form. Form 3 lists the IPv6 addresses that users have chosen and
+that have no ring address, with 128 bits each. A process sends form 3 only if it has had such an
+address, and earlier releases ignore it. A peer that leaves sends the single byte 2.
 
-Of two lists from one process run the one with the higher number is newer. A list is repeated every
-minute and expires after three. A peer that leaves sends the single byte 2.
+"Process run" is the random ID of the sender's process, and "number" is a sequence number: of two
+lists from one process, the list with the higher number is newer. A list is repeated every minute,
+and expires after three minutes.
 
-Source of truth: docs/protocol/addresses.md#the-channel-weftoutside.
+Ref: docs/protocol/addresses.md#the-channel-weftoutside.
 """
 
 from __future__ import annotations
@@ -62,14 +66,16 @@ LEAVING: Final = b"\2"
 #: The interval at which a list is sent, and its lifetime.
 ANNOUNCE_S: Final = 60.0
 KEEP_S: Final = 3 * ANNOUNCE_S
-#: The delay after which a new peer gets the list, and the minimum pause between two lists. The
-#: delay is random, so that not all hosts send at once, and the pause prevents a list for each of
-#: many new peers.
+#: Bounds of the delay after which the list is sent for a new peer. The delay is random, so that not
+#: all hosts send at once.
 NEW_PEER_DELAY_S: Final = (0.5, 3.0)
+#: Minimum interval between two lists for new peers, so that many new peers do not cause one each.
 SPACING_S: Final = 10.0
-#: The limits: addresses in one list, addresses kept of all lists, and lists that are kept.
+#: Maximum number of addresses in one list.
 ADDRS_MAX: Final = 4096
+#: Maximum number of addresses in all received lists together.
 ADDRS_TOTAL_MAX: Final = 1 << 18
+#: Maximum number of received lists that are kept.
 PEERS_MAX: Final = 16_384
 _HEAD: Final = struct.Struct(">BQQ")
 
@@ -117,7 +123,7 @@ def decode(data: bytes) -> Listed | None:
         raise RemoteProtocolError("bad length of a list of addresses")
     form, run, number = _HEAD.unpack_from(data)
     addrs = [int.from_bytes(data[at : at + step]) for at in range(_HEAD.size, len(data), step)]
-    if any(one >= two for one, two in pairwise(addrs)):
+    if any(earlier >= later for earlier, later in pairwise(addrs)):
         raise RemoteProtocolError("list of addresses is not sorted")
     if form == FORM_IPV6 and addrs and addrs[0] <= ADDRESS_MAX:
         raise RemoteProtocolError("list of IPv6 addresses has one that no host can have")
@@ -125,10 +131,10 @@ def decode(data: bytes) -> Listed | None:
 
 
 class OutsideLists:
-    """The exchange of these lists with other peers.
+    """This node's list of the addresses that it uses but does not own, and the lists of its peers.
 
-    The allocator's service passes messages in. It sends the result of :meth:`messages` when it gets
-    a :class:`weftnet.ipam.events.AnnounceOutside`.
+    The service passes received lists to :meth:`on_broadcast`. When it gets the event
+    :class:`weftnet.ipam.events.AnnounceOutside`, it broadcasts the result of :meth:`messages`.
     """
 
     def __init__(
@@ -150,10 +156,11 @@ class OutsideLists:
         self._number = 0
         self._announced: frozenset[int] = frozenset()
         self._announce_at: float | None = None
-        self._welcome_from = 0.0
-        #: Fixed IPv6 address → ident; None until there was one. All are above any IPv4 address.
+        self._new_peer_list_from = 0.0
+        #: Maps our IPv6 addresses without a ring address to their idents; None until there was such
+        #: an address. As integers, they are all greater than any IPv4 address.
         self._ipv6: Mapping[int, str] | None = None
-        # the lists of other peers by peer and form, and the time of the next expiry check
+        # The lists of other peers, by peer and form, and the time of the next check for expiry.
         self._lists: dict[tuple[int, int], _Received] = {}
         self._sweep_at: float | None = None
         self._known_duplicates: set[tuple[int, int]] = set()
@@ -161,24 +168,24 @@ class OutsideLists:
         self.leaving = False
         #: Called when the set of valid lists has changed.
         self._on_lists = on_lists
-        #: The result of :meth:`lists` may have changed.
+        #: Emitted when the result of :meth:`lists` may have changed.
         self.changed = Signal[[]]()
-        #: False in a pod, whose warnings have remedies of their own.
+        #: Whether warnings include a remedy. False on Kubernetes, where other remedies apply.
         self._names_remedy = names_remedy
         self._container_at = container_at
 
     # --- announcing ------------------------------------------------------------------------------
 
     def set_ipv6(self, idents: Mapping[IPv6Address, str]) -> None:
-        """Set this host's fixed IPv6 addresses that are not mapped, each with its ident."""
+        """Set this host's IPv6 addresses that have no ring address, each with its ident."""
         if idents or self._ipv6 is not None:
             self._ipv6 = {int(address): ident for address, ident in idents.items()}
 
     def poll(self, now: float) -> None:
         """Send the list if it has changed since the last call.
 
-        If the only change is that addresses inside the range became ours, or free, the list is sent
-        a little later.
+        If addresses inside the range have only left the list, because they became ours or were
+        freed, the list is sent up to ``SPACING_S`` later.
         """
         before, self._announced = self._announced, self._ours()
         if self._announced == before:
@@ -192,7 +199,7 @@ class OutsideLists:
         self._log_duplicates()
 
     def hurry(self, now: float) -> None:
-        """Send the list without a pause, because a peer waits for an address to leave it."""
+        """Send the list at once, because a peer waits for an address to be removed from it."""
         self._announce_at = now
 
     def announce_leaving(self) -> None:
@@ -217,9 +224,10 @@ class OutsideLists:
         self._announce_at = (
             now + ANNOUNCE_S * self._rng.uniform(0.9, 1.1) if self._announced else None
         )
-        # The list at the start reaches nobody, and the pause would outlast a peer's hold-down.
+        # Do not start the pause for a list that reaches no peer, as at the node's start. The pause
+        # would delay the next list until after a peer's hold-down has ended.
         if self._peers.known:
-            self._welcome_from = now + SPACING_S
+            self._new_peer_list_from = now + SPACING_S
 
     def messages(self) -> list[bytes]:
         """Return our lists as they are now, or the message that this node leaves."""
@@ -233,7 +241,7 @@ class OutsideLists:
     def peer_joined(self, now: float) -> None:
         """Send the list soon, because a new peer has not received it."""
         if self._announce_at is not None:
-            soon = max(now + self._rng.uniform(*NEW_PEER_DELAY_S), self._welcome_from)
+            soon = max(now + self._rng.uniform(*NEW_PEER_DELAY_S), self._new_peer_list_from)
             self._announce_at = min(self._announce_at, soon)
 
     # --- receiving -------------------------------------------------------------------------------
@@ -272,17 +280,17 @@ class OutsideLists:
         self._log_duplicates()
 
     def lists(self) -> dict[tuple[int, int], frozenset[int]]:
-        """Return the addresses of all lists by peer and form; our own are one list."""
-        theirs = {key: one.listed.addrs for key, one in self._lists.items()}
+        """Return the addresses of all lists, by peer and form. Our own addresses form one list."""
+        theirs = {key: received.listed.addrs for key, received in self._lists.items()}
         return theirs | {(self._peers.peer, FORM): self._announced}
 
     def listed_inside(self) -> Iterator[int]:
-        """Iterate over the addresses inside the range that other hosts use, some repeatedly."""
-        return (addr for one in self._lists.values() for addr in one.inside)
+        """Iterate over the addresses in the range that other hosts announce, with repetitions."""
+        return (addr for received in self._lists.values() for addr in received.inside)
 
     def users(self, addr: int) -> list[int]:
         """List the peers that announce an address inside the range as in use."""
-        return [peer for (peer, _), one in self._lists.items() if addr in one.inside]
+        return [peer for (peer, _), received in self._lists.items() if addr in received.inside]
 
     def forget(self, peer: int) -> None:
         """Drop the lists of a peer that is gone for good."""
@@ -292,8 +300,12 @@ class OutsideLists:
             self._on_lists()
 
     def _has_room(self, key: tuple[int, int], count: int) -> bool:
-        """Return whether a peer's list of so many addresses can be kept."""
-        others = [len(one.listed.addrs) for each, one in self._lists.items() if each != key]
+        """Return whether a list of ``count`` addresses fits within the limits of received lists."""
+        others = [
+            len(received.listed.addrs)
+            for other_key, received in self._lists.items()
+            if other_key != key
+        ]
         return len(others) < PEERS_MAX and sum(others) + count <= ADDRS_TOTAL_MAX
 
     def _duplicates(self) -> set[tuple[int, int]]:
@@ -322,7 +334,7 @@ class OutsideLists:
         else:
             held = self._state.allocations.at(addr)
             address, holder = format_address(addr), held.ident if held else "?"
-        if ":" in holder:  # an ident such as docker:ID, which no runtime shows
+        if ":" in holder:  # Users do not know an ident such as docker:ID, so name the container.
             holder = self._container_at(PeerName.from_int(self._state.peer), addr) or holder
         who = format_peer(PeerName.from_int(peer), self._peers.nick(peer))
         remedy = "; detach one of the two" if self._names_remedy else ""
@@ -350,7 +362,11 @@ class OutsideLists:
         if self._announce_at is not None and self._announce_at <= now:
             self._announce(now)
         if self._sweep_at is not None and self._sweep_at <= now:
-            self._lists = {key: one for key, one in self._lists.items() if one.until > now}
+            self._lists = {
+                key: received for key, received in self._lists.items() if received.until > now
+            }
             self.changed.emit()
             self._on_lists()
-            self._sweep_at = min((one.until for one in self._lists.values()), default=None)
+            self._sweep_at = min(
+                (received.until for received in self._lists.values()), default=None
+            )

@@ -1,10 +1,11 @@
-"""The handling of rings and votes that peers send.
+"""This module processes the rings, deltas and election votes that other peers send.
 
-A ring that takes addresses in use here from this node is accepted: the peer that changed the ring
-last knows more than an old state file does. The containers keep their addresses, which are claimed
-from the new owners one by one. Weave Net refuses such a ring, and with it the peer, forever.
+A peer's ring is accepted even if it takes away addresses that are in use on this host, because the
+peer that changed the ring last knows more than an old state file does. The containers keep their
+addresses, and this node claims each address from its new owner. Weave Net instead refuses such a
+ring forever, and with it the connection to the peer.
 
-Source of truth: docs/protocol/addresses.md#reactions, docs/protocol/addresses.md#merging-rings.
+Ref: docs/protocol/addresses.md#reactions, docs/protocol/addresses.md#merging-rings.
 """
 
 from __future__ import annotations
@@ -37,9 +38,9 @@ from weftnet.ipam.ring.ring import Ring, RingError, check_entries, ring_name
 from weftnet.ipam.store import Entry
 from weftnet.ipam.wire import GossipState, RingState
 
-#: The least time between two requests for a whole ring that deltas cause.
+#: Minimum interval between two requests for a whole ring after deltas that could not be merged.
 _INQUIRY_PAUSE_S: Final = 0.5
-#: The remedy if neither of two clusters can yield by itself.
+#: The advice for two clusters with separately seeded rings, if neither can adopt the other's ring.
 _REMEDY: Final = (
     "; to join them, on each host of one side run 'weft stop', remove the state file "
     "(/var/lib/weave/weft-data.db) and run 'weft launch' with a host of the other side "
@@ -53,14 +54,14 @@ _SAME_RANGE: Final = (
 #: longest pause between two connections.
 REFUSAL_S: Final = 900.0
 _REFUSALS_MAX: Final = 16
-#: The time that the other node has to yield.
+#: Seconds that this node waits for a peer with a separately seeded ring to adopt our ring.
 YIELD_S: Final = 10.0
 #: A peer whose ring has not been seen for this long counts as new.
 _FORGET_S: Final = 60.0
 
 
 class Refusals:
-    """Why each peer's ring was last refused: logged once, and shown until the cause has gone."""
+    """The reason why each peer's ring was last refused, which status shows until it is resolved."""
 
     def __init__(self, out: EventBuffer) -> None:
         self._out = out
@@ -104,22 +105,23 @@ class Reaction(Enum):
 
 
 class SeparateRings:
-    """The peers seen with a separately seeded ring, and the decision which node yields.
+    """The decision which of two separately seeded rings survives.
 
-    A node can yield if no other peer depends on its ring: it owns the whole range, or the other
-    owners have adopted another ring. It replaces its own ring with the other one. Its containers
-    keep their addresses, which the node claims from the new owners. If both nodes can yield, the
-    one with fewer addresses in use does. Weave Net refuses every ring with other seeds, so after a
-    timeout this node yields to it.
+    To *yield* means to replace one's own ring with the other node's ring. The containers keep their
+    addresses, which the node claims from the new owners. A node can yield if no other peer depends
+    on its ring: either it owns the whole range, or the other owners have adopted another ring. If
+    both nodes can yield, the node with fewer addresses in use does. Weave Net never yields, so this
+    node yields after a timeout if it can.
 
-    Between two clusters neither node yields: that would join their containers into one network with
-    many duplicate addresses. An operator decides, as docs/protocol/addresses.md#design describes.
-    On Kubernetes the API says which ring is the cluster's, and every other ring yields to that.
+    If two clusters meet, neither node yields, because that would join their containers into one
+    network with many duplicate addresses. An operator has to decide, as
+    docs/protocol/addresses.md#design describes. On Kubernetes the API server says which ring is the
+    cluster's, and nodes with any other ring yield.
     """
 
     def __init__(self, peer: int) -> None:
         self._peer = peer
-        #: Peers that have such a ring, with the first and the last time that their ring was seen.
+        #: Peers with a separately seeded ring, and the first and last time that the ring was seen.
         self._met: dict[int, tuple[float, float]] = {}
         #: The name of the ring to which all others yield; "" if nothing prescribes one.
         self.prescribed = ""
@@ -138,7 +140,9 @@ class SeparateRings:
         if self.prescribed:
             we_can = ring_name(theirs.seeds) == self.prescribed
             they_can = ring_name(ours.seeds) == self.prescribed
-            if is_late:  # the peer needs our ring to yield, so its next connection gets it again
+            # Restart the timeout. The peer can yield only if it receives our ring, so its next
+            # connection must not be refused at once.
+            if is_late:
                 del self._met[theirs.peer]
         else:
             we_can = ours.peers() <= {self._peer, *self._met}
@@ -154,7 +158,7 @@ class SeparateRings:
 
 
 def _weight(universe: Range, entries: Sequence[Entry]) -> tuple[int, int]:
-    """Return a key to compare rings: the addresses in use, then the lower name wins."""
+    """Return a ring's rank: more addresses in use win, and then the lower name of an owner."""
     free = sum(entry.free for entry in entries)
     return universe.size - free, -min(entry.peer for entry in entries)
 
@@ -199,7 +203,7 @@ class PeerStates:
     def on_delta(self, data: bytes, source: PeerName, now: float, *, is_unicast: bool) -> bool:
         """Process a peer's delta; return whether the ring changed.
 
-        A bad one is only counted: the peer that forwarded it is not at fault.
+        An invalid delta is only counted, because the neighbour that forwarded it is not at fault.
         """
         ring = self._context.state.ring
         try:
@@ -214,7 +218,8 @@ class PeerStates:
             self._counters["deltas refused"] += 1
             return False
         self._counters["deltas after a gap"] += 1
-        # bystanders wait for the periodic gossip, since thousands may have the same gap
+        # Request the whole ring only if the delta concerns this node or was sent to it. Other nodes
+        # wait for the periodic gossip, since thousands of them may have missed the same delta.
         if (is_ours or is_unicast) and now >= self._inquire_at:
             self._inquire_at = now + _INQUIRY_PAUSE_S
             self._donations.inquire(int(source))
@@ -250,7 +255,7 @@ class PeerStates:
         state.apply_outcome(outcome)
         if left:
             context.hold_down.begin(left, now + HOLD_DOWN_S)
-            state.resting.begin(left, now)
+            state.cooldown.begin(left, now)
         if is_first:
             context.hold_down_new_ring(now)
         if outcome.lost:
@@ -293,7 +298,7 @@ class PeerStates:
         who = format_peer(peer, context.peers.nick(theirs.peer))
         text = f"this node's ring was seeded separately; it has adopted the ring of {who}"
         context.out.notice(text)
-        self.refusals.expire(math.inf)  # they were comparisons with the ring that is gone
+        self.refusals.expire(math.inf)  # The refusals referred to the ring that was just replaced.
         context.out.broadcast()
         return True
 
@@ -318,13 +323,13 @@ class PeerStates:
         )
 
     def _elect(self, state: GossipState, source: PeerName | None, now: float) -> bool:
-        """Process a peer's votes while neither has a ring; return whether there is one now."""
+        """Process the votes of a peer without a ring; return whether the ring is now seeded."""
         context = self._context
         election = context.election
         if state.paxos is not None:
             if election.learn(state.paxos):
-                # updates are gossiped even if our own claims are unchanged: a vote may reach others
-                # by our gossip alone
+                # Update our gossip even if our own vote is unchanged, because our gossip may be the
+                # only path on which a peer's vote reaches the other nodes.
                 context.gossip_changed()
                 if election.think():
                     context.out.broadcast()

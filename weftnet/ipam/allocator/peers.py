@@ -1,11 +1,14 @@
-"""The known peers, their nicknames, and which of them are reachable.
+"""PeerRegistry tracks the peers that the allocator knows, their nicknames, and which are reachable.
 
-The topology is authoritative for nicknames, also for owners of space that have left it. Nicknames
-in gossip count only for peers that the topology never showed: with Weave Net any peer can rename
-any other, and the next ``rmpeer`` then hits the wrong one. A peer that sends gossip or appears in
-its nicknames takes part in the allocation, so it may get the space of a peer that leaves.
+A nickname from the mesh's topology is authoritative, and stays so if a peer that owns addresses
+leaves the topology. A nickname from IPAM's gossip is used only for a peer that was never in the
+topology. Weave Net trusts gossiped nicknames, so there any peer can rename any other peer, and the
+next ``rmpeer`` then removes the wrong one.
 
-Source of truth: docs/protocol/addresses.md#reactions, docs/protocol/addresses.md#leaving.
+A peer *takes part* in the allocation if it sends IPAM gossip, or is listed among the gossiped
+nicknames. Only such a peer, or an owner in the ring, can inherit the ranges of a leaving node.
+
+Ref: docs/protocol/addresses.md#reactions, docs/protocol/addresses.md#leaving.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ _NICKS_MAX: Final = 16_384
 
 
 class PeerRegistry:
-    """The registry of peers, which are 48-bit numbers; ``peer``, ``nick`` and ``uid`` are ours."""
+    """The peers, by their names as integers. ``peer``, ``nick`` and ``uid`` are this node's."""
 
     def __init__(self, peer: int, nick: str, uid: int, listed_nick: ListedNick) -> None:
         self.peer = peer
@@ -128,10 +131,10 @@ class PeerRegistry:
     def heir(
         self, first_owner: Callable[[Callable[[int], bool]], int], refused: Collection[int] = ()
     ) -> int:
-        """Return the peer that gets our space when this node leaves, or 0.
+        """Return the peer that inherits our ranges when this node leaves, or 0 if there is none.
 
-        No peer in ``refused`` is chosen. ``first_owner`` returns the first owner in the ring that a
-        condition accepts.
+        No peer in ``refused`` is chosen. ``first_owner(condition)`` returns the first owner in the
+        ring that meets the condition.
         """
 
         def may(peer: int) -> bool:

@@ -1,10 +1,14 @@
-"""Local requests for addresses, and the queues of those that wait.
+"""This module serves this host's requests for addresses, and queues the requests that must wait.
 
-A request is tried when it arrives. If it can be neither granted nor refused, it waits, and is
-retried when the ring changes, an address is freed, or time passes. The order is: primes, claims,
-allocations.
+There are three kinds of request that can wait. A *prime* waits until the ring is initialised, a
+*claim* asks for one specific address, and an *allocation* asks for any address of a subnet. Each
+address is recorded under an *ident*, such as a container's ID.
 
-Source of truth: docs/protocol/addresses.md#requests.
+A request is tried when it arrives. If it can be neither granted nor refused, it is queued. It is
+retried when the ring changes, when an address is freed, and periodically. Primes are retried first,
+then claims, then allocations.
+
+Ref: docs/protocol/addresses.md#requests.
 """
 
 from __future__ import annotations
@@ -44,14 +48,15 @@ from weftnet.ipam.wire import ENTRIES_MAX
 
 #: The ident of anonymous requests; these are recorded with the address as their ident.
 ANONYMOUS: Final = "_"
-#: After this many attempts, REQUEST_TIMEOUT_S apart, a claim on an address of an unreachable owner
-#: fails.
+#: Maximum number of attempts to claim an address from an unreachable owner. The attempts are
+#: REQUEST_TIMEOUT_S apart.
 _TRIES_MAX: Final = 5
-#: A request that could have a resting address waits for donors until its first retry after this.
+#: Minimum time that an allocation waits for a donation before it takes an address in its cooldown.
 _DONOR_WAIT_S: Final = 1.0
-#: In a larger ring, leased addresses are only announced: each claim may add two entries for ever.
+#: If the ring has this many entries, addresses with a Kubernetes Lease are only announced, and not
+#: requested from their owners. Each request may add two entries, and entries are never removed.
 _LEASED_ENTRIES_MAX: Final = ENTRIES_MAX // 2
-#: The number of idents tracked; the one that freed an address longest ago is evicted first.
+#: Maximum number of idents whose previous addresses are remembered; the oldest is evicted first.
 IDENTS_MAX: Final = 16_384
 _ADDRS_MAX: Final = 8
 #: Addresses freed within this time count as freed together.
@@ -66,14 +71,14 @@ class PreviousAddresses:
     """
 
     def __init__(self) -> None:
-        # with the time at which the last one was freed; the preferred address comes first
+        # Maps an ident to the time when it last freed an address, and its addresses by preference.
         self._known: OrderedDict[str, tuple[float, tuple[int, ...]]] = OrderedDict()
 
     def record(self, freed: Allocation, now: float) -> None:
         """Record a freed address.
 
-        If several addresses are freed together, the first one is preferred later, else the last
-        one.
+        Of several addresses that are freed together, the first is preferred later. Otherwise the
+        most recently freed address is preferred.
         """
         when, addrs = self._known.pop(freed.ident, (now, ()))
         others = tuple(addr for addr in addrs if addr != freed.addr)
@@ -98,13 +103,13 @@ class AddressRequest(msgspec.Struct):
     is_container: bool
     deadline: float | None
     waits_for: str
-    #: The addresses that an allocation takes first if they are free, even in their quarantine.
+    #: The addresses that an allocation takes first if they are free, even if freed only recently.
     preferred: tuple[int, ...] = ()
     tries: int = 0
-    #: The time from which the next try counts. Any local event causes a try; only tries some time
-    #: apart show that the owner stays unreachable.
+    #: The time from which the next attempt is counted in ``tries``. Every local event causes an
+    #: attempt, but only attempts that are some time apart show that the owner stays unreachable.
     counts_from: float = -math.inf
-    #: The time from which a claim is recorded, whoever owns its address; None: never.
+    #: The time from which a claim succeeds without the owner's consent; None means never.
     record_at: float | None = None
     #: The time at which an allocation first found no address.
     waits_since: float = math.inf
@@ -116,7 +121,7 @@ class AddressRequest(msgspec.Struct):
 
 
 class Requests:
-    """The requests for addresses. ``dead`` are containers reported dead, with the time."""
+    """The queues of waiting requests. ``dead`` maps each dead container to its time of death."""
 
     def __init__(self, context: Context, donations: Donations, container_at: ContainerAt) -> None:
         self._context = context
@@ -139,45 +144,50 @@ class Requests:
 
     # --- allocate --------------------------------------------------------------------------------
 
-    def allocate(self, one: AddressRequest, now: float) -> None:
+    def allocate(self, pending: AddressRequest, now: float) -> None:
         """Grant, refuse or queue a request to allocate an address."""
-        if self._refused(one):
+        if self._refused(pending):
             return
-        assert one.cidr is not None
-        self.dead.pop(one.ident, None)
-        if one.ident != ANONYMOUS and self._already(one, one.cidr):
+        assert pending.cidr is not None
+        self.dead.pop(pending.ident, None)
+        if pending.ident != ANONYMOUS and self._respond_if_held(pending, pending.cidr):
             return
-        if not one.cidr.range.overlaps(self._universe):
+        if not pending.cidr.range.overlaps(self._universe):
             self._fail(
-                one,
+                pending,
                 OutOfBoundsError(
-                    f"range {one.cidr} out of bounds: {self._context.options.universe}"
+                    f"range {pending.cidr} out of bounds: {self._context.options.universe}"
                 ),
             )
-        elif not self._try_allocate(one, now):
-            self._queue(self.allocates, one)
+        elif not self._try_allocate(pending, now):
+            self._queue(self.allocates, pending)
             if self._context.establish(now):
                 self.retry_waiting(now)
 
-    def _already(self, one: AddressRequest, subnet: Cidr) -> bool:
-        """Respond with the ident's address in the subnet, edges included, if it has one."""
+    def _respond_if_held(self, pending: AddressRequest, subnet: Cidr) -> bool:
+        """Respond with the address that the ident already has in the subnet; return False if none.
+
+        Unlike in :meth:`lookup`, the subnet's first and last address count too.
+        """
         network_of = self._context.subnets.allocated_for
-        for held in self._context.state.allocations.of(one.ident):
+        for held in self._context.state.allocations.of(pending.ident):
             if held.ident == NETWORK_IDENT and held.addr in self._context.contested:
                 continue
             if subnet.range.contains(held.addr) and network_of(cidr_of(held)) is network_of(subnet):
                 result = Cidr(held.addr, subnet.prefix_len)
-                redo = self._redo(one, self.allocates, RequestResult(one.request, result), held)
-                self._context.out.respond(one.request, result, redo=redo)
+                redo = self._redo(
+                    pending, self.allocates, RequestResult(pending.request, result), held
+                )
+                self._context.out.respond(pending.request, result, redo=redo)
                 return True
         return False
 
-    def _try_allocate(self, one: AddressRequest, now: float) -> bool:
-        subnet = one.cidr
+    def _try_allocate(self, pending: AddressRequest, now: float) -> bool:
+        subnet = pending.cidr
         assert subnet is not None
         state = self._context.state
         if not state.ring:
-            one.waits_for = "the ring to be initialised"
+            pending.waits_for = "the ring to be initialised"
             return False
         reserved = self._context.reservations.skipped_in(subnet.range)
         if others := self._context.subnets.others_in(subnet.range):
@@ -185,35 +195,40 @@ class Requests:
         skipped = reserved
         if gateways := self._context.subnets.gateways:
             skipped = reserved.joined(gateways.clipped(subnet.range))
-        resting = state.resting.at(now)
-        addr = self._take_free(one, subnet, skipped.joined(resting) if resting else skipped, now)
-        if addr is None and resting and now >= one.waits_since + _DONOR_WAIT_S:
-            addr = self._take_free(one, subnet, skipped, now)
+        cooling = state.cooldown.at(now)
+        addr = self._take_free(
+            pending, subnet, skipped.joined(cooling) if cooling else skipped, now
+        )
+        if addr is None and cooling and now >= pending.waits_since + _DONOR_WAIT_S:
+            addr = self._take_free(pending, subnet, skipped, now)
         if addr is None:
-            one.waits_since = min(one.waits_since, now)
-            one.waits_for = f"a free address in {subnet}"
+            pending.waits_since = min(pending.waits_since, now)
+            pending.waits_for = f"a free address in {subnet}"
             if self._context.hold_down.covers(subnet.range):
-                one.waits_for += ": the free ones are in hold-down for a few seconds"
+                pending.waits_for += ": the free ones are in hold-down for a few seconds"
                 return False
             parts = subtract([subnet.host_range], reserved) if reserved else [subnet.range]
             is_requested = self._donations.request_space(parts, now)
             is_expected = any(self._donations.expects(part, now) for part in parts)
-            if not is_expected and self._borrow(one, subnet, skipped):
+            if not is_expected and self._borrow(pending, subnet, skipped):
                 return True
             if is_requested:
                 return False
-            addr = self._take_free(one, subnet, skipped, now) if resting else None
+            addr = self._take_free(pending, subnet, skipped, now) if cooling else None
             if addr is None and (addr := self._take_fixed(subnet, skipped, now)) is None:
-                if one.ident == NETWORK_IDENT or not self._contest_in(subnet):
+                if pending.ident == NETWORK_IDENT or not self._contest_in(subnet):
                     self._donations.log_no_donor(subnet.range, now)
                 return False
-        ident = format_address(addr) if one.ident == ANONYMOUS else one.ident
-        state.record_allocated(Allocation(addr, subnet.prefix_len, ident, one.is_container))
-        self._context.out.respond(one.request, Cidr(addr, subnet.prefix_len), recorded=addr)
+        ident = format_address(addr) if pending.ident == ANONYMOUS else pending.ident
+        state.record_allocated(Allocation(addr, subnet.prefix_len, ident, pending.is_container))
+        self._context.out.respond(pending.request, Cidr(addr, subnet.prefix_len), recorded=addr)
         return True
 
     def _contest_in(self, full: Cidr) -> bool:
-        """Ask for the host's address in a full subnet, if the anycast gateway can replace it."""
+        """Ask the host to give up its own address in a full subnet; return whether it was asked.
+
+        The host is asked only if it can use the network's anycast gateway address instead.
+        """
         network = self._context.subnets.around(full.range)
         if network is None or network.gateway is None or network.gateway_held:
             return False
@@ -221,10 +236,13 @@ class Requests:
         return any(map(self._context.contest, filter(full.host_range.contains, own)))
 
     def _take_free(
-        self, one: AddressRequest, subnet: Cidr, skipped: RangeSet, now: float
+        self, pending: AddressRequest, subnet: Cidr, skipped: RangeSet, now: float
     ) -> int | None:
-        """Take the ident's previous address, or a preferred one, or else one that is not fixed."""
-        state, where, ident = self._context.state, subnet.host_range, one.ident
+        """Take the ident's previous address, else a preferred one, else any that is not fixed.
+
+        A *fixed* address is one whose last use began with a claim; see ``state.FixedAddresses``.
+        """
+        state, where, ident = self._context.state, subnet.host_range, pending.ident
         fixed = state.fixed.ranges
         avoided = skipped.joined(fixed.clipped(where)) if fixed else skipped
         preferred: Iterable[int] = [
@@ -233,156 +251,180 @@ class Requests:
             if addr not in skipped and (addr not in fixed or state.fixed.by_age[addr] == ident)
         ]
         given: Iterable[int] = sorted(
-            addr for addr in one.preferred if where.contains(addr) and addr not in avoided
+            addr for addr in pending.preferred if where.contains(addr) and addr not in avoided
         )
         if (network := self._context.subnets.around(where)) is not None:
             whole = subnet_of(network)
-            if subnet == whole or ident == NETWORK_IDENT:  # an ip_range is for automatic addresses
+            # Avoid the addresses that users like to choose. In an `ip_range` that is unnecessary,
+            # because an `ip_range` is meant for automatic addresses.
+            if subnet == whole or ident == NETWORK_IDENT:
                 first = unlikely_fixed([Range(addr, addr + 1) for addr in given], whole.range)
                 free = state.space.fresh_runs(where, now, avoided)
                 given = chain(first, given, unlikely_fixed(free, whole.range))
         return state.allocate(where, now, chain(preferred, given), avoided)
 
-    def _borrow(self, one: AddressRequest, subnet: Cidr, skipped: RangeSet) -> bool:
-        """Grant an address of a lost peer, if the subnet is that of an isolated network."""
+    def _borrow(self, pending: AddressRequest, subnet: Cidr, skipped: RangeSet) -> bool:
+        """Borrow an address from a peer that does not respond; return whether one was granted.
+
+        Only isolated networks allow this; see :mod:`weftnet.ipam.allocator.borrowing`.
+        """
         context, state = self._context, self._context.state
         if not (free := borrowable(context, subnet, skipped, self._donations.is_lost)):
             return False
-        again = {*self._previous.inside(one.ident, subnet.range)} or {*one.preferred}
+        again = {*self._previous.inside(pending.ident, subnet.range)} or {*pending.preferred}
         addr = next(filter(again.__contains__, free), free[0])
-        ident = format_address(addr) if one.ident == ANONYMOUS else one.ident
-        state.record_borrowed(Allocation(addr, subnet.prefix_len, ident, one.is_container))
-        context.out.respond(one.request, Cidr(addr, subnet.prefix_len), recorded=addr)
+        ident = format_address(addr) if pending.ident == ANONYMOUS else pending.ident
+        state.record_borrowed(Allocation(addr, subnet.prefix_len, ident, pending.is_container))
+        context.out.respond(pending.request, Cidr(addr, subnet.prefix_len), recorded=addr)
         return True
 
     def _take_fixed(self, subnet: Cidr, skipped: RangeSet, now: float) -> int | None:
-        """Take the fixed address that was claimed longest ago, unless a lost peer has space."""
+        """Take the free fixed address that was claimed longest ago, as a last resort.
+
+        Return None if an unreachable peer reports free addresses in the subnet.
+        """
         context, where = self._context, subnet.host_range
         if not all(map(context.peers.reachable, context.free_of_peers(subnet.range))):
             return None
-        fixed = (one for one in context.state.fixed.by_age if where.contains(one))
-        return context.state.allocate(where, now, (a for a in fixed if a not in skipped), skipped)
+        fixed = (addr for addr in context.state.fixed.by_age if where.contains(addr))
+        return context.state.allocate(
+            where, now, (addr for addr in fixed if addr not in skipped), skipped
+        )
 
     # --- claim -----------------------------------------------------------------------------------
 
-    def claim(self, one: AddressRequest, now: float, *, wait_for_owner: bool) -> None:
+    def claim(self, pending: AddressRequest, now: float, *, wait_for_owner: bool) -> None:
         """Grant, refuse or queue a claim.
 
         Without ``wait_for_owner``, if the owner is unreachable or does not respond in time, the
         address is recorded, and requested from the owner afterwards.
         """
-        if self._refused(one):
+        if self._refused(pending):
             return
-        assert one.cidr is not None
+        assert pending.cidr is not None
         if not wait_for_owner:
-            one.record_at = now + REQUEST_TIMEOUT_S
-        if not self._try_claim(one, now):
-            self._queue(self.claims, one)
-        elif one.cidr.addr not in self._context.state.unconfirmed:
+            pending.record_at = now + REQUEST_TIMEOUT_S
+        if not self._try_claim(pending, now):
+            self._queue(self.claims, pending)
+        elif pending.cidr.addr not in self._context.state.unconfirmed:
             return
         if self._context.establish(now):
             self.retry_waiting(now)
 
-    def _try_claim(self, one: AddressRequest, now: float) -> bool:
-        cidr = one.cidr
+    def _try_claim(self, pending: AddressRequest, now: float) -> bool:
+        cidr = pending.cidr
         assert cidr is not None
         state = self._context.state
         held = state.allocations.at(cidr.addr)
         inside = self._universe.contains(cidr.addr)
         if held is not None:
-            return self._claim_held(one, cidr, held, inside)
+            return self._claim_held(pending, cidr, held, inside)
         if (network := self._context.subnets.intruded_by(cidr)) is not None:
             text = (
                 f'address {cidr} belongs to the network "{network.name}" ({network.subnet}), '
                 "and is only for its containers"
             )
-            self._fail(one, ClaimConflictError(text))
+            self._fail(pending, ClaimConflictError(text))
             return True
         single = Range(cidr.addr, cidr.addr + 1)
-        # in an isolated network, other hosts borrow addresses while the owner is down
-        is_shared = one.record_at is None and self._context.subnets.around(single) is not None
+        # In an isolated network, a host may have borrowed the address while its owner was down.
+        is_shared = pending.record_at is None and self._context.subnets.around(single) is not None
         for user in self._context.outside.users(cidr.addr) if is_shared else ():
             if self._context.peers.reachable(user):
-                return self._claim_borrowed(one, cidr, user, now)
+                return self._claim_borrowed(pending, cidr, user, now)
         if is_shared and self._context.hold_down.covers(single):
-            one.waits_for = f"the end of the hold-down of {cidr}"
+            pending.waits_for = f"the end of the hold-down of {cidr}"
             return False
         if not inside or state.is_mine(cidr.addr) or cidr.addr in state.leased:
-            self._record(one, cidr)
+            self._record(pending, cidr)
             return True
         if not state.ring:
-            one.waits_for = "the ring to be initialised"
+            pending.waits_for = "the ring to be initialised"
             asked = False
         else:
             owner = state.ring.owner(cidr.addr)
-            one.waits_for = self._owned_by(cidr, owner)
-            if now >= one.counts_from:
-                one.tries += 1
-                one.counts_from = now + REQUEST_TIMEOUT_S
+            pending.waits_for = self._owned_by(cidr, owner)
+            if now >= pending.counts_from:
+                pending.tries += 1
+                pending.counts_from = now + REQUEST_TIMEOUT_S
             asked = self._donations.request_address(cidr.addr, owner, now)
             if is_shared and self._donations.is_lost(owner):
-                self._record(one, cidr)
+                self._record(pending, cidr)
                 return True
-        if one.record_at is not None and (not asked or now >= one.record_at):
-            self._record(one, cidr)
+        if pending.record_at is not None and (not asked or now >= pending.record_at):
+            self._record(pending, cidr)
             return True
-        if not asked and one.tries > _TRIES_MAX:
-            self._fail(one, ClaimConflictError(f"{one.waits_for} - it cannot be reached"))
+        if not asked and pending.tries > _TRIES_MAX:
+            self._fail(pending, ClaimConflictError(f"{pending.waits_for} - it cannot be reached"))
             return True
         return False
 
     def _owned_by(self, cidr: Cidr, owner: int) -> str:
         nick = self._context.peers.nick(owner)
-        who = f"{PeerName.from_int(owner)}{f' ({nick})' if nick else ''}"  # as clients know it
+        who = (
+            f"{PeerName.from_int(owner)}{f' ({nick})' if nick else ''}"  # Clients expect this form.
+        )
         return f"address {cidr} is owned by other peer {who}"
 
-    def _claim_borrowed(self, one: AddressRequest, cidr: Cidr, user: int, now: float) -> bool:
-        """Refuse an address that a peer has borrowed; return False if its host may give it up."""
+    def _claim_borrowed(self, pending: AddressRequest, cidr: Cidr, user: int, now: float) -> bool:
+        """Handle a claim of an address that the peer ``user`` has borrowed.
+
+        Return True if the claim is refused. Return False if the claim waits, because the address
+        may be that host's own, which the host can give up.
+        """
         is_container = self._container_at(PeerName.from_int(user), cidr.addr)
         if is_container or not self._context.state.ring or self._context.state.is_mine(cidr.addr):
-            self._fail_as_used(one, cidr, user)
+            self._fail_as_used(pending, cidr, user)
             return True
-        one.waits_for = self._owned_by(cidr, user)
+        pending.waits_for = self._owned_by(cidr, user)
         self._donations.request_address(cidr.addr, user, now)
         return False
 
-    def _claim_held(self, one: AddressRequest, cidr: Cidr, held: Allocation, inside: bool) -> bool:
+    def _claim_held(
+        self, pending: AddressRequest, cidr: Cidr, held: Allocation, inside: bool
+    ) -> bool:
         """Decide about an address that is in use here; return False if the claim has to wait."""
         out = self._context.out
-        if one.ident in (held.ident, ANONYMOUS):
-            self.dead.pop(one.ident, None)
+        if pending.ident in (held.ident, ANONYMOUS):
+            self.dead.pop(pending.ident, None)
             out.respond(
-                one.request, redo=self._redo(one, self.claims, RequestResult(one.request), held)
+                pending.request,
+                redo=self._redo(pending, self.claims, RequestResult(pending.request), held),
             )
         elif not self._context.subnets.intruded_by(cidr) and self._context.contest(cidr.addr):
-            one.waits_for = f"the host to move away from {cidr}"
+            pending.waits_for = f"the host to move away from {cidr}"
             return False
         elif not inside and held.ident in self.dead:
             self._context.state.rename(
-                Allocation(cidr.addr, cidr.prefix_len, one.ident, one.is_container)
+                Allocation(cidr.addr, cidr.prefix_len, pending.ident, pending.is_container)
             )
-            out.respond(one.request)
+            out.respond(pending.request)
         elif not inside:
             text = f"address {cidr} already in use by {self._holder(held)}"
-            self._fail(one, ClaimConflictError(text))
+            self._fail(pending, ClaimConflictError(text))
         elif held.ident == format_address(cidr.addr):
-            self._fail(one, ClaimConflictError(f"address {cidr} already in use"))
+            self._fail(pending, ClaimConflictError(f"address {cidr} already in use"))
         else:
             text = f"address {cidr} is already owned by {self._holder(held)}"
-            self._fail(one, ClaimConflictError(text))
+            self._fail(pending, ClaimConflictError(text))
         return True
 
     def keep(self, addr: int, reason: str, now: float) -> None:
         """Refuse all claims of a contested address, because the host cannot give it up."""
         self._donations.end_contest(addr, now)
-        for one in list(self.claims.values()):
-            if one.cidr is not None and one.cidr.addr == addr:
-                del self.claims[one.request]
-                text = f"address {one.cidr} is the host's, which cannot move to another: {reason}"
-                self._fail(one, ClaimConflictError(text))
+        for pending in list(self.claims.values()):
+            if pending.cidr is not None and pending.cidr.addr == addr:
+                del self.claims[pending.request]
+                text = (
+                    f"address {pending.cidr} is the host's, which cannot move to another: {reason}"
+                )
+                self._fail(pending, ClaimConflictError(text))
 
     def _holder(self, held: Allocation) -> str:
-        """Describe the holder of an address. Idents with a colon are the node's own invention."""
+        """Describe who uses an address, for an error message.
+
+        An ident with a colon is internal to the node, so the container's name replaces it.
+        """
         options = self._context.options
         if held.ident == NETWORK_IDENT:
             return f"the host {options.nick}, as the gateway of its containers on that network"
@@ -392,53 +434,59 @@ class Requests:
         container = f"container {name} on {options.nick}"
         return container if ":" in held.ident else f"{held.ident} ({container})"
 
-    def _record(self, one: AddressRequest, cidr: Cidr) -> None:
-        ident = format_address(cidr.addr) if one.ident == ANONYMOUS else one.ident
-        self._context.state.record_claimed(Allocation(*cidr, ident, one.is_container))
-        self.dead.pop(one.ident, None)
-        self._context.out.respond(one.request, recorded=cidr.addr)
+    def _record(self, pending: AddressRequest, cidr: Cidr) -> None:
+        ident = format_address(cidr.addr) if pending.ident == ANONYMOUS else pending.ident
+        self._context.state.record_claimed(Allocation(*cidr, ident, pending.is_container))
+        self.dead.pop(pending.ident, None)
+        self._context.out.respond(pending.request, recorded=cidr.addr)
 
     def denied(self, addr: int, source: int) -> None:
         """Fail the claims that wait for an address, because its owner has denied it."""
-        for one in list(self.claims.values()):
-            if one.cidr is not None and one.cidr.addr == addr:
-                del self.claims[one.request]
-                self._fail_as_used(one, one.cidr, source)
+        for pending in list(self.claims.values()):
+            if pending.cidr is not None and pending.cidr.addr == addr:
+                del self.claims[pending.request]
+                self._fail_as_used(pending, pending.cidr, source)
 
-    def _fail_as_used(self, one: AddressRequest, cidr: Cidr, peer: int) -> None:
+    def _fail_as_used(self, pending: AddressRequest, cidr: Cidr, peer: int) -> None:
         text = f"{self._owned_by(cidr, peer)} - it is in use there"
         if name := self._container_at(PeerName.from_int(peer), cidr.addr):
             text += f" by container {name}"
-        self._fail(one, ClaimConflictError(text))
+        self._fail(pending, ClaimConflictError(text))
 
     # --- other requests --------------------------------------------------------------------------
 
-    def prime(self, one: AddressRequest, now: float) -> None:
+    def prime(self, pending: AddressRequest, now: float) -> None:
         """Respond when there is a ring, or at once if this node has left."""
-        if self._context.stopped or self._try_prime(one):
+        if self._context.stopped or self._try_prime(pending):
             if self._context.stopped:
-                self._context.out.respond(one.request)
+                self._context.out.respond(pending.request)
             return
-        self._queue(self.primes, one)
+        self._queue(self.primes, pending)
         if self._context.establish(now):
             self.retry_waiting(now)
 
-    def _try_prime(self, one: AddressRequest) -> bool:
-        one.waits_for = "the ring to be initialised"
+    def _try_prime(self, pending: AddressRequest) -> bool:
+        pending.waits_for = "the ring to be initialised"
         if not self._context.state.ring:
             return False
-        redo = self._redo(one, self.primes, RequestResult(one.request))
-        self._context.out.respond(one.request, redo=redo)
+        redo = self._redo(pending, self.primes, RequestResult(pending.request))
+        self._context.out.respond(pending.request, redo=redo)
         return True
 
     def lookup(self, request: int, ident: str, subnet: Cidr | None) -> None:
-        """Respond with an ident's addresses, without the subnet's edges, as Weave Net does."""
+        """Respond with an ident's addresses in a subnet.
+
+        As in Weave Net, the subnet's first and last address are left out.
+        """
         where = (subnet or self.default_subnet).host_range
 
         def found() -> RequestResult:
             held = self._context.state.allocations.of(ident)
             return RequestResult(
-                request, tuple(cidr_of(one) for one in held if where.contains(one.addr))
+                request,
+                tuple(
+                    cidr_of(allocation) for allocation in held if where.contains(allocation.addr)
+                ),
             )
 
         self._context.out.respond(request, found().value, redo=found)
@@ -480,36 +528,37 @@ class Requests:
     def free_all(self, ident: str, now: float) -> int:
         """Free all addresses of an ident; return their number."""
         held = self._context.state.allocations.of(ident)
-        for one in held:
-            self._context.state.free(one.addr, now)
-            self._previous.record(one, now)
+        for allocation in held:
+            self._context.state.free(allocation.addr, now)
+            self._previous.record(allocation, now)
         self.dead.pop(ident, None)
         return len(held)
 
     # --- the queues ------------------------------------------------------------------------------
 
-    def _queue(self, queue: dict[int, AddressRequest], one: AddressRequest) -> None:
-        queue[one.request] = one
-        if one.deadline is not None:
-            heapq.heappush(self._deadlines, (one.deadline, one.request))
+    def _queue(self, queue: dict[int, AddressRequest], pending: AddressRequest) -> None:
+        queue[pending.request] = pending
+        if pending.deadline is not None:
+            heapq.heappush(self._deadlines, (pending.deadline, pending.request))
 
     def _redo(
         self,
-        one: AddressRequest,
+        pending: AddressRequest,
         queue: dict[int, AddressRequest],
         result: RequestResult,
         held: Allocation | None = None,
     ) -> Redo:
         """Return a function that recomputes a result after a rollback.
 
-        It returns the same result if that is still valid; otherwise the request waits again.
+        The function returns ``result`` if that is still valid. Otherwise it queues the request
+        again, and returns None.
         """
 
         def redo() -> RequestResult | None:
             state = self._context.state
             if state.ring if held is None else state.allocations.at(held.addr) == held:
                 return result
-            self._queue(queue, one)
+            self._queue(queue, pending)
             return None
 
         return redo
@@ -518,31 +567,31 @@ class Requests:
         """Try every waiting request once; a subnet without free addresses is tried only once."""
         if not self._context.state.ring:
             return
-        for one in list(self.primes.values()):
-            if self._try_prime(one):
-                self.primes.pop(one.request, None)
-        for one in list(self.claims.values()):
-            if self._try_claim(one, now):
-                self.claims.pop(one.request, None)
+        for pending in list(self.primes.values()):
+            if self._try_prime(pending):
+                self.primes.pop(pending.request, None)
+        for pending in list(self.claims.values()):
+            if self._try_claim(pending, now):
+                self.claims.pop(pending.request, None)
         empty: set[Cidr | None] = set()
-        for one in list(self.allocates.values()):
-            assert one.cidr is not None
-            if (one.ident != ANONYMOUS and self._already(one, one.cidr)) or (
-                one.cidr not in empty and self._try_allocate(one, now)
+        for pending in list(self.allocates.values()):
+            assert pending.cidr is not None
+            if (pending.ident != ANONYMOUS and self._respond_if_held(pending, pending.cidr)) or (
+                pending.cidr not in empty and self._try_allocate(pending, now)
             ):
-                self.allocates.pop(one.request, None)
+                self.allocates.pop(pending.request, None)
             else:
-                empty.add(one.cidr)
+                empty.add(pending.cidr)
 
     def claim_unconfirmed(self, now: float, limit: int = 64) -> None:
-        """Request up to ``limit`` unconfirmed addresses from their owners."""
+        """Request up to ``limit`` addresses that are in use here from the peers that own them."""
         state = self._context.state
         if not state.ring:
             if state.unconfirmed:
                 self._context.establish(now)
             return
         for addr in state.to_claim()[:limit]:
-            # moved to the end, so that each address has its turn
+            # Move the address to the end, so that the next call begins with other addresses.
             state.unconfirmed[addr] = state.unconfirmed.pop(addr)
             if addr not in state.leased or len(state.ring.entries) < _LEASED_ENTRIES_MAX:
                 self._donations.request_address(addr, state.ring.owner(addr), now)
@@ -550,8 +599,8 @@ class Requests:
     def cancel(self, request: int, now: float) -> None:
         """Cancel a request whose caller has left."""
         for queue in (self.primes, self.claims, self.allocates):
-            if (one := queue.pop(request, None)) is not None:
-                self._fail(one, _cancelled(one))
+            if (pending := queue.pop(request, None)) is not None:
+                self._fail(pending, _cancelled(pending))
                 return
         error = RequestCancelledError("request cancelled")
         addr = self._context.out.cancel(request, error)
@@ -564,9 +613,9 @@ class Requests:
         """Cancel the waiting requests that match; primes only if ``primes`` is set."""
         queues = [self.claims, self.allocates] + ([self.primes] if primes else [])
         for queue in queues:
-            for one in [one for one in queue.values() if matches(one)]:
-                del queue[one.request]
-                self._fail(one, _cancelled(one))
+            for pending in [pending for pending in queue.values() if matches(pending)]:
+                del queue[pending.request]
+                self._fail(pending, _cancelled(pending))
 
     def next_deadline(self) -> float | None:
         """Return the time at which the next waiting request times out."""
@@ -577,33 +626,33 @@ class Requests:
     def expire(self, now: float, is_exhausted: Callable[[int], bool]) -> None:
         """Fail the requests whose deadline has passed.
 
-        ``is_exhausted`` returns whether the request with a number waits for a full subnet.
+        ``is_exhausted`` takes a request's number, and returns whether the request's subnet is full.
         """
         while self._deadlines and self._deadlines[0][0] <= now:
             _, request = heapq.heappop(self._deadlines)
-            one = self._find(request)
-            if one is not None and one.deadline is not None and one.deadline <= now:
+            pending = self._find(request)
+            if pending is not None and pending.deadline is not None and pending.deadline <= now:
                 error = PoolExhaustedError if is_exhausted(request) else NoAddressError
                 for queue in (self.primes, self.claims, self.allocates):
                     queue.pop(request, None)
-                self._fail(one, error(f"gave up waiting for {one.waits_for}"))
+                self._fail(pending, error(f"gave up waiting for {pending.waits_for}"))
 
     def _find(self, request: int) -> AddressRequest | None:
         return self.allocates.get(request) or self.claims.get(request) or self.primes.get(request)
 
-    def _refused(self, one: AddressRequest) -> bool:
+    def _refused(self, pending: AddressRequest) -> bool:
         if self._context.stopped:
             reason = "this node was drained; 'weft drain --undo' ends that"
-            self._fail(one, RequestCancelledError(f"{one} cancelled: {reason}"))
+            self._fail(pending, RequestCancelledError(f"{pending} cancelled: {reason}"))
             return True
-        if len(one.ident) * 4 > IDENT_LEN_MAX:
-            self._fail(one, AllocationError("the container's name is too long"))
+        if len(pending.ident) * 4 > IDENT_LEN_MAX:
+            self._fail(pending, AllocationError("the container's name is too long"))
             return True
         return False
 
-    def _fail(self, one: AddressRequest, error: AllocationError) -> None:
-        self._context.out.fail(one.request, error)
+    def _fail(self, pending: AddressRequest, error: AllocationError) -> None:
+        self._context.out.fail(pending.request, error)
 
 
-def _cancelled(one: AddressRequest) -> RequestCancelledError:
-    return RequestCancelledError(f"{one} cancelled")
+def _cancelled(pending: AddressRequest) -> RequestCancelledError:
+    return RequestCancelledError(f"{pending} cancelled")

@@ -1,6 +1,7 @@
-"""Reserved ranges, which are neither allocated nor donated in blocks, but can be claimed.
+"""Reservations keep ranges of addresses out of automatic allocation, on Kubernetes.
 
-Reservations are not gossiped: each node gets them from its cluster.
+A reserved address is neither allocated nor donated as part of a block, but it can be claimed.
+Reservations are not gossiped: each node gets them from its cluster's API server.
 """
 
 from __future__ import annotations
@@ -17,8 +18,9 @@ _SUBNETS_MAX: Final = 64
 class Reservations:
     """A set of reserved ranges, which may overlap.
 
-    Unless they are ``exclusive``, a range serves the requests for a subnet inside it. That is how
-    nodes without Leases get the addresses of a namespace.
+    Unless the reservations are ``exclusive``, a request for a subnet that lies inside a reserved
+    range is still served from that range. Nodes that do not use Leases allocate the addresses of a
+    Kubernetes namespace in this way.
     """
 
     def __init__(self, ranges: Iterable[Range] = (), *, exclusive: bool = False) -> None:
@@ -32,8 +34,8 @@ class Reservations:
             if len(self._skipped) >= _SUBNETS_MAX:
                 self._skipped.clear()
             found = self._skipped[subnet] = RangeSet(
-                one
-                for one in self._ranges
-                if one.overlaps(subnet) and (self._exclusive or not one.covers(subnet))
+                reserved
+                for reserved in self._ranges
+                if reserved.overlaps(subnet) and (self._exclusive or not reserved.covers(subnet))
             )
         return found

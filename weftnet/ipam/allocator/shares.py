@@ -1,7 +1,13 @@
-"""This node's shares of its networks' subnets: requested before any container needs one, and
-returned with the network.
+"""This module obtains a share of each isolated network's subnet for this node, and gives it back.
 
-Source of truth: docs/protocol/addresses.md#named-networks.
+A *share* is the part of the subnet that this node owns in the ring. The node requests it before any
+container needs an address, so that containers can start while other hosts are down. When the
+network is removed from this host, the node gives the share away.
+
+A *pool* is the subnet, or the part of it from which addresses are allocated. Addresses of the
+subnet are *foreign* here if their owner in the ring is not a host of the network.
+
+Ref: docs/protocol/addresses.md#named-networks.
 """
 
 from __future__ import annotations
@@ -15,27 +21,28 @@ from weftnet.ipam.allocator.donations import Donations
 from weftnet.ipam.allocator.subnets import subnet_of
 from weftnet.ipam.options import Mode
 
-#: A share is fair if no peer has this many times as much. Each donation may cost two tokens.
+#: The node requests more only from a peer that has over this many times as many free addresses. The
+#: factor is generous, because each donation may add two entries to the ring.
 _FACTOR: Final = 4
 _REQUESTS_MAX: Final = 4
-#: A peer with fewer free addresses of the default subnet is not asked ahead of need.
+#: Minimum number of free addresses in the default subnet that a peer must have to be asked early.
 _SPARE_MIN: Final = 64
 _LEFT_MAX: Final = 1024
 
 
 class Shares:
-    """The ranges of which this node still wants a share, and those in which it wants none."""
+    """The pools in which this node still wants a share, and the subnets whose share it gives up."""
 
     def __init__(self, context: Context, donations: Donations) -> None:
         self._context = context
         self._donations = donations
-        #: The number of requests that were sent for each.
+        #: Maps each pool in which a share is wanted to the number of requests sent for it.
         self.wanted: dict[Range, int] = {}
         #: True if :meth:`reconcile` has work that no other event will start.
         self.is_due = False
-        #: The subnets of this host's networks, with the pools that were given since the start.
+        #: Maps the subnet of each network of this host to the pools that :meth:`add` has received.
         self._pools: dict[Range, set[Range]] = {}
-        #: The number of addresses in each of these that no host of the network owns.
+        #: Maps the subnet of each network of this host to its number of foreign addresses.
         self._foreign: dict[Range, int] = {}
         #: The subnets whose foreign addresses are requested at the next tick.
         self._incomplete: set[Range] = set()
@@ -49,13 +56,13 @@ class Shares:
         return bool(self.wanted or self._incomplete)
 
     def add(self, pool: Range) -> None:
-        """Want a share of a pool, which is or lies in the subnet of an isolated network."""
+        """Schedule the request of a share of ``pool``, which must lie in an isolated network."""
         if (network := self._context.subnets.around(pool)) is not None:
             self._pools.setdefault(subnet_of(network).range, set()).add(pool)
             self.wanted.setdefault(pool, 0)
 
     def add_default(self) -> None:
-        """Want a part of the default subnet, once there is a ring. An observer takes none."""
+        """Schedule the request of a part of the default subnet, unless this node is an observer."""
         self._wants_default = self.is_due = self._context.options.mode is not Mode.OBSERVER
 
     def follow_networks(self) -> None:
@@ -64,7 +71,7 @@ class Shares:
         for subnet in self._pools.keys() - own.keys():
             self._left[subnet] = None
             self.is_due = True
-        self._left = {one: None for one in list(self._left)[-_LEFT_MAX:] if one not in own}
+        self._left = {former: None for former in list(self._left)[-_LEFT_MAX:] if former not in own}
         self._pools = {subnet: self._pools.get(subnet, set()) for subnet in own}
         before, self._foreign = self._foreign, {}
         for subnet, network in own.items():
@@ -77,23 +84,24 @@ class Shares:
         self._incomplete.update(subnet for subnet, count in self._foreign.items() if count)
 
     def tick(self) -> None:
-        """Want the foreign addresses, such as those that a node of an earlier release has kept.
+        """Schedule requests for foreign addresses, which a node of an earlier release may own.
 
-        Not at once, since the share of a host that joins arrives before its record.
+        This waits for a tick, because a joining host gets its share before its record of the
+        network arrives here. Until then, its share looks foreign.
         """
         for subnet in filter(self._foreign.get, self._incomplete):
             self.wanted.setdefault(subnet, 1)
         self._incomplete.clear()
 
     def renew(self) -> None:
-        """Want a share again in each network of this host in which it has no free address."""
+        """Schedule a new request for each pool of this host in which it has no usable address."""
         for subnet, pools in self._pools.items():
             for pool in pools or (subnet,):
                 if not self._context.usable_in(pool):
                     self.wanted[pool] = 0
 
     def reconcile(self, now: float) -> None:
-        """Request what is missing, and return the shares of former networks."""
+        """Request the shares that are wanted, and give away the shares of former networks."""
         self.is_due = False
         self._request(now)
         if self._context.state.ring and not self._context.stopped:
@@ -111,8 +119,9 @@ class Shares:
                 free = context.free_of_peers(where)
                 rich = {peer for peer, count in free.items() if count > limit}
                 if sent:
-                    # The first request overtakes the record of a new network, so its donor keeps
-                    # half. Addresses there would depend on a host without the network.
+                    # Also ask peers that do not have the network. Our first request arrives before
+                    # the record of a new network, so its donor keeps half of the subnet. The
+                    # network would then depend on a host that is not part of it.
                     others = free.keys() - set(map(int, network.hosts))
                     rich.update(filter(context.peers.reachable, others))
                 if not rich or sent == _REQUESTS_MAX:
@@ -132,7 +141,7 @@ class Shares:
             self._wants_default = not (is_sent or self._donations.request_part(where, now, rich))
 
     def return_unused(self) -> None:
-        """Give away what this node owns of its former networks, once it uses no address there."""
+        """Give away this node's share of each former network in which it uses no more addresses."""
         context, state = self._context, self._context.state
         for subnet in list(self._left) if not context.stopped else ():
             if not state.space.free_in(subnet) or state.space.first_used([subnet]) is not None:
@@ -147,7 +156,11 @@ class Shares:
                     context.out.broadcast(runs)
 
     def _heir(self, subnet: Range) -> int | None:
-        """Return a host that still has the network, or else the owner of the range around it."""
+        """Return the peer that gets our share of a former network's subnet, or None for now.
+
+        That peer is a host that still has the network. If the network is gone, it is the owner of
+        the range around the subnet.
+        """
         context, ring = self._context, self._context.state.ring
         if (network := context.subnets.around(subnet)) is not None:
             hosts = sorted(map(int, network.hosts))
@@ -157,8 +170,12 @@ class Shares:
         inside = ring.touching(subnet)
         around = []
         for side in (reversed(range(inside.start + 1)), range(inside.stop - 1, len(ring.entries))):
-            large = (one for one in side if max(p.size for p in ring.pieces(one)) > subnet.size)
-            around += [ring.entries[one].peer for one in islice(large, 1)]
+            large = (
+                index
+                for index in side
+                if max(piece.size for piece in ring.pieces(index)) > subnet.size
+            )
+            around += [ring.entries[index].peer for index in islice(large, 1)]
         return ring.peer if ring.peer in around or not around else around[0]
 
     def is_expected(self, where: Range, now: float) -> bool:

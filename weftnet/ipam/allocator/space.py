@@ -1,13 +1,16 @@
-"""The addresses that this node owns: the allocated ones (*ours*) and the *free* ones, disjoint.
+"""Space tracks the addresses that this node owns in the ring, and which of them are allocated.
 
-A freed address is *quarantined*: it counts as free and can be donated, but is allocated here only
-if no other address is free, the oldest first. Weave Net reuses it at once, so hosts with a stale
-cache entry for the former container talk to the new one.
+Each owned address is either allocated (in the code: *ours*) or *free*.
+
+A freed address is *quarantined* for a while. It counts as free and can be donated, but this node
+allocates it only if no other address is free, and then takes the oldest first. Weave Net reuses a
+freed address at once, so hosts with a stale cache entry for the former container talk to the new
+one. Free addresses that are not quarantined are *fresh*.
 
 Some free addresses are *withheld*: they are neither allocated nor donated, because another host may
 use them (:mod:`weftnet.ipam.allocator.hold_down`). They still count as free.
 
-Source of truth: docs/protocol/addresses.md#free-and-used-addresses; vectors ``ipam_space.json``.
+Ref: docs/protocol/addresses.md#free-and-used-addresses; vectors ``ipam_space.json``.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ class Space:
         self._ours = RangeSet()
         self._free = RangeSet()
         self._fresh = RangeSet()
-        # the end of each address's quarantine; the queue may contain stale entries
+        # The end of each address's quarantine. The queue may also contain stale entries.
         self._quarantined: dict[int, float] = {}
         self._queue: deque[tuple[float, int]] = deque()
         #: Addresses that are neither allocated nor donated, whether free or not.
@@ -191,7 +194,7 @@ class Space:
     def blocks(self, where: Range, size: int, kept: RangeSet | None = None) -> Iterator[Range]:
         """Yield free, aligned blocks of ``size``, a power of two, inside ``where``.
 
-        They are the first and the last block of each free run.
+        Only the first and the last such block of each run of free addresses are yielded.
         """
         for start, end in self.spare_runs(where, kept):
             first = (start + size - 1) // size * size

@@ -1,15 +1,17 @@
-"""This node's ring, space and allocations, kept consistent, and which part of them is durable.
+"""LocalState keeps this node's ring, free addresses and allocations consistent with each other.
 
-Other peers see only :attr:`LocalState.shown`, the ring of the last commit. Everything after it can
-be undone. A rollback keeps only what peers have reported about each other's pieces, which is
-durable on their disks, so that a node with a full disk still learns the ring and passes it on.
+It also tracks which part of that state is durable. Other peers see only :attr:`LocalState.shown`,
+the ring of the last commit, because all later changes may still be undone. A rollback keeps only
+the entries that peers have reported for other peers' pieces. Those entries are durable on the
+peers' disks, so a node with a full disk can still learn the ring and pass it on.
 
-An address that is in use here although the ring assigns it to another peer, or to nobody yet, is
-*unconfirmed*. Either it was granted on this host before its owner could be contacted, or another
-peer became its owner while it was in use. It becomes a normal allocation as soon as it is ours.
-Weave Net refuses the whole ring in the second case, forever, and drops the claim in the first.
+An address is *unconfirmed* if it is in use here although the ring assigns it to another peer, or to
+no peer yet. It becomes a normal allocation as soon as this node owns it. There are two causes:
 
-Source of truth: docs/protocol/addresses.md#free-and-used-addresses.
+- This host granted the address before it could contact the owner. Weave Net drops such a claim.
+- Another peer became the owner while the address was in use. Weave Net refuses such a ring forever.
+
+Ref: docs/protocol/addresses.md#free-and-used-addresses.
 """
 
 from __future__ import annotations
@@ -23,8 +25,8 @@ import msgspec
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range, format_address
 from weftnet.ipam.allocator.allocation_table import AllocationTable
+from weftnet.ipam.allocator.cooldown import Cooldown
 from weftnet.ipam.allocator.journal import Journal
-from weftnet.ipam.allocator.resting import Resting
 from weftnet.ipam.allocator.space import Space
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.ring.merge import Outcome
@@ -33,10 +35,9 @@ from weftnet.ipam.store import Allocation, Change, Entry, Identity, Stored
 
 _NO_CHANGE: Final = Change()
 _NOWHERE: Final = Range(0, 0)
-#: The number of blocks that are compared to find the best one to donate; a fragmented space has
-#: many.
+#: Maximum number of blocks that are compared to choose a donation. Fragmented space has many more.
 _BLOCKS_MAX: Final = 256
-#: Twice the number of ports that a bridge can have.
+#: Maximum number of fixed addresses that are remembered: twice the number of ports of a bridge.
 FIXED_MAX: Final = 2048
 
 
@@ -48,12 +49,13 @@ class Shown(msgspec.Struct, frozen=True):
 
 
 class FixedAddresses:
-    """The addresses whose last use on this host began with a claim.
+    """The *fixed* addresses: those whose last use on this host began with a claim.
 
-    Their containers may come back, so they are allocated and donated last. The list is a hint, so a
-    rollback does not undo its changes. ``is_stored`` is false after a change.
+    Their containers may come back and claim them again, so these addresses are allocated and
+    donated last. The list is only a hint, so a rollback does not undo its changes. ``is_stored`` is
+    false if the list has changed since it was last written to the store.
 
-    Source of truth: docs/protocol/addresses.md#fixed-addresses.
+    Ref: docs/protocol/addresses.md#fixed-addresses.
     """
 
     def __init__(self, stored: Iterable[int] = ()) -> None:
@@ -63,7 +65,7 @@ class FixedAddresses:
         self.is_stored = True
 
     def add(self, addr: int, ident: str, is_used: Callable[[int], bool]) -> None:
-        """Record a claim; at the limit, forget the oldest address, if possible an unused one."""
+        """Record a claim. If the list is full, drop the oldest address, preferably unused."""
         if addr not in self.by_age:
             if len(self.by_age) == FIXED_MAX:
                 unused = (one for one in self.by_age if not is_used(one))
@@ -85,7 +87,7 @@ class LocalState:
     """The ring, space and allocations of this node."""
 
     def __init__(
-        self, name: PeerName, universe: Range, reuse_delay_s: float, *, rests: bool = False
+        self, name: PeerName, universe: Range, reuse_delay_s: float, *, has_cooldown: bool = False
     ) -> None:
         self.name = name
         self.universe = universe
@@ -96,7 +98,7 @@ class LocalState:
         self.space = Space(self._journal)
         self.allocations = AllocationTable(self._journal)
         self.fixed = FixedAddresses()
-        self.resting = Resting(is_enabled=rests)
+        self.cooldown = Cooldown(is_enabled=has_cooldown)
         #: See :meth:`weftnet.ipam.allocator.allocator.Allocator.set_leased`.
         self.leased: Mapping[int, bool] = {}
         #: Addresses of the range that are in use here but not ours; the order is irrelevant.
@@ -105,16 +107,18 @@ class LocalState:
         self.outside: dict[int, None] = {}
         self.shown = Shown()
         self._sealed: Shown | None = None
-        # what the start and rollbacks leave to be written to the store, until a commit succeeds
+        # The `_owed` fields say what still has to be written to the store after the start or after
+        # a rollback. They are cleared when a commit succeeds.
         self._owed_reset = self._owed_identity = False
         self._owed_addrs: frozenset[int] = frozenset()
         self._owed_tokens: set[int] = set()
-        #: Whether this node is drained; None once that is in the store.
+        #: The value of ``drained`` that still has to be written to the store, or None.
         self.owed_drained: bool | None = None
-        # the change of each piece's free addresses, or whether all have to be counted again, and
-        # the piece accessed last
+        # Maps a piece's token to the change of its free count since the last seal.
         self._touched: dict[int, int] = {}
+        # True if the free addresses of all our pieces have to be counted again.
         self._touched_all = False
+        # A cache of the piece that `_touch` found last.
         self._last_piece, self._last_token = _NOWHERE, 0
 
     # --- start -----------------------------------------------------------------------------------
@@ -144,7 +148,9 @@ class LocalState:
         self.shown = Shown(tuple(ring.entries), seeds)
         for piece in ring.owned_joined(self.peer):
             self.space.add(piece)
-        if stored.fixed is None:  # earlier releases kept no list, but a claim moves one address
+        if stored.fixed is None:
+            # Earlier releases stored no list. But a claim from another peer transfers exactly one
+            # address, so our pieces of one address were probably claimed.
             self.fixed = FixedAddresses(one.start for one in ring.owned(self.peer) if one.size == 1)
         else:
             self.fixed = FixedAddresses(filter(self.universe.contains, stored.fixed))
@@ -188,11 +194,14 @@ class LocalState:
         return self.space.is_free(addr) or self.space.is_ours(addr)
 
     def to_claim(self) -> list[int]:
-        """List the addresses for which :meth:`is_to_claim` holds."""
+        """List the addresses for which :meth:`is_to_claim` is true."""
         return list(filter(self.is_to_claim, self.unconfirmed))
 
     def is_to_claim(self, addr: int) -> bool:
-        """Return whether an address is unconfirmed, announced, and requested from its owner."""
+        """Return whether an address is unconfirmed, and has to be announced and requested.
+
+        That is so for every unconfirmed address, except those that ``leased`` maps to False.
+        """
         return addr in self.unconfirmed and self.leased.get(addr, True)
 
     def allocate(
@@ -204,7 +213,8 @@ class LocalState:
     ) -> int | None:
         """Take a free address of ours inside ``where``, if possible one of ``preferred``.
 
-        No other address in ``skipped`` is taken. The caller records the allocation next.
+        An address in ``skipped`` is taken only if it is preferred. The caller must then call
+        :meth:`record_allocated`.
         """
         for addr in preferred:
             if self.space.is_free(addr) and addr not in self.space.withheld:
@@ -247,7 +257,7 @@ class LocalState:
         if held is None:
             return None
         if self.universe.contains(addr):
-            self.resting.begin([Range(addr, addr + 1)], now)
+            self.cooldown.begin([Range(addr, addr + 1)], now)
         if self.space.is_ours(addr):
             self.space.free(addr, now + self._reuse_delay_s, now)
             self._touch(addr, 1)
@@ -304,9 +314,9 @@ class LocalState:
     def chunk_for(self, peer: int, where: Range, kept: RangeSet | None = None) -> Range | None:
         """Return the range to donate to a peer that requests ``where``, without ``kept``.
 
-        This is the block that Weave Net would donate, or one of the same size next to a range that
-        the peer owns. The block that adds the fewest tokens is chosen, because tokens are never
-        removed.
+        The result is the block that Weave Net would donate, or a block of the same size next to a
+        range that the peer owns. Of these, the block that adds the fewest entries to the ring is
+        chosen, because entries are never removed.
         """
         biggest = self.space.biggest_to_donate(where, kept)
         if biggest is None:
@@ -376,7 +386,7 @@ class LocalState:
         self._touched[token] = self._touched.get(token, 0) + change
 
     def _report_free(self) -> None:
-        """Update the free counts in the ring: one new version for a batch, not for each address."""
+        """Update the free counts of our pieces, so that a version rises only once per commit."""
         ring = self.ring
         if self._touched_all:
             for index, entry in enumerate(ring.entries):
@@ -400,7 +410,7 @@ class LocalState:
         return bool(changed) or self.owed_drained is not None
 
     def seal(self) -> Change | None:
-        """Return the change that holds everything since the last seal; None if nothing changed."""
+        """Begin a commit: return all changes since the last call, or None if there are none."""
         self._report_free()
         ring, dirty = self.ring, self.ring.dirty | self._owed_tokens
         entries: tuple[Entry, ...] = ()
@@ -436,14 +446,14 @@ class LocalState:
         if not self.fixed.is_stored:
             change = msgspec.structs.replace(change, fixed=tuple(self.fixed.by_age))
             self.fixed.is_stored = True
-        if not self.resting.is_stored:
-            change = msgspec.structs.replace(change, resting=tuple(self.resting.ranges))
-            self.resting.is_stored = True
+        if not self.cooldown.is_stored:
+            change = msgspec.structs.replace(change, cooldown=tuple(self.cooldown.ranges))
+            self.cooldown.is_stored = True
         self._sealed = Shown(tuple(ring.entries), ring.seeds) if entries or seeds else self.shown
         return change
 
     def commit(self) -> bool:
-        """Record that the sealed change is durable; return whether the ring shown has changed."""
+        """Record that the sealed change is durable; return whether :attr:`shown` has changed."""
         self._journal.commit()
         changed = self._sealed is not None and self._sealed is not self.shown
         if self._sealed is not None:
@@ -453,23 +463,26 @@ class LocalState:
         return changed
 
     def rollback(self) -> bool:
-        """Return to the state of the last commit; return whether the ring shown has changed."""
+        """Return to the state of the last commit; return whether :attr:`shown` has changed."""
         self._journal.rollback()
         self.fixed.is_stored = False
-        self.resting.is_stored = not self.resting.ranges
+        self.cooldown.is_stored = not self.cooldown.ranges
         self._sealed = None
         self.allocations.touched.clear()
         self._touched.clear()
         self._ring_changed()
         merged = self.ring
         self._restore_ring()
-        # all entries or none: without the next token, a piece would include its neighbour
+        # Keep other peers' new entries only if our own pieces are unchanged. If some entries were
+        # kept and others undone, a piece could lack its end token and swallow the next piece.
         if merged.seeds != self.ring.seeds or merged.owned(self.peer) != self.ring.owned(self.peer):
             return False
         known = set(self.ring.entries)
-        foreign = [one for one in merged.entries if one.peer != self.peer and one not in known]
-        self._owed_tokens.update(one.token for one in foreign)
-        entries = {one.token: one for one in (*self.ring.entries, *foreign)}
+        foreign = [
+            entry for entry in merged.entries if entry.peer != self.peer and entry not in known
+        ]
+        self._owed_tokens.update(entry.token for entry in foreign)
+        entries = {entry.token: entry for entry in (*self.ring.entries, *foreign)}
         self.shown = Shown(tuple(sorted(entries.values())), merged.seeds)
         self._restore_ring()
         return bool(foreign)

@@ -1,6 +1,9 @@
-"""The subnets and gateways of named networks, as far as allocation has to respect them.
+"""This module indexes the subnets and gateways of named networks for the allocator.
 
-Source of truth: docs/protocol/addresses.md#named-networks.
+The subnet of an *isolated* network is reserved for that network's containers. The module also ranks
+addresses by how likely users are to choose them as fixed addresses, so that allocation avoids them.
+
+Ref: docs/protocol/addresses.md#named-networks.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ _POPULAR: Final = frozenset(
     )
 )
 _CACHED_MAX: Final = 64
-#: No range contains this address, and a RangeSet cannot.
+#: No allocation range contains this address, and a RangeSet cannot store it.
 _BROADCAST: Final = 0xFFFFFFFF
 
 
@@ -43,12 +46,12 @@ class NamedSubnets:
     def __init__(self, networks: Iterable[NamedNetwork] = ()) -> None:
         self._isolated: dict[Cidr, NamedNetwork] = {}
         self.gateways = RangeSet()
-        for one in networks:
-            if one.isolated and not (one.conflict and subnet_of(one) in self._isolated):
-                self._isolated[subnet_of(one)] = one
-            if one.gateway is not None and int(one.gateway) < _BROADCAST:
-                self.gateways.add(int(one.gateway), int(one.gateway) + 1)
-        self._lengths = sorted({one.prefix_len for one in self._isolated}, reverse=True)
+        for network in networks:
+            if network.isolated and not (network.conflict and subnet_of(network) in self._isolated):
+                self._isolated[subnet_of(network)] = network
+            if network.gateway is not None and int(network.gateway) < _BROADCAST:
+                self.gateways.add(int(network.gateway), int(network.gateway) + 1)
+        self._lengths = sorted({network.prefix_len for network in self._isolated}, reverse=True)
         self._others: dict[Range, RangeSet] = {}
 
     def around(self, where: Range) -> NamedNetwork | None:
@@ -61,7 +64,11 @@ class NamedSubnets:
 
     def of_host(self, name: PeerName) -> dict[Range, NamedNetwork]:
         """Return the isolated networks that a host has, by subnet."""
-        return {subnet.range: one for subnet, one in self._isolated.items() if name in one.hosts}
+        return {
+            subnet.range: network
+            for subnet, network in self._isolated.items()
+            if name in network.hosts
+        }
 
     def allocated_for(self, address: Cidr) -> NamedNetwork | None:
         """Return the isolated network in whose subnet or ``ip_range`` an address was allocated."""
@@ -72,15 +79,15 @@ class NamedSubnets:
         if (found := self._others.get(where)) is None:
             if len(self._others) >= _CACHED_MAX:
                 self._others.clear()
-            subnets = (one.range for one in self._isolated)
+            subnets = (subnet.range for subnet in self._isolated)
             inside = RangeSet(
-                one for one in subnets if one.overlaps(where) and not one.covers(where)
+                subnet for subnet in subnets if subnet.overlaps(where) and not subnet.covers(where)
             )
             found = self._others[where] = inside
         return found
 
     def intruded_by(self, address: Cidr) -> NamedNetwork | None:
-        """Return the isolated network that has an address, but another prefix length."""
+        """Return the isolated network that contains ``address`` but has another prefix length."""
         if _widened(*address) in self._isolated:
             return None
         return self.around(Range(address.addr, address.addr + 1))
@@ -92,17 +99,23 @@ def is_popular(addr: int) -> bool:
 
 
 def unlikely_fixed(free: list[Range], subnet: Range) -> Iterator[int]:
-    """Yield the addresses of ``free`` that a Compose file is unlikely to fix, the best first.
+    """Yield the addresses of ``free`` that users are unlikely to choose as fixed, the best first.
 
-    Its containers start in any order, and each host allocates from another part of the subnet.
+    A Compose file may give some containers fixed addresses. Its containers start in any order, so
+    an automatic address could take a fixed one before its container has started. That can happen in
+    any part of the subnet, because each host allocates from a different part.
     """
     middle = Range(subnet.start + min(16, subnet.size // 2), subnet.end - 3)
     for run in free:
-        yield from (one for one in range(*run) if not is_popular(one) and middle.contains(one))
-    # people count upwards from the second address, since a bridge has the first
+        yield from (addr for addr in range(*run) if not is_popular(addr) and middle.contains(addr))
+    # Users count upwards from the second address, since the gateway usually has the first.
     first = subnet.start + 1
-    rest = [one for run in free for one in range(*run) if one % 256 % 10 and one % 256 < 253]
-    yield from sorted(rest, key=lambda one: (one >= middle.start, one == first, one), reverse=True)
+    fallback = [
+        addr for run in free for addr in range(*run) if addr % 256 % 10 and addr % 256 < 253
+    ]
+    yield from sorted(
+        fallback, key=lambda addr: (addr >= middle.start, addr == first, addr), reverse=True
+    )
 
 
 def _widened(addr: int, length: int) -> Cidr:

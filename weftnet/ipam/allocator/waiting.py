@@ -1,6 +1,6 @@
-"""Explanations of waiting requests: what each waits for, from which peer, and what helps.
+"""This module explains why requests for addresses wait, on which peer, and what the user can do.
 
-Source of truth: docs/reference/scripting.md#ipam-status.
+Ref: docs/reference/scripting.md#ipam-status.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from weftnet.ipam.allocator.requests import AddressRequest, Requests
 from weftnet.ipam.options import Mode
 from weftnet.ipam.status import Waiting, WaitReason
 
-#: The number of peers that a line names.
+#: Maximum number of peers that one line names.
 NAMES_MAX: Final = 8
 
 
@@ -28,22 +28,24 @@ def list_waiting(
     found = []
     for queue in (requests.primes, requests.claims, requests.allocates):
         known: dict[Cidr | None, tuple[str, WaitReason]] = {}
-        for one in queue.values() if only is None else filter(None, [queue.get(only)]):
-            if one.cidr not in known:
-                known[one.cidr] = _explain(context, one, is_claim=queue is requests.claims)
-            found.append(Waiting(one.ident, *known[one.cidr]))
+        for pending in queue.values() if only is None else filter(None, [queue.get(only)]):
+            if pending.cidr not in known:
+                known[pending.cidr] = _explain(context, pending, is_claim=queue is requests.claims)
+            found.append(Waiting(pending.ident, *known[pending.cidr]))
     return tuple(found)
 
 
-def _explain(context: Context, one: AddressRequest, *, is_claim: bool) -> tuple[str, WaitReason]:
-    """Return why one request waits, in words and as a value."""
+def _explain(
+    context: Context, pending: AddressRequest, *, is_claim: bool
+) -> tuple[str, WaitReason]:
+    """Return why one request waits, as a text and as a WaitReason."""
     if not context.state.ring:
         return f"the ring to be initialised; {_missing_votes(context)}", WaitReason.RING
-    if one.cidr is None:
+    if pending.cidr is None:
         return "a response", WaitReason.RESPONSE
     if is_claim:
-        return _owner(context, one.cidr)
-    return _space(context, one.cidr)
+        return _owner(context, pending.cidr)
+    return _space(context, pending.cidr)
 
 
 def _missing_votes(context: Context) -> str:
@@ -69,7 +71,7 @@ def _missing_votes(context: Context) -> str:
 
 
 def _owner(context: Context, cidr: Cidr) -> tuple[str, WaitReason]:
-    """Explain a claim by the owner of its address."""
+    """Explain why a claim waits, and name the owner of the claimed address."""
     if cidr.addr in context.contested:
         return f"{cidr}; this host has it, and is moving to another address", WaitReason.RESPONSE
     owner = context.state.ring.owner(cidr.addr)
@@ -82,7 +84,7 @@ def _owner(context: Context, cidr: Cidr) -> tuple[str, WaitReason]:
 
 
 def _space(context: Context, subnet: Cidr) -> tuple[str, WaitReason]:
-    """Explain an allocation by the peers that have free addresses of the subnet."""
+    """Explain why an allocation waits, and name the peers with free addresses in the subnet."""
     detail, reason = _shortage(context, subnet)
     return f"a free address in {subnet}; {detail}", reason
 
@@ -113,7 +115,11 @@ def _shortage(context: Context, subnet: Cidr) -> tuple[str, WaitReason]:
 
 
 def _lost(context: Context, peers: list[int]) -> str:
-    """Name unreachable owners. Only the node's warnings know the command that removes them."""
+    """Name unreachable owners, with advice.
+
+    The advice refers to ``weft status``, because only the node's warnings know which command
+    removes a host in this installation.
+    """
     last = "'weft status' says how to remove a host that is gone for good"
     if context.options.in_cluster:
         last = if_gone("delete its Node")
@@ -122,6 +128,6 @@ def _lost(context: Context, peers: list[int]) -> str:
 
 
 def names(context: Context, peers: Iterable[int]) -> str:
-    """List peers by name and nickname; of many peers only the first ones."""
+    """Format a list of peers by name and nickname, shortened to ``NAMES_MAX`` peers."""
     named = [format_peer(PeerName.from_int(peer), context.peers.nick(peer)) for peer in peers]
     return list_some(named, NAMES_MAX)

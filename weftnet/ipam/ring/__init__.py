@@ -1,1 +1,1 @@
-"""The ring, which assigns the address range to peers, and the consensus that seeds it."""
+"""This package has the ring, which assigns addresses to peers, and the consensus that seeds it."""

@@ -1,15 +1,16 @@
-"""Deltas: a few entries of a ring, sent in place of all.
+"""A delta is a message with a few entries of IPAM's ring, sent in place of the whole ring.
 
-An entry does not say where its piece ends; the next token does. A ring that had an entry without
-that token would give the owner its neighbour's addresses too. So a delta names the end of each
-piece, and is merged only if each end is a token afterwards. Whichever deltas are lost or reordered,
-no piece is then larger than it was for the sender of its entry.
+A ring entry has only the first address of its piece, the *token*; the piece ends at the next token.
+If a peer merged an entry but lacked the next token, the piece would swallow the following piece.
+Therefore a delta also names the end of each piece, and is merged only if each end is a token
+afterwards. Even if deltas are lost or reordered, no piece becomes larger than the sender knew it.
 
-A *digest* is a delta without entries, whose ID also covers all tokens, owners and versions. A peer
-with another digest takes it for a delta of an unknown ring, and requests the sender's ring.
-Releases that know no digests always do that, so a digest needs no feature of its own.
+A *digest* lets two peers compare their rings. It is encoded as a delta without entries, whose ring
+ID is a hash that also covers all tokens, owners and versions. If the receiver's digest differs, the
+receiver treats the message as a delta of an unknown ring, and requests the sender's ring. Releases
+that do not know digests treat every digest like that, so digests need no feature flag.
 
-Source of truth: docs/protocol/addresses.md#deltas.
+Ref: docs/protocol/addresses.md#deltas.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from weftnet.ipam.store import Entry
 
 #: The name of the mesh's channel for deltas.
 DELTA_CHANNEL: Final = "WeftRing"
-#: The first byte of a delta, with which no unicast of Weave Net's channel begins.
+#: The first byte of a delta. No unicast on Weave Net's IPAM channel begins with this byte.
 FORM: Final = b"D"
 _HEAD_LEN: Final = 9
 DIGEST_LEN: Final = _HEAD_LEN
@@ -35,7 +36,7 @@ _VERSION: Final = struct.Struct(">I6sI")
 
 
 class Delta(NamedTuple):
-    """Entries of the ring with the ID ``ring``, and the token that follows each of them there."""
+    """Some entries of the ring with the ID ``ring``. ``ends`` has the end of each entry's piece."""
 
     ring: bytes
     entries: tuple[Entry, ...]
@@ -43,12 +44,15 @@ class Delta(NamedTuple):
 
     @classmethod
     def of(cls, ring: Ring, ranges: Iterable[Range]) -> Delta:
-        """Take the pieces in ``ranges``, and adjacent ones of ours, which a donation changes."""
+        """Build a delta of the pieces in ``ranges``, and of our own pieces next to them.
+
+        Our adjacent pieces are included because a donation changes their entries too.
+        """
         entries, indexes = ring.entries, set()
-        for one in ranges:
-            indexes |= {ring.index_of(one.start), *ring.touching(one)}
-            after = one.end if one.end < ring.universe.end else ring.universe.start
-            adjacent = map(ring.index_of, (one.start - 1, after))
+        for changed in ranges:
+            indexes |= {ring.index_of(changed.start), *ring.touching(changed)}
+            after = changed.end if changed.end < ring.universe.end else ring.universe.start
+            adjacent = map(ring.index_of, (changed.start - 1, after))
             indexes |= {index for index in adjacent if entries[index].peer == ring.peer}
         chosen = sorted(indexes)
         return cls(
@@ -67,7 +71,7 @@ class Delta(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> Delta:
-        """Decode a delta; the merge checks its entries. Raises RingError."""
+        """Decode a delta, without checking its entries, which the merge does. Raises RingError."""
         count, rest = divmod(len(data) - _HEAD_LEN, _ROW.size)
         if not data.startswith(FORM) or rest or count < 0:
             raise RingError("malformed delta")
@@ -85,8 +89,10 @@ class Delta(NamedTuple):
         return all(ring.entry_at(end).token == end for end in needed)
 
     def concerns(self, ring: Ring) -> bool:
-        """Return whether an entry is this node's, or lies in one of its pieces."""
-        return any(ring.peer in (one.peer, ring.entry_at(one.token).peer) for one in self.entries)
+        """Return whether an entry names this node as its owner, or lies in a piece of this node."""
+        return any(
+            ring.peer in (entry.peer, ring.entry_at(entry.token).peer) for entry in self.entries
+        )
 
 
 def encode_digest(universe: Range, seeds: tuple[int, ...], entries: Iterable[Entry]) -> bytes:

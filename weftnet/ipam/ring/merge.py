@@ -1,17 +1,19 @@
-"""The merge of another peer's ring into ours, by which all peers converge.
+"""This module merges another peer's ring into ours, so that all peers converge on the same ring.
 
-For each token the entry with the higher version wins. While it merges, Weave Net tests whether a
-piece that it loses holds allocations; these tests have gaps
-(docs/protocol/addresses.md#hazards-of-weave-nets-merge, H1 to H3). This module first computes the
-whole outcome on a copy, then compares the ranges that this node owned before with those that it
-owns after. The merge is refused if and only if an address in use would be lost (R1). The caller
-removes lost ranges from its space (R2).
+Each entry of the ring assigns a piece of the range to a peer, and is keyed by the piece's first
+address, its *token*. For each token, the entry with the higher version wins. Three more rules are
+named as in the protocol's description:
 
-Two owners with the same version cannot both be right. The one that reports more free addresses
-wins, then the one with the lower name. If this node wins, it raises the version, so that the
-others, Weave Net too, accept its entry (R3).
+- R1: A merge is a conflict if and only if this node would lose an address that is in use. To find
+  out, the merge computes the whole result on a copy, and compares the ranges that this node owns
+  before and after. Weave Net checks during the merge instead, and misses some cases
+  (docs/protocol/addresses.md#hazards-of-weave-nets-merge, H1 to H3).
+- R2: The caller removes the lost ranges from the addresses that it allocates from.
+- R3: If two entries have the same token and version but different owners, the entry with more free
+  addresses wins, and then the owner with the lower name. If this node wins, it raises the version,
+  so that all other peers accept its entry, including Weave Net.
 
-Source of truth: docs/protocol/addresses.md#merging-rings; vectors ``ipam_ring.json`` (merge,
+Ref: docs/protocol/addresses.md#merging-rings; vectors ``ipam_ring.json`` (merge,
 random_walk).
 """
 
@@ -38,7 +40,7 @@ Used = Callable[[Sequence[Range]], int | None]
 
 
 class MergeConflictError(RingError):
-    """A merge that takes addresses in use from this node; ``outcome`` is its result."""
+    """A merge would take addresses in use from this node. ``outcome`` is that merge's result."""
 
     def __init__(self, text: str, outcome: Outcome) -> None:
         super().__init__(text)
@@ -48,10 +50,10 @@ class MergeConflictError(RingError):
 class Outcome(msgspec.Struct):
     """The result of a merge.
 
-    ``updated`` is true if some entry is theirs, as Weave Net defines it. ``changed`` holds every
-    token that differs. ``gained`` and ``lost`` are the ranges that became ours and that are no
-    longer ours. ``won`` is true if other peers have to learn that a piece that they claimed is
-    ours.
+    - ``updated`` is true if an entry was taken from the other ring, as in Weave Net.
+    - ``changed`` has the token of every entry that differs from our ring before the merge.
+    - ``gained`` are the ranges that became ours, and ``lost`` are those that are no longer ours.
+    - ``won`` is true if this node has won a tie for a piece, which the other peers have to learn.
     """
 
     entries: list[Entry]
@@ -88,8 +90,8 @@ def merge(
             "Incompatible IP allocation ranges "
             f"(received: {universe.as_cidr_text()}, ours: {ours.universe.as_cidr_text()})"
         )
-    outcome = _walk(ours, theirs)
-    # a ring without entries does not count: its seeds would make us refuse the real ring
+    outcome = _merge_entries(ours, theirs)
+    # Do not adopt the seeds of a ring without entries: they would make us refuse the real ring.
     outcome.seeds = ours.seeds or (seeds if theirs else ())
     if not outcome.changed:
         return outcome
@@ -104,13 +106,15 @@ def merge(
 
 
 def merge_foreign(ours: Ring, theirs: Sequence[Entry]) -> bool:
-    """Merge entries that do not concern this node's pieces into ``ours``, without reading all.
+    """Merge entries that do not affect this node's pieces into ``ours``, in place.
+
+    Unlike :func:`merge`, this function does not walk the whole ring.
 
     Return whether the ring has changed. Raises RingError.
     """
     check_entries(ours.universe, theirs)
     known = sorted({ours.entry_at(entry.token) for entry in theirs})
-    outcome = _walk(Ring(ours.universe, ours.peer, known), theirs)
+    outcome = _merge_entries(Ring(ours.universe, ours.peer, known), theirs)
     ours.update([entry for entry in outcome.entries if entry.token in outcome.changed])
     return bool(outcome.changed)
 
@@ -118,8 +122,9 @@ def merge_foreign(ours: Ring, theirs: Sequence[Entry]) -> bool:
 def gained_unasked(ours: Ring, outcome: Outcome) -> list[Range]:
     """List the pieces that ``outcome`` makes ours although this node did not request them.
 
-    Another peer handed them to this node, or they are ours in a ring that this node did not know. A
-    donation raises the version by one; a transfer of all of a peer's pieces raises it by a hundred.
+    Either a leaving peer handed the pieces to this node, or they are ours in the first ring that
+    this node receives. The version distinguishes them from requested pieces: a donation raises it
+    by one, but a transfer of all of a peer's pieces raises it by ``TAKEOVER_STEP``.
     """
     if not outcome.gained:
         return []
@@ -132,7 +137,7 @@ def gained_unasked(ours: Ring, outcome: Outcome) -> list[Range]:
         if entry.peer == ours.peer
         and entry.token in outcome.changed
         and entry.version - before.get(entry.token, 0) >= step
-        and any(piece.overlaps(one) for one in outcome.gained)
+        and any(piece.overlaps(gained) for gained in outcome.gained)
     ]
 
 
@@ -150,7 +155,7 @@ def _names(peers: Sequence[int], nick: Callable[[int], str]) -> str:
     return f"[{' '.join(format_peer(*one) if one[1] else str(one[0]) for one in named)}]"
 
 
-def _walk(ours: Ring, theirs: Sequence[Entry]) -> Outcome:
+def _merge_entries(ours: Ring, theirs: Sequence[Entry]) -> Outcome:
     """Merge the entries by the table of docs/protocol/addresses.md#merge-rules."""
     mine, own = ours.entries, ours.peer
     merged: list[Entry] = []
@@ -177,7 +182,8 @@ def _walk(ours: Ring, theirs: Sequence[Entry]) -> Outcome:
         elif version > my.version:
             changed.add(token)
             if peer == own == my.peer:
-                # this node raised the version and has lost that state; its own data is still right
+                # The peer has a newer version of our own entry, so this node has lost state. Keep
+                # our free count, which is still right, and publish it with an even higher version.
                 emit(Entry(token, own, raised(version), my.free))
             else:
                 emit(their)
@@ -194,9 +200,9 @@ def _walk(ours: Ring, theirs: Sequence[Entry]) -> Outcome:
 
 
 def tie_winner(my: Entry, their: Entry, own: int) -> Entry:
-    """Choose between two owners with the same version (R3).
+    """Return the winner of two entries with the same version but different owners (rule R3).
 
-    If the winner is this node, ``own``, the version of the entry is raised.
+    ``own`` is this node. If this node wins, the returned entry has a raised version.
     """
     winner = my if (my.free, their.peer) > (their.free, my.peer) else their
     return winner._replace(version=raised(winner.version)) if winner.peer == own else winner

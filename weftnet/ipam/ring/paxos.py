@@ -1,11 +1,14 @@
-"""Single-value Paxos over gossip, which decides the seeds of the ring.
+"""This module implements single-value Paxos over gossip, by which peers agree on the ring's seeds.
 
-Every elector proposes, accepts and learns. A node's knowledge is a map from each node to that
-node's claims; nodes communicate only by merging such maps. A node is identified by its peer name
-and the random number of its process run: a restarted process has forgotten its promises and
-therefore counts as another acceptor. Nothing in this module is stored on disk.
+The *seeds* are the peers among which the allocation range is first divided. Every voting node is
+proposer, acceptor and learner. Its *claims* are its Paxos state: what it has promised and accepted.
+Each node keeps a map with the claims of all nodes, and nodes communicate only by merging such maps.
 
-Source of truth: docs/protocol/addresses.md#paxos; vectors ``ipam_paxos.json``.
+Nothing in this module is stored on disk, so a restarted process has forgotten its promises. It must
+therefore count as a new acceptor, and a node is identified by its peer name together with the
+random ID of its process run.
+
+Ref: docs/protocol/addresses.md#paxos; vectors ``ipam_paxos.json``.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from typing import Final, NamedTuple
 
 
 class NodeId(NamedTuple):
-    """A participant: the 48-bit peer name and the random number of its process run."""
+    """A participant: its 48-bit peer name and the random ID of its process run."""
 
     name: int
     uid: int
@@ -33,10 +36,10 @@ NO_PROPOSAL: Final = ProposalId(0, NO_NODE)
 
 
 class Claims(NamedTuple):
-    """The statement of one node: the proposal it has promised to, and the last one it accepted.
+    """The Paxos state of one node: the proposal it has promised to, and the last one it accepted.
 
-    ``value`` are the accepted peer names in any order, ``origin`` is the proposal in which they
-    were first made.
+    ``value`` is the accepted list of peer names, in any order. ``origin`` is the proposal that
+    first proposed this value.
     """
 
     promise: ProposalId = NO_PROPOSAL
@@ -49,14 +52,15 @@ NO_CLAIMS: Final = Claims()
 
 
 def seeds_of(value: Iterable[int]) -> tuple[int, ...]:
-    """Return the agreed value as seeds: sorted, and a peer that restarted only once."""
+    """Return the agreed value as sorted seeds, without duplicates from restarted peers."""
     return tuple(sorted(set(value)))
 
 
 class Paxos:
-    """One participant of the election. With ``quorum`` 0, not known yet, nothing is decided.
+    """One participant of the election. Nothing is decided while ``quorum`` is 0 (unknown).
 
-    ``is_live`` returns whether a node may be counted: a node that is not reachable may be forged.
+    ``is_live`` returns whether a node's claims may be counted. The claims of a node that is not
+    reachable could be forged.
     """
 
     def __init__(
@@ -113,7 +117,7 @@ class Paxos:
         return changed
 
     def think(self) -> bool:
-        """Promise and accept by the known claims; return whether our own claims changed."""
+        """Promise and accept as the known claims allow; return whether our own claims changed."""
         before = self.known.get(self.node, NO_CLAIMS)
         counted = self.counted()
         promise = max(claims.promise for claims in [before, *counted.values()])
@@ -135,12 +139,13 @@ class Paxos:
             before.accepted,
             before.origin,
         ):
-            return False  # if we had no claims, none are added: they would count as a further vote
+            # Do not store empty claims for this node, because they would count as another vote.
+            return False
         self.known[self.node] = mine
         return True
 
     def consensus(self) -> tuple[ProposalId, tuple[int, ...]] | None:
-        """Return origin and value that a quorum has accepted; None if no such value is known."""
+        """Return the origin and the value that a quorum has accepted; None if none is known."""
         if not self.quorum:
             return None
         votes: dict[ProposalId, int] = {}

@@ -1,10 +1,12 @@
-"""The ring, which says which peer owns which piece of the range.
+"""The ring is the table that says which peer owns which piece of the allocation range.
 
-Entries are sorted by token. A piece runs from its token to the next one; the last piece goes on
-past the end of the range to the first token. Every address has one owner as soon as there is an
-entry. Tokens are never removed, because other peers would send them back.
+Each entry has the first address of a piece, which is called its *token*. Entries are sorted by
+token, and a piece runs from its token to the next token. The last piece wraps around the end of the
+range to the first token. So as soon as there is an entry, every address has exactly one owner.
+Tokens are never removed, because other peers would gossip them back. The *seeds* are the peers
+among which the range was first divided.
 
-Source of truth: docs/protocol/addresses.md#the-ring; vectors ``ipam_ring.json``.
+Ref: docs/protocol/addresses.md#the-ring; vectors ``ipam_ring.json``.
 """
 
 from __future__ import annotations
@@ -21,12 +23,12 @@ from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range, format_address, merge_adjacent
 from weftnet.ipam.store import Entry
 
-#: The step by which a take-over raises versions, so as to win against the owner's own updates in
-#: the meantime.
+#: The amount by which a take-over raises the versions of a peer's entries. It is large, so that the
+#: take-over wins against updates that the previous owner has made in the meantime.
 TAKEOVER_STEP: Final = 100
-#: The lowest version that is refused. Our own versions stay below it. If a peer gave us a piece
-#: whose version is just below the limit, our next update would otherwise reach it, and all peers
-#: would refuse our ring. At one update a second, a version needs 68 years to get there.
+#: Peers refuse a ring that has this version or a higher one. :func:`raised` therefore never reaches
+#: it. Otherwise a peer could give us a piece with a version just below the limit, and after our
+#: next update all peers would refuse our ring. At one update a second, the limit lasts 68 years.
 VERSION_MAX: Final = 1 << 31
 
 _token: Final = itemgetter(0)
@@ -37,12 +39,12 @@ class RingError(RemoteProtocolError):
 
 
 def raised(version: int, by: int = 1) -> int:
-    """Return the next version, which stays below the limit."""
+    """Return ``version`` raised by ``by``, but at most ``VERSION_MAX - 1``."""
     return min(version + by, VERSION_MAX - 1)
 
 
 def ring_name(seeds: Sequence[int]) -> str:
-    """Return the name of the ring with these seeds: its first seed, with a hash if it has more."""
+    """Return the name of a ring: its first seed, followed by a hash if there are several seeds."""
     names = [str(PeerName.from_int(each)) for each in seeds]
     if len(names) <= 1:
         return "".join(names)
@@ -50,7 +52,10 @@ def ring_name(seeds: Sequence[int]) -> str:
 
 
 def distance(universe: Range, start: int, end: int) -> int:
-    """Count the addresses from ``start`` to ``end``; if both are equal, the whole range."""
+    """Count the addresses from ``start`` to ``end``, wrapping around the end of the range.
+
+    If ``start`` equals ``end``, the result is the size of the whole range.
+    """
     return end - start if end > start else (universe.end - start) + (end - universe.start)
 
 
@@ -63,7 +68,7 @@ def check_entries(universe: Range, entries: Sequence[Entry]) -> None:
     if not entries:
         return
     tokens = [entry[0] for entry in entries]
-    # one rule after the other, as in Weave Net: if several are broken, both report the same one
+    # Check in Weave Net's order, so that both report the same error if several rules are broken.
     if any(map(gt, tokens, tokens[1:])):
         raise RingError("Ring not sorted")
     if any(map(eq, tokens, tokens[1:])):
@@ -80,7 +85,10 @@ def check_entries(universe: Range, entries: Sequence[Entry]) -> None:
 
 
 def overfull(universe: Range, entries: Sequence[Entry]) -> list[tuple[int, int]]:
-    """List index and size of each piece whose free count exceeds it. The tokens must ascend."""
+    """List the index and size of each piece whose free count exceeds its size.
+
+    The tokens must be in ascending order.
+    """
     if not entries:
         return []
     tokens = [entry[0] for entry in entries]
@@ -90,9 +98,9 @@ def overfull(universe: Range, entries: Sequence[Entry]) -> list[tuple[int, int]]
 
 
 class Ring:
-    """The ring as the peer with the number ``peer`` sees it.
+    """The ring as one peer knows it. ``peer`` is that peer's name as a 48-bit integer.
 
-    ``dirty`` collects the changed tokens until the caller takes them.
+    ``dirty`` collects the tokens of changed entries, until the caller stores them and clears it.
     """
 
     def __init__(
@@ -107,7 +115,7 @@ class Ring:
         self.entries: list[Entry] = list(entries)
         self.seeds = seeds
         self.dirty: set[int] = set()
-        #: Tokens of a ring that was replaced, also collected until the caller takes them.
+        #: Tokens that were dropped when :meth:`join` replaced the ring. The caller clears this too.
         self.gone: set[int] = set()
 
     def __bool__(self) -> bool:
@@ -131,7 +139,7 @@ class Ring:
         return self.entries[self.index_of(addr)]
 
     def owner(self, addr: int) -> int:
-        """Return the number of the peer that owns ``addr``, 0 in an empty ring.
+        """Return the peer that owns ``addr``, or 0 if the ring is empty.
 
         Raises:
             LocalProtocolError: ``addr`` is outside the range.
@@ -141,7 +149,7 @@ class Ring:
         return self.entry_at(addr).peer if self.entries else 0
 
     def pieces(self, index: int) -> list[Range]:
-        """Return the piece of an entry; if it wraps, two ranges, the one at the start first."""
+        """Return an entry's piece as one range, or as two in ascending order if the piece wraps."""
         token = self.entries[index].token
         following = self.entries[(index + 1) % len(self.entries)].token
         return self._between(token, following)
@@ -187,9 +195,10 @@ class Ring:
         return range(max(first, 0), bisect_right(self.entries, where.end - 1, key=_token))
 
     def donors(self, where: Range, chance: Callable[[], float]) -> list[int]:
-        """List the other peers that report free addresses in pieces touching ``where``, best first.
+        """List the other peers that report free addresses in pieces that overlap ``where``.
 
-        The order is by all free addresses in these pieces times ``chance()``, a number in [0, 1).
+        The best donor comes first. A peer's rank is the sum of its free addresses in these pieces,
+        multiplied by ``chance()``, which returns a random number in [0, 1).
         """
         weights: dict[int, int] = {}
         for index in self.touching(where):
@@ -211,7 +220,7 @@ class Ring:
         self.gone.discard(entry.token)
 
     def replace(self, entries: list[Entry], seeds: tuple[int, ...], changed: set[int]) -> None:
-        """Apply the outcome of a merge, in which the tokens ``changed`` differ."""
+        """Apply the result of a merge. ``changed`` are the tokens whose entries have changed."""
         self.entries, self.seeds = entries, seeds
         self.dirty |= changed
         self.gone -= changed
@@ -240,7 +249,7 @@ class Ring:
     def claim_for_peers(self, peers: Sequence[int]) -> None:
         """Initialise an empty ring: split the range among ``peers`` and record them as seeds.
 
-        Range and list are halved recursively, until one peer or one address is left.
+        The range and the list of peers are halved recursively, until one peer or address is left.
 
         Raises:
             LocalProtocolError: the ring is not empty.
@@ -260,8 +269,8 @@ class Ring:
         half = len(peers) // 2
         middle = start + share // 2
         self._split(start, middle, peers[:half])
-        # an odd address stays with the lower half and is not counted, because all nodes have to
-        # split identically
+        # If the size is odd, the middle address belongs to the lower half, but is not in its free
+        # count. Keep it that way, because all nodes have to split the range identically.
         self._split(middle + share % 2, end, peers[half:])
 
     def grant(self, where: Range, peer: int) -> None:

@@ -1,6 +1,6 @@
 """The Lease of an annotated address, and the rules for who may have it next. Sans-IO.
 
-A Lease is *vacant* after its pod has released the address. It then stays while the address rests,
+A Lease is *vacant* after its pod has released the address. It stays for the address's cooldown,
 or for the next pod of that name if the address is the *fixed* one of a StatefulSet's pod.
 
 Source of truth: docs/design/cluster.md#leases-of-addresses.
@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import AddressError, format_address, parse_address
-from weftnet.ipam.allocator.resting import REST_S
+from weftnet.ipam.allocator.cooldown import COOLDOWN_S
 from weftnet.kube_api.leases import Lease, read_lease
 
 #: Labels: the address's /24, its holder's peer name, and a mark if no namespace reserves it.
@@ -89,7 +89,7 @@ class Claim(msgspec.Struct, frozen=True):
 
     @property
     def _duration_s(self) -> int:
-        return RESERVED_S if self.is_fixed else int(REST_S)
+        return RESERVED_S if self.is_fixed else int(COOLDOWN_S)
 
     @property
     def expires(self) -> float:

@@ -43,7 +43,7 @@ class Query(msgspec.Struct, frozen=True, tag=1):
 
 
 class Response(msgspec.Struct, frozen=True, tag=2):
-    """The addresses in the /24 of a query that the sender uses, and those that rest there.
+    """The addresses in the /24 of a query that the sender uses, and those in their cooldown.
 
     ``is_certain``: the sender owns the address, not in hold-down, and withholds it from now on.
     """
@@ -150,7 +150,7 @@ class Owners(UnicastOnly):
             return Response(query.number)
         state = self.state_of(query.addr)
         is_certain = not state.is_held_down
-        return Response(query.number, is_certain, tuple(state.used), tuple(state.resting))
+        return Response(query.number, is_certain, tuple(state.used), tuple(state.cooling_down))
 
     async def _send_responses(self) -> None:
         unsent, self._unsent = self._unsent, []

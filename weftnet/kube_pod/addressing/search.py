@@ -21,7 +21,7 @@ from weftnet.base.names import PeerName
 from weftnet.containers.records import Attachment
 from weftnet.contract.advice import if_gone
 from weftnet.ipam.allocator.context import AddressState
-from weftnet.ipam.allocator.resting import REST_S
+from weftnet.ipam.allocator.cooldown import COOLDOWN_S
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.service import IpamService
 from weftnet.kube_api import store
@@ -80,8 +80,8 @@ class Search:
         self._cause = "all its addresses are reserved for other namespaces"
         #: Addresses that are in use without a Lease, each with the text of its refusal.
         self._used: dict[int, str] = {}
-        #: Addresses that rest at their owners in the ring; None once they are acceptable.
-        self._resting: set[int] | None = set() if len(pool) > 1 else None
+        #: Addresses in their cooldown at their owners in the ring; None once they are acceptable.
+        self._cooling_down: set[int] | None = set() if len(pool) > 1 else None
         #: The pods of owners that do not respond.
         self._pods_of: dict[int, dict[str, Pod]] = {}
 
@@ -105,7 +105,7 @@ class Search:
         raise ClaimConflictError(self._cause)
 
     async def _candidates(self, foreign: RangeSet) -> AsyncGenerator[tuple[int, Claim | None]]:
-        """Yield addresses with their Leases: free ones, then resting ones, then abandoned ones."""
+        """Yield addresses with their Leases: free, then in their cooldown, then abandoned."""
         later: dict[int, Claim | None] = {}
         for number, whole in enumerate(claims.batches(self._pool, self._rng)):
             if number == 1 and self._owners.is_mixed:
@@ -121,12 +121,12 @@ class Search:
                 elif claim is not None and not self._is_free(claim):
                     later[addr] = claim
                 else:
-                    if addr not in (self._resting or ()):
+                    if addr not in (self._cooling_down or ()):
                         yield addr, claim
-                    if addr in (self._resting or ()):  # the attempt may have shown that
+                    if addr in (self._cooling_down or ()):  # the attempt may have shown that
                         later[addr] = claim
             await anyio.lowlevel.checkpoint()
-        self._resting = None
+        self._cooling_down = None
         for each in sorted(later.items(), key=lambda each: self._rank(each[1])):
             yield each
 
@@ -151,7 +151,7 @@ class Search:
     def _is_free(self, claim: Claim) -> bool:
         if claim.uid == self._uid:  # the pod gets a new sandbox
             return True
-        return not claim.node and time.time() - claim.since >= REST_S
+        return not claim.node and time.time() - claim.since >= COOLDOWN_S
 
     def _check_locally(self, addr: int) -> None:
         """Refuse an address that is known to be in use."""
@@ -233,9 +233,9 @@ class Search:
             await self._check_absent_owner(addr, state, was_leased=was_leased)
         else:
             self._used |= dict.fromkeys(response.used, f"is in use on {state.nick}")
-            if self._resting is not None and not was_leased:
-                self._resting.update(response.resting)
-        if addr in self._used or addr in (self._resting or ()):
+            if self._cooling_down is not None and not was_leased:
+                self._cooling_down.update(response.resting)
+        if addr in self._used or addr in (self._cooling_down or ()):
             cause = self._used.get(addr, "has just been freed")
             raise ClaimConflictError(f"{self._text(addr)} {cause}")
         self._keeper.taking[addr] = response is None or (

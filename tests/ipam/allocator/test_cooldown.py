@@ -1,9 +1,9 @@
-"""On Kubernetes, a freed address rests while others are free."""
+"""On Kubernetes, a freed address has a cooldown, and is not reused while others are free."""
 
 from __future__ import annotations
 
 from tests.ipam.cluster import InMemoryCluster, InMemoryIpamHost, alone
-from weftnet.ipam.allocator.resting import REST_S
+from weftnet.ipam.allocator.cooldown import COOLDOWN_S
 
 
 def seeded(count: int) -> list[InMemoryIpamHost]:
@@ -26,7 +26,7 @@ def test_an_address_stays_quarantined_through_a_restart() -> None:
     host.ask("delete", "a")
     host.restart()
     assert host.allocate("b") != freed
-    host.cluster.pass_time(REST_S)
+    host.cluster.pass_time(COOLDOWN_S)
     assert host.allocate("c") == freed
 
 
@@ -53,5 +53,5 @@ def test_the_ranges_of_a_dead_peer_are_quarantined() -> None:
     second.ask("take_over", "host1")
     first.cluster.pass_time(10)
     assert second.allocate("b") != lost
-    first.cluster.pass_time(REST_S)
+    first.cluster.pass_time(COOLDOWN_S)
     assert second.allocate("c") == lost
