@@ -18,8 +18,12 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from weftnet.api.node_view import FloodsView, KnownNetworks, Membership, NodeView, Remedies
-from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
+from weftnet.api.node_view import (
+    Membership,
+    NodeView,
+    Remedies,
+    SubsystemViews,
+)
 from weftnet.base.reconciler import failing_tasks
 from weftnet.base.signals import Signal
 from weftnet.base.stderr import LOG_TASK, log_problem
@@ -34,13 +38,6 @@ from weftnet.options.settings import Settings
 
 if TYPE_CHECKING:
     from weftnet.api.app import Services
-    from weftnet.containers.attachments import AttachmentsView
-    from weftnet.contract.docker import DriverView
-    from weftnet.contract.members import MembersView
-    from weftnet.host.service import HostView
-    from weftnet.ipam.status import IpamView
-    from weftnet.nameserver.status import NamesView
-    from weftnet.policy.status import PolicyView
 
 
 class ControlPart(NamedTuple):
@@ -54,21 +51,6 @@ class ControlPart(NamedTuple):
     run: Callable[..., Any]
     awaited: bool = False
     stop: Callable[[], Awaitable[None]] | None = None
-
-
-class SubsystemViews(NamedTuple):
-    """The fields of :class:`NodeView` that come from subsystems; None for an absent subsystem."""
-
-    plan: AddressPlan = IPV4_ONLY
-    members: MembersView | None = None
-    ipam: IpamView | None = None
-    networks: KnownNetworks | None = None
-    host: HostView | None = None
-    containers: AttachmentsView | None = None
-    docker: DriverView | None = None
-    names: NamesView | None = None
-    floods: FloodsView | None = None
-    policy: PolicyView | None = None
 
 
 class Control(abc.ABC):

@@ -29,7 +29,7 @@ from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
 from weftnet.api.http_addr import loopback_ports
-from weftnet.api.node_view import Membership
+from weftnet.api.node_view import Membership, SubsystemViews
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.base.reconciler import keep_running
@@ -50,7 +50,7 @@ from weftnet.containers.recovery import Recovered
 from weftnet.containers.service import ContainerService, find_containers, gateway_use
 from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.contract.networks import NETWORKS_COPY
-from weftnet.control.control import Control, ControlPart, SubsystemViews
+from weftnet.control.control import Control, ControlPart
 from weftnet.control.floods import FloodService
 from weftnet.control.mac_history import HistoryKeeper
 from weftnet.control.membership.mesh_service import MeshService

@@ -13,11 +13,10 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from weftnet.api.node_view import KnownNetworks, Membership, NodeView, Observe
+from weftnet.api.node_view import KnownNetworks, Membership, NodeView, Observe, SubsystemViews
 from weftnet.base.address_plan import AddressPlan
 from weftnet.containers.service import ContainerService
 from weftnet.contract.warnings import not_writable
-from weftnet.control.control import SubsystemViews
 from weftnet.control.floods import FloodService
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.membership.opening import MemberSource

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import anyio
 from msgspec.structs import replace
 
-from weftnet.api.node_view import Membership, Remedies
+from weftnet.api.node_view import Membership, Remedies, SubsystemViews
 from weftnet.base.errors import CniError, ConfigError
 from weftnet.base.reconciler import keep_running
 from weftnet.base.sdnotify import Notifier
@@ -29,7 +29,7 @@ from weftnet.contract.advice import if_gone
 from weftnet.contract.features import Feature
 from weftnet.contract.ipc import RouterReport
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.control.control import ControlPart, SubsystemViews
+from weftnet.control.control import ControlPart
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.mesh_control import MeshControl
 from weftnet.control.password import GENERATOR
