@@ -48,8 +48,8 @@ _NAMES_FIRST_S: Final = 3.0
 _INBOUND_MAX: Final = 32
 _VERSIONS: Final = VERSION_KEYS, VERSION_KEYS
 
-#: A function that sends bytes and returns the next bytes that arrive. It raises OSError or
-#: RemoteProtocolError.
+#: A function that sends bytes and returns the next bytes that arrive. If the connection fails, it
+#: raises OSError or RemoteProtocolError.
 Exchange = Callable[[bytes], Awaitable[bytes]]
 #: A function that passes each inbound connection to its argument until it is cancelled. The
 #: argument then owns the socket.
@@ -140,8 +140,7 @@ class JoinClient:
     async def run(self, key: PrivateKey, *, patient: bool) -> Admitted | None:
         """Present the token, and return the inviter's response.
 
-        Without ``patient``, try each address only once, and return None if none leads to the
-        inviter.
+        Without ``patient``, try each address only once, and return None if all of them fail.
 
         Raises:
             ConfigError: the inviter is unreachable or refuses, ``check`` refuses, or a new key

@@ -292,8 +292,7 @@ class SignedRoster:
         keys. The admin itself stays a member too, unless ``revoke`` is set.
 
         Raises:
-            ConfigError: this host is not an admin, is the admin to remove, or has signed too many
-                records.
+            ConfigError: this host is not an admin, is the admin to remove, or is at SIGNED_MAX.
         """
         if admin.key == self.key.public:
             raise ConfigError(

@@ -68,8 +68,7 @@ class Pending(Generic[_Response]):
     def resolve(self, source: PeerName, request_id: int, response: _Response) -> None:
         """Pass a response to the request that waits for it.
 
-        The response is ignored if its request has ended, or was sent to a peer other than
-        ``source``.
+        The response is ignored if its request has ended, or was not sent to ``source``.
         """
         if (request := self._requests.get((source, request_id))) is not None:
             request.response = response

@@ -46,8 +46,7 @@ from weftnet.mesh.topology.topology import (
 SHORT_IDS: Final = 1 << SHORT_ID_BITS
 _DRAWS: Final = 10
 
-#: With more peers than this, a new short ID often collides with one that another peer has just
-#: chosen.
+#: With more peers than this, a new short ID often collides with another peer's new one.
 COMPETING_PEERS_MAX: Final = SHORT_IDS // 2
 VERSION_END: Final = (1 << 64) - 1
 
