@@ -164,7 +164,7 @@ def _swarm_plugin(docker: Docker) -> Iterator[Check]:
     plugins = {
         each.name: each.enabled
         for each in docker.get("/plugins", list[_Plugin]) or ()  # podman has no plugins
-        if each.config.description == _SWARM_DESCRIPTION  # its name may be an alias
+        if each.config.description == _SWARM_DESCRIPTION  # The name may be any alias.
     }
     if networks := [
         each.name

@@ -289,7 +289,8 @@ def _recorded_gateways(db_prefix: str) -> list[tuple[str, IPv4Interface]]:
         with StateStore.open(db_prefix) as state:
             rows = state.rows(query, (f"{EXPOSE_IDENT}:%",))
     except ConfigError:
-        return []  # in use, or not the node's file: the next program to open it reports that
+        # The file is in use or belongs to another program. The next step to open it reports that.
+        return []
     return [
         (exposed_bridge(ident) or "", IPv4Interface((IPv4Address(address), prefix_len)))
         for ident, address, prefix_len in rows

@@ -253,7 +253,7 @@ class HostService:
                 log.info("packet filter not managed", extra=kv(reason=BACKEND_VARIABLE))
             try:
                 await self._apply_own()
-            except Exception:  # noqa: BLE001  the next round reports it
+            except Exception:  # noqa: BLE001  the retry reports the error
                 self._rules.request()
             tasks.start_soon(self._rules.run)
             tasks.start_soon(self._advertisements.run)
@@ -511,7 +511,7 @@ class HostService:
             or self.addresses.networks.joined
             or self._outbound
             or any(self._publisher.desired.values())
-            or (self._has_docker and self._ports)  # these leave by a bridge of Docker's
+            or (self._has_docker and self._ports)  # Outbound access uses a Docker bridge.
         )
 
     def _families(self) -> list[Family]:

@@ -252,7 +252,7 @@ class AddressCore:
         """
         is_restored = self._index and not self.differs(self.last_seen)
         if is_restored and all(map(self._is_current, self.exposed)):
-            return  # containers come and go often, and reading the bridge takes time
+            return  # Nothing to do. Avoid reading the bridge, since every container causes a round.
         state, no_ipv6 = yield do.ReadBridge()
         if state is None or state.kind != "bridge":
             return
@@ -443,7 +443,7 @@ class AddressCore:
         """Expose an address that was just allocated or claimed. On failure, free a new record."""
         ring_address = ring_address_of(address.ip)
         if ring_address not in {each.ip for each in (yield do.Lookup(EXPOSE_IDENT))}:
-            # the address may have another owner by now
+            # The record was released during the wait, so the address may have another owner by now.
             raise RequestCancelledError(f"{address} was hidden while it was being exposed")
         try:
             yield from self._expose(address, masquerade, store=True)
@@ -469,7 +469,7 @@ class AddressCore:
                 is_default = masquerade and key.version == 4
                 yield from self._store({} if is_default else {key: masquerade}, key)
         except (NetlinkError, ConfigError):
-            yield from self._apply_rules()  # for the addresses that were added
+            yield from self._apply_rules()  # The addresses added so far need their rules.
             raise
         yield from self._apply_rules()
 

@@ -58,7 +58,7 @@ _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
 #: The pauses before each attempt to resolve the new holder of a gateway address.
 _RESOLVE_S: Final = (0.0, 0.1, 0.4, 0.6, 1.0, 1.0, 2.0)
 #: Timeouts for an allocation. The brief one suffices if the peers respond. The patient one also
-#: covers the hold-down of a freed address, or a peer that does not respond.
+#: covers a silent peer, and the hold-down of a range (:mod:`weftnet.ipam.allocator.hold_down`).
 _BRIEF_S, _PATIENT_S = 0.5, 6.0
 
 
@@ -358,7 +358,7 @@ class NetworkAddresses:
         return left
 
     async def _add(self, missing: set[Interface]) -> None:
-        if ipv6_problem(self._bridge):  # status warns of it
+        if ipv6_problem(self._bridge):  # Skip IPv6 if it is disabled. The status warns of that.
             missing = {each for each in missing if each.version == 4}
         if added := await run_in_thread(kernel.add, self._bridge, missing):
             self._announce([each.ip for each in added], None)

@@ -57,7 +57,8 @@ def remove_exposed(bridge: str, address: Interface) -> None:
             return
         index = link.index
         before = _list_ipv4(host, index)
-        gone = (errno.EADDRNOTAVAIL, errno.ENXIO, errno.EOPNOTSUPP)  # the address, or all of IPv6
+        # These errors mean that the address is already gone, or that IPv6 is disabled.
+        gone = (errno.EADDRNOTAVAIL, errno.ENXIO, errno.EOPNOTSUPP)
         host.one(req.delete_address(index, address), *gone)
         # Deleting the primary address of a subnet also deletes its secondaries, so restore them.
         after = _list_ipv4(host, index)

@@ -154,7 +154,7 @@ class BridgeAddresses:
         self._runtime_subnets = subnets
         try:
             await self._route_subnets()
-        except WeftError:  # the round reports it
+        except WeftError:  # The next round tries again and reports the error.
             self._rounds.request()
 
     async def add(self, bridge: str, address: Interface, *, masquerade: bool = True) -> None:

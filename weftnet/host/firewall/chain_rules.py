@@ -399,7 +399,7 @@ def _parse_arguments(text: str) -> tuple[tuple[Condition, ...], str, str, str]:
             return tuple(conditions), JUMP if option == "-j" else GOTO, value, comment
         if option == "--comment":
             comment = value
-        elif option == "-p" and value in ("IPv4", "IPv6", "ARP"):  # of ebtables
+        elif option == "-p" and value in ("IPv4", "IPv6", "ARP"):  # ebtables' use of -p
             name = _PROTOCOLS.get(value.lower(), value.lower())
             conditions.append(condition(PROTOCOL, name, negated=negated))
         elif key == STATE:
@@ -445,7 +445,7 @@ def _options(words: list[str]) -> Iterator[tuple[str, list[str], bool]]:
                 values.append(words[at])
             elif not values and not "".join(words[at + 1 : at + 2]).startswith("-"):
                 negated = True
-            else:  # it belongs to the next option
+            else:  # This "!" belongs to the next option.
                 break
             at += 1
         yield option, values, negated

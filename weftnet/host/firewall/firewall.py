@@ -300,7 +300,7 @@ class Firewall:
         await self._choose_tracking()
         try:
             refused = await self._open_third_party()
-        except NftError as err:  # the node's own rules are still installed
+        except NftError as err:  # Go on, to install the node's own rules regardless.
             refused = [str(err)]
         if self._installed is None:
             await self._replace_tables()
