@@ -1,4 +1,4 @@
-/* common.h - what the programs of the fast path and of the flow cache share: helpers, maps, addresses and stubs. */
+/* common.h - defines what all BPF programs share: the kernel's helper functions, maps, addresses, and tail calls. */
 #ifndef WN_BPF_COMMON_H
 #define WN_BPF_COMMON_H
 
@@ -14,12 +14,12 @@
 #define be16(value) __builtin_bswap16(value)
 #define be32(value) __builtin_bswap32(value)
 
-/* As linux/bpf.h numbers them. */
+/* The kernel's helper functions. A BPF program calls each by its number from linux/bpf.h. */
 static void *(*const map_lookup)(void *map, const void *key) = (void *)BPF_FUNC_map_lookup_elem;
 static __u64 (*const ktime_get_ns)(void) = (void *)BPF_FUNC_ktime_get_ns;
 static __u64 (*const jiffies64)(void) = (void *)BPF_FUNC_jiffies64;
 static long (*const tail_call)(void *ctx, void *map, __u32 index) = (void *)BPF_FUNC_tail_call;
-/* Zero `to` first: without CAP_PERFMON the verifier may not count it as written. */
+/* Initialise the buffer `to` first. Without CAP_PERFMON, the verifier may not accept that this helper writes it. */
 static long (*const load_bytes)(const void *skb, __u32 at, void *to, __u32 len) = (void *)BPF_FUNC_skb_load_bytes;
 static long (*const store_bytes)(void *skb, __u32 at, const void *from, __u32 len,
                                  __u64 flags) = (void *)BPF_FUNC_skb_store_bytes;
@@ -27,13 +27,13 @@ static long (*const redirect)(__u32 ifindex, __u64 flags) = (void *)BPF_FUNC_red
 static long (*const set_tunnel_key)(void *skb, const void *key, __u32 size,
                                     __u64 flags) = (void *)BPF_FUNC_skb_set_tunnel_key;
 
-/* Names for relocation; the router makes the maps. */
+/* These symbols are only placeholders. The router creates the maps, and patches their descriptors into the code. */
 struct map {
     int unused;
 } macs SECTION("maps"), peers SECTION("maps"), counts SECTION("maps"), settings SECTION("maps");
 
-/* struct bpf_tunnel_key. Every kernel takes the first SHORT_KEY bytes; Linux 6.0 added the local address. An address
- * of IPv4 is the first word, in host order. */
+/* This is struct bpf_tunnel_key. Every kernel accepts its first SHORT_KEY bytes; Linux 6.0 added the local address. An
+ * IPv4 address is stored in the first word of its field, in host order. */
 struct tunnel_key {
     __u32 id;
     struct wn_ip remote;
@@ -49,12 +49,12 @@ struct tunnel_key {
 #define IPV6_LEN 40
 #define MORE_FRAGMENTS 0x2000
 #define FRAGMENT_OFFSET 0x1fff
-/* The factor of Fibonacci hashing. */
+/* The multiplier for Fibonacci hashing. */
 #define GOLDEN_RATIO 0x9e3779b97f4a7c15ull
 
-/* The flow cache tags packets in tc_index, on which no rule or route can depend. */
-#define ENTERED 0x7761 /* it waits for this packet at an exit */
-#define ORIGIN 0x8000  /* likewise, and the other bits name the device that last received the packet */
+/* The flow cache tags packets in skb->tc_index. Unlike the mark, that field affects no firewall rule or route. */
+#define ENTERED 0x7761 /* the packet has passed an entry of the flow cache, which now expects it at an exit */
+#define ORIGIN 0x8000  /* like ENTERED; the other bits identify the device that last received the packet */
 
 INLINE __u32 origin_at(__u32 ifindex) { return ORIGIN | (ifindex & (ORIGIN - 1)); }
 
@@ -76,9 +76,10 @@ INLINE struct wn_fast_settings *find_settings(void)
     return map_lookup(&settings, &first);
 }
 
-/* Address a frame to a neighbour, for the VXLAN device; 0 on success. Its datagram is routed as the sleeve's are: from
- * the connection's address, and without the mark that the host gave to the frame. Over IPv6 it gets a checksum, since
- * receivers drop it otherwise (RFC 8200, section 8.1). */
+/* Set the tunnel key with which the VXLAN device sends a frame to a neighbour; return 0 on success.
+ *
+ * The datagram is routed like those of the sleeve: from the connection's address, and without the mark that the host
+ * gave to the frame. Over IPv6 it gets a UDP checksum, since receivers would otherwise drop it (RFC 8200 8.1). */
 INLINE long address_to(struct __sk_buff *skb, const struct wn_fast_peer *via)
 {
     struct tunnel_key key = {.id = via->vni_out, .ttl = TTL};
@@ -106,7 +107,7 @@ INLINE struct wn_fast_mac *find_mac(const __u8 *mac)
 
 INLINE __u32 segments_of(const struct __sk_buff *skb) { return skb->gso_segs ? skb->gso_segs : 1; }
 
-/* Count frames to or from a neighbour. */
+/* Count frames that are sent to a neighbour, or with `in` received from it. */
 INLINE void count(const __u32 *peer, __u32 frames, __u32 bytes, int in)
 {
     struct wn_fast_count *sum = map_lookup(&counts, peer);
@@ -116,13 +117,15 @@ INLINE void count(const __u32 *peer, __u32 frames, __u32 bytes, int in)
     __sync_fetch_and_add(in ? &sum->rx_bytes : &sum->tx_bytes, bytes);
 }
 
-/* Without a JIT compiler the called program runs on the stub's stack. Kernel 6.12 makes that only
- * as deep as the stub needs, and crashes. So a stub touches the last byte that any program may use. */
-INLINE void go_on(struct __sk_buff *skb, struct map *array, __u32 program)
+/* Tail-call a program from a stub. This returns only if the array has no program at that index.
+ *
+ * Without a JIT compiler, the called program runs on the stub's stack. Linux 6.12 allocates only as much stack as the
+ * stub needs, and crashes if the program uses more. So the stub touches the deepest byte that any program may use. */
+INLINE void call_program(struct __sk_buff *skb, struct map *array, __u32 program)
 {
-    volatile __u8 stack[504]; /* the most that clang allows */
+    volatile __u8 stack[504]; /* the largest size that clang allows */
     stack[0] = 0;
-    __asm__ volatile("" : : "r"(stack)); /* keeps the compiler from shrinking it */
+    __asm__ volatile("" : : "r"(stack)); /* keeps the compiler from shrinking the array */
     tail_call(skb, array, program);
 }
 

@@ -1,23 +1,25 @@
-/* fast.bpf.c - the kernel's part of the fast path: known unicast frames between bridge and VXLAN.
+/* fast.bpf.c - forwards unicast frames between the bridge and VXLAN in the kernel, if both MAC addresses are known.
  *
  *   bridge -> port of the router -[out]-> vxlan device -> underlay
  *   underlay -> vxlan device -[in]-> port of the router -> bridge
  *
- * Both programs know what the router has learned, and decide as the files lookup.c and decap.c in native/src would.
- * They neither learn nor flood: every other frame goes to the router, from the bridge by its port as usual, from
- * the underlay by a TAP device of its own ("upcall"), with the tunnel's key in front of the frame.
+ * The router copies its FDB and its neighbours into maps (fast_maps.h). From these, the programs "out" and "in" make
+ * the same decisions as lookup.c and decap.c in native/src/encapsulation. They neither learn addresses nor flood, and
+ * leave all other frames to the router. A frame from the bridge simply continues to the router's port. A frame from the
+ * underlay is passed up through a separate TAP, with its sender and VNI in front; this is called an upcall.
  *
- * Heartbeats take the same path as frames: the router sends them out of its port, where "out" gives them the same key.
- * So do echoes. "in" answers them itself, so that they test what forwards the frames, also while the router is paused.
+ * Heartbeats and echoes test the path that frames take. So the router sends them out of its port, and "out"
+ * encapsulates them like frames. "in" itself responds to echoes, so they succeed even while the router is paused.
  *
- * A hook holds a stub that calls the program through an array. The kernel empties the array when the router
- * ends, however it ends. Frames from the bridge then stay with the port, and those from the underlay are dropped.
+ * Only a stub is attached to each tc hook, and it tail-calls the real program through an array. The kernel empties that
+ * array when the router exits, even after a crash. Frames from the bridge then continue to the port, and frames from
+ * the underlay are dropped.
  *
- * "guard" is a third program, on the underlay's interfaces, and no stub: it drops unencrypted VXLAN datagrams to
- * neighbours that are to get them by ESP, whatever became of the host's IPsec policies. ESP is used over IPv4 only.
+ * A third program, "guard", is attached directly to the underlay's interfaces. It drops unencrypted VXLAN datagrams to
+ * neighbours that must get ESP, even if somebody has removed the host's IPsec policies. ESP is used only over IPv4.
  *
- * Only UAPI: no BTF, no relocation but maps, so one build runs on Linux 5.10 and all later ones. After a change
- * run tools/make_bpf.py, which compiles this into native/src/fast_path/fast_bpf.h.
+ * The programs use only the kernel's UAPI, without BTF and with relocations only for maps. So one build runs on Linux
+ * 5.10 and later. After a change, run tools/make_bpf.py, which compiles this file into native/src/fast_path/fast_bpf.h.
  */
 #include "common.h"
 
@@ -30,10 +32,11 @@ static long (*const clone_redirect)(void *skb, __u32 ifindex, __u64 flags) = (vo
 
 struct map programs SECTION("maps"), guarded SECTION("maps"), echoes SECTION("maps"), meters SECTION("maps");
 
-/* A flow is a flood once it is so many datagrams ahead of one in each DATAGRAM_NS. A key frame of video has fewer. */
+/* In this file, a flood is a UDP flow of a high rate. A flow becomes a flood once it is FLOOD_DATAGRAMS ahead of a rate
+ * of one datagram in each DATAGRAM_NS. The burst of a video's key frame stays below that. */
 #define FLOOD_DATAGRAMS 1024
 #define DATAGRAM_NS 50000
-/* A flood ends with a pause that is longer than a frame waits in two routers. */
+/* A flood ends after a pause of this length, which exceeds the time that a frame can wait in both routers' queues. */
 #define PAUSE_NS 250000000
 
 /* The fragment header of IPv6, and the bits of its offset. */
@@ -58,8 +61,9 @@ struct ipv4 {
     __u32 to;
 };
 
-/* Length of the longest IP packet that a frame becomes on the wire, with its VLAN tag; 0 if that is for the router to
- * say. Stores the IP protocol in *ip_protocol. The kernel keeps one tag next to the frame. */
+/* Return the length of a frame's IP packet, or of its longest segment if it is a super-frame, plus that of its VLAN
+ * tag. Return 0 if the router must handle the frame, as with two VLAN tags: the kernel keeps the outer tag in the skb's
+ * metadata, so a tag within the data is a second one. Store the IP protocol in *ip_protocol. */
 INLINE __u32 packet_len(struct __sk_buff *skb, __u16 type, __u8 *ip_protocol)
 {
     const __u32 tag = skb->vlan_present ? WN_FAST_TAG_LEN : 0;
@@ -90,8 +94,8 @@ INLINE __u32 packet_len(struct __sk_buff *skb, __u16 type, __u8 *ip_protocol)
     return protocol == IPPROTO_UDP ? tag + headers + 8 + skb->gso_size : 0;
 }
 
-/* The kernel's tick is a mere variable, so the clock is read only once for each. */
-INLINE void touch(struct wn_fast_mac *mac)
+/* Record that a MAC address was just seen. Reading jiffies is cheap, so the real clock is read only once a jiffy. */
+INLINE void mark_seen(struct wn_fast_mac *mac)
 {
     __u32 tick = (__u32)jiffies64();
     if (mac->seen_tick != tick) {
@@ -100,7 +104,8 @@ INLINE void touch(struct wn_fast_mac *mac)
     }
 }
 
-/* Return the meter for the ports of a flow, or for the ID of a datagram, between two MAC addresses. */
+/* Return the meter for two MAC addresses and a `number`, which is a flow's ports or a fragmented datagram's ID. Set
+ * *hash to a hash of the same values. */
 INLINE struct wn_fast_meter *find_meter(const struct ethhdr *eth, __u32 number, __u32 *hash)
 {
     const __u16 *macs = (const __u16 *)eth;
@@ -111,8 +116,11 @@ INLINE struct wn_fast_meter *find_meter(const struct ethhdr *eth, __u32 number, 
     return map_lookup(&meters, &slot);
 }
 
-/* Return whether the flow with the UDP header at `at` is a flood. The router's path is the longer one, so a flood may
- * begin at any datagram, but ends only in a pause. */
+/* Update the meter of the flow whose UDP header is at offset `at`, and return whether that flow is a flood. The packet
+ * fills the bucket only if `is_counted` is set.
+ *
+ * The path through the router has the longer delay. So a flow can move there at any datagram without being reordered,
+ * but it can move back only after a pause. */
 INLINE int is_flooding(struct __sk_buff *skb, const struct ethhdr *eth, __u32 at, int is_counted)
 {
     __u32 ports = 0, hash;
@@ -122,7 +130,7 @@ INLINE int is_flooding(struct __sk_buff *skb, const struct ethhdr *eth, __u32 at
     if (!meter)
         return 0;
     const __u64 now = ktime_get_ns();
-    const __s64 pause_ns = (__s64)(now - meter->last_ns); /* below 0 if another CPU has come between */
+    const __s64 pause_ns = (__s64)(now - meter->last_ns); /* negative if another CPU has just updated the meter */
     if (pause_ns > PAUSE_NS)
         meter->flood = 0;
     if (!meter->flood) {
@@ -137,8 +145,10 @@ INLINE int is_flooding(struct __sk_buff *skb, const struct ethhdr *eth, __u32 at
     return meter->flood == hash;
 }
 
-/* Return whether a frame is part of a flood of UDP, which is faster through the router: that packs the datagrams.
- * Fragments, super-frames and flows of the cache begin no flood, but follow one. Later fragments have no ports. */
+/* Return whether a frame belongs to a flood of UDP. The router forwards floods faster, since it packs their datagrams.
+ *
+ * Fragments, super-frames and packets of the flow cache never start a flood, but they take the same path as their flow.
+ * Later fragments have no ports, so they follow the decision that was recorded for their datagram's first fragment. */
 INLINE int is_flood(struct __sk_buff *skb, const struct ethhdr *eth, __u8 protocol)
 {
     __u32 at = ETH_HLEN + IPV6_LEN, id = 0, hash;
@@ -168,12 +178,13 @@ INLINE int is_flood(struct __sk_buff *skb, const struct ethhdr *eth, __u8 protoc
         return verdict;
     if (verdict)
         meter->datagram = hash;
-    else if (!is_later && meter->datagram == hash) /* the ID is used again */
+    else if (!is_later && meter->datagram == hash) /* A new datagram has reused the ID. */
         meter->datagram = 0;
     return meter->datagram == hash;
 }
 
-/* Send a heartbeat of the router. Nobody else can put one here: a bridge forwards nothing from the MAC address 0. */
+/* Send a heartbeat or an echo by VXLAN, to the peer whose index is in the frame. A container cannot forge such a frame,
+ * because a bridge never forwards frames whose source MAC address is 0. */
 INLINE int send_heartbeat(struct __sk_buff *skb)
 {
     const struct wn_fast_settings *set = find_settings();
@@ -185,7 +196,7 @@ INLINE int send_heartbeat(struct __sk_buff *skb)
     const struct wn_fast_peer *via = map_lookup(&peers, &peer);
     if (!via || !is_set(&via->remote) || address_to(skb, via))
         return TC_ACT_SHOT;
-    /* a clone belongs to no socket, so rules about owners and cgroups treat it like a container's frame */
+    /* Send a clone, which belongs to no socket. Rules on socket owners and cgroups then treat it like any frame. */
     clone_redirect(skb, set->vxlan, 0);
     return TC_ACT_STOLEN;
 }
@@ -199,7 +210,7 @@ INLINE int is_ping(const struct ethhdr *eth)
            to[4] == mac[4] && to[5] == mac[5];
 }
 
-/* Read the header of a ping that the kernel may handle; return 0 on success. */
+/* Read the header of a ping. Return 0 on success, and nonzero if the router must handle this ping. */
 INLINE long load_ping(struct __sk_buff *skb, struct wn_ping *ping)
 {
     return skb->len < WN_PING_LEN || load_bytes(skb, WN_PING_AT, ping, sizeof *ping) ||
@@ -214,7 +225,7 @@ INLINE struct wn_fast_mac *find_name(const __u8 *name)
     return map_lookup(&macs, &key);
 }
 
-/* Send a ping by VXLAN if a container's frame of its length would go so; see native/src/encapsulation/ping.c. */
+/* Send a ping by VXLAN if a container's frame of the same length would use VXLAN; see encapsulation/ping.c. */
 INLINE int send_ping(struct __sk_buff *skb)
 {
     struct wn_ping ping = {};
@@ -235,13 +246,13 @@ INLINE int send_ping(struct __sk_buff *skb)
     const __u32 hop_at = (__u32)(WN_PING_AT + sizeof ping + ping.n_hops++ * sizeof hop);
     if (store_bytes(skb, hop_at, &hop, sizeof hop, 0) || store_bytes(skb, WN_PING_AT, &ping, sizeof ping, 0))
         return TC_ACT_SHOT;
-    if (!(ping.flags & WN_PING_PASSIVE)) /* the counts keep a direct path open */
+    if (!(ping.flags & WN_PING_PASSIVE)) /* Counted frames keep a direct path open, which a passive ping must not. */
         count(&peer, 1, skb->len, 0);
-    clone_redirect(skb, set->vxlan, 0); /* a clone, as of a heartbeat */
+    clone_redirect(skb, set->vxlan, 0); /* a clone, for the same reason as in send_heartbeat */
     return TC_ACT_STOLEN;
 }
 
-/* On the egress of the router's port: what the bridge gives to the router. */
+/* Runs on the egress of the router's port, so it sees each frame that the bridge sends to the router. */
 SECTION("tc_out") int out(struct __sk_buff *skb)
 {
     const void *end = (void *)(long)skb->data_end;
@@ -266,20 +277,20 @@ SECTION("tc_out") int out(struct __sk_buff *skb)
     struct wn_fast_mac *from = find_mac(eth->h_source);
     if (!set || !from || from->peer != set->ourself)
         return TC_ACT_UNSPEC;
-    /* Some kernels drop a tagged super-frame that comes out of VXLAN whole, as malformed. Single
-     * TCP segments take the same path as those, to stay in order. */
+    /* Some kernels drop a VLAN-tagged super-frame as malformed if it comes out of VXLAN unsegmented. So the router
+     * forwards such frames. It also forwards single tagged TCP segments, which must stay in order with them. */
     if (skb->vlan_present && (skb->gso_size || protocol == IPPROTO_TCP))
         return TC_ACT_UNSPEC;
     if (address_to(skb, via))
         return TC_ACT_UNSPEC;
-    touch(from);
+    mark_seen(from);
     count(&peer, segments_of(skb), skb->len, 0);
-    if (skb->tc_index == ENTERED) /* the VXLAN device clears ingress_ifindex */
+    if (skb->tc_index == ENTERED) /* Save ingress_ifindex for the flow cache, since the VXLAN device clears it. */
         skb->tc_index = origin_at(skb->ingress_ifindex);
     return (int)redirect(set->vxlan, 0);
 }
 
-/* Read the key of a datagram that has arrived, with addresses as the maps have them; return 0 on success. */
+/* Read the tunnel key of a received datagram, and convert its addresses to struct wn_ip; return 0 on success. */
 INLINE long read_key(struct __sk_buff *skb, struct tunnel_key *key, const struct wn_ip *host)
 {
     const __u32 size = is_set(host) ? sizeof *key : SHORT_KEY;
@@ -287,10 +298,10 @@ INLINE long read_key(struct __sk_buff *skb, struct tunnel_key *key, const struct
         key->remote = mapped(be32(key->remote.words[0]));
         key->local = mapped(be32(key->local.words[0]));
     } else if (get_tunnel_key(skb, key, size, BPF_F_TUNINFO_IPV6) || is_mapped(&key->remote)) {
-        return -1; /* it would pass for a datagram of an IPv4 neighbour */
+        return -1; /* An IPv6 datagram with an IPv4-mapped source would be mistaken for one of an IPv4 neighbour. */
     }
     if (is_set(host) && !same_ip(&key->local, host))
-        key->remote = mapped(0); /* no neighbour has this address, so the router drops and counts it */
+        key->remote = mapped(0); /* No neighbour has this address, so the router drops the frame and counts it. */
     return 0;
 }
 
@@ -311,14 +322,15 @@ INLINE long push_upcall(struct __sk_buff *skb, const struct tunnel_key *key, __u
     return change_head(skb, len, 0) || store_bytes(skb, 0, &upcall, len, 0);
 }
 
-/* Count an echo response, or send a request back as one. It goes to the peer that has the UID, not to its source. */
+/* Count an echo response, or turn a request into a response for "out" to send. The response goes to the peer that the
+ * echo's UID belongs to, and not to the datagram's source address. */
 INLINE int take_echo(struct __sk_buff *skb, const struct tunnel_key *key, __u32 by_esp, __u32 port)
 {
     struct {
         __u64 uid;
         __u8 kind;
         __u8 flags;
-        __u8 rest[6];
+        __u8 unused[6];
     } echo = {};
     const __u32 *found = load_bytes(skb, ETH_HLEN, &echo, sizeof echo) ? 0 : map_lookup(&echoes, &echo.uid);
     if (!found)
@@ -346,7 +358,8 @@ INLINE int is_from(const struct wn_fast_peer *via, const struct tunnel_key *key,
     return via && via->mtu && same_ip(&via->remote, &key->remote) && via->vni_in == key->id && (by_esp || !via->sealed);
 }
 
-/* Deliver a neighbour's reply, or turn its request into a reply for "out". TC_ACT_UNSPEC: the ping is the router's. */
+/* Deliver a neighbour's ping reply, or turn its request into a reply for "out" to send. Return TC_ACT_UNSPEC if the
+ * router must handle the ping. */
 INLINE int receive_ping(struct __sk_buff *skb, const struct wn_fast_settings *set, const struct tunnel_key *key,
                         __u32 by_esp)
 {
@@ -375,7 +388,7 @@ INLINE int receive_ping(struct __sk_buff *skb, const struct wn_fast_settings *se
     return (int)redirect(set->port, 0);
 }
 
-/* On the ingress of the vxlan device: frames of neighbours. */
+/* Runs on the ingress of the VXLAN device, so it sees each decapsulated frame from the underlay. */
 SECTION("tc_in") int in(struct __sk_buff *skb)
 {
     struct tunnel_key key = {};
@@ -383,7 +396,7 @@ SECTION("tc_in") int in(struct __sk_buff *skb)
     if (!set || read_key(skb, &key, &set->host))
         return TC_ACT_SHOT;
     const __u32 by_esp = skb->mark & WN_FAST_BY_ESP;
-    skb->mark = 0; /* the datagram's mark says nothing about the frame */
+    skb->mark = 0; /* The frame must not inherit the mark of its datagram. */
     const void *end = (void *)(long)skb->data_end;
     const struct ethhdr *eth = (void *)(long)skb->data;
     if ((const void *)(eth + 1) > end)
@@ -405,7 +418,7 @@ SECTION("tc_in") int in(struct __sk_buff *skb)
             if (is_from(via, &key, by_esp)) {
                 __u32 len = packet_len(skb, type, &protocol);
                 if (len && len <= set->port_mtu) {
-                    touch(from);
+                    mark_seen(from);
                     count(&peer, segments_of(skb), skb->len, 1);
                     return (int)redirect(set->port, BPF_F_INGRESS);
                 }
@@ -415,7 +428,7 @@ SECTION("tc_in") int in(struct __sk_buff *skb)
     return push_upcall(skb, &key, by_esp) ? TC_ACT_SHOT : (int)redirect(set->upcall, 0);
 }
 
-/* On the egress of interfaces that lead to neighbours. What went through ESP is not UDP any more. */
+/* Runs on the egress of interfaces that lead to neighbours. ESP packets pass, because their protocol is not UDP. */
 SECTION("tc_guard") int guard(struct __sk_buff *skb)
 {
     struct ipv4 ip = {};
@@ -423,25 +436,25 @@ SECTION("tc_guard") int guard(struct __sk_buff *skb)
     if (skb->protocol != be16(ETH_P_IP) || load_bytes_from(skb, 0, &ip, sizeof ip, BPF_HDR_START_NET) ||
         ip.protocol != IPPROTO_UDP)
         return TC_ACT_UNSPEC;
-    const __u32 *closed = map_lookup(&guarded, &ip.to);
-    if (!closed || load_bytes_from(skb, (ip.version_ihl & 15u) * 4u + 2, &port, sizeof port, BPF_HDR_START_NET))
+    const __u32 *blocked_port = map_lookup(&guarded, &ip.to);
+    if (!blocked_port || load_bytes_from(skb, (ip.version_ihl & 15u) * 4u + 2, &port, sizeof port, BPF_HDR_START_NET))
         return TC_ACT_UNSPEC;
-    return port == *closed ? TC_ACT_SHOT : TC_ACT_UNSPEC;
+    return port == *blocked_port ? TC_ACT_SHOT : TC_ACT_UNSPEC;
 }
 
 SECTION("tc_out_stub") int out_stub(struct __sk_buff *skb)
 {
-    go_on(skb, &programs, WN_FAST_OUT);
+    call_program(skb, &programs, WN_FAST_OUT);
     return TC_ACT_UNSPEC;
 }
 
 SECTION("tc_in_stub") int in_stub(struct __sk_buff *skb)
 {
-    go_on(skb, &programs, WN_FAST_IN);
-    return TC_ACT_SHOT; /* or anybody's frames would enter the host's own stack */
+    call_program(skb, &programs, WN_FAST_IN);
+    return TC_ACT_SHOT; /* Otherwise anyone could inject frames into the host's own network stack. */
 }
 
-/* Run once by the router, on no hook: 0 if this kernel takes a key with a local address. */
+/* Return 0 if this kernel accepts a tunnel key with a local address. The router only test-runs this program. */
 SECTION("tc_probe") int probe(struct __sk_buff *skb)
 {
     struct tunnel_key key = {};

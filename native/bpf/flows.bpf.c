@@ -1,21 +1,28 @@
-/* flows.bpf.c - the flow cache: it records what the host does to a flow's packets, and repeats that for a moment.
+/* flows.bpf.c - implements the flow cache, which records how the host forwards a flow and replays that for a moment.
  *
  *   port   -[port_in]--+--> bridge, packet filter, fast path, routing --+--[uplink_out]-> uplink
  *   uplink -[uplink_in]+                                                +--[port_out]---> port
  *                      +---------------------- cached ---------------------->
  *
- * Time is divided into periods. In each, the first packet of a direction takes the ordinary path, and the program at
- * its exit records device and headers. When all such packets have left, later ones get the same headers and go there
- * directly. So no rule, route, neighbour or MTU has to be watched: what has changed holds from the next period on. A
- * packet that the host drops never leaves, and none is cached behind it. None overtakes another either.
+ * A port is a container's bridge port, and an uplink is an interface to the underlay. A packet comes in at an *entry*,
+ * on the left, and goes out at an *exit*, on the right. The host's network stack between them is the *ordinary path*.
+ * The two *directions* of a flow have separate state (struct wn_flow).
  *
- * Only the host's own work is skipped. A packet may leave to a router or a firewall and return with the same addresses
- * and ports, so an exit counts only for the very packet that has entered, and only if it has stayed in the host.
+ * Time is divided into *periods* of 0.5 s. In each period, the first packets of a direction take the ordinary path, and
+ * the program at the exit records their device and headers. Once all these packets have left, later packets get the
+ * same headers at the entry, and are redirected straight to the exit's device. This has three consequences:
+ *   - The cache need not watch any rule, route, neighbour entry or MTU. A change takes effect in the next period.
+ *   - If the host drops a packet, that packet never reaches an exit, so the packets after it are not cached.
+ *   - A cached packet never overtakes a packet on the ordinary path.
  *
- * The router adds a flow once port_out has reported it and conntrack calls it established. Everything unusual takes
- * the ordinary path, and no program here ends the classification of such a packet.
+ * The cache must skip only this host's own work. But a packet may leave for a router or a firewall, and return with the
+ * same addresses and ports. So the entry tags each packet, and an exit is replayed only if a tagged packet has reached
+ * it without leaving the host.
  *
- * Hooks hold stubs, as in fast.bpf.c. Needs Linux 5.13. Ref: docs/design/flow-cache.md.
+ * port_out reports long-lived flows, and the router adds a reported flow if conntrack considers it established. Every
+ * unusual packet takes the ordinary path, on which later tc filters still see it.
+ *
+ * As in fast.bpf.c, only stubs are attached to the hooks. The programs need Linux 5.13. Ref: docs/design/flow-cache.md.
  */
 #include "packets.h"
 
@@ -40,20 +47,23 @@ struct map flows SECTION("maps"), candidates SECTION("maps"), reports SECTION("m
 #define ENCAPSULATE \
     (KEEP_OFFLOADS | BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2_ETH | BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN))
 #define PACKET_HOST 0
-/* The tc_index of a cached packet from the VXLAN device to the uplink. */
+/* The tag in tc_index of a cached packet that passes through the VXLAN device. uplink_out ignores such a packet. */
 #define CACHED 0x7760
 
-/* A flow is reported after so many packets, and again at each power of two. They count for 2^11 ticks, 2 to 20 s. */
+/* A flow is reported to the router after this many packets, and again at each higher power of two. */
 #define REPORT_PACKETS 32
+/* The packet counts start again every 2^EPOCH_SHIFT jiffies, which is 2 to 20 s. */
 #define EPOCH_SHIFT 11
-/* So many packets of a new connection are not even counted. */
+/* The first packets of a TCP connection, up to this number, are not counted towards REPORT_PACKETS. */
 #define YOUNG_PACKETS 8
+/* The rate limit for the reports of one port. */
 #define REPORTS_PER_S 200
-/* conntrack compares an RST with the last ACK that it has seen, which goes wrong 2^31 bytes later. */
+/* A cached flow is reported again after this many bytes have bypassed conntrack. conntrack checks an RST against the
+ * last ACK that it has seen, and that comparison goes wrong once the ACK is 2^31 bytes old. */
 #define UNSEEN_MAX (1u << 28)
-/* The other direction has to have left so recently, since that is where this one may enter. */
+/* A direction may enter only where the other direction leaves. That exit must have been seen within this time. */
 #define EXIT_AGE_NS (3 * WN_PERIOD_NS)
-/* More payload than can ever leave within a period. */
+/* A value of wn_flow.pending that turns caching off. No real count of pending bytes can reach it within a period. */
 #define SUSPENDED (1 << 30)
 
 INLINE struct wn_flow_cache *find_cache(void)
@@ -66,8 +76,8 @@ INLINE struct wn_flow_cache *find_cache(void)
 INLINE __u32 parse_tunnel(struct __sk_buff *skb, struct wn_outer *outer)
 {
     const __u32 len = parse_outer(skb, outer);
-    const struct wn_flow_cache *all = len ? find_cache() : 0;
-    return all && outer->to_port == all->vxlan_port ? len : 0;
+    const struct wn_flow_cache *shared = len ? find_cache() : 0;
+    return shared && outer->to_port == shared->vxlan_port ? len : 0;
 }
 
 /* Return a neighbour if the kernel forwards its frames unencrypted, and the router lets its flows be cached. */
@@ -78,23 +88,25 @@ INLINE const struct wn_fast_peer *find_neighbour(const __u32 *peer)
     return via && via->mtu && !via->sealed ? via : 0;
 }
 
+/* Move a direction's count of cached packets to the total of the cache. */
 INLINE void flush_packets(struct wn_flow *flow)
 {
-    struct wn_flow_cache *all = flow->packets ? find_cache() : 0;
-    if (all)
-        __sync_fetch_and_add(&all->packets, flow->packets);
+    struct wn_flow_cache *shared = flow->packets ? find_cache() : 0;
+    if (shared)
+        __sync_fetch_and_add(&shared->packets, flow->packets);
     flow->packets = 0;
 }
 
-/* Leave the rest of the period to the ordinary path. */
+/* Make a direction use the ordinary path until its period ends. Return the verdict ORDINARY. */
 INLINE int suspend(struct wn_flow *flow)
 {
     flow->pending = SUSPENDED;
     return ORDINARY;
 }
 
-/* Track TCP in place of conntrack, which never finds the window again once it has missed packets. The router corrects
- * conntrack's entry from this. An RST has to have the next sequence number, as in RFC 5961, section 3.2. */
+/* Track the state of a TCP direction. conntrack cannot do that, since it never finds the window again after missing
+ * packets. The router corrects conntrack's entry from this state. An RST is valid only if it has the next expected
+ * sequence number, as in RFC 5961 3.2. */
 INLINE void track(struct wn_flow *flow, const struct packet *packet)
 {
     struct wn_flow_tcp *tcp = &flow->tcp;
@@ -117,8 +129,8 @@ INLINE void track(struct wn_flow *flow, const struct packet *packet)
 
 /* ---- entry ---------------------------------------------------------------------------------------------------- */
 
-/* Begin a period with this packet, if it enters where the other direction leaves. Otherwise a container could feed
- * a flow of others with forged packets. */
+/* Begin a new period with this packet, provided that it enters where the other direction leaves. Without that check, a
+ * container could inject forged packets into the flow of other containers. */
 INLINE void begin_period(struct wn_flow *flow, __u32 ifindex, const struct packet *packet, __u64 now)
 {
     const struct wn_flow *reply = map_lookup(&flows, &flow->reply);
@@ -133,19 +145,20 @@ INLINE void begin_period(struct wn_flow *flow, __u32 ifindex, const struct packe
     flow->pending = flow->is_dormant ? SUSPENDED : 0;
     flow->entry = (struct wn_flow_entry){ifindex, reply->exit.tunnel_len, reply->exit.peer,
                                          source_of(&reply->exit.outer, reply->exit.tunnel_len), packet->fields};
-    /* Both directions end together. So if conntrack has lost the flow, it next sees the end that speaks first, as it
-     * would without the cache, and not a response that it cannot translate. */
+    /* The periods of both directions end together. This matters if conntrack has lost the flow. It then next sees a
+     * packet from whichever end sends first, as it would without the cache, and not a response that it cannot NAT. */
     flow->until_ns = reply->until_ns > now ? reply->until_ns : now + WN_PERIOD_NS;
 }
 
-/* Return the flow of a packet if it enters where those of the last period did. */
+/* Look up the direction of a packet at an entry, and begin a new period if one is due. Return the direction, or null if
+ * it is unknown or the packet has not come in at the direction's recorded entry. */
 INLINE struct wn_flow *enter(struct __sk_buff *skb, __u32 at, struct packet *packet)
 {
     struct wn_flow *flow = parse(skb, at, packet) ? map_lookup(&flows, &packet->key) : 0;
     if (!flow)
         return 0;
     inspect(skb, at, packet);
-    /* the kernel's tick is a mere variable, so the clock is read only once for each */
+    /* Reading jiffies is cheap, so the real clock is read only once a jiffy. */
     const __u32 tick = (__u32)jiffies64();
     if (flow->tick != tick || !flow->until_ns) {
         const __u64 now = ktime_get_ns();
@@ -157,7 +170,8 @@ INLINE struct wn_flow *enter(struct __sk_buff *skb, __u32 at, struct packet *pac
     return flow->entry.ifindex == skb->ifindex && flow->entry.tunnel_len == at ? flow : 0;
 }
 
-/* Return whether a packet may be cached. If not, later ones wait until it has left. */
+/* Return whether the cache may forward a packet. `is_fit` is the result of the caller's own checks. If the packet must
+ * take the ordinary path, tag it and count it as pending, so that later packets follow it until it has left. */
 INLINE int may_cache(struct __sk_buff *skb, struct wn_flow *flow, const struct packet *packet, int is_fit)
 {
     track(flow, packet);
@@ -177,19 +191,19 @@ INLINE void account(struct wn_flow *flow, const struct packet *packet, __u32 seg
     flow->unseen += packet->payload;
 }
 
-/* Put a frame into the container at which its flow leaves. */
+/* Rewrite a frame, and deliver it directly into the container at the direction's exit. */
 INLINE int deliver(struct __sk_buff *skb, struct packet *packet, const struct wn_flow *flow)
 {
     if (rewrite(skb, 0, packet, flow) || change_type(skb, PACKET_HOST))
         return TC_ACT_SHOT;
-    skb->mark = skb->priority = 0; /* as a veth pair does between namespaces */
+    skb->mark = skb->priority = 0; /* A veth pair also clears these between namespaces. */
     struct wn_flow_port *port = map_lookup(&ports, &flow->exit.ifindex);
     if (port)
         __sync_fetch_and_add(&port->delivered, skb->len);
     return (int)redirect_peer(flow->exit.ifindex, 0);
 }
 
-/* Return whether the neighbour at which a flow leaves takes this packet by VXLAN. */
+/* Return whether the recorded outer headers still match the neighbour, and the packet fits the tunnel's MTU. */
 INLINE int fits_tunnel(struct __sk_buff *skb, const struct packet *packet, const struct wn_flow *flow,
                        const struct wn_fast_peer *via)
 {
@@ -198,10 +212,11 @@ INLINE int fits_tunnel(struct __sk_buff *skb, const struct packet *packet, const
            be32(via->vni_out << 8) == exit->outer.vni && skb->len - ETH_HLEN + exit->tunnel_len <= IP_MAX;
 }
 
-/* Send a frame to the neighbour at which its flow leaves.
+/* Rewrite and encapsulate a frame, and send it to the neighbour at the direction's exit.
  *
- * A program cannot ask segmentation for the UDP checksums that IPv6 needs, nor sum a payload. The VXLAN device does
- * both, so it encapsulates those frames. It has no queue, so they stay in order with the others. */
+ * Over IPv6 the outer UDP header needs a checksum. A BPF program can neither sum a payload, nor make segmentation
+ * compute outer checksums. So super-frames, and frames without an inner checksum, are passed to the VXLAN device, which
+ * can do both. That device has no queue, so these frames stay in order with the others. */
 INLINE int encapsulate(struct __sk_buff *skb, struct packet *packet, struct wn_flow *flow,
                        const struct wn_fast_peer *via)
 {
@@ -229,11 +244,11 @@ INLINE int encapsulate(struct __sk_buff *skb, struct packet *packet, struct wn_f
     return (int)redirect(device, 0);
 }
 
-/* On the ingress of a container's port. */
+/* Runs on the ingress of a container's port, so it sees the frames that the container sends. */
 SECTION("tc_port_in") int port_in(struct __sk_buff *skb)
 {
     struct packet packet;
-    skb->tc_index = 0; /* a veth pair keeps a tag, also one that the container has set */
+    skb->tc_index = 0; /* A tag survives a veth pair, so the container may have set this one. */
     struct wn_flow *flow = skb->vlan_present ? 0 : enter(skb, 0, &packet);
     if (!flow)
         return ORDINARY;
@@ -247,7 +262,7 @@ SECTION("tc_port_in") int port_in(struct __sk_buff *skb)
     return deliver(skb, &packet, flow);
 }
 
-/* On the ingress of an uplink, where it sees all UDP of the host. */
+/* Runs on the ingress of an uplink, where it sees UDP packets of any kind, not only our VXLAN. */
 SECTION("tc_uplink_in") int uplink_in(struct __sk_buff *skb)
 {
     struct wn_outer outer;
@@ -258,23 +273,24 @@ SECTION("tc_uplink_in") int uplink_in(struct __sk_buff *skb)
     if (!via || !is_from(&outer, len, &via->remote) || outer.vni != be32(via->vni_in << 8) ||
         !is_to(&outer, len, &flow->entry.local))
         return ORDINARY;
-    /* the VXLAN device passes a mark of congestion on */
+    /* If the outer header has different ECN bits, the VXLAN device must pass a congestion mark on to the packet. */
     const __u32 ecn = outer_ecn_of(&outer, len);
-    /* a socket for any address does not show that the container keeps a super-frame of UDP */
+    /* UDP super-frames are not cached. A socket on the wildcard address satisfies has_socket even if the container
+     * forwards the packet, and a forwarded super-frame would have the wrong offload flags. */
     const int is_fit = (!ecn || ecn == ecn_of(&packet)) && (is_tcp(&packet) || !skb->gso_size) &&
                        !flow->exit.tunnel_len && is_intact(skb, &outer, len, &packet);
     if (!may_cache(skb, flow, &packet, is_fit))
         return ORDINARY;
     const __u32 segments = segments_of(skb), room = is_ipv6(&packet) ? TUNNEL6_LEN : TUNNEL4_LEN;
-    /* The container takes the packet for one of the outer family, which adjust_room changes only from Linux 6.3 on.
-     * This changes it, and gives the outer headers the length that they have in the other family. */
+    /* If the families differ, skb->protocol must change from the outer to the inner family. adjust_room does that only
+     * from Linux 6.3 on, so change_proto is used. It also resizes the outer headers from `len` to `room` bytes. */
     if (room != len && change_proto(skb, packet.key.type, 0))
         return suspend(flow);
     if (adjust_room(skb, -(__s32)room, BPF_ADJ_ROOM_MAC, KEEP_OFFLOADS)) {
         suspend(flow);
         return room == len ? ORDINARY : TC_ACT_SHOT;
     }
-    /* Of the checksums that the card or GRO has verified, the outer UDP header uses up one, also if it is zero. */
+    /* The NIC or GRO has recorded how many checksums it verified. The outer UDP checksum counts, even if it is zero. */
     csum_level(skb, BPF_CSUM_LEVEL_DEC);
     count(&flow->entry.peer, segments, skb->len, 1);
     account(flow, &packet, segments);
@@ -283,8 +299,11 @@ SECTION("tc_uplink_in") int uplink_in(struct __sk_buff *skb)
 
 /* ---- exit ----------------------------------------------------------------------------------------------------- */
 
-/* Return the direction to which a packet belongs that leaves the host, given the other one. SYN and FIN end both:
- * conntrack follows them without sequence numbers, and the next connection has a new entry. */
+/* Look up the direction of a packet at an exit, given the opposite direction `reply`. Return null unless the packet is
+ * one that could be cached. `origin` is 0 if the packet has no tag from an entry.
+ *
+ * A SYN or FIN removes both directions. conntrack can follow these packets without knowing the sequence numbers, and
+ * the next connection will have a new conntrack entry. */
 INLINE struct wn_flow *leave(struct __sk_buff *skb, __u32 at, struct packet *packet, struct wn_flow *reply,
                              __u32 origin)
 {
@@ -306,9 +325,10 @@ INLINE struct wn_flow *leave(struct __sk_buff *skb, __u32 at, struct packet *pac
     return packet->is_plain ? flow : 0;
 }
 
-/* Return whether a tagged packet was only bridged since its entry, or routed once. The tag alone does not show that,
- * since it survives a veth pair without the programs. But the kernel records each device that receives a packet. If
- * that is the bridge itself, the TTL counts the hops. */
+/* Return whether a tagged packet has stayed in the host since its entry: it was only bridged, or was routed once.
+ *
+ * The tag alone does not prove that, because it survives a veth pair that lacks our programs. So `origin`, the device
+ * that last received the packet, is checked too. If that is the bridge itself, the TTL shows the number of hops. */
 INLINE int has_stayed(const struct wn_flow *flow, const struct packet *packet, __u32 origin,
                       const struct wn_flow_port *port)
 {
@@ -323,11 +343,15 @@ INLINE int has_stayed(const struct wn_flow *flow, const struct packet *packet, _
            same_mac(source, source_mac(&entry->fields));
 }
 
-/* Return whether to record the exit of a packet. That is also where the other direction may enter, so any packet will
- * do until the period has its exit. A direction that leaves at two places is not cached. */
+/* Return whether to record the exit of a packet. `is_own` means that the packet passed the direction's entry and has
+ * stayed in the host.
+ *
+ * The other direction needs this exit to know where it may enter. So any packet is recorded until an own packet has
+ * confirmed the exit for this period. If packets leave at two different places, the direction is suspended. */
 INLINE int may_record(struct __sk_buff *skb, struct wn_flow *flow, const struct packet *packet, int is_own)
 {
-    if (flow->longest && flow->until_ns <= flow->active_ns) { /* its packets may no longer pass an entry */
+    /* If the period has ended without a new one, the direction's packets may no longer be passing an entry. */
+    if (flow->longest && flow->until_ns <= flow->active_ns) {
         suspend(flow);
         flow->longest = 0;
     }
@@ -339,7 +363,7 @@ INLINE int may_record(struct __sk_buff *skb, struct wn_flow *flow, const struct 
     return !flow->longest || (is_own && !has_moved);
 }
 
-/* Record that a packet has left by the ordinary path; the caller has set what only an uplink has. */
+/* Record that a packet has left by the ordinary path. At an uplink, the caller has already set the tunnel's fields. */
 INLINE void record(struct __sk_buff *skb, struct wn_flow *flow, const struct packet *packet, __u32 tunnel_len,
                    int is_own)
 {
@@ -354,8 +378,8 @@ INLINE void record(struct __sk_buff *skb, struct wn_flow *flow, const struct pac
     __sync_fetch_and_add(&flow->pending, -weight_of(packet));
 }
 
-/* Return whether the packet ends at a socket of the container. Only there may the cache deliver one: it keeps the
- * offload flags of its tunnel, which are wrong if the container forwards it. */
+/* Return whether the container has a socket for this packet. The cache may deliver a packet only to its final receiver,
+ * because the packet keeps the offload flags of its tunnel, which would be wrong if the container forwarded it. */
 INLINE int has_socket(struct __sk_buff *skb, const struct packet *packet, const struct wn_flow_port *port)
 {
     const struct wn_flow_key *key = &packet->key;
@@ -370,19 +394,19 @@ INLINE int has_socket(struct __sk_buff *skb, const struct packet *packet, const 
                                              : lookup_udp(skb, &tuple, size, (__u32)port->nsid, 0);
     if (!socket)
         return 0;
-    const int is_own = socket->state != BPF_TCP_LISTEN;
+    const int is_receiver = socket->state != BPF_TCP_LISTEN;
     release_socket(socket);
-    return is_own;
+    return is_receiver;
 }
 
 /* Count a packet of a flow that is not in the cache; return whether it is time to report the flow. */
 INLINE int has_lasted(const struct wn_flow_key *key)
 {
-    const struct wn_flow_cache *all = find_cache();
-    if (!all)
+    const struct wn_flow_cache *shared = find_cache();
+    if (!shared)
         return 0;
-    /* the hash changes from time to time, so that no two flows keep displacing each other */
-    __u64 mixed = all->seed + (jiffies64() >> EPOCH_SHIFT);
+    /* The hash changes in each epoch, so that two flows cannot displace each other from a slot for ever. */
+    __u64 mixed = shared->seed + (jiffies64() >> EPOCH_SHIFT);
 #pragma unroll
     for (int i = 0; i < 4; i++)
         mixed = (mixed ^ mixed >> 32 ^ ((__u64)key->from.words[i] << 32 | key->to.words[i])) * GOLDEN_RATIO;
@@ -406,18 +430,19 @@ INLINE int is_from_hook(struct __sk_buff *skb, const struct packet *packet)
     return from && find_neighbour(&from->peer);
 }
 
+/* Report a flow to the router, subject to the port's rate limit. Return whether the report was queued. */
 INLINE int report(struct wn_flow_port *port, __u32 ifindex, const struct wn_flow_key *key)
 {
-    const struct wn_flow_report one = {*key, ifindex};
+    const struct wn_flow_report entry = {*key, ifindex};
     const __u32 second = (__u32)(ktime_get_ns() / 1000000000);
     if (port->window != second) {
         port->window = second;
         port->reports = 0;
     }
-    return ++port->reports <= REPORTS_PER_S && !ringbuf_output(&reports, &one, sizeof one, 0);
+    return ++port->reports <= REPORTS_PER_S && !ringbuf_output(&reports, &entry, sizeof entry, 0);
 }
 
-/* On the egress of a container's port. */
+/* Runs on the egress of a container's port, so it sees the frames that the ordinary path sends to the container. */
 SECTION("tc_port_out") int port_out(struct __sk_buff *skb)
 {
     struct packet packet;
@@ -442,14 +467,15 @@ SECTION("tc_port_out") int port_out(struct __sk_buff *skb)
         return ORDINARY;
     if (flow->unseen + reply->unseen > UNSEEN_MAX && report(port, ifindex, &key))
         flow->unseen = reply->unseen = 0;
-    /* the veth pair is yet to drop what is too long for the container's end */
+    /* Check the MTU here, because the veth pair drops a packet that is too long only after this program has run. */
     const int is_own = has_stayed(flow, &packet, origin, port) && packet.len <= port->mtu;
     if (may_record(skb, flow, &packet, is_own))
         record(skb, flow, &packet, 0, is_own);
     return ORDINARY;
 }
 
-/* On the egress of an uplink. Cached packets and forwarded ones have come from a device; those of a tunnel have not. */
+/* Runs on the egress of an uplink. It records only datagrams that the VXLAN device has built, whose ingress_ifindex is
+ * 0. Cached and forwarded packets have the index of the device that received them. */
 SECTION("tc_uplink_out") int uplink_out(struct __sk_buff *skb)
 {
     struct wn_outer outer;
@@ -483,11 +509,13 @@ SECTION("tc_uplink_out") int uplink_out(struct __sk_buff *skb)
 
 /* ---- stubs ---------------------------------------------------------------------------------------------------- */
 
-/* The stubs keep most packets of other flows from the programs, without a call of a helper. If in doubt they go on,
- * as when a driver has left the headers in a page. */
+/* The stubs filter cheaply, so that most packets of uncached flows never reach the programs. They read the packet
+ * directly instead of calling a helper. If they cannot, as when a driver has left the headers outside of the skb's
+ * linear data, they call the program. */
 
-/* Return whether the frame at `at` may belong to a flow in the map, or with `counts` to one that has lasted. */
-INLINE int may_be_flow(const struct __sk_buff *skb, __u32 at, int counts)
+/* Return whether the frame at offset `at` may belong to a cached flow. With `seeks_candidates`, also return true if its
+ * flow may have lasted long enough to be counted as a candidate. */
+INLINE int may_be_flow(const struct __sk_buff *skb, __u32 at, int seeks_candidates)
 {
     const __u8 *frame = (const __u8 *)(long)skb->data + at, *end = (const __u8 *)(long)skb->data_end;
     const __u8 *ip = frame + ETH_HLEN, *transport = ip + IPV4_LEN;
@@ -504,7 +532,7 @@ INLINE int may_be_flow(const struct __sk_buff *skb, __u32 at, int counts)
     struct wn_flow_hint *hint = map_lookup(&hints, &slot);
     if (!hint || hint->directions)
         return 1;
-    if (!counts)
+    if (!seeks_candidates)
         return 0;
     if (protocol != IPPROTO_TCP || transport + TCP_FLAGS_AT + 1 > end)
         return 1;
@@ -513,7 +541,7 @@ INLINE int may_be_flow(const struct __sk_buff *skb, __u32 at, int counts)
     return hint->packets >= YOUNG_PACKETS || ++hint->packets >= YOUNG_PACKETS;
 }
 
-/* Return the same of a datagram on an uplink. Most of the host's own packets are not UDP. */
+/* Return whether a packet on an uplink may be VXLAN with a cached flow. Most other packets are not even UDP. */
 INLINE int may_be_tunneled_flow(const struct __sk_buff *skb)
 {
     const __u8 *ip = (const __u8 *)(long)skb->data + ETH_HLEN;
@@ -529,16 +557,16 @@ INLINE int may_be_tunneled_flow(const struct __sk_buff *skb)
     SECTION("tc_" #name) int name(struct __sk_buff *skb) \
     {                                                    \
         if (is_wanted)                                   \
-            go_on(skb, &hooks, index);                   \
+            call_program(skb, &hooks, index);            \
         return ORDINARY;                                 \
     }
-/* the programs also remove tags */
+/* A tagged packet always goes to the program, which has to remove the tag. */
 STUB(port_in_stub, WN_HOOK_PORT_IN, skb->tc_index || may_be_flow(skb, 0, 0))
 STUB(port_out_stub, WN_HOOK_PORT_OUT, skb->tc_index || may_be_flow(skb, 0, 1))
 STUB(uplink_in_stub, WN_HOOK_UPLINK_IN, may_be_tunneled_flow(skb))
 STUB(uplink_out_stub, WN_HOOK_UPLINK_OUT, skb->tc_index || may_be_tunneled_flow(skb))
 
-/* Run once by the router, on no hook: 0 if this kernel can encapsulate an Ethernet frame. */
+/* Return 0 if this kernel can encapsulate an Ethernet frame. The router runs this once, without attaching it. */
 SECTION("tc_probe") int probe(struct __sk_buff *skb)
 {
     const __u64 flags = ENCAPSULATE | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4;

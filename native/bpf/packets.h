@@ -1,6 +1,6 @@
-/* packets.h - the headers that the flow cache reads and writes, of IPv4 and IPv6, inside a tunnel and outside.
+/* packets.h - parses and rewrites packet headers for the flow cache, both of containers' frames and of the tunnel.
  *
- * Sums are those of RFC 1071, which do not depend on the byte order.
+ * Either may be IPv4 or IPv6. A "sum" is the ones' complement sum of RFC 1071, which works in either byte order.
  */
 #ifndef WN_BPF_PACKETS_H
 #define WN_BPF_PACKETS_H
@@ -20,16 +20,16 @@ static long (*const l4_csum_replace)(void *skb, __u32 at, __u64 from, __u64 to,
 #define ECN 3u
 #define ECT_0 2u
 #define CE 3u
-/* The position of ECN in the first word of IPv6. */
+/* The position of the ECN bits in the first word of the IPv6 header. */
 #define ECN_SHIFT 20
 #define VXLAN_FLAGS 0x08000000
-/* What VXLAN puts between the Ethernet header and the frame's IP header. The length also gives the family. */
+/* The number of bytes that VXLAN encapsulation adds to a frame. Code uses this length to tell the families apart. */
 #define TUNNEL4_LEN ((__u32)IPV4_LEN + UDP_LEN + VXLAN_LEN + ETH_HLEN)
 #define TUNNEL6_LEN ((__u32)IPV6_LEN + UDP_LEN + VXLAN_LEN + ETH_HLEN)
 enum { FIN = 1, SYN = 2, RST = 4, ACK = 16, URG = 32 };
 enum { TCP_CHECKSUM_AT = 16, UDP_LEN_AT = 4, UDP_CHECKSUM_AT = 6, TCP_SEQUENCE_AT = 4, TCP_FLAGS_AT = 13 };
 
-/* The headers of a frame as far as the ports; `padding` aligns the IP header. */
+/* The headers of a frame up to and including the ports. `padding` aligns the IP header. */
 struct headers {
     __u16 padding;
     __u16 macs[6];
@@ -48,21 +48,22 @@ struct headers {
 #define HEADERS4_LEN (ETH_HLEN + IPV4_LEN + PORTS_LEN)
 #define HEADERS6_LEN (ETH_HLEN + IPV6_LEN + PORTS_LEN)
 
-/* The part of TCP's header behind the ports. */
+/* The fields of the TCP header that follow the ports. */
 struct tcp {
     __u32 sequence, ack;
     __u8 offset, flags;
     __u16 window;
 };
 
+/* A parsed packet. `parse` sets `head` and `key`, and `inspect` sets the other fields. */
 struct packet {
     struct headers head;
     struct wn_flow_key key;
     struct wn_flow_fields fields;
-    __u32 len; /* of the longest IP packet that it becomes */
-    __u32 payload;
+    __u32 len;     /* length of the IP packet; for a super-frame, that of its longest segment */
+    __u32 payload; /* length of the TCP or UDP payload */
     struct tcp tcp;
-    __u32 is_plain;
+    __u32 is_plain; /* the packet is well-formed, is no fragment, and for TCP has ACK but no SYN, FIN, RST or URG */
 };
 
 INLINE __u16 fold(__u64 sum)
@@ -72,8 +73,8 @@ INLINE __u16 fold(__u64 sum)
     return (__u16)(sum + (sum >> 16));
 }
 
-/* Sum up to eight words. Only a loop of fixed length is unrolled, and the verifier takes no other without CAP_PERFMON.
- */
+/* Sum up to eight 32-bit words. The loop has a fixed length so that the compiler unrolls it, because the verifier
+ * accepts no real loop without CAP_PERFMON. */
 INLINE __u64 sum_of(const void *data, int words)
 {
     __u64 sum = 0;
@@ -116,7 +117,7 @@ INLINE int is_ipv6(const struct packet *packet) { return packet->key.type == be1
 
 INLINE int is_tcp(const struct packet *packet) { return packet->key.protocol == be16(IPPROTO_TCP); }
 
-/* Return the offset of TCP or UDP in a frame. */
+/* Return the offset of the TCP or UDP header in a frame. */
 INLINE __u32 transport_at(const struct packet *packet) { return ETH_HLEN + (is_ipv6(packet) ? IPV6_LEN : IPV4_LEN); }
 
 INLINE __u32 ecn_of_ipv6(const struct wn_ipv6 *ip) { return be32(ip->traffic) >> ECN_SHIFT & ECN; }
@@ -128,7 +129,8 @@ INLINE __u32 ecn_of(const struct packet *packet)
 
 /* ---- a container's frame -------------------------------------------------------------------------------------- */
 
-/* Read the headers of the frame at `at`; return whether the ports of a flow follow its IP header directly. */
+/* Read the headers and the key of the frame at offset `at`. Return whether it is TCP or UDP, with the ports directly
+ * after a basic IP header. */
 INLINE int parse(struct __sk_buff *skb, __u32 at, struct packet *packet)
 {
     struct headers *head = &packet->head;
@@ -153,7 +155,7 @@ INLINE int parse(struct __sk_buff *skb, __u32 at, struct packet *packet)
     return is_tcp(packet) || key->protocol == be16(IPPROTO_UDP);
 }
 
-/* Read the rest, which only packets of known flows need. */
+/* Fill in the remaining fields of a parsed packet. Only packets of known flows need them. */
 INLINE void inspect(struct __sk_buff *skb, __u32 at, struct packet *packet)
 {
     struct tcp *tcp = &packet->tcp;
@@ -183,10 +185,12 @@ INLINE void inspect(struct __sk_buff *skb, __u32 at, struct packet *packet)
                        total == skb->len - at - ETH_HLEN;
 }
 
-/* Return a measure of a packet that segmentation and GRO preserve. */
+/* Return the amount that a packet adds to wn_flow.pending. Payload bytes are counted instead of packets, since their
+ * total is not changed by segmentation or GRO. A packet without payload counts as 1. */
 INLINE __s32 weight_of(const struct packet *packet) { return packet->payload ? (__s32)packet->payload : 1; }
 
-/* Adjust the checksum of TCP or UDP for a packet that becomes the reverse of `reply`; return 0 on success. */
+/* Adjust the TCP or UDP checksum for the flow's NAT, which replaces the packet's addresses and ports by the reverse of
+ * `reply`. Return 0 on success. */
 INLINE long translate(struct __sk_buff *skb, __u32 at, const struct packet *packet, const struct wn_flow_key *reply)
 {
     const struct wn_flow_key *key = &packet->key;
@@ -202,7 +206,8 @@ INLINE long translate(struct __sk_buff *skb, __u32 at, const struct packet *pack
     return failed;
 }
 
-/* Give the frame at `at`, and `packet->head`, the headers with which the flow leaves; return 0 on success. */
+/* Give the frame at offset `at` the headers that were recorded at the flow's exit, and update `packet->head` to match.
+ * Return 0 on success. */
 INLINE long rewrite(struct __sk_buff *skb, __u32 at, struct packet *packet, const struct wn_flow *flow)
 {
     const struct wn_flow_key *reply = &flow->reply;
@@ -219,7 +224,8 @@ INLINE long rewrite(struct __sk_buff *skb, __u32 at, struct packet *packet, cons
         ip->to = reply->from;
         head->v6.from_port = reply->to_port;
         head->v6.to_port = reply->from_port;
-        /* A card may have summed the whole packet. No checksum in this header makes up for its change. */
+        /* The NIC may have summed the whole packet (CHECKSUM_COMPLETE). Unlike IPv4, this header has no checksum that
+         * cancels out the change, so that sum must be updated. */
         return store_bytes(skb, at + ETH_HLEN, ip, sizeof *ip, BPF_F_RECOMPUTE_CSUM) ||
                store_bytes(skb, at, head->macs, HEADERS6_LEN, 0);
     }
@@ -235,7 +241,7 @@ INLINE long rewrite(struct __sk_buff *skb, __u32 at, struct packet *packet, cons
     return store_bytes(skb, at, head->macs, HEADERS4_LEN, 0);
 }
 
-/* Return whether the checksum of TCP or UDP covers the rest of the frame at `at`. */
+/* Return whether the frame at offset `at` has a TCP or UDP checksum that covers everything up to the frame's end. */
 INLINE int has_checksum(struct __sk_buff *skb, __u32 at, const struct packet *packet)
 {
     struct {
@@ -248,7 +254,8 @@ INLINE int has_checksum(struct __sk_buff *skb, __u32 at, const struct packet *pa
 
 /* ---- the tunnel ----------------------------------------------------------------------------------------------- */
 
-/* Read the outer headers. If they are whole, and those of the fast path but for the port, return their length. */
+/* Read the outer headers, and return their length if they belong to an unfragmented VXLAN datagram like those of the
+ * fast path; else return 0. The UDP port is not checked. */
 INLINE __u32 parse_outer(struct __sk_buff *skb, struct wn_outer *outer)
 {
     __u32 len;
@@ -272,8 +279,8 @@ INLINE __u32 parse_outer(struct __sk_buff *skb, struct wn_outer *outer)
     return is_whole && outer->flags == be32(VXLAN_FLAGS) && !skb->vlan_present ? len : 0;
 }
 
-/* Have a field read here. The compiler would otherwise merge the reads of both families into one with a computed
- * offset, which the verifier refuses without CAP_PERFMON, as a defence against Spectre. */
+/* Force the compiler to read a field at this point. It would otherwise merge the reads for IPv4 and IPv6 into one read
+ * with a computed offset. Without CAP_PERFMON the verifier refuses such a read, as a defence against Spectre. */
 INLINE __u32 read_here(__u32 value)
 {
     __asm__ volatile("" : "+r"(value));
@@ -302,8 +309,10 @@ INLINE __u16 pseudo_header_sum(const struct wn_outer *outer)
     return fold(sum_of(&outer->v6.ip.from, 8) + outer->udp_len + be16(IPPROTO_UDP));
 }
 
-/* Return the UDP checksum of a datagram over IPv6 around a frame that has_checksum. It needs no payload, since a
- * segment with its checksum sums to the complement of its pseudo-header, also if a card is yet to fill that in.
+/* Return the outer UDP checksum of a datagram over IPv6, whose inner frame must satisfy has_checksum.
+ *
+ * The payload need not be read. A TCP or UDP segment, including its checksum, sums to the complement of its
+ * pseudo-header's sum. That also holds if the NIC has yet to fill in the inner checksum.
  * Ref: Linux Documentation/networking/checksum-offloads.rst, "Local Checksum Offload". */
 INLINE __u16 udp_checksum(const struct wn_outer *outer, const struct packet *packet)
 {
@@ -311,20 +320,20 @@ INLINE __u16 udp_checksum(const struct wn_outer *outer, const struct packet *pac
     __u64 sum = (__u64)pseudo_header_sum(outer) + outer->from_port + outer->to_port + outer->udp_len + outer->flags +
                 outer->vni + sum_of(head, 4);
     __u64 pseudo_header = packet->key.protocol;
-    if (is_ipv6(packet)) /* addresses and length are in both */
+    if (is_ipv6(packet)) /* Addresses and length cancel out, since both header and pseudo-header have them. */
         sum += (__u64)head->v6.ip.traffic + be16((__u16)(head->v6.ip.next_header << 8 | head->v6.ip.hop_limit));
-    else /* the header sums to zero */
+    else /* The IPv4 header, with its checksum, sums to zero. */
         pseudo_header += sum_of(&head->v4.ip.from, 2) + be16((__u16)(be16(head->v4.ip.len) - IPV4_LEN));
     const __u16 checksum = (__u16)~fold(sum + (__u16)~fold(pseudo_header));
     return checksum ? checksum : 0xffff;
 }
 
-/* Return whether a received datagram is undamaged, as far as the container does not check that itself. */
+/* Return whether the outer checksum of a received datagram is right. The container verifies the inner one. */
 INLINE int is_intact(struct __sk_buff *skb, const struct wn_outer *outer, __u32 len, const struct packet *packet)
 {
     if (len == TUNNEL4_LEN)
         return !ip_checksum(&outer->v4.ip);
-    /* GRO, and a sender on the same machine, leave the sum of the pseudo-header in the field */
+    /* After GRO, or from a sender on the same machine, the checksum field holds only the pseudo-header's sum. */
     return has_checksum(skb, len, packet) && (skb->gso_size || outer->udp_checksum == udp_checksum(outer, packet) ||
                                               outer->udp_checksum == pseudo_header_sum(outer));
 }
@@ -334,11 +343,11 @@ INLINE __u32 outer_ecn_of(const struct wn_outer *outer, __u32 len)
     return len == TUNNEL6_LEN ? ecn_of_ipv6(&outer->v6.ip) : outer->v4.ip.tos & ECN;
 }
 
-/* Write recorded outer headers into the room before a rewritten frame; return 0 on success. */
+/* Write the exit's recorded outer headers into the first `len` bytes, before a rewritten frame; return 0 on success. */
 INLINE long store_outer(struct __sk_buff *skb, const struct wn_flow_exit *exit, __u32 len, const struct packet *packet)
 {
     struct wn_outer outer = exit->outer;
-    /* RFC 6040, normal mode, as the VXLAN device does it */
+    /* Derive the outer ECN bits by the normal mode of RFC 6040, as the VXLAN device does. */
     const __u32 inner_ecn = ecn_of(packet), ecn = inner_ecn == CE ? ECT_0 : inner_ecn;
     outer.udp_len = be16((__u16)(skb->len - len + UDP_LEN + VXLAN_LEN));
     if (len == TUNNEL6_LEN) {

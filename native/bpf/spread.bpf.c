@@ -2,7 +2,7 @@
  *
  *   bridge -> port of the router -[fast path]-[spread]-> TAP -[steer]-> queue
  *
- * The hook holds a stub, as in fast.bpf.c, so frames stay with the port when the router has ended.
+ * As in fast.bpf.c, only a stub is attached to the port, so frames stay on the port once the router has ended.
  * Ref: docs/design/datapath.md#tap-queues.
  */
 #include "common.h"
@@ -11,7 +11,7 @@ struct map programs SECTION("maps"), tap SECTION("maps");
 
 #define IP_FRAGMENT 0x3fff
 
-/* On the egress of the router's port, after the fast path. */
+/* Redirect IP packets to the TAP. This runs on the egress of the router's port, after the fast path's program. */
 SECTION("tc_spread") int spread(struct __sk_buff *skb)
 {
     const __u32 first = 0;
@@ -23,12 +23,13 @@ SECTION("tc_spread") int spread(struct __sk_buff *skb)
 
 SECTION("tc_spread_stub") int spread_stub(struct __sk_buff *skb)
 {
-    go_on(skb, &programs, 0);
+    call_program(skb, &programs, 0);
     return TC_ACT_UNSPEC;
 }
 
-/* The TAP's steering program, a socket filter: the kernel takes the result modulo the number of queues. Its own hash
- * would part the fragments of a UDP flow from the whole datagrams, so here only TCP has its ports hashed. */
+/* Choose the TAP queue for a packet; the kernel takes the result modulo the number of queues. The kernel's own hash
+ * includes UDP ports, which later fragments lack, so it would spread one UDP flow over two queues and reorder it. This
+ * program therefore hashes the ports only of TCP. */
 SECTION("tc_steer") int steer(struct __sk_buff *skb)
 {
     __u32 ip[IPV6_LEN / 4] = {}, ports = 0, ports_at = 0, hash = 0;

@@ -1,4 +1,6 @@
-/* Compares every implementation that this CPU can run with a slow sum; also chained sums and updates.
+/* checksum.c - compares every checksum implementation that this CPU can run with a slow reference. It also checks sums
+ * that are computed in two parts, and incremental updates.
+ *
  * Input: offset (1) | start sum (2) | split (1) | repeat (1) | data */
 #include "fuzz.h"
 
@@ -23,7 +25,7 @@ static void check_update(const uint8_t *data, size_t size, uint16_t after)
     put16(changed, after);
     const uint16_t updated = wn_csum_update16(before_csum, get16(data), after);
     const uint16_t expected = (uint16_t)(slow_sum(changed, size, 0) ^ 0xffff);
-    /* only all-zero data has two correct checksums */
+    /* The two results may differ only for data that is all zeros, for which both 0 and 0xffff are correct. */
     CHECK(updated == expected || (expected == 0xffff && updated == 0));
     free(changed);
 }

@@ -1,6 +1,8 @@
-/* Seals and opens single datagrams with the fastest and with the portable implementation. Both must give the
- * same bytes; an altered datagram must not open, and must stay unchanged.
- * Input: cipher and roles, key, field, the bit to alter; the rest are records, and also a datagram of their own. */
+/* datagram.c - seals and opens single datagrams with the fastest and with the portable implementation. Both must give
+ * the same bytes. An altered datagram must fail to open, and must stay unchanged.
+ *
+ * Input: cipher and role (1) | key (2) | sequence field (8) | byte (2) and bit (1) to alter | records
+ * The whole input is also tried as a sealed datagram, which must fail to open. */
 #include "fuzz.h"
 
 #define ROOM (1u << 16)
@@ -13,7 +15,7 @@ static uint64_t take_field(source *from)
     return field;
 }
 
-/* Open a copy of exact size. 1: it opened, and out has the plain text. 0: refused, and the copy is unchanged. */
+/* Open a copy of a datagram. Return 1 and write the plaintext to `out`, or check that it is unchanged and return 0. */
 static int opened(int cipher, const uint8_t key[WN_KEY_LEN], int dialled, const uint8_t *data, size_t size,
                   uint8_t *out)
 {

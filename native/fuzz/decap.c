@@ -1,8 +1,12 @@
-/* Runs arbitrary datagrams through decap, coalesce and relay, once with and once without coalescing. Super-frames
- * are taken apart again, and must give the same frames as without coalescing, in the same order within each flow. No
- * frame with a wrong checksum may come out with a correct one. If the bridge takes only short packets, no longer IP
- * packet may come out; the frames are not compared in this case, since they may be fragmented.
- * Input: operations, see add_record() */
+/* decap.c - decapsulates, delivers and relays arbitrary datagrams, once with and once without coalescing.
+ *
+ * The coalesced super-frames are segmented again. That must give the same frames as the run without coalescing, in the
+ * same order within each flow. A frame with a wrong checksum must not come out with a correct one.
+ *
+ * If the bridge has a small MTU, no longer IP packet may come out. The two runs are not compared in that case, since
+ * the frames may have been fragmented.
+ *
+ * Input: MTUs (1) | operations; see add_record() */
 #include "packets/bytes.h"
 #include "base/datapath.h"
 #include "node.h"
@@ -45,8 +49,8 @@ static void checksums(const uint8_t *frame, const wn_view *view, uint8_t *ip_rig
     }
 }
 
-/* Append a frame in a canonical form that coalescing does not change: the ID of DF packets is cleared, a total
- * length of 0 is replaced by the real one, and correct checksums are noted instead of compared. */
+/* Append a frame to a list, in a canonical form that coalescing does not change. The ID of a packet with DF is cleared,
+ * and a total length of 0 is replaced by the real length. A correct checksum is replaced by a flag. */
 static void add_item(list *to, const uint8_t *frame, size_t size)
 {
     if (to->count++ >= COMPARE_MAX)
@@ -122,7 +126,7 @@ static void expand(list *to, const uint8_t *frame, size_t size, const wn_vnet *v
     CHECK(tcp || index <= 64);
 }
 
-/* Check that no IP packet without VLAN tags is longer than the bridge takes. */
+/* Check that an IPv4 packet without VLAN tags does not exceed the bridge's MTU. */
 static void check_narrow(const uint8_t *frame, size_t size, uint32_t port_mtu)
 {
     wn_view view;
@@ -179,7 +183,7 @@ static void compare(list *plain, const list *coalesced)
         size_t at = 0;
         while (at < plain->count && (plain->items[at].matched || !equal(&plain->items[at], &coalesced->items[i])))
             at++;
-        CHECK(at < plain->count); /* else coalesce made a frame that was not in the input */
+        CHECK(at < plain->count); /* Otherwise coalescing has made a frame that was not in the input. */
         for (size_t before = 0; before < at; before++)
             CHECK(plain->items[before].matched || !ordered(&plain->items[before], &plain->items[at]));
         plain->items[at].matched = 1;

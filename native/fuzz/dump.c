@@ -1,4 +1,7 @@
-/* Searches a dump of the conntrack table for 10.32.0.1. Input: a netlink datagram. */
+/* dump.c - searches arbitrary bytes, as a dump of the conntrack table, for 10.32.0.1. Each entry that is found must be
+ * complete and contain that address.
+ *
+ * Input: a netlink datagram */
 #include "fuzz.h"
 
 static const uint8_t key[WN_CT_KEY_LEN] = {4, 10, 32, 0, 1};

@@ -1,18 +1,21 @@
-/* Runs arbitrary captured frames with arbitrary virtio headers through lookup and encap. Every datagram must be
- * readable for a Weave peer and within the path's limits. A valid frame or super-frame must arrive complete, in
- * order and with correct checksums, or not at all. Sealing must change no datagram but by its cipher.
- * Input: MTU, cipher and stack fragmentation of each neighbour (2) | operations, see put_frame() */
+/* encap.c - runs arbitrary captured frames with arbitrary virtio headers through wn_lookup, wn_encap and wn_seal.
+ *
+ * Every datagram must be readable for a Weave Net peer, and within the path's limits. A valid frame or super-frame must
+ * either arrive complete, in order and with correct checksums, or not at all. Each sealed datagram must open to the
+ * bytes that it had before sealing.
+ *
+ * Input: for each of the two neighbours, its MTU, cipher and `stack_frag` (1) | operations; see put_frame() */
 #include "packets/bytes.h"
 #include "base/datapath.h"
 #include "node.h"
 
 #define SENT_MAX 64u
-#define BYTES_MAX 300000u /* of payload, so that a run stays short */
+#define BYTES_MAX 300000u /* limit for the total payload, so that a run stays short */
 #define PORT_BASE 2000u
 
 static const uint8_t KEYS[FORWARDERS][WN_KEY_LEN] = {[TO_B] = {1}, [TO_C] = {2}};
 
-/* A valid frame that was put in, and its progress at each forwarder. */
+/* A valid frame that was added to the batch, and how much of it each forwarder has sent so far. */
 typedef struct sent {
     shape shape;
     uint32_t gso_size; /* 0: an ordinary frame */
@@ -24,14 +27,14 @@ typedef struct run {
     sent sent[SENT_MAX];
     uint32_t count;
     uint32_t bytes;
-    /* fragments of one packet under way, per forwarder */
+    /* For each forwarder, the packet that is being reassembled from fragments. */
     uint8_t whole[FORWARDERS][WN_FRAME_MAX + 64];
     uint32_t whole_len[FORWARDERS];
-    uint32_t whole_head[FORWARDERS]; /* its first bytes, which each fragment repeats */
-    uint32_t strict;                 /* no damaged frame was put in, so every output must match an input */
+    uint32_t whole_head[FORWARDERS]; /* length of the headers that each fragment repeats */
+    uint32_t strict;                 /* no damaged frame was added, so every output must match an input */
 } run;
 
-/* Check a complete frame for `forwarder`; `reassembled`: it was joined from fragments. */
+/* Check a complete frame that is sent to `forwarder`. `reassembled` says that it was sent in fragments. */
 static void check_piece(run *r, uint16_t forwarder, const uint8_t *frame, size_t size, int reassembled)
 {
     wn_view view;
@@ -88,8 +91,8 @@ typedef struct fragment {
     size_t payload_at; /* head, and for IPv6 also the fragment header */
     size_t payload;
     size_t offset;
-    size_t next_field; /* IPv6: the byte that names the fragment header */
-    uint8_t next;      /* IPv6: the next header, as named by the fragment header */
+    size_t next_field; /* IPv6: offset of the Next Header field before the fragment header */
+    uint8_t next;      /* IPv6: the Next Header field of the fragment header */
     int more;
 } fragment;
 
@@ -165,7 +168,7 @@ static void visit(void *context, uint16_t forwarder, const uint8_t *frame, size_
     *len = 0;
 }
 
-/* Set the checksum as the kernel leaves it: only the pseudo header's sum; csum_start says where to continue. */
+/* Leave the checksum to offload, as the kernel does: store only the pseudo header's sum, and set the virtio header. */
 static void leave_open(uint8_t *frame, size_t size, const shape *s, wn_vnet *vnet)
 {
     const size_t l3 = 14u + 4u * s->tags;
@@ -177,7 +180,7 @@ static void leave_open(uint8_t *frame, size_t size, const shape *s, wn_vnet *vne
     put16(frame + l4 + vnet->csum_offset, slow_sum(addrs, s->version == 4 ? 8 : 32, s->proto + (uint32_t)(size - l4)));
 }
 
-/* Put in a valid frame or super-frame, with a complete or an incomplete checksum. */
+/* Add a valid frame or super-frame to the batch, with a complete or an offloaded checksum. */
 static void put_valid(run *r, source *from, wn_batch *batch, uint8_t op)
 {
     static const uint16_t sizes[] = {0, 1, 100, 1400, 3000, 9000, 40000, 65400};
@@ -216,7 +219,7 @@ static void put_valid(run *r, source *from, wn_batch *batch, uint8_t op)
     }
     if (op & 3)
         leave_open(frame, size, &s->shape, &vnet);
-    if (op & 4 && how >= 0xc0) { /* damage the frame: from now on only the datagrams' form is checked */
+    if (op & 4 && how >= 0xc0) { /* Damage the frame. From now on, only the format of the datagrams is checked. */
         r->strict = 0;
         frame[take16(from) % size] ^= take8(from);
         ((uint8_t *)&vnet)[take8(from) % sizeof vnet] ^= take8(from);
@@ -285,7 +288,8 @@ static bool opens_to(uint8_t *sealed, size_t size, const uint8_t *plain, size_t 
     return true;
 }
 
-/* Seal the batch, and compare each message with a copy from before. Neighbours may share the memory of a payload. */
+/* Seal the batch, and compare each message with a copy that was made before. This also shows whether sealing for one
+ * neighbour has damaged a payload that another neighbour's message shares. */
 static void check_sealing(wn_datapath *dp, wn_batch *batch, const int ciphers[FORWARDERS])
 {
     static uint8_t before[WN_SEAL_BYTES], after[WN_PAYLOAD_MAX];
@@ -294,7 +298,7 @@ static void check_sealing(wn_datapath *dp, wn_batch *batch, const int ciphers[FO
     for (int i = 0; i < wn_batch_msgs(batch); i++) {
         const wn_msg *msg = &batch->msgs[i];
         if (ciphers[msg->forwarder] && msg->len + msg->datagrams * WN_SEAL_LEN > WN_PAYLOAD_MAX)
-            continue; /* it is dropped */
+            continue; /* wn_seal drops this message as too long. */
         plain += wn_batch_msg_copy(batch, i, plain, WN_PAYLOAD_MAX);
         count++;
     }

@@ -1,8 +1,10 @@
-/* Checks the fragments of any frame: they fit the MTU, have correct headers, and join to the original packet.
+/* fragment.c - fragments an arbitrary frame. The fragments must fit the MTU, have correct headers, and reassemble to
+ * the original packet.
+ *
  * Input: mtu (2) | frame */
 #include "fuzz.h"
 
-/* Check a fragment that continues at byte *at of the IPv4 frame's payload, and advance *at. */
+/* Check a fragment, whose payload must continue at offset *at of the original packet's payload, and advance *at. */
 static void check_piece(const uint8_t *frame, uint32_t total, const uint8_t *piece, size_t size, uint16_t mtu, int last,
                         uint32_t *at)
 {

@@ -1,4 +1,5 @@
-/* Parses any bytes as a frame, and checks the rules that native/src/packets/frame.c has for a wn_view.
+/* frame.c - parses arbitrary bytes as a frame, and checks the rules at the top of native/src/packets/frame.c.
+ *
  * Input: the frame */
 #include "fuzz.h"
 

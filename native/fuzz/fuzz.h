@@ -1,6 +1,7 @@
-/* fuzz.h - parts that every target uses: a source of input, checks that end the run, and slow oracles.
+/* fuzz.h - defines what every fuzz target uses: a reader for the input, the CHECK macro, and reference checksums.
  *
- * The oracles share no code with native/src: they add word by word and use no wn_view. */
+ * The reference functions (slow_*) share no code with native/src, so they cannot share its bugs. README.md lists the
+ * targets. In the head of each target, "Input:" gives the format of the fuzzer's data, with sizes in bytes. */
 #ifndef WEFT_FUZZ_H
 #define WEFT_FUZZ_H
 
@@ -32,7 +33,7 @@ static inline uint8_t *exact_copy(const uint8_t *data, size_t size)
     return copy;
 }
 
-/* The input as a source of choices; after its end it gives zeros. */
+/* A reader for the fuzzer's input. After the end of the input, it returns zeros. */
 typedef struct source {
     const uint8_t *at;
     size_t left;
@@ -69,7 +70,7 @@ static inline void put16(uint8_t *at, unsigned value)
     at[1] = (uint8_t)(value & 0xff);
 }
 
-/* The sum of RFC 1071, word by word; 0..0xffff, not complemented. */
+/* Return the sum of RFC 1071, computed word by word. The result is folded to 16 bits, but not complemented. */
 static inline uint32_t slow_sum(const uint8_t *data, size_t size, uint32_t start)
 {
     uint64_t sum = start;
@@ -82,7 +83,7 @@ static inline uint32_t slow_sum(const uint8_t *data, size_t size, uint32_t start
     return (uint32_t)sum;
 }
 
-/* Sum of a whole TCP, UDP or ICMPv6 message with its pseudo header; 0xffff if the checksum is right. */
+/* Return the sum of a TCP, UDP or ICMPv6 message and its pseudo header, which is 0xffff if the checksum is right. */
 static inline uint32_t slow_l4_sum(const uint8_t *addrs, size_t addrs_len, uint8_t proto, const uint8_t *l4,
                                    size_t l4_len)
 {

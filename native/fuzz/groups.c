@@ -1,5 +1,7 @@
-/* Reads any bytes as frames for groups, and takes them through a node that limits floods, in both directions.
- * Input: frames, each after its length (2 bytes) */
+/* groups.c - parses arbitrary bytes as broadcast and multicast frames, and passes them through a node that limits
+ * floods, both as captured and as received frames. A directed frame must be restored and not flooded by its receiver.
+ *
+ * Input: frames, each preceded by its length (2) */
 #include "floods/floods.h"
 #include "node.h"
 
@@ -13,7 +15,8 @@ static void put_entry(uint8_t *out, uint8_t kind, uint32_t key, int peer)
     memcpy(out + 17, NAMES[peer], 6);
 }
 
-/* B listens to 239.1.2.3 and C to all; A owns 10.32.0.0/24, and D the rest of the ring. */
+/* Make a node that limits floods. B listens to 239.1.2.3, and C to all groups. A owns 10.32.0.0/24, and D owns the rest
+ * of the ring. */
 static wn_datapath *new_limiting_node(void)
 {
     wn_datapath *dp = new_node();
@@ -58,7 +61,7 @@ static void check_parsers(const uint8_t *data, size_t len)
     free(frame);
 }
 
-/* Receive a frame from B, whose floods this node passes on. */
+/* Receive a frame from B, whose floods this node forwards. */
 static void receive(wn_datapath *dp, wn_batch *batch, const uint8_t *frame, size_t len, wn_frame_info *info)
 {
     static uint8_t datagram[20 + 2048];

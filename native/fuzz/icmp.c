@@ -1,6 +1,7 @@
-/* Builds ICMP "too big" errors for any frame: each must be a correct and complete ICMP message about this frame, but
- * never about an ICMP error, and never to a multicast address.
- * Input: mtu (2) | room (2) | frame */
+/* icmp.c - builds ICMP "too big" errors for an arbitrary frame. Each error must be a correct and complete ICMP message
+ * about that frame. There must be no error about an ICMP error, and none to a multicast address.
+ *
+ * Input: mtu (2) | size of the output buffer (2) | frame */
 #include "fuzz.h"
 
 static void check4(const uint8_t *frame, const uint8_t *out, size_t size, uint16_t mtu)

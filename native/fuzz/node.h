@@ -1,8 +1,8 @@
-/* node.h - a node with three peers for the targets that run whole stages, a builder of valid frames, and
- * the checks that hold for everything the node sends.
+/* node.h - supports the fuzz targets that run whole stages. It provides a node with three other peers, a builder of
+ * valid frames, and the checks that apply to everything that the node sends.
  *
- *     A (we) -- B -- D        B is a neighbour by IPv4 and C by IPv6; D is reached through B
- *      \------ C              A floods to B and C, and passes B's floods on to C
+ *     A (we) -- B -- D        B is a neighbour over IPv4, and C over IPv6. D is reached through B.
+ *      \------ C              A floods to B and C, and forwards B's floods to C.
  */
 #ifndef WEFT_FUZZ_NODE_H
 #define WEFT_FUZZ_NODE_H
@@ -52,13 +52,13 @@ typedef struct shape {
     uint8_t tags;    /* VLAN tags, 0..2 */
     uint8_t options; /* 4-byte words of TCP options */
     uint8_t tcp_flags;
-    uint8_t ecn;      /* the two bits of the IP header */
-    uint16_t ip_word; /* flags and offset */
+    uint8_t ecn;      /* the two ECN bits of the IP header */
+    uint16_t ip_word; /* IPv4's field with the flags and the fragment offset */
     uint16_t id;
-    uint16_t port; /* source */
+    uint16_t port; /* the source port */
     uint32_t seq;
     uint32_t payload; /* bytes */
-    uint8_t src, dst; /* last byte of MAC and IP address; MAC dst 0xff: broadcast */
+    uint8_t src, dst; /* the last byte of the MAC and IP addresses; with dst 0xff, the MAC address is broadcast */
 } shape;
 
 static inline uint8_t pattern(uint16_t port, uint32_t at) { return (uint8_t)(at * 31u + (at >> 8) * 7u + port); }
@@ -134,7 +134,7 @@ static inline size_t build_frame(uint8_t *out, const shape *s)
 
 typedef void (*frame_visitor)(void *context, uint16_t forwarder, const uint8_t *frame, size_t size);
 
-/* Check every record of a datagram: its peers are known, its frame is complete. Return the number of records. */
+/* Check that each record of a datagram has known peers and a complete frame. Return the number of records. */
 static inline unsigned check_datagram(const uint8_t *data, size_t size, const wn_msg_info *info,
                                       const wn_forwarder_stats *to, frame_visitor visit, void *context)
 {
@@ -165,7 +165,7 @@ static inline unsigned check_datagram(const uint8_t *data, size_t size, const wn
     return records;
 }
 
-/* Check everything that the batch would send; visit (may be NULL) is called for each frame, in order. */
+/* Check all messages that the batch would send. Unless `visit` is NULL, call it for each frame, in order. */
 static inline void check_messages(wn_datapath *dp, const wn_batch *batch, frame_visitor visit, void *context)
 {
     static uint8_t data[WN_PAYLOAD_MAX + 1];

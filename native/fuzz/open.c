@@ -1,6 +1,7 @@
-/* Runs sealed datagrams through opening and decap: unchanged, truncated, altered and repeated, between arbitrary bytes.
- * Only unchanged datagrams may come out, each once.
- * Input: cipher, then operations, see LLVMFuzzerTestOneInput() */
+/* open.c - runs sealed datagrams through wn_open and wn_decap. The datagrams are unchanged, truncated, altered or
+ * replayed, and are mixed with arbitrary bytes. Only the unchanged datagrams may come out, and each of them only once.
+ *
+ * Input: cipher (1) | operations; see LLVMFuzzerTestOneInput() */
 #include "packets/bytes.h"
 #include "base/datapath.h"
 #include "node.h"
@@ -17,9 +18,9 @@ typedef struct pair {
     size_t sizes[SEALED_MAX];
     uint8_t sent[SEALED_MAX];
     unsigned n_sealed;
-    unsigned given;      /* datagrams and GRO batches waiting in A's batch */
-    unsigned expected;   /* of these: unchanged, for the first time, not too old */
-    uint64_t current[2]; /* the windows that A must have by the protocol */
+    unsigned given;      /* number of datagrams and GRO batches that are waiting in A's batch */
+    unsigned expected;   /* how many of them must open: they are unchanged, no replays, and not too old */
+    uint64_t current[2]; /* the replay window that A must be in according to the protocol, for each channel */
 } pair;
 
 /* Make B's datapath, where A is a neighbour with the same forwarder index that A uses for B. */
@@ -52,7 +53,7 @@ static void seal_one(pair *p, source *from)
     wn_session_info info;
     CHECK(wn_forwarder_get_session(p->dp[1], TO_B, &info) == WN_OK);
     const int df = how & 1;
-    if (how & 2) /* close to the edge of a window, or beyond it */
+    if (how & 2) /* Skip sequence numbers, to get close to the end of a window or beyond it. */
         wn_forwarder_set_sequence(p->dp[1], TO_B, df, (df ? info.next_df : info.next_frag) + (how >> 2) * 0x1ffffull);
     wn_batch_reset(p->batch[1]);
     CHECK(wn_batch_put_message(p->dp[1], p->batch[1], TO_B, df, records, 14 + frame_len) == WN_OK);

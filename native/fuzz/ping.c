@@ -1,6 +1,7 @@
-/* Runs a received frame with the MAC addresses of a ping through all stages. The bridge may get it only from the MAC
- * address 0, which it forwards to no container, and the FDB learns nothing.
- * Input: settings, source peer, destination peer, the frame from its EtherType on */
+/* ping.c - runs a received frame with the MAC addresses of a ping through all stages. Whatever is written to the bridge
+ * must have the source MAC address 0, so that the bridge forwards it to no container. The FDB must learn nothing.
+ *
+ * Input: settings (1) | source peer (1) | destination peer (1) | the frame, beginning with its EtherType */
 #include "encapsulation/ping.h"
 #include "node.h"
 

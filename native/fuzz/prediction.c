@@ -1,7 +1,11 @@
-/* Header prediction must change no result. One node gets trains of segments, some of them altered, as the network would
- * bring them. Another gets each record alone, so it predicts nothing. Both must count the same, decide the same for
- * each frame, form the same runs, and write the same bytes to the bridge, by the pipeline and through the flow queues.
- * Input: flow (1) | node (1) | packing (1) | fate of runs (1) | operations, see add_segments() */
+/* prediction.c - checks that header prediction (encapsulation/prediction.h) does not change any result.
+ *
+ * One node receives a flow's segments, some of them altered, in UDP GRO batches as the network would deliver them. A
+ * reference node receives each record alone, so it never predicts. Both nodes must have the same counters, make the
+ * same decision for each frame, form the same runs, and write the same bytes to the bridge. That is checked both for
+ * the pipeline and for the workers' flow queues.
+ *
+ * Input: flow (1) | node (1) | packing (1) | fate of runs (1) | operations; see add_segments() */
 #include "queues/queues.h"
 #include "node.h"
 
@@ -22,7 +26,7 @@ typedef struct network {
     uint8_t records[RECORDS_MAX][RECORD_ROOM];
     uint32_t n_records;
     uint32_t per_datagram, per_slot;
-    uint8_t sender, address; /* PEER_ and TO_ of the present datagram */
+    uint8_t sender, address; /* the current datagram's sender (PEER_) and source address (TO_) */
     uint8_t datagram[WN_NAME_LEN + 8 * RECORD_ROOM];
     uint32_t datagram_len, in_datagram;
     uint8_t slot[WN_FRAME_MAX];
@@ -40,7 +44,7 @@ static void end_slot(network *net)
     net->is_full = net->predicting.batch->n_dgrams + 4 >= WN_DGRAMS;
 }
 
-/* Add the present datagram to a slot by the rules of UDP GRO. */
+/* Add the current datagram to a receive slot, by the rules of UDP GRO. */
 static void end_datagram(network *net)
 {
     if (!net->in_datagram)
@@ -56,7 +60,7 @@ static void end_datagram(network *net)
     net->in_datagram = 0;
 }
 
-/* Give the reference a record in a datagram of its own, and add the frame that it finds to its batch. */
+/* Give the reference node a record in a separate datagram, and collect the resulting frame in that node's batch. */
 static void receive_alone(network *net, const uint8_t *record, uint32_t len)
 {
     uint8_t datagram[WN_NAME_LEN + RECORD_ROOM];
@@ -87,7 +91,7 @@ static void send_record(network *net, const uint8_t *record, uint32_t len)
         end_datagram(net);
 }
 
-/* Make the checksums of an altered frame right again, so that only its headers can tell it from the others. */
+/* Correct the checksums of an altered frame, so that only the comparison of headers can reveal the change. */
 static void correct_checksums(uint8_t *frame, size_t size)
 {
     wn_view view;
@@ -107,7 +111,7 @@ static void correct_checksums(uint8_t *frame, size_t size)
 
 enum { ALTER = 1, ALTER_WITH_CHECKSUMS, SHORTEN, PUSH, REPEAT, CHANGE_SENDER, OMIT_CHECKSUM };
 
-/* Let a UDP datagram have the checksum field 0, although its sum is right. */
+/* Set a UDP datagram's checksum field to 0, and adjust its payload so that the datagram still sums correctly. */
 static void omit_checksum(uint8_t *frame, size_t size, const shape *s)
 {
     if (s->proto != 17 || s->payload < 2)
@@ -117,7 +121,7 @@ static void omit_checksum(uint8_t *frame, size_t size, const shape *s)
     put16(payload - 2, 0);
 }
 
-/* Go on with another sender. It may use the other address, and may send the flow again from its beginning. */
+/* Continue with another sender. Depending on `how`, also change the source address, and restart the flow. */
 static void change_sender(network *net, shape *flow, uint8_t how)
 {
     end_datagram(net);
@@ -132,7 +136,7 @@ static void change_sender(network *net, shape *flow, uint8_t how)
     net->sender = (how & 15) % (PEERS + 1);
 }
 
-/* Send as many segments as the low 4 bits of the operation say, and then one that its high bits change. */
+/* Send as many normal segments as the operation's low 4 bits say, then one changed as its high bits say. */
 static void add_segments(network *net, shape *flow, source *from)
 {
     const uint8_t op = take8(from);
@@ -150,7 +154,7 @@ static void add_segments(network *net, shape *flow, source *from)
         if (change == ALTER || change == ALTER_WITH_CHECKSUMS) {
             const size_t at = take8(from) % (WN_RECORD_LEN + size);
             const uint8_t bits = take8(from);
-            record[at] ^= at == 12 || at == 13 ? 0 : bits; /* another length would also change later records */
+            record[at] ^= at == 12 || at == 13 ? 0 : bits; /* Keep the length, on which later records depend. */
         }
         if (change == ALTER_WITH_CHECKSUMS)
             correct_checksums(frame, size);
@@ -231,8 +235,10 @@ static void compare_counters(const network *net)
     uint64_t a[WN_C__COUNT], b[WN_C__COUNT];
     wn_datapath_counters(net->predicting.dp, a);
     wn_datapath_counters(net->reference.dp, b);
-    b[WN_C_TOO_BIG_ANSWERS] = a[WN_C_TOO_BIG_ANSWERS]; /* one batch has room for fewer ICMP errors than many have */
-    for (int i = 0; i < WN_C__COUNT; i++) {            /* the reference has got other datagrams */
+    /* One batch has room for fewer ICMP errors than the reference's many batches, so this counter may differ. */
+    b[WN_C_TOO_BIG_ANSWERS] = a[WN_C_TOO_BIG_ANSWERS];
+    /* The counters of datagrams may differ too, if the predicting node got several records in each datagram. */
+    for (int i = 0; i < WN_C__COUNT; i++) {
         const bool is_of_datagrams =
             i == WN_C_RECEIVED_DATAGRAMS || i == WN_C_RECEIVED_BYTES || i == WN_C_DROP_UNKNOWN_SENDER;
         CHECK(a[i] == b[i] || (is_of_datagrams && net->per_datagram > 1));
@@ -290,10 +296,11 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     CHECK(!(wn_decap(net.predicting.dp, batch, NOW_S) & WN_MORE));
     while (batch->n_frames &&
            (batch->frames[batch->n_frames - 1].from == WN_FORWARDER_NONE || batch->frames[batch->n_frames - 1].echo))
-        batch->n_frames--; /* the node's own frames, which the reference has not collected */
+        batch->n_frames--; /* Remove the frames that the node itself has generated, which the reference omits. */
     compare_frames(batch, net.reference.batch);
     compare_counters(&net);
-    if (!net.has_changes && which < 0x40 && (node & 0x1f) == 0 && net.per_datagram == 1) /* the usual train */
+    /* In an ordinary, unaltered flow, every frame after the first must be predicted. */
+    if (!net.has_changes && which < 0x40 && (node & 0x1f) == 0 && net.per_datagram == 1)
         for (uint32_t i = 1; i < batch->n_frames; i++)
             CHECK(batch->frames[i].is_predicted);
     const uint32_t gso_types = node & 0x20 ? (uint32_t)packing >> 4 & 7 : WN_COALESCE_ALL;

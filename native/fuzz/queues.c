@@ -1,5 +1,7 @@
-/* Puts any frames through the flow queues, while time passes and links fill.
- * Input: steps of (kind, 16-bit value); a frame follows the kind 0, and has that length */
+/* queues.c - passes arbitrary frames through the flow queues, while time passes and links become full. The queues must
+ * stay within their limit, and each frame must either come out or be counted as dropped.
+ *
+ * Input: steps of kind (1) | value (2). A step that adds frames is followed by a frame of `value` bytes. */
 #include "fuzz.h"
 
 #define LIMIT (256u * 1024u)
@@ -64,7 +66,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     while ((jobs[0] = wn_queues_take(queues, now_ns)))
         served += finish(queues, &jobs[0], batch, 0);
     CHECK(wn_queues_bytes(queues) == 0);
-    wn_queues_free(queues); /* with the fragments that it holds */
+    wn_queues_free(queues); /* This also drops the fragments that the queues still hold. */
     CHECK(served + dropped(dp) == added);
     return 0;
 }

@@ -1,5 +1,5 @@
-/* Runs a target on the files that the arguments name, without libFuzzer: for other compilers, for debuggers,
- * and for the test that replays the seeds. */
+/* replay.c - runs a fuzz target without libFuzzer, on the files that are named on the command line. It serves other
+ * compilers, debuggers, and the test that replays the seeds. */
 #include "fuzz.h"
 
 int main(int argc, char **argv)

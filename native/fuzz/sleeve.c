@@ -1,6 +1,7 @@
-/* Reads any bytes after a sender name: they must split into records, or end with the correct error. Record
- * headers that are written again must be equal to the bytes read.
- * Input: records */
+/* sleeve.c - parses arbitrary bytes as the records of a sleeve datagram. The bytes must split into records, or end with
+ * the correct error. Writing a parsed record's header again must give the original bytes.
+ *
+ * Input: the bytes after the sender's name */
 #include "fuzz.h"
 
 static void check_special(const uint8_t *frame, size_t size)

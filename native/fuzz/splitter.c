@@ -1,5 +1,8 @@
-/* Writes any bytes to a neighbour's stream, in pieces of any length. The batches must have exactly the datagrams that
- * a plain reading of the whole input finds, and the stream must end at the first one that is not the neighbour's.
+/* splitter.c - writes arbitrary bytes to a neighbour's TCP stream, in pieces of an arbitrary length.
+ *
+ * The received batches must contain exactly the datagrams that a simple parser finds in the whole input. The stream
+ * must end at the first datagram that does not name this neighbour as its sender.
+ *
  * Input: length of the pieces (2) | bytes of the stream */
 #include "base/batch.h"
 

@@ -1,5 +1,7 @@
-/* Compares the replay window with a list of all numbers that it accepted: it must refuse repeated numbers and
- * those that are too old, and accept all others. Input: steps, see next_sequence(). */
+/* window.c - compares the replay window with a plain list of all sequence numbers that it has accepted. The window must
+ * refuse numbers that are repeated or too old, and accept all others.
+ *
+ * Input: steps; see next_sequence() */
 #include "fuzz.h"
 
 #define STEPS_MAX 512u
@@ -10,7 +12,7 @@ typedef struct history {
     uint64_t last;
 } history;
 
-/* Choose a number close to the last one, an accepted one, one that is some windows further or back, or any. */
+/* Choose the next sequence number: close to the last number, already accepted, a few windows away, or arbitrary. */
 static uint64_t next_sequence(history *h, source *from)
 {
     const uint8_t op = take8(from);
@@ -47,7 +49,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
             current = number > current ? number : current;
         }
         CHECK(wn_window_current(window) == current);
-        /* two bitmaps of 256 KiB and their directories */
+        /* The limit is two bitmaps of 128 KiB each, and their page tables. */
         CHECK(wn_window_bytes(window) <= 2 * (1u << (WN_WINDOW_BITS - 3)) + 4096);
     }
     wn_window_free(window);

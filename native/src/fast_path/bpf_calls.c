@@ -1,4 +1,4 @@
-/* bpf_calls.c - maps, programs and tcx links by bpf(2). */
+/* bpf_calls.c - creates BPF maps, loads programs and attaches them by tcx, with direct calls of bpf(2). */
 #include "bpf_calls.h"
 
 #include <errno.h>
@@ -11,7 +11,7 @@
 
 #include "weft_native.h"
 
-/* BPF_TCX_INGRESS, which the headers before Linux 6.6 lack; egress is the next. */
+/* The value of BPF_TCX_INGRESS, which kernel headers before Linux 6.6 lack. BPF_TCX_EGRESS is one higher. */
 #define TCX_INGRESS 46u
 
 static int bpf(int command, union bpf_attr *attr) { return (int)syscall(SYS_bpf, command, attr, sizeof *attr); }
@@ -28,9 +28,9 @@ static int make_map(const wn_bpf_map *layout)
     attr.max_entries = layout->entries;
     attr.map_flags = layout->flags;
     int fd = bpf(BPF_MAP_CREATE, &attr);
-    if (fd < 0 && errno == EPERM) { /* before Linux 5.11 maps count as locked memory */
-        const struct rlimit all = {RLIM_INFINITY, RLIM_INFINITY};
-        if (setrlimit(RLIMIT_MEMLOCK, &all) == 0)
+    if (fd < 0 && errno == EPERM) { /* Before Linux 5.11, maps count against RLIMIT_MEMLOCK. */
+        const struct rlimit unlimited = {RLIM_INFINITY, RLIM_INFINITY};
+        if (setrlimit(RLIMIT_MEMLOCK, &unlimited) == 0)
             fd = bpf(BPF_MAP_CREATE, &attr);
         else
             errno = EPERM;
@@ -47,6 +47,7 @@ int wn_bpf_make_maps(const wn_bpf_map *layouts, int *maps, size_t n)
     return 0;
 }
 
+/* Load a program, after patching the descriptors of its maps into its instructions. Return its descriptor, or -1. */
 static int load(const wn_bpf_program *source, const int *maps)
 {
     size_t bytes = source->length * sizeof(uint64_t);
@@ -66,7 +67,7 @@ static int load(const wn_bpf_program *source, const int *maps)
     attr.prog_type = source->is_socket_filter ? BPF_PROG_TYPE_SOCKET_FILTER : BPF_PROG_TYPE_SCHED_CLS;
     attr.insns = address(code);
     attr.insn_cnt = (uint32_t)source->length;
-    attr.license = address("none"); /* the programs call no function that is reserved for the GPL */
+    attr.license = address("none"); /* The programs call no GPL-only helper. */
     int fd = bpf(BPF_PROG_LOAD, &attr);
     int err = errno;
     free(code);
@@ -130,7 +131,7 @@ int wn_tcx_link(int program, uint32_t ifindex, int egress)
 
 int wn_tcx_count(uint32_t ifindex, int egress)
 {
-    /* the kernel writes a revision behind the fields that older headers have, within the union */
+    /* The kernel also writes query.revision, which older headers lack. That field still lies within the union. */
     union bpf_attr attr;
     memset(&attr, 0, sizeof attr);
     attr.query.target_fd = ifindex;

@@ -1,7 +1,7 @@
 /* fast.c - creates, fills and reads the BPF maps and programs of the fast path.
  *
- * The programs themselves are in native/bpf/fast.bpf.c. If the kernel refuses a map entry, the router forwards the
- * frames concerned itself.
+ * The programs themselves are in native/bpf/fast.bpf.c. It is harmless if the kernel refuses a map entry: the programs
+ * then pass the affected frames to the router, which forwards them itself.
  */
 #include <endian.h>
 #include <errno.h>
@@ -14,7 +14,7 @@
 #include "fast_bpf.h"
 #include "fast_maps.h"
 
-/* Fewer than the FDB has: the router forwards frames to the addresses that do not fit. */
+/* The capacity of the kernel's copy of the FDB. The router forwards the frames of addresses that do not fit. */
 #define MACS_MAX 65536u
 #define COUNTS_BYTES (WN_PEERS_MAX * sizeof(struct wn_fast_count))
 enum { OUT, IN, OUT_STUB, IN_STUB, GUARD, PROBE, PROGRAMS };
@@ -183,7 +183,7 @@ void wn_fast_learn(const wn_fast *fast, const uint8_t mac[WN_MAC_LEN], uint16_t 
     const struct wn_fast_key key = key_of(mac);
     const struct wn_fast_mac value = {.peer = peer};
     if (wn_bpf_put(fast->maps[WN_MAP_MACS], &key, &value) != WN_OK)
-        wn_bpf_delete(fast->maps[WN_MAP_MACS], &key); /* an old entry would now be wrong */
+        wn_bpf_delete(fast->maps[WN_MAP_MACS], &key); /* Do not leave an outdated entry behind. */
 }
 
 void wn_fast_forget(const wn_fast *fast, const uint8_t mac[WN_MAC_LEN])
@@ -199,7 +199,7 @@ uint32_t wn_fast_seen(const wn_fast *fast, const uint8_t mac[WN_MAC_LEN])
     return wn_bpf_get(fast->maps[WN_MAP_MACS], &key, &value) == WN_OK ? value.seen_s : 0;
 }
 
-/* Return true if `tables` has a peer at this index, and `other` has none there or another. */
+/* Return true if `tables` has a peer at this index, and `other` has no peer or a different peer there. */
 static bool only_in(const wn_tables *tables, const wn_tables *other, uint16_t peer)
 {
     return tables->peers[peer].known && (!other || peer >= other->n_peers || !other->peers[peer].known ||

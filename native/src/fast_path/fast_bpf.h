@@ -1,5 +1,5 @@
 /* fast_bpf.h - made from native/bpf/fast.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: d0f71961c905bd91bddf30057ae4576610cbcef2bb6748a0c99bbd577044c562 */
+/* SHA-256 of the source: a6e88257b302e7b182bce381c47b09a7c530aae7b47e21df00b69bed1d15887d */
 #ifndef WN_FAST_BPF_H
 #define WN_FAST_BPF_H
 

@@ -1,4 +1,4 @@
-/* fast_load.h - the names by which the generated headers refer to the maps of the programs. */
+/* fast_load.h - numbers the BPF maps. The generated headers (*_bpf.h) refer to a program's maps by these numbers. */
 #ifndef WN_FAST_LOAD_H
 #define WN_FAST_LOAD_H
 
@@ -15,7 +15,7 @@ enum {
     WN_MAP_METERS,
     WN_FAST_MAPS
 };
-/* The flow cache has these, too. */
+/* The flow cache uses these maps in addition to those of the fast path. */
 enum {
     WN_MAP_FLOWS = WN_FAST_MAPS,
     WN_MAP_CANDIDATES,
@@ -27,7 +27,7 @@ enum {
     WN_MAP_HINTS,
     WN_FLOWS_MAPS
 };
-/* spread.bpf.c has this one, and WN_MAP_PROGRAMS. */
+/* spread.bpf.c uses this map, and its own instance of WN_MAP_PROGRAMS. */
 enum { WN_MAP_TAP = WN_FLOWS_MAPS, WN_MAPS };
 
 /* A use of a map in a program: the instruction at index `at` loads the map's address. */

@@ -1,7 +1,7 @@
 /* flows.c - creates, fills and reads the BPF maps and programs of the flow cache.
  *
- * The programs themselves are in native/bpf/flows.bpf.c. Their reports come through a BPF ring buffer:
- * Documentation/bpf/ringbuf.rst.
+ * The programs themselves are in native/bpf/flows.bpf.c. They report the flows that are worth caching through a BPF
+ * ring buffer. Ref: Linux Documentation/bpf/ringbuf.rst.
  */
 #include <errno.h>
 #include <linux/bpf.h>
@@ -16,25 +16,25 @@
 #include "flows_bpf.h"
 #include "flows_maps.h"
 
-/* A multiple of every page size. */
+/* The size of the ring buffer, which must be a multiple of the page size on every architecture. */
 #define RING_LEN 131072u
-/* As many as a bridge has. */
+/* The maximum number of ports of a Linux bridge. */
 #define PORTS_MAX 1024u
 #define OWN_FLOWS_MAPS (WN_FLOWS_MAPS - WN_FAST_MAPS)
 #define OWN(map) [(map) - WN_FAST_MAPS]
-/* The program of each hook, then its stub. */
+/* The indices in wn_flows.programs: first the program of each hook, then the stub of each hook, then the probe. */
 enum { STUBS = WN_HOOKS, PROBE = 2 * WN_HOOKS, PROGRAMS };
 
 _Static_assert(sizeof(struct wn_flow_key) == WN_FLOW_KEY_LEN, "the key of weft_flows.h");
 _Static_assert(sizeof(struct wn_flow_report) == WN_FLOW_REPORT_LEN, "the report of weft_flows.h");
 
 struct wn_flows {
-    int maps[WN_FLOWS_MAPS]; /* the first ones belong to the fast path */
+    int maps[WN_FLOWS_MAPS]; /* the first WN_FAST_MAPS descriptors are borrowed from the fast path */
     int programs[PROGRAMS];
     size_t page;
     unsigned long *consumer;
-    const unsigned long *producer; /* a page, after which the ring is mapped twice */
-    uint64_t packets;              /* of the last periods of removed flows */
+    const unsigned long *producer; /* the producer's page, followed by two mappings of the ring's data */
+    uint64_t packets;              /* the packets that flows had not yet flushed when they were removed or dormant */
 };
 
 static const wn_bpf_map layouts[OWN_FLOWS_MAPS] = {
@@ -56,7 +56,7 @@ static const wn_bpf_program sources[PROGRAMS] = {
 
 static size_t producer_len(const wn_flows *flows) { return flows->page + 2 * RING_LEN; }
 
-/* Make the maps, map the ring and write the settings; return 0 or an errno. */
+/* Create the maps, mmap the ring buffer, and write the settings. Return 0 or an errno. */
 static int open_maps(wn_flows *flows, uint16_t vxlan_port)
 {
     int err = wn_bpf_make_maps(layouts, flows->maps + WN_FAST_MAPS, OWN_FLOWS_MAPS);
@@ -167,6 +167,7 @@ static uint64_t now_ns(void)
     return (uint64_t)now.tv_sec * 1000000000u + (uint64_t)now.tv_nsec;
 }
 
+/* Add `change` to the number of cached directions in the hint for this key; see struct wn_flow_hint. */
 static void count_direction(wn_flows *flows, const uint8_t *key, int change)
 {
     struct wn_flow_key fields;
@@ -219,11 +220,12 @@ void wn_flows_make_dormant(wn_flows *flows, const uint8_t *key)
     wn_bpf_put(flows->maps[WN_MAP_FLOWS], key, &flow);
 }
 
+/* Add to `state` what the tracking of TCP shows about one direction of a connection. */
 static void add_sender(wn_flow_state *state, const struct wn_flow_tcp *sender, const struct wn_flow_tcp *receiver)
 {
     const int32_t ahead = sender->is_known ? (int32_t)(sender->end - receiver->ack) : 0;
     state->is_unacknowledged |= receiver->is_known ? ahead > 0 : sender->has_sent_data;
-    /* a window probe has the sequence number of the last acknowledged byte */
+    /* A zero-window probe has the sequence number of the last byte that was acknowledged. */
     state->is_probing |= receiver->is_known && !receiver->window && ahead < 0;
     state->has_reset |= sender->has_reset;
     state->has_stray_reset |= sender->has_stray_reset;

@@ -1,5 +1,5 @@
 /* flows_bpf.h - made from native/bpf/flows.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 2ddc9e0e209154f642a6f8edfd44cf8148b9f5a7cd0c705b9e050f6e105a9e76 */
+/* SHA-256 of the source: e46566b45c489305a3b268c331164bd8cb330af05ba4413bce743d9ae4193fb8 */
 #ifndef WN_FLOWS_BPF_H
 #define WN_FLOWS_BPF_H
 

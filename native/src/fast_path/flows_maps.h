@@ -1,32 +1,32 @@
-/* flows_maps.h - layouts of the flow cache's maps, which the router shares with its programs in the kernel.
+/* flows_maps.h - defines the layouts of the maps that the router shares with the flow cache's BPF programs.
  *
- * native/bpf/flows.bpf.c includes this file too, so it must not use libc or pointers. Headers and keys are in network
- * order.
+ * The head of native/bpf/flows.bpf.c explains the terms direction, period, entry, exit and ordinary path. That file
+ * includes this header too, so the header must not use libc or pointers. Packet headers and keys are in network order.
  */
 #ifndef WN_FLOWS_MAPS_H
 #define WN_FLOWS_MAPS_H
 
 #include "fast_maps.h"
 
-/* Indices in the array of programs. */
+/* The indices of the programs in the array through which the stubs call them. */
 enum { WN_HOOK_PORT_IN, WN_HOOK_PORT_OUT, WN_HOOK_UPLINK_IN, WN_HOOK_UPLINK_OUT, WN_HOOKS };
 
-/* How long the result of the ordinary path is repeated. */
+/* The length of a period, during which the cache repeats what the ordinary path did to one packet. */
 #define WN_PERIOD_NS 500000000ull
 #define WN_CANDIDATES 16384
 
 struct wn_flow_key {
     struct wn_ip from, to;
     __u16 from_port, to_port;
-    __u16 type; /* the EtherType, since a packet of IPv6 may have mapped addresses too */
+    __u16 type; /* the EtherType; needed because an IPv6 packet may itself have IPv4-mapped addresses */
     __u16 protocol;
 };
 
-/* The fields of a frame that are the same for all packets of a direction, apart from its key. */
+/* The header fields outside of the key that must be the same in all cached packets of a direction. */
 struct wn_flow_fields {
     __u32 macs[3]; /* destination and source */
-    __u32 traffic; /* without the bits of ECN: the TOS byte, or the word with traffic class and flow label */
-    __u32 ttl;     /* or hop limit */
+    __u32 traffic; /* the TOS byte, or IPv6's word with traffic class and flow label; the ECN bits are cleared */
+    __u32 ttl;     /* the TTL or the hop limit */
 };
 
 struct wn_ipv4 {
@@ -44,7 +44,7 @@ struct wn_ipv6 {
     struct wn_ip from, to;
 };
 
-/* Ethernet, IP, UDP and VXLAN headers. The padding puts UDP at the same offset for both families. */
+/* The outer Ethernet, IP, UDP and VXLAN headers. The padding puts UDP at the same offset for both families. */
 struct wn_outer {
     union {
         struct {
@@ -60,63 +60,64 @@ struct wn_outer {
     __u32 flags, vni;
 };
 
-/* Where the packets of a direction have last left the host, and how. */
+/* The exit of a direction: the device by which its packets last left the host, and the headers that they had there. */
 struct wn_flow_exit {
     __u64 seen_ns;
     __u32 ifindex;
-    __u32 tunnel_len; /* of the outer headers, which gives their family; 0 at a port */
+    __u32 tunnel_len; /* length of the outer headers, which also shows their family; 0 at a container's port */
     struct wn_flow_fields fields;
-    /* the rest is for an uplink */
+    /* The remaining fields are used only at an uplink. */
     __u32 peer;
     __u32 mark, priority;
     struct wn_outer outer;
 };
 
-/* Where the packets of a direction have to enter: the place at which those of the other direction leave. */
+/* The entry of a direction: where its packets must enter the host. This is where the other direction leaves. */
 struct wn_flow_entry {
     __u32 ifindex; /* 0: not known */
     __u32 tunnel_len;
     __u32 peer;
-    struct wn_ip local; /* the outer destination */
+    struct wn_ip local; /* our address, which the outer header must have as its destination */
     struct wn_flow_fields fields;
 };
 
-/* What conntrack would know of a direction of TCP if it saw each packet. Numbers are in host order. */
+/* The state that conntrack would have for one direction of TCP if it saw every packet. Numbers are in host order. */
 struct wn_flow_tcp {
-    __u32 end; /* the sequence number behind the last segment */
+    __u32 end; /* the sequence number after the last segment */
     __u32 ack; /* the highest acknowledgement number */
     __u16 window;
     __u8 is_known, has_sent_data;
-    __u8 has_reset, has_stray_reset; /* an RST with the expected sequence number, and one with another */
+    __u8 has_reset, has_stray_reset; /* there was an RST with the expected, or with another, sequence number */
 };
 
-/* One direction of a flow, under the key with which its packets enter the host. */
+/* One direction of a flow. Its key in the map is taken from the headers with which its packets enter the host. */
 struct wn_flow {
-    struct wn_flow_key reply; /* the key of the other direction; reversed, it is that of packets that leave */
-    __u64 until_ns;           /* the end of the period, CLOCK_MONOTONIC; 0 while none can begin */
+    struct wn_flow_key reply; /* the other direction's key; reversed, it gives this direction's headers after NAT */
+    __u64 until_ns;           /* the end of the period, CLOCK_MONOTONIC; 0 while no period can begin */
     __u64 active_ns;          /* the time of the last packet */
-    __u64 unseen;             /* bytes that conntrack has not seen since the last report */
-    __u32 tick;               /* the kernel's tick in which the clock was last read */
-    __s32 pending;            /* payload that has taken the ordinary path in this period, and has not left yet */
-    __u32 longest;            /* the longest packet that has left in this period */
-    __u32 packets;            /* forwarded by the cache in this period */
+    __u64 unseen;             /* payload bytes that have bypassed conntrack since the last report */
+    __u32 tick;               /* the jiffy in which the clock was last read */
+    __s32 pending;            /* payload bytes that have entered the ordinary path in this period, and not left it */
+    __u32 longest;            /* length of the longest packet that has passed the ordinary path in this period */
+    __u32 packets;            /* number of packets that the cache has forwarded in this period */
     __u32 is_dormant;         /* no packet is cached; the programs only track TCP */
     struct wn_flow_tcp tcp;
     struct wn_flow_entry entry;
     struct wn_flow_exit exit;
 };
 
-/* A flow that is not in the cache, by its hash. */
+/* The packet counter of a flow that is not cached yet. The flow is identified only by its hash. */
 struct wn_flow_candidate {
     __u32 hash, packets;
 };
 
-/* What is known of the flows whose ports lead to this entry, in either direction. It is cheaper to find than a flow. */
+/* A hint summarises all flows whose two ports have the same XOR, so both directions of a flow share it. The stubs check
+ * the hint first, because this array lookup is much cheaper than the hash lookup of a flow. */
 #define WN_HINTS 16384
 #define WN_HINT_OF(from_port, to_port) ((__u32)__builtin_bswap16((from_port) ^ (to_port)) % WN_HINTS)
 struct wn_flow_hint {
-    __u32 directions; /* that the router has added, and not removed yet */
-    __u32 packets;    /* to containers since the last SYN, up to a few */
+    __u32 directions; /* number of directions that the router has added, and not yet removed */
+    __u32 packets;    /* number of TCP packets to containers since the last SYN, up to YOUNG_PACKETS */
 };
 
 struct wn_flow_report {
@@ -125,11 +126,11 @@ struct wn_flow_report {
 };
 
 struct wn_flow_port {
-    __u64 delivered; /* bytes of cached frames for the container, which the port's own counters miss */
+    __u64 delivered; /* bytes that the cache has delivered to the container; the port's own counters omit them */
     __s32 nsid;
-    __u32 mtu;    /* of the container's end */
+    __u32 mtu;    /* the MTU of the veth peer in the container */
     __u32 bridge; /* interface index */
-    __u32 window; /* the second for which `reports` counts */
+    __u32 window; /* the second in which the reports in `reports` were made */
     __u32 reports;
 };
 

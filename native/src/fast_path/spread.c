@@ -1,4 +1,4 @@
-/* spread.c - loads the programs of native/bpf/spread.bpf.c, and switches them on and off. */
+/* spread.c - loads and switches the programs that spread frames over several TAP queues (native/bpf/spread.bpf.c). */
 #include <errno.h>
 #include <linux/bpf.h>
 #include <stdlib.h>

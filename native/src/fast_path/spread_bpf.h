@@ -1,5 +1,5 @@
 /* spread_bpf.h - made from native/bpf/spread.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 27ba3a734f872a16237ea18ac122f5170e6d159d1fcd36f7c8f52c9914161e62 */
+/* SHA-256 of the source: 197b67300298b38b156e4942d9a9c8110648f11fc1837d6e27bbc6733ec83a81 */
 #ifndef WN_SPREAD_BPF_H
 #define WN_SPREAD_BPF_H
 
