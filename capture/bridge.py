@@ -161,9 +161,9 @@ def ensure_port(layout: BridgeLayout) -> list[str]:
         else:
             has_stp = bool(bridge.bridge_options.get(BridgeOption.STP_STATE))
             if wrong := settings_to_change(port, spanning_tree=has_stp):
-                options = {each.attribute: each.value for each in wrong}
+                options = {setting.attribute: setting.value for setting in wrong}
                 host.one(req.set_port(port.index, port.name, options))
-            changed += [f"{layout.port}: {each.words}" for each in wrong]
+            changed += [f"{layout.port}: {setting.words}" for setting in wrong]
         # These changes are not reported, because a bridge port receives no IP packets itself.
         _configure_interface(port)
         if not port.up:

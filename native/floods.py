@@ -91,16 +91,16 @@ class FloodTable:
         count = lib.wn_snoop_read(self._datapath.c, found, flags, int(now))
         joined: list[Membership] = []
         left: list[Membership] = []
-        for each in found[0:count]:
-            (left if each.left else joined).append(Membership(each.group, bytes(each.mac)))
+        for entry in found[0:count]:
+            (left if entry.left else joined).append(Membership(entry.group, bytes(entry.mac)))
         bits = (lib.WN_SNOOP_ROUTER, lib.WN_SNOOP_OVERFLOW)
         return Snooped(joined, left, *(bool(flags[0] & bit) for bit in bits))
 
     def add_memberships(self, memberships: Iterable[Membership], now: float) -> None:
         """Add the memberships that the predecessor in a handover has learned."""
         for group, mac in memberships:
-            one = ffi.new("wn_membership *", [group, list(mac)])
-            lib.wn_snoop_add(self._datapath.c, one, int(now))
+            entry = ffi.new("wn_membership *", [group, list(mac)])
+            lib.wn_snoop_add(self._datapath.c, entry, int(now))
 
     def sweep(self, queried_at: float, now: float) -> None:
         """Remove the memberships that have ended. ``queried_at`` is when the last queries began."""

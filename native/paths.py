@@ -62,5 +62,5 @@ class PathTable:
         count = lib.wn_paths_poll(self._datapath.c, self._used)
         bits = (lib.WN_PATH_SENT, lib.WN_PATH_RECEIVED, lib.WN_PATH_LARGE)
         return {
-            each.peer: Use(*(bool(each.use & bit) for bit in bits)) for each in self._used[0:count]
+            path.peer: Use(*(bool(path.use & bit) for bit in bits)) for path in self._used[0:count]
         }

@@ -59,7 +59,8 @@ struct map flows SECTION("maps"), candidates SECTION("maps"), reports SECTION("m
 /* The rate limit for the reports of one port. */
 #define REPORTS_PER_S 200
 /* A cached flow is reported again after this many bytes have bypassed conntrack. conntrack checks an RST against the
- * last ACK that it has seen, and that comparison goes wrong once the ACK is 2^31 bytes old. */
+ * last ACK that it has seen, and that comparison goes wrong once the ACK is 2^31 bytes old. At each report, the router
+ * makes conntrack forget that ACK. */
 #define UNSEEN_MAX (1u << 28)
 /* A direction may enter only where the other direction leaves. That exit must have been seen within this time. */
 #define EXIT_AGE_NS (3 * WN_PERIOD_NS)

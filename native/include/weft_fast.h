@@ -53,7 +53,8 @@ void wn_fast_set_echoes(wn_fast *fast, uint64_t uid, uint16_t peer);
 typedef struct wn_fast_counts {
     uint64_t tx_frames, tx_bytes, rx_frames, rx_bytes;
 } wn_fast_counts;
-/* Get the counters of the frames that the kernel has forwarded to and from a peer index since it was last cleared. */
+/* Get the counters of the frames that the kernel has forwarded to and from a peer index. The counters are never reset,
+ * so they may include earlier peers with the same index. */
 int wn_fast_get_counts(const wn_fast *fast, uint16_t peer, wn_fast_counts *out);
 /* Set the name of the peer that owns a short ID; NULL if no peer owns it. */
 int wn_fast_set_short_id(wn_fast *fast, uint16_t short_id, const uint8_t *name);
