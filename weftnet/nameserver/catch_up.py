@@ -1,17 +1,21 @@
-"""The channel of IPv6 names, which has to work across routers that do not know it; sans-IO.
+"""CatchUpChannel replicates IPv6 names, even across nodes that lack its gossip channel. Sans-IO.
 
-Such a router forwards the messages but keeps none, so it has no table for a new neighbour. Each
-peer that appears in the topology, or has restarted, is therefore sent a request by unicast, with
-digests of its entries and of ours as this router has them. It responds only with what differs.
+A node that lacks the channel forwards its messages but keeps no table, so it cannot send the table
+to a new neighbour. Therefore this node sends a unicast request to each peer that appears in the
+topology or has restarted. The request has two digests: one of that peer's entries as we know them,
+and one of our own entries. The peer responds only with the entries whose digests differ.
 
-The origin is asked, and not one near peer for everything: it certainly knows the channel if it has
-entries, no response is larger than one router's names, and a healed partition is covered as well.
-Messages wait for a route. None is repeated, since periodic gossip repairs a loss.
+Each peer is asked for its own entries, instead of one nearby peer for all entries, for three
+reasons. A peer that has entries certainly knows the channel. No response is larger than the names
+of two nodes. And the method also works after a partition has healed.
 
-A router that is rolled back to a release without the channel cannot delete its entries, so those of
-legacy peers are dropped.
+A message waits until there is a route to its peer. It is never repeated, because the periodic
+gossip repairs a loss.
 
-Source of truth: docs/protocol/dns.md#ipv6.
+A node that is rolled back to a release without the channel cannot delete its entries. So this node
+drops the entries of such *legacy peers*.
+
+Ref: docs/protocol/dns.md#ipv6.
 """
 
 from __future__ import annotations
@@ -27,18 +31,20 @@ from weftnet.mesh.topology.topology import PEERS_MAX
 from weftnet.nameserver.channel import EARLY_S, HasPath, NameChannel
 from weftnet.nameserver.wire import WIRE6, decode_request, encode_request
 
-#: Time for the tables of neighbours to arrive, and between two batches of messages.
+#: Minimum interval between two batches of messages. A request also waits this long before it is
+#: sent, so that the tables of neighbours can arrive first.
 PAUSE_S: Final = 0.5
 BATCH: Final = 64
-#: Bytes of responses in one batch. A full send queue would close the connection.
+#: Limit of the bytes of responses in one batch. A full send queue would close the connection.
 RESPONSE_BYTES_MAX: Final = 2 * 1024 * 1024
 
 
 class CatchUpChannel(NameChannel):
-    """The owner of ``WeftNames6``. Without ``has_prefix`` it is silent until it has an entry.
+    """The owner of the gossip channel ``WeftNames6``.
 
-    ``next_hop`` returns None for a peer without a route. Call :meth:`take_unicasts` after ``wake``,
-    and every PAUSE_S while :attr:`has_unicasts`.
+    If the node has no IPv6 prefix (``has_prefix``), it sends nothing until its table has an entry.
+    ``next_hop`` returns None for a peer without a route. Call :meth:`take_unicasts` after each
+    ``wake``, and every PAUSE_S while :attr:`has_unicasts` is true.
     """
 
     def __init__(
@@ -54,10 +60,10 @@ class CatchUpChannel(NameChannel):
         super().__init__(peers, clock, wake, WIRE6, has_path=has_path)
         self._next_hop = next_hop
         self._has_prefix = has_prefix
-        self._old: frozenset[PeerName] = frozenset()
-        #: The UID of each peer that was or will be asked.
+        self._legacy: frozenset[PeerName] = frozenset()
+        #: The UID of each peer that was or will be asked. A new UID means that the peer restarted.
         self._uids: dict[PeerName, int] = {}
-        #: The peers to ask, and those that have asked, each with the time since which it waits.
+        #: The peers to ask, and the peers to respond to, each with the time when its wait began.
         self._to_ask: dict[PeerName, float] = {}
         self._to_respond: dict[PeerName, float] = {}
         self._digests_of: dict[PeerName, dict[int, bytes]] = {}
@@ -69,33 +75,33 @@ class CatchUpChannel(NameChannel):
         return bool(self._to_ask or self._to_respond)
 
     def set_legacy_peers(self, peers: Iterable[PeerName]) -> None:
-        """Name the peers that do not have the channel."""
-        before, self._old = self._old, frozenset(peers)
-        if self._old != before:
-            for peer in self._old - before:
+        """Set the peers that do not have the channel, and drop their entries."""
+        before, self._legacy = self._legacy, frozenset(peers)
+        if self._legacy != before:
+            for peer in self._legacy - before:
                 self.fell_silent(peer)
             self.topology_changed()
 
     def topology_changed(self) -> None:
-        """Apply a change of the topology to the names, and note the peers that are new."""
+        """Apply a change of the topology to the names, and queue a request for each new peer."""
         super().topology_changed()
         if not self._has_prefix and not len(self.table):
             return
-        before, skipped = self._uids, self._old | {self._peers.ourself.name}
+        before, skipped = self._uids, self._legacy | {self._peers.ourself.name}
         self._uids = {peer.name: peer.uid for peer in self._peers if peer.name not in skipped}
         if new := [name for name, uid in self._uids.items() if before.get(name) != uid]:
             self._to_ask |= dict.fromkeys(new, self._clock())
             self._wake()
 
     def on_unicast(self, source: PeerName, data: bytes, _now: float) -> None:
-        """Note a request, or merge a response."""
+        """Queue the response to a peer's request, or merge a peer's response."""
         try:
             digests = decode_request(data)
         except RemoteProtocolError:
             self.damaged += 1
             return
         if digests is None:
-            self._merge_table(data, source)  # not relayed: other routers ask for themselves
+            self._merge_table(data, source)  # Do not relay it: other nodes send their own requests.
         elif len(self.table) and len(self._to_respond) < PEERS_MAX:
             self._to_respond[source], self._digests_of[source] = self._clock(), digests
             self._wake()
@@ -109,14 +115,14 @@ class CatchUpChannel(NameChannel):
         return messages
 
     def _is_peer(self, origin: int) -> bool:
-        return super()._is_peer(origin) and PeerName.from_int(origin) not in self._old
+        return super()._is_peer(origin) and PeerName.from_int(origin) not in self._legacy
 
     def _requests(self) -> Iterator[tuple[PeerName, bytes]]:
         batch = list(itertools.islice(self._take_due(self._to_ask, PAUSE_S), BATCH))
         ourself = self.table.ourself
         digests = self._digests(self.parts(frozenset((ourself, *map(int, batch)))) if batch else {})
         for peer in batch:
-            known = {each: digests.get(each, bytes(16)) for each in (int(peer), ourself)}
+            known = {origin: digests.get(origin, bytes(16)) for origin in (int(peer), ourself)}
             yield peer, encode_request(known)
 
     def _responses(self) -> Iterator[tuple[PeerName, bytes]]:
@@ -134,7 +140,10 @@ class CatchUpChannel(NameChannel):
         self._digests_of = {peer: self._digests_of[peer] for peer in self._to_respond}
 
     def _take_due(self, waiting: dict[PeerName, float], delay_s: float) -> Iterator[PeerName]:
-        """Take out and yield the peers that have waited and have a route; give up on old ones."""
+        """Remove and yield the peers that have waited for ``delay_s`` and have a route.
+
+        A peer that has waited for more than ``EARLY_S`` is removed without being yielded.
+        """
         for peer, since in list(waiting.items()):
             if (age := self._age(since)) > EARLY_S:
                 del waiting[peer]

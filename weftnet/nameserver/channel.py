@@ -1,21 +1,25 @@
-"""The gossip channel for the names of one family: updates to other routers and from them.
+"""NameChannel replicates the table of DNS names of one IP family between the routers, by gossip.
 
-Local changes are batched and then broadcast. Updates from a neighbour are relayed to others. A
-new neighbour gets the whole table at once. Unlike in Weave Net
+A *router* is a node, as in Weave Net, and the *origin* of an entry is the router that wrote it.
+Local changes are batched and then broadcast. Updates from a neighbour are relayed to the other
+neighbours. A new neighbour gets the whole table at once.
 
-- the table is sent in parts, one for each router with names. The periodic gossip has all parts of a
-  small table, and some of a large one in turn;
-- a part that was merged before is recognised by its digest and not decoded again, since all
-  neighbours send the same parts;
-- a message is merged whatever its sender's clock says, with its tombstones shifted to our time.
-  :meth:`NameChannel.skews` reports clocks that Weave Net and earlier releases would not accept;
-- entries of a router that is not known yet are kept for a minute, since they may arrive before the
-  topology update;
-- the names of a router that has left stay for ten seconds, since its frames still arrive while its
-  control restarts. Those of a router that timed out are removed at once. All stay while a direct
-  path to their router works.
+The channel differs from Weave Net's in these points:
 
-Source of truth: docs/protocol/dns.md#relaying-messages; docs/protocol/mesh.md#gossip.
+- The table is sent in parts, one for each origin. Each round of periodic gossip has all parts of a
+  small table, but only some parts of a large table, in rotation.
+- A part that was merged before is recognised by its digest, and is not decoded again. This saves
+  work, since all neighbours send the same parts.
+- A message is merged even if its sender's clock is wrong, and the times of its deletions are
+  converted to our clock. :meth:`NameChannel.skews` reports the clocks that Weave Net and earlier
+  releases would not accept.
+- Entries of an unknown router are kept for a minute, since they may arrive before the topology
+  update that announces the router.
+- The names of a router that has left stay for ten seconds, because its containers are still
+  reachable while its control process restarts. The names of a router that timed out are removed at
+  once. In both cases the names stay for as long as a direct path to the router works.
+
+Ref: docs/protocol/dns.md#relaying-messages; docs/protocol/mesh.md#gossip.
 """
 
 from __future__ import annotations
@@ -40,21 +44,22 @@ from weftnet.nameserver.wire import WIRE4, Wire
 
 log = logging.getLogger(__name__)
 
-#: Entries of one round of periodic gossip.
+#: Approximate number of entries that one round of periodic gossip sends.
 PART_ENTRIES: Final = 1000
-#: Time for which entries of unknown routers are kept, and how many of them.
+#: Seconds for which the entries of a router that is not in the topology yet are kept.
 EARLY_S: Final = 60
+#: Maximum number of such early entries.
 EARLY_MAX: Final = 10_000
-#: One part for each router.
+#: Maximum number of digests of merged parts that are remembered: one for each router.
 _DIGESTS_MAX: Final = PEERS_MAX
-#: Time for which a wrong clock is reported if its router sends nothing further.
+#: Seconds for which a wrong clock is reported after the last message of its router.
 SKEW_SHOWN_S: Final = 120
 
 
 class _Update(msgspec.Struct, frozen=True):
     """Gossip about some entries, whose states are read at the moment of sending.
 
-    ``timestamp`` is that of a broadcast that is relayed, None for the current time.
+    If a broadcast is relayed, ``timestamp`` is its original time. None means the current time.
     """
 
     channel: NameChannel
@@ -95,7 +100,7 @@ HasPath = Callable[[PeerName], bool]
 
 
 class NameChannel:
-    """The owner of the channel. ``clock`` returns the time in seconds since 1970.
+    """The owner of the gossip channel. ``clock`` returns the time in seconds since 1970.
 
     ``wake`` is called when :meth:`take_updates` has something to send. The names of a peer that has
     left the mesh are kept for as long as ``has_path`` is true for that peer.
@@ -116,7 +121,7 @@ class NameChannel:
         self.damaged = 0
         self._has_path = has_path
         self._invalid_logged = False
-        #: The seconds by which each wrong clock is ahead, and when that was seen.
+        #: For each peer with a wrong clock: the seconds that it is ahead, and when we saw that.
         self._skews: dict[PeerName, tuple[int, int]] = {}
         self._peers = peers
         self._clock = clock
@@ -126,7 +131,7 @@ class NameChannel:
         self._departures = Departures[int]()
         self._early: dict[int, tuple[int, dict[Name, State]]] = {}
         self._merged: dict[bytes, None] = {}
-        #: Encoded entries of each origin, while they do not change.
+        #: A cache of each origin's encoded entries; an item is dropped when the entries change.
         self._encoded: dict[int, bytes] = {}
         self._next_origin = 0
 
@@ -137,7 +142,11 @@ class NameChannel:
         return int(self._clock())
 
     def add(self, hostname: str, container: str, address: int) -> None:
-        """Add a name of this router, and announce it. Raises as :meth:`NameTable.add`."""
+        """Add a name of this router, and announce it.
+
+        Raises:
+            ConfigError: the name is not valid, or there are too many names.
+        """
         name = self.table.add(hostname, container, address)
         if name is not None:
             self._announce([name])
@@ -150,7 +159,8 @@ class NameChannel:
     def remove(self, names: Iterable[Name]) -> None:
         """Delete names of this router, and announce the deletions."""
         self._announce([name for name in names if self.table.remove(name, self.now())])
-        self._merged.clear()  # a router that misses this has to be corrected
+        # Decode known parts again, so that a router which misses the deletion gets corrected.
+        self._merged.clear()
 
     def take_updates(self) -> tuple[GossipData | None, GossipData | None]:
         """Return the updates to broadcast, and those to gossip to neighbours."""
@@ -172,7 +182,7 @@ class NameChannel:
 
     @property
     def is_settled(self) -> bool:
-        """False while :meth:`topology_changed` has to be called again, in a few seconds."""
+        """False while names wait to expire or merge; then call :meth:`topology_changed` again."""
         return not (self._departures.leaving or self._early)
 
     def fell_silent(self, peer: PeerName) -> None:
@@ -182,7 +192,9 @@ class NameChannel:
     def topology_changed(self) -> None:
         """Drop the names of routers that have left, and merge those of new ones."""
         now = self.now()
-        self._early = {one: kept for one, kept in self._early.items() if kept[0] >= now}
+        self._early = {
+            early_origin: kept for early_origin, kept in self._early.items() if kept[0] >= now
+        }
         for origin in [each for each in self._early if self._is_peer(each) or self._forwards(each)]:
             _, entries = self._early.pop(origin)
             self._to_relay.update(self._merge(entries.items()).all)
@@ -222,7 +234,8 @@ class NameChannel:
         allowed = [entry for entry in entries if entry[0].origin in writers]
         merge = self._merge(self._of_peers(allowed))
         if abs(timestamp - self.now()) > CLOCK_SKEW_MAX_S:
-            # Weave Net would close its connection to us for that timestamp
+            # Relay the updates as gossip with our own time. If we relayed the original timestamp,
+            # a Weave Net neighbour would close its connection to us.
             self._to_relay.update(merge.updated)
             self._wake()
             return None
@@ -255,9 +268,10 @@ class NameChannel:
         return _Table(self) if len(self.table) else None
 
     def next_part(self, rng: random.Random) -> GossipData | None:
-        """Return the periodic gossip: a small table, or of a large one this router's part and more.
+        """Return the periodic gossip: all of a small table, or the next parts of a large table.
 
-        Updates are sent at once; periodic gossip only repairs what a router has missed.
+        This router's own part is always included. The rotation may be slow, because updates are
+        sent at once, and periodic gossip only repairs what a router has missed.
         """
         if len(self.table) <= PART_ENTRIES:
             return self.complete()
@@ -280,15 +294,16 @@ class NameChannel:
     def skews(self) -> dict[PeerName, int]:
         """Return the routers with a wrong clock, and the seconds by which each is ahead of ours."""
         now, seen = self.now(), self._skews.items()
-        self._skews = {peer: one for peer, one in seen if abs(now - one[1]) < SKEW_SHOWN_S}
+        self._skews = {peer: skew for peer, skew in seen if abs(now - skew[1]) < SKEW_SHOWN_S}
         return {peer: seconds for peer, (seconds, _) in self._skews.items()}
 
     def _read(
         self, data: bytes, sender: PeerName | None, *, skips_known: bool
     ) -> tuple[int, bytes, list[tuple[Name, State]]] | None:
-        """Return a message's time, digest and entries; None if it is malformed or skipped.
+        """Return a message's time, digest and entries; None if it is malformed or already merged.
 
-        The neighbour that has sent it may only have relayed it, so its connection stays.
+        A malformed message is only counted, and does not close the connection, because the
+        neighbour may merely have relayed it.
         """
         try:
             timestamp, digest = self.wire.peek(data)
@@ -320,7 +335,7 @@ class NameChannel:
         return merge
 
     def _of_peers(self, entries: Iterable[tuple[Name, State]]) -> list[tuple[Name, State]]:
-        """Return the entries of known routers, and keep the others for a while."""
+        """Return the entries of known routers. Keep the other entries for up to ``EARLY_S``."""
         is_peer: dict[int, bool] = {}
         known: list[tuple[Name, State]] = []
         early: list[tuple[Name, State]] = []
@@ -335,7 +350,9 @@ class NameChannel:
 
     def _keep(self, early: list[tuple[Name, State]]) -> None:
         now = self.now()
-        self._early = {one: kept for one, kept in self._early.items() if kept[0] >= now}
+        self._early = {
+            early_origin: kept for early_origin, kept in self._early.items() if kept[0] >= now
+        }
         room = EARLY_MAX - sum(len(entries) for _, entries in self._early.values())
         for name, state in early[:room]:
             _, entries = self._early.setdefault(name.origin, (now + EARLY_S, {}))
@@ -376,10 +393,10 @@ class NameChannel:
 def _split_by_case(
     entries: Iterable[tuple[Name, State]],
 ) -> tuple[list[tuple[Name, State]], list[tuple[Name, State]]]:
-    """Sort entries for a message, and take out those that differ from another in case only.
+    """Split entries into two sorted lists, to separate entries that differ only in letter case.
 
-    Two such entries in one message make Weave Net use ever more memory, and may crash it. Of a pair
-    the live one is in the first list.
+    Two such entries in one message make Weave Net use ever more memory, and may crash it. If one
+    entry of such a pair is deleted, the live entry goes into the first list.
     """
     first: dict[tuple[str | int, ...], tuple[Name, State]] = {}
     second: list[tuple[Name, State]] = []

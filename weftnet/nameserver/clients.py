@@ -1,4 +1,4 @@
-"""Who may query the node, and how many of its sockets each client may occupy."""
+"""This module decides who may query the node's DNS server, and limits each client's sockets."""
 
 from __future__ import annotations
 
@@ -19,16 +19,18 @@ from weftnet.linux.routes import route
 from weftnet.linux.rtnetlink import RouteSocket
 
 _CACHE_MAX: Final = 16384
-#: Time for which a client that was turned away is named in the status.
+#: Seconds for which status warns about a client that was refused or limited.
 SHOWN_S: Final = 600.0
-#: Addresses for documentation (RFC 5737, RFC 3849), which only the default routes cover.
+#: Addresses reserved for documentation (RFC 5737, RFC 3849). Only a default route matches them, so
+#: a route lookup for them finds the default route.
 OUTSIDE: Final = ("203.0.113.254", "2001:db8:ffff:ffff::fffe")
 
 
 class Clients:
-    """The clients of a node whose process may have ``files_max`` files open.
+    """The admission of DNS clients. ``files_max`` is the process's limit of open files.
 
-    With ``bridge``, the name of the node's own, only the host and its containers may query.
+    If ``bridge``, the name of the node's own bridge, is given, only the host and its containers may
+    query. Otherwise any address may.
     """
 
     def __init__(
@@ -41,7 +43,11 @@ class Clients:
         self._refused = self._limited = ("", -math.inf)
 
     def allows(self, client: str) -> bool:
-        """Return whether an address may query; Linux accepts a bridge's address on any link."""
+        """Return whether an address may query.
+
+        Listening on a bridge's address is no protection by itself, because Linux accepts packets
+        for that address on any interface.
+        """
         if client in self._allowed or self._bridge is None:
             return True
         if not _is_inside(client, self._bridge):
@@ -53,11 +59,11 @@ class Clients:
         return True
 
     def links_changed(self) -> None:
-        """Decide again about every client."""
+        """Forget which clients were allowed, because the host's interfaces have changed."""
         self._allowed.clear()
 
     def take(self, client: str, sockets: int = 1) -> bool:
-        """Reserve sockets for a client; return False if it has its share already."""
+        """Reserve sockets for a client; return False if it has reached its quota."""
         if self._sockets.take(self._share_of(client), sockets):
             return True
         self._limited = client, time.monotonic()
@@ -68,10 +74,10 @@ class Clients:
         self._sockets.release(self._share_of(client), sockets)
 
     def _share_of(self, client: str) -> str:
-        """Return whose share an address uses.
+        """Return the key of the quota against which a client's sockets are counted.
 
-        A container has one for both of its addresses. Another machine has one for its /64, in which
-        it can take any address.
+        A container has one quota for its IPv4 and its IPv6 address. Another machine has one quota
+        for its whole /64, because it can use any address in it.
         """
         if Family.of(client) is Family.IPV4:
             return client
@@ -81,7 +87,7 @@ class Clients:
         return client if self._bridge else str(IPv6Network((int(address), 64), strict=False))
 
     def warnings(self) -> Iterator[NodeWarning]:
-        """Name the last client that was limited, and the last that was refused."""
+        """Yield warnings about the last client that was limited, and the last that was refused."""
         since = time.monotonic() - SHOWN_S
         client, at = self._limited
         if at > since:
@@ -104,8 +110,9 @@ class Clients:
 def _is_inside(client: str, own_bridge: str) -> bool:
     """Return whether a response would stay on this host, or leave by a bridge for containers.
 
-    The response decides, not the query, so a forged source address gains nothing. A bridge with a
-    default route is the host's uplink. An IPv6 link-local address may be on any link.
+    The check uses the route of the response, not the interface of the query, so a forged source
+    address gains nothing. A bridge with a default route does not count, because it is the host's
+    uplink. An IPv6 link-local address is refused, because it could be on any link.
     """
     if Family.of(client) is Family.IPV6 and ip_address(client).is_link_local:
         return False

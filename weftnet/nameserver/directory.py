@@ -1,6 +1,14 @@
-"""The endpoints of all hosts, indexed by name and address, and which a client sees; sans-IO.
+"""The Directory finds the addresses that a name has for a given DNS client. Sans-IO.
 
-Source of truth: docs/protocol/dns.md#scopes.
+As with Docker's and podman's resolvers, the result depends on the networks that the client is on.
+The list of these networks is the client's *scope*. Names come from two sources:
+
+- *Endpoints*, which all hosts announce. An endpoint is a container's interface on a network, with
+  its addresses and names.
+- The weaveDNS *tables*, whose entries do not name a network. An entry is matched to its endpoint by
+  address, peer and container. Entries of Weave Net and of earlier releases have no endpoint.
+
+Ref: docs/protocol/dns.md#scopes.
 """
 
 from __future__ import annotations
@@ -24,7 +32,7 @@ _Key = TypeVar("_Key", bound=Hashable)
 
 
 class Runtime(enum.Enum):
-    """Whose rules a client expects."""
+    """The container runtime whose rules for looking up names a client expects."""
 
     DOCKER = enum.auto()
     PODMAN = enum.auto()
@@ -32,10 +40,11 @@ class Runtime(enum.Enum):
 
 
 class Membership(msgspec.Struct, frozen=True):
-    """A network of a client.
+    """One network that a DNS client is on.
 
-    ``links`` are pairs of an alias and the name that it stands for. ``is_ours`` is false for a
-    network of another driver, whose names only the runtime's resolver knows.
+    ``links`` are the container's links, as pairs of an alias and the name that the alias stands
+    for. ``is_ours`` is false for a network of another driver, whose names only the runtime's
+    resolver knows.
     """
 
     network: str
@@ -47,14 +56,14 @@ class Membership(msgspec.Struct, frozen=True):
 
     def contains(self, address: int) -> bool:
         """Return whether an address is in one of the subnets."""
-        return any(ip_address(address) in each for each in self.subnets)
+        return any(ip_address(address) in subnet for subnet in self.subnets)
 
 
 class Scope(msgspec.Struct, frozen=True):
-    """The networks of a client, in its runtime's order.
+    """The networks of a DNS client, in the order in which its runtime searches them.
 
-    ``forwards`` is false if no query may leave these networks. ``upstream`` replaces the host's
-    resolvers.
+    ``forwards`` is false if no query may leave these networks. If ``upstream`` is not empty,
+    queries are forwarded to those servers instead of the host's resolvers.
     """
 
     networks: tuple[Membership, ...]
@@ -63,9 +72,9 @@ class Scope(msgspec.Struct, frozen=True):
     upstream: tuple[str, ...] = ()
 
     @property
-    def others(self) -> list[Membership]:
+    def other_networks(self) -> list[Membership]:
         """The networks of other drivers."""
-        return [each for each in self.networks if not each.is_ours]
+        return [member for member in self.networks if not member.is_ours]
 
 
 class Located(NamedTuple):
@@ -76,10 +85,13 @@ class Located(NamedTuple):
 
 
 class Match(NamedTuple):
-    """The entries for a name. ``rivals`` are networks of other drivers that have a say in it."""
+    """The entries that were found for a name.
+
+    ``other_networks`` belong to other drivers, whose resolver may know the name too.
+    """
 
     entries: list[Name]
-    rivals: Sequence[Membership] = ()
+    other_networks: Sequence[Membership] = ()
 
 
 class Directory:
@@ -91,10 +103,10 @@ class Directory:
     def __init__(self, tables: Sequence[NameTable], domain: Domain) -> None:
         self.tables = tables
         self.domain = domain
-        #: Counts the changes of endpoints and networks.
+        #: Incremented at each change of the endpoints or networks, to invalidate caches.
         self.generation = 0
         self._isolated: frozenset[str] = frozenset()
-        #: A peer may announce one endpoint in several records.
+        #: A reference count for each endpoint, since a peer may announce it in several records.
         self._records = Counter[Located]()
         self._named: dict[tuple[str, str], set[Located]] = {}
         self._at: dict[int, set[Located]] = {}
@@ -108,18 +120,18 @@ class Directory:
     def change_endpoints(
         self, origin: int, gone: Iterable[Endpoint], new: Iterable[Endpoint]
     ) -> None:
-        """Add endpoints of a peer, and remove some that were added before."""
-        steps = Counter(Located(origin, each) for each in new)
-        steps.subtract(Located(origin, each) for each in gone)
+        """Add the ``new`` endpoints of the peer ``origin``, and remove those that are ``gone``."""
+        steps = Counter(Located(origin, endpoint) for endpoint in new)
+        steps.subtract(Located(origin, endpoint) for endpoint in gone)
         for located, step in steps.items():
-            before, each = self._records.pop(located, 0), located.endpoint
+            before, endpoint = self._records.pop(located, 0), located.endpoint
             if before + step:
                 self._records[located] = before + step
             if bool(before) == bool(before + step):
                 continue
-            _toggle(self._named, {(each.network, name) for name in each.names}, located)
-            _toggle(self._at, {*map(int, each.addresses)}, located)
-            _toggle(self._of_container, {(origin, each.container)}, located)
+            _toggle(self._named, {(endpoint.network, name) for name in endpoint.names}, located)
+            _toggle(self._at, {*map(int, endpoint.addresses)}, located)
+            _toggle(self._of_container, {(origin, endpoint.container)}, located)
             self.generation += 1
 
     def container_at(self, address: int) -> list[Endpoint]:
@@ -127,36 +139,45 @@ class Directory:
         if not (found := self._at.get(address)):
             return []
         ourself = self.tables[0].ourself
-        origin, endpoint = max(found, key=lambda each: each.origin == ourself)
-        return [each.endpoint for each in self._of_container[origin, endpoint.container]]
+        origin, endpoint = max(found, key=lambda located: located.origin == ourself)
+        return [located.endpoint for located in self._of_container[origin, endpoint.container]]
 
-    def short(self, scope: Scope, name: str) -> Match:
+    def lookup_short_name(self, scope: Scope, name: str) -> Match:
         """Look up a name that was queried without the domain."""
         if scope.runtime is Runtime.PODMAN:
             name = name.removesuffix(f".{PODMAN_DOMAIN}")
         if not self._may_have(scope, name):
-            return Match([], scope.others)
+            return Match([], scope.other_networks)
         if scope.runtime is Runtime.DOCKER:
-            return self._first(scope, name)
-        found = [entry for each in scope.networks for entry in self._on(each, name)]
+            return self._lookup_as_docker(scope, name)
+        found = [entry for member in scope.networks for entry in self._entries_on(member, name)]
         if scope.runtime is Runtime.OTHER:
-            return Match(found or self._qualified(scope, name))
-        found += self._on_shared_subnets(scope, name)
-        return Match([*found, *filter(_is_global, self._table(name))], scope.others)
+            return Match(found or self._lookup_with_network(scope, name))
+        found += self._entries_on_shared_subnets(scope, name)
+        return Match([*found, *filter(_is_global, self._table_entries(name))], scope.other_networks)
 
-    def full(self, scope: Scope, name: str) -> list[Name]:
+    def lookup_fqdn(self, scope: Scope, name: str) -> list[Name]:
         """Look up a name that was queried with the domain.
 
-        That may be a short name with a search domain, so the client's networks come first.
+        A resolver may have appended the domain to a short name as a search domain. So the entries
+        on the client's own networks come first.
         """
-        own = [one for each in scope.networks for one in self._on(each, name, any_subnet=True)]
+        own = [
+            entry
+            for member in scope.networks
+            for entry in self._entries_on(member, name, any_subnet=True)
+        ]
         is_named = self._is_named(scope, name)
-        rest = (each for each in self._table(name) if not is_named or self._owner(each) is None)
-        return own + [each for each in rest if self.is_visible(scope, each)]
+        in_tables = (
+            entry
+            for entry in self._table_entries(name)
+            if not is_named or self._endpoint_of(entry) is None
+        )
+        return own + [entry for entry in in_tables if self.is_visible(scope, entry)]
 
     def reverse(self, scope: Scope, address: int) -> list[str]:
         """Return the runtime's names for an address on an isolated network of the client."""
-        networks = {each.network for each in scope.networks if each.isolated}
+        networks = {member.network for member in scope.networks if member.isolated}
         for _, endpoint in self._at.get(address, ()):
             if endpoint.network in networks:
                 if scope.runtime is Runtime.PODMAN:
@@ -165,51 +186,61 @@ class Directory:
         return []
 
     def is_visible(self, scope: Scope, entry: Name) -> bool:
-        """Return whether a client may get an entry of the tables."""
-        ours = [each for each in scope.networks if each.is_ours]
-        if (owner := self._owner(entry)) is None:
-            if _is_global(entry) or any(each.contains(entry.addr) for each in ours):
+        """Return whether a client with this scope may see an entry of the tables."""
+        ours = [member for member in scope.networks if member.is_ours]
+        if (endpoint := self._endpoint_of(entry)) is None:
+            if _is_global(entry) or any(member.contains(entry.addr) for member in ours):
                 return True
-        elif owner.network in self._isolated:
-            return any(each.network == owner.network for each in ours)
-        return not all(each.isolated for each in ours)
+        elif endpoint.network in self._isolated:
+            return any(member.network == endpoint.network for member in ours)
+        return not all(member.isolated for member in ours)
 
     def _may_have(self, scope: Scope, name: str) -> bool:
-        """Rule out the names of the internet quickly."""
-        for each in scope.networks:
+        """Return False if no network can have the name; this is a fast check for internet names."""
+        for member in scope.networks:
             if (
-                each.links
-                or (each.network, name) in self._named
-                or name.endswith(each.network.lower())
+                member.links
+                or (member.network, name) in self._named
+                or name.endswith(member.network.lower())
             ):
                 return True
         full = f"{name}.{self.domain.text}"
         return self.tables[0].has(full) or self.tables[1].has(full)
 
-    def _first(self, scope: Scope, name: str) -> Match:
+    def _lookup_as_docker(self, scope: Scope, name: str) -> Match:
         """Look up a name as Docker does: links first, then the first network that has it."""
-        for each in scope.networks:
-            target = dict(each.links).get(name)
-            if target is not None and ((found := self._on(each, target)) or not each.is_ours):
+        for member in scope.networks:
+            target = dict(member.links).get(name)
+            if target is not None and (
+                (found := self._entries_on(member, target)) or not member.is_ours
+            ):
                 return Match(found)
-        rivals = []
-        for each in scope.networks:
-            if not each.is_ours:
-                rivals.append(each)
-            elif name not in dict(each.links) and (found := self._on(each, name)):
-                return Match(found + self._on_shared_subnets(scope, name), rivals)
-        return Match(self._qualified(scope, name) or self._on_shared_subnets(scope, name), rivals)
+        other_networks = []
+        for member in scope.networks:
+            if not member.is_ours:
+                other_networks.append(member)
+            elif name not in dict(member.links) and (found := self._entries_on(member, name)):
+                return Match(found + self._entries_on_shared_subnets(scope, name), other_networks)
+        return Match(
+            self._lookup_with_network(scope, name) or self._entries_on_shared_subnets(scope, name),
+            other_networks,
+        )
 
-    def _qualified(self, scope: Scope, name: str) -> list[Name]:
+    def _lookup_with_network(self, scope: Scope, name: str) -> list[Name]:
         """Look up a name of the form NAME.NETWORK."""
-        for each in scope.networks:
-            bare = name.removesuffix(f".{each.network.lower()}")
-            if bare != name and (found := self._on(each, dict(each.links).get(bare, bare))):
+        for member in scope.networks:
+            bare = name.removesuffix(f".{member.network.lower()}")
+            if bare != name and (
+                found := self._entries_on(member, dict(member.links).get(bare, bare))
+            ):
                 return found
         return []
 
-    def _on(self, member: Membership, name: str, *, any_subnet: bool = False) -> list[Name]:
-        """Return the entries on one network. Those without an endpoint count by their address."""
+    def _entries_on(self, member: Membership, name: str, *, any_subnet: bool = False) -> list[Name]:
+        """Return the entries for a name on one network.
+
+        A table entry without an endpoint is included if its address is in the network's subnets.
+        """
         if not member.is_ours:
             return []
         found = [
@@ -218,33 +249,41 @@ class Directory:
             for address in map(int, endpoint.addresses)
             if (any_subnet and not member.isolated) or member.contains(address)
         ]
-        unowned = (each for each in self._table(name) if self._owner(each) is None)
-        return found + [each for each in unowned if member.contains(each.addr)]
+        unowned = (entry for entry in self._table_entries(name) if self._endpoint_of(entry) is None)
+        return found + [entry for entry in unowned if member.contains(entry.addr)]
 
-    def _on_shared_subnets(self, scope: Scope, name: str) -> list[Name]:
-        """Return the entries on other open networks that the client reaches without a router.
+    def _entries_on_shared_subnets(self, scope: Scope, name: str) -> list[Name]:
+        """Return the entries on other open networks whose subnets contain the client's subnet.
 
-        They count only if no endpoint on the client's own networks has the name.
+        An open network is one that is not isolated. The result is empty if an endpoint on one of
+        the client's own networks has the name.
         """
         if self._is_named(scope, name):
             return []
-        members = [each for each in scope.networks if each.is_ours and not each.isolated]
+        members = [member for member in scope.networks if member.is_ours and not member.isolated]
         return [
             entry
-            for entry in self._table(name)
-            if (owner := self._owner(entry)) is not None and owner.network not in self._isolated
-            if any(each.contains(entry.addr) and _covers(owner, each) for each in members)
+            for entry in self._table_entries(name)
+            if (endpoint := self._endpoint_of(entry)) is not None
+            and endpoint.network not in self._isolated
+            if any(member.contains(entry.addr) and _covers(endpoint, member) for member in members)
         ]
 
     def _is_named(self, scope: Scope, name: str) -> bool:
-        return any(each.is_ours and (each.network, name) in self._named for each in scope.networks)
+        return any(
+            member.is_ours and (member.network, name) in self._named for member in scope.networks
+        )
 
-    def _table(self, name: str) -> Iterator[Name]:
+    def _table_entries(self, name: str) -> Iterator[Name]:
         for table in self.tables:
             yield from table.lookup(f"{name}.{self.domain.text}")
 
-    def _owner(self, entry: Name) -> Endpoint | None:
-        """Return the endpoint of an entry; earlier releases and unattached owners have none."""
+    def _endpoint_of(self, entry: Name) -> Endpoint | None:
+        """Return the endpoint that a table entry belongs to, or None.
+
+        Entries of earlier releases have no endpoint, and neither have names that were registered
+        for something other than an attached container.
+        """
         for origin, endpoint in self._at.get(entry.addr, ()):
             if (origin, endpoint.container) == (entry.origin, entry.container):
                 return endpoint
@@ -257,8 +296,8 @@ def _is_global(entry: Name) -> bool:
 
 def _covers(endpoint: Endpoint, member: Membership) -> bool:
     return any(
-        subnet.network_address in each.network and subnet.broadcast_address in each.network
-        for each in endpoint.addresses
+        subnet.network_address in address.network and subnet.broadcast_address in address.network
+        for address in endpoint.addresses
         for subnet in member.subnets
     )
 

@@ -1,4 +1,4 @@
-"""The domain of the network's names, ``weave.local.`` by default."""
+"""Domain converts between short names and full names in the DNS domain, by default weave.local."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from weftnet.options.common import DEFAULT_DOMAIN
 
 
 class Domain:
-    """A domain. ``text`` may lack the dot at its end.
+    """The DNS domain of the containers' names. The argument ``text`` may lack the final dot.
 
     Raises:
-        ConfigError: it is not the name of a domain.
+        ConfigError: ``text`` is not a valid domain name.
     """
 
     def __init__(self, text: str = DEFAULT_DOMAIN) -> None:
@@ -36,7 +36,8 @@ class Domain:
     def of_container(self, name: str) -> str | None:
         """Return the full name for the name of a container; None if it is not in this domain.
 
-        Only a name that ends in a dot is a full one. Others get the domain, unless they have it.
+        A name that ends in a dot is taken as fully qualified. To any other name the domain is
+        appended, unless the name already ends in the domain.
         """
         full = f"{name.rstrip('.')}."
         if not name.endswith(".") and not self.contains(full):
@@ -46,7 +47,7 @@ class Domain:
     def of_user(self, name: str) -> str | None:
         """Return the full name for a name that a user gives; None if it is not in this domain.
 
-        A name without a dot is one of this domain.
+        The domain is appended only to a name of a single label.
         """
         full = f"{name.rstrip('.')}."
         if full.count(".") == 1:

@@ -1,11 +1,12 @@
-"""A DNS server inside a container, in front of its runtime's resolver.
+"""This module runs a DNS server inside a container's namespace, in front of the runtime's resolver.
 
-The resolvers of Docker and podman know only containers of their own host, and a client takes the
-first NXDOMAIN for final. So the node listens in the container's namespace, redirects the queries to
-itself, and combines its names with the runtime's. The redirection ends with this process: while the
-node is down, the runtime's resolver serves alone.
+The resolvers of Docker and podman know only the containers of their own host. Listing the node as a
+second resolver would not help, because a client accepts the first NXDOMAIN as final. So the node
+listens in the container's namespace, redirects the queries to itself, and combines its own names
+with the runtime's. The redirection ends with this process. While the node is down, the runtime's
+resolver therefore serves the queries alone.
 
-Source of truth: docs/protocol/dns.md#in-front-of-a-runtimes-resolver.
+Ref: docs/protocol/dns.md#in-front-of-a-runtimes-resolver.
 """
 
 from __future__ import annotations
@@ -47,20 +48,22 @@ from weftnet.nameserver.tcp import MessageStream
 DOCKERS: Final = "127.0.0.11"
 _TABLE: Final = "weave_dns"
 _OURS: Final = {Family.IPV4: "127.0.0.12", Family.IPV6: "::1"}
-#: Docker tries up to three servers for 4 s each.
+#: Timeout of a query to the runtime's resolver. Docker tries up to three servers for 4 s each.
 _TIMEOUT_S: Final = 13.0
-#: Time in which a runtime's resolver responds about a name that it has.
+#: Timeout of a query for a name that the runtime's resolver can resolve without forwarding.
 _LOCAL_S: Final = 0.5
-#: Time for which a container's first queries wait for Docker's description of it.
+#: Maximum time that a container's first queries wait for Docker's description of the container.
 _DESCRIPTION_S: Final = 1.0
-#: Time until a bridge's address that has no resolver is tried again.
+#: Maximum interval between two searches for podman's resolver at the gateways of the bridges.
 _ABSENT_S: Final = 30.0
 _TYPES: Final = {4: dns.rdatatype.A, 6: dns.rdatatype.AAAA}
 _FAILURES: Final = (OSError, PlatformError, anyio.EndOfStream, anyio.BrokenResourceError)
 
 
 class EmbeddedDns:
-    """The server for the queries to ``resolvers``. The constructor and close() block.
+    """The DNS server in one namespace, which intercepts the queries that are sent to ``resolvers``.
+
+    The constructor and :meth:`close` block.
 
     Raises:
         PlatformError: the kernel refused a socket or the redirection.
@@ -96,20 +99,20 @@ class EmbeddedDns:
 
 
 class Share:
-    """One client's share of the node's sockets, whatever source address it uses."""
+    """One container's quota of the node's sockets, whatever source address it uses."""
 
     def __init__(self, clients: Clients, client: str) -> None:
         self._clients = clients
         self._client = client
-        #: An address that the container has now.
+        #: A current address of the container, by which the host's forwarder identifies it.
         self.address = client
 
     def allows(self, client: str) -> bool:  # noqa: ARG002
-        """Return True, since only the container reaches its server."""
+        """Return True, since only the container itself can reach the server in its namespace."""
         return True
 
     def take(self, client: str) -> bool:  # noqa: ARG002
-        """Reserve a socket; return False if the container has its share already."""
+        """Reserve a socket; return False if the container has reached its quota."""
         return self._clients.take(self._client)
 
     def release(self, client: str) -> None:  # noqa: ARG002
@@ -118,7 +121,7 @@ class Share:
 
 
 class _RuntimeResolver:
-    """A runtime's resolver, queried from ``netns``, which the caller keeps open."""
+    """A client of the runtime's resolver. It queries from ``netns``; the caller keeps that open."""
 
     def __init__(self, netns: Netns, responder: ScopedResponder, share: Share) -> None:
         self.netns = netns
@@ -126,7 +129,7 @@ class _RuntimeResolver:
         self.share = share
 
     def begin(self, query: bytes, client: str, on_response: Callable[[bytes], None]) -> bool:  # noqa: ARG002
-        """Return False, since each query needs a task."""
+        """Return False, so that the server calls ``forward`` in a task; there is no faster path."""
         return False
 
     async def _addresses(self, server: str, name: str, versions: Iterable[int]) -> list[int]:
@@ -134,7 +137,8 @@ class _RuntimeResolver:
         found: list[int] = []
         with anyio.move_on_after(_LOCAL_S), contextlib.suppress(dns.exception.DNSException):
             for version in sorted(versions):
-                # Docker forwards a name that it lacks; without RD, no recursion follows
+                # Docker forwards a query for a name that it does not know. Clear the RD flag, so
+                # that the upstream server does not resolve the name recursively.
                 query = dns.message.make_query(name, _TYPES[version], payload=4096, flags=0)
                 found += addresses_in(await self._exchange(server, query.to_wire(), tcp=False))
         return found
@@ -169,7 +173,7 @@ class _RuntimeResolver:
                 return await messages.receive()
 
     def _socket(self, server: str, kind: int) -> socket.socket:
-        """Open a socket in the namespace whose packets are not redirected."""
+        """Open a socket in the namespace, and mark it so that its packets are not redirected."""
         family = Family.of(server)
         sock = self.netns.run(partial(socket.socket, family.af, kind | socket.SOCK_NONBLOCK))
         try:
@@ -180,12 +184,20 @@ class _RuntimeResolver:
         return sock
 
     def _connect(self, sock: socket.socket, server: str) -> None:
-        """Connect with addresses and ports that no query of a client has."""
+        """Connect to the resolver's alias port, which the redirection translates to port 53.
+
+        A conntrack entry outlives its socket. So our own queries must never have the same addresses
+        and ports as a client's query.
+        """
         sock.connect((server, ALIAS_PORT))
 
 
 class DockersResolver(_RuntimeResolver):
-    """Docker's embedded resolver. ``described`` is set once the scope has all networks."""
+    """A client of Docker's embedded resolver.
+
+    The event ``described`` is set once Docker's description of the container has arrived. Only then
+    does the responder's scope have all of the container's networks.
+    """
 
     def __init__(
         self, netns: Netns, responder: ScopedResponder, share: Share, described: anyio.Event
@@ -195,7 +207,7 @@ class DockersResolver(_RuntimeResolver):
         responder.is_paused = not described.is_set()
 
     async def forward(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:
-        """Return the response of the first network that has the name, or else Docker's."""
+        """Respond with the addresses on the first network that has the name; else ask Docker."""
         responder = self.responder
         if responder.is_paused:
             if not self.share.take(client):
@@ -208,22 +220,29 @@ class DockersResolver(_RuntimeResolver):
             responder.is_paused = False
             if (response := responder.respond(query, tcp=tcp)) is not None:
                 return response
-        entries, rivals = responder.match(query)
+        entries, other_networks = responder.match(query)
         if entries:
-            versions = {each.subnets[0].version for each in rivals if each.subnets}
+            versions = {member.subnets[0].version for member in other_networks if member.subnets}
             theirs = await self._addresses(DOCKERS, name_of(query), versions)
-            if not any(each.contains(address) for each in rivals for address in theirs):
+            if not any(member.contains(address) for member in other_networks for address in theirs):
                 return responder.respond_with(query, entries, tcp=tcp)
         return await self._exchange(DOCKERS, query, tcp=tcp)
 
     def _connect(self, sock: socket.socket, server: str) -> None:
-        """Use another source address, since the alias would pre-empt Docker's own DNAT."""
+        """Connect from another source address, so that the flow differs from any client's.
+
+        The alias port cannot be used, because its translation would pre-empt Docker's own DNAT.
+        """
         sock.bind((_OURS[Family.IPV4], 0))
         sock.connect((server, PORT))
 
 
 class PodmansResolver(_RuntimeResolver):
-    """aardvark-dns, which is at those ``gateways`` whose bridges have DNS, and else ``host``."""
+    """A client of podman's resolver, aardvark-dns.
+
+    aardvark-dns listens on those ``gateways`` whose bridges have DNS enabled. If it is absent, or
+    does not forward, queries for external names go to ``host``, the node's forwarder.
+    """
 
     def __init__(
         self,
@@ -246,15 +265,18 @@ class PodmansResolver(_RuntimeResolver):
         name = name_of(query)
         bare = name.removesuffix(f".{PODMAN_DOMAIN}")
         if entries := self.responder.match(query).entries:
-            if server is not None:  # it never forwards names of its domain
-                versions = {one.version for each in scope.others for one in each.subnets}
+            if server is not None:  # aardvark-dns never forwards a name in its own domain.
+                versions = {
+                    subnet.version for member in scope.other_networks for subnet in member.subnets
+                }
                 theirs = await self._addresses(server, f"{bare}.{PODMAN_DOMAIN}", versions)
                 entries += [entries[0]._replace(addr=each) for each in theirs]
             return self.responder.respond_with(query, entries, tcp=tcp)
         response = error_response(query, dns.rcode.NXDOMAIN)
         if server is not None:
             response = await self._exchange(server, query, tcp=tcp)
-        # For internal bridges, aardvark-dns denies all other names itself, without an SOA record.
+        # On internal bridges aardvark-dns does not forward, but responds NXDOMAIN without an SOA
+        # record. Forward such a query ourselves if the container may query external names.
         is_denied = response[3] & 15 == dns.rcode.NXDOMAIN and response[8:10] == bytes(2)
         is_outside = "." in name and name == bare
         if is_denied and is_outside and scope.forwards:
@@ -262,7 +284,7 @@ class PodmansResolver(_RuntimeResolver):
         return response
 
     async def _find_server(self) -> str | None:
-        """Return an address of aardvark-dns; each serves all of the container's bridges."""
+        """Return an address of aardvark-dns, or None. Each one serves all of podman's bridges."""
         if self._server is None and anyio.current_time() >= self._retry_at:
             query = dns.message.make_query(f"_.{PODMAN_DOMAIN}", "A").to_wire()
             for gateway in self._gateways:
@@ -280,10 +302,10 @@ def addresses_in(response: bytes) -> list[int]:
     """Return the addresses in the answer section of a response; none if it is malformed."""
     try:
         return [
-            int(ip_address(each.address))
+            int(ip_address(record.address))
             for records in dns.message.from_wire(response).answer
             if records.rdtype in _TYPES.values() and records.rdclass == dns.rdataclass.IN
-            for each in records
+            for record in records
         ]
     except (dns.exception.DNSException, ValueError):
         return []

@@ -1,9 +1,10 @@
-"""The state machine of one query that is forwarded to the host's resolvers; sans-IO.
+"""This state machine decides which resolver gets a forwarded DNS query, and when. Sans-IO.
 
-The query goes to the first server, after a delay also to the next, and so on, and then to all of
-them again. The first valid response wins. After an error response, or if a server is unreachable,
-the next one is queried at once. If no server has a better response, the client gets the first error
-response, or SERVFAIL, before its own timeout.
+The query goes to the first server, after a delay also to the next one, and so on. Then all servers
+are tried again. The first valid response wins. If a server returns an error or is unreachable, the
+next server is queried at once. If no server has a better response, the client gets the first error
+response, or else SERVFAIL. The exchange has a timeout, so that the client gets this response before
+it gives up.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ import dns.rcode
 
 from weftnet.nameserver.responder import HEADER_LEN, error_response
 
-#: Time after which a further server is queried, and between the rounds after the first.
+#: Delay before the next server is queried, in the first round through the servers.
 NEXT_S: Final = 0.5
+#: The same delay, after every server has been queried once.
 AGAIN_S: Final = 1.0
 #: Pause before a second attempt if no server can be reached, as while a resolver restarts.
 PAUSE_S: Final = 0.25
@@ -26,7 +28,8 @@ _ERROR_CODES: Final = (dns.rcode.SERVFAIL, dns.rcode.NOTIMP, dns.rcode.REFUSED)
 class UpstreamExchange:
     """One query to ``servers``, which ends with :attr:`response` within ``timeout_s``.
 
-    Before each wait until :attr:`due`, query the server that :meth:`next_server` names, if any.
+    The caller sends the query to each server that :meth:`next_server` returns. It then waits for a
+    response or until :attr:`due`, and calls :meth:`next_server` again.
     """
 
     def __init__(self, query: bytes, servers: Sequence[str], now: float, timeout_s: float) -> None:
@@ -65,7 +68,7 @@ class UpstreamExchange:
         return server
 
     def handle_response(self, server: str, response: bytes, now: float) -> None:
-        """Process a datagram from a server; it may hold any bytes."""
+        """Process a datagram from a server. The datagram may be malformed or unrelated."""
         if self.response is not None or not self._matches(response):
             return
         self.silent.discard(server)
@@ -97,7 +100,7 @@ class UpstreamExchange:
         """Return whether a datagram is a response to this query, and not to an earlier one."""
         if len(response) < HEADER_LEN or not response[2] & 0x80:
             return False
-        # a server that cannot parse the query may omit the question section
+        # A server that cannot parse the query may omit the question section from its error.
         return question_of(response) == self.question or (
             response[4:6] == b"\0\0" and response[3] & 15 > 0
         )

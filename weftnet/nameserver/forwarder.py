@@ -1,15 +1,16 @@
-"""Forwarding of queries for other names to the host's resolvers.
+"""The forwarder sends DNS queries for external names to the host's resolvers.
 
 :mod:`weftnet.nameserver.exchange` decides which server to query, and when to stop.
 
-One task serves all queries by UDP. Each has sockets of its own, so that an attacker who wants to
-spoof a response has to guess its port and its id. The first datagram leaves in the call that begins
-a query, and what can wait is done after the client has its response.
+One task handles all UDP queries. Each query has its own sockets, so an attacker who wants to spoof
+a response has to guess both the port and the query's id. To keep the latency low, the first
+datagram is sent directly from :meth:`DnsForwarder.begin`. Sockets are closed, and the next one is
+opened, only after the client has its response.
 
-The host's resolver may have this node as one of its own servers. A query for an external name would
-then circulate for ever. A query that arrives while an equal one is in flight may also be another
-program's. So each resolver gets a probe, a query for a random name, and one whose probe comes back
-forms a loop.
+The host's resolver may in turn use this node as its server. A query for an external name would then
+loop for ever. A query that arrives while an equal one is in flight suggests such a loop, but it may
+also come from another program. To find out, the forwarder sends each resolver a *probe*, which is a
+query for a random name. If a probe comes back to this node, its resolver forms a loop.
 """
 
 from __future__ import annotations
@@ -42,18 +43,19 @@ from weftnet.nameserver.responder import TCP_LEN_MAX, error_response
 from weftnet.nameserver.tcp import MessageStream
 
 PORT: Final = 53
-#: Time for which a server that did not respond is tried last.
+#: Seconds for which a server that did not respond is tried after all other servers.
 SILENT_S: Final = 30.0
 
-#: Time for which an open socket may wait for a query: the host's addresses may change.
+#: Maximum age of a socket that was opened ahead of its query. The host's addresses may change.
 FRESH_S: Final = 1.0
 
 log = logging.getLogger(__name__)
 
 #: Time for which a resolver that forms a loop is not queried.
 LOOP_S: Final = 60.0
-#: Longest wait for a probe, and the shortest time between two tests.
+#: Maximum time to wait for a probe to come back.
 PROBE_S: Final = 0.5
+#: Minimum interval between two tests for a loop.
 TEST_S: Final = 5.0
 _HEADER: Final = b"\1\0\0\1\0\0\0\0\0\0"
 _RANDOM_LEN: Final = 8
@@ -62,9 +64,9 @@ Send = Callable[[str, bytes], Awaitable[object]]
 
 
 class DnsForwarder:
-    """Forwards queries to the host's resolvers.
+    """The forwarder of queries to the host's resolvers, which listen on ``port``.
 
-    ``is_ours`` returns whether this node serves DNS on an address. ``port`` is that of the servers.
+    ``is_ours`` returns whether this node itself serves DNS on an address.
     """
 
     def __init__(
@@ -110,8 +112,8 @@ class DnsForwarder:
     def begin(self, query: bytes, client: str, on_response: Callable[[bytes], None]) -> bool:
         """Forward a query by UDP, and call ``on_response`` with a response within the timeout.
 
-        Return False if the query may have come back in a forwarding loop: :meth:`forward` has to
-        deal with it.
+        Return False without sending if the query may have come back in a forwarding loop. The
+        caller must then use :meth:`forward`, which can wait for a test of the loop.
         """
         question = question_of(query)
         if question in self._pending or self.loops.awaits(question):
@@ -180,7 +182,7 @@ class DnsForwarder:
         return found
 
     def _start(self, query: bytes, client: str, servers: list[str]) -> UpstreamExchange | None:
-        """Reserve a socket for each server; return None if the client has its share already."""
+        """Reserve a socket for each server; return None if the client has reached its quota."""
         if not self._clients.take(client, len(servers)):
             return None
         exchange = UpstreamExchange(query, servers, time.monotonic(), self._timeout_s)
@@ -188,7 +190,7 @@ class DnsForwarder:
         return exchange
 
     def _end(self, exchange: UpstreamExchange, client: str) -> bytes:
-        """Count a query that has ended; return the response, b"" if it was cancelled."""
+        """Release a finished query's quota; return its response, or b"" if it was cancelled."""
         self._clients.release(client, len(exchange.servers))
         self._pending[exchange.question] -= 1
         if not self._pending[exchange.question]:
@@ -237,7 +239,7 @@ class _Attempt(msgspec.Struct, eq=False):
 
 
 class UpstreamQueries:
-    """All queries in flight. ``port`` is that of the servers."""
+    """The sockets and timers of all UDP queries in flight. The servers listen on ``port``."""
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -247,7 +249,7 @@ class UpstreamQueries:
         self._numbers = itertools.count()
         self._rearm = Trigger()
         self._wakes_at = math.inf
-        #: A socket for the next query: its server, the time when it was opened, and the socket.
+        #: A socket that was opened ahead of the next query, as (server, time of opening, socket).
         self._next_socket: tuple[str, float, socket.socket] | None = None
 
     async def run(self) -> None:
@@ -267,7 +269,7 @@ class UpstreamQueries:
         """Send the query to the first server."""
         self._advance(upstream, time.monotonic())
 
-    # --- inside ----------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------
 
     async def _run_receiver(self) -> None:
         while True:
@@ -364,14 +366,14 @@ def connect(server: str, port: int) -> socket.socket:
     sock = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     try:
         sock.connect((host, port, *scope))
-    except BaseException:  # whatever happened, the caller does not get the socket
+    except BaseException:  # Close the socket on any error, since the caller does not get it.
         sock.close()
         raise
     return sock
 
 
 class LoopDetector:
-    """The resolvers that form a loop. ``send`` queries one of them and awaits the response."""
+    """The test for forwarding loops. ``send`` queries one resolver and waits for its response."""
 
     def __init__(self, send: Send) -> None:
         self._send = send
@@ -411,7 +413,7 @@ class LoopDetector:
         return bool(self.looping())
 
     async def _probe(self, server: str, question: bytes) -> None:
-        # a resolver may forward by domain, so only the first label is replaced
+        # Replace only the first label, because a resolver may choose its server by the domain.
         label = secrets.token_hex(_RANDOM_LEN).encode()
         probe = bytes((len(label),)) + label + question[1 + question[0] :]
         self._probes[probe] = server

@@ -1,9 +1,10 @@
-"""The addresses on which DNS is served: they come and go with the host's bridges.
+"""This module runs a DNS server for each listening address, as the host's bridges come and go.
 
-A socket on port 53 of one address would keep every container from publishing that port. So unless
-the user names the addresses, the servers listen on other ports, to which port 53 is redirected.
+If the node bound port 53 on any one address, no container could publish that port on all addresses.
+So the servers listen on ports that the kernel chooses, and nftables rules redirect port 53 to them.
+The servers bind port 53 only if the user has named the addresses, or if redirection is impossible.
 
-Source of truth: docs/protocol/dns.md#port-53.
+Ref: docs/protocol/dns.md#port-53.
 """
 
 from __future__ import annotations
@@ -52,12 +53,13 @@ _REMEDIES: Final[dict[int | None, str]] = {
     errno.ENFILE: "raise the host's limit of open files (sysctl fs.file-max)",
 }
 _OTHER_REMEDY: Final = "choose other addresses with --dns-listen-address, or turn DNS off: --no-dns"
-#: These hold a socket for a container's published port.
+#: The programs that hold the host's socket for a container's published port.
 _RUNTIMES: Final = ("dockerd", "docker-proxy", "podman", "conmon")
-#: Addresses with a socket of their own, which is faster. The others of a family share one.
+#: Maximum number of addresses that get their own socket, which is faster. All further addresses of
+#: a family share one wildcard socket.
 _SOCKETS_MAX: Final = 4
 _WILDCARD: Final = {Family.of(each): each for each in ANYWHERE}
-#: Shortest time between two checks for another server while queries arrive.
+#: Minimum interval between two checks for other DNS servers on the host.
 _CHECK_S: Final = 1.0
 
 
@@ -82,9 +84,10 @@ class _Running(msgspec.Struct):
 
 
 class Listeners:
-    """The servers. ``responders`` returns the responder for a client's address.
+    """The DNS servers on the host. ``responders`` returns the responder for a client's address.
 
-    ``redirects`` is false if they have to bind their addresses. ``proc`` is the host's /proc.
+    If ``redirects`` is false, the servers bind their ports instead of using redirection. ``proc``
+    is the path of the host's /proc.
     """
 
     def __init__(
@@ -110,7 +113,7 @@ class Listeners:
         #: Why the kernel has refused the redirection.
         self._refusal = ""
         self._tables = RewriteTables(dns_table_name(bridge))
-        #: Whether each other socket on port 53 is for a published port, by its inode.
+        #: Maps the inode of each other socket on port 53 to whether it is for a published port.
         self._is_published: dict[int, bool] = {}
         self._queried = Trigger()
         self._running: dict[Address, _Running] = {}
@@ -128,9 +131,10 @@ class Listeners:
         return self._forwarded + sum(each.server.forwarded for each in self._running.values())
 
     async def sync(self, wanted: Iterable[Address], own: Collection[str], tasks: TaskGroup) -> None:
-        """Serve exactly these addresses, as far as no other server has them.
+        """Serve DNS on exactly the ``wanted`` addresses, except those that another server has.
 
-        A server for all addresses of the host does not get ``own``, which the node has added.
+        ``own`` are the addresses that the node itself has added to the host. They are served even
+        if another server listens on the wildcard address.
         """
         wanted = list(dict.fromkeys(wanted))
         errors: dict[Address, OSError] = {}
@@ -150,7 +154,7 @@ class Listeners:
             errors = self._open(wanted, tasks)
         for address, error in list(errors.items()):
             if error.errno == errno.EADDRNOTAVAIL and (self._redirects or address[0] in own):
-                del errors[address]  # it has left its bridge since it was read
+                del errors[address]  # The address was removed from its bridge in the meantime.
                 wanted.remove(address)
         before, self.problems = self.problems, {at: explain(at, err) for at, err in errors.items()}
         for address, error in errors.items():
@@ -174,7 +178,10 @@ class Listeners:
             )
 
     async def watch_others(self, on_change: Callable[[], None]) -> None:
-        """Report new servers on port 53. The kernel has no event, so queries trigger a check."""
+        """Call ``on_change`` when the set of other servers on port 53 changes.
+
+        The kernel has no event for this, so the sockets are polled while queries arrive.
+        """
         while await self._queried.wait() and self._redirects:
             with suppress(OSError):
                 others = await run_in_thread(udp_listeners, PORT)
@@ -183,7 +190,7 @@ class Listeners:
             await anyio.sleep(_CHECK_S)
 
     async def watch_tables(self, on_change: Callable[[], None]) -> None:
-        """Report changes of the tables, as by a reload of the host's firewall."""
+        """Call ``on_change`` when our nftables tables change, as at a reload of the firewall."""
         with suppress(OSError), NftEvents() as events:
             while self._redirects:
                 changes, lost = await events.wait()
@@ -209,15 +216,18 @@ class Listeners:
         for address, error in self._open(served, tasks).items():
             errors |= {(host, PORT): error for host in served.pop(address)}
         redirects = [
-            Redirect(tuple(each), PORT, address[0], self._running[address].server.ports)
-            for address, each in served.items()
+            Redirect(tuple(originals), PORT, address[0], self._running[address].server.ports)
+            for address, originals in served.items()
         ]
         await run_in_thread(self._apply, redirects)
         self._keep_only(served)
         return errors
 
     def _taken(self) -> set[str]:
-        """Return the addresses of other servers, except ports published on all. This blocks."""
+        """Return the addresses on which other servers have bound port 53. This call blocks.
+
+        A container's port that is published on all addresses does not count.
+        """
         others = udp_listeners(PORT)
         self._is_published = {
             inode: self._is_published[inode]
@@ -230,8 +240,11 @@ class Listeners:
     def _apply(self, redirects: list[Redirect]) -> None:
         """Bring the tables up to date. This blocks."""
         if self._tables.apply(redirects) and any(self._is_published.values()):
-            # the published port got the queries while the tables were missing
-            delete_translated_flows((one for each in redirects for one in each.addresses), PORT)
+            # While our tables were missing, the queries went to a container's published port.
+            # Delete those conntrack entries, or the clients would stay with that container.
+            delete_translated_flows(
+                (address for redirect in redirects for address in redirect.addresses), PORT
+            )
 
     def _open(self, wanted: Iterable[Address], tasks: TaskGroup) -> dict[Address, OSError]:
         errors = {}

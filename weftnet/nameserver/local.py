@@ -1,7 +1,11 @@
-"""The names of this host: kept in the state file, and in the table while their owner exists.
+"""LocalNames stores this host's DNS names in the state file, and publishes them to the mesh.
 
-The names of a container end with its interfaces, however the container has ended. A change
-is applied for the owners that it concerns: ``idents``, where None stands for all.
+Each name has an *owner*, usually a container, which is identified by an ``ident``. A name is in the
+replicated table only while its owner exists. A container's names are removed when its interfaces
+disappear, no matter how the container has ended.
+
+To save work, an update covers only the owners that have changed. Such methods take ``idents``,
+where None means all owners.
 """
 
 from __future__ import annotations
@@ -31,46 +35,52 @@ log = logging.getLogger(__name__)
 
 
 class Attached(msgspec.Struct, frozen=True):
-    """An attached container: its addresses, and the host ends of its interfaces."""
+    """An attached container: its addresses, and the names of the host ends of its veth pairs."""
 
     addresses: frozenset[int]
     links: frozenset[str]
 
 
 class EndpointNames(msgspec.Struct, frozen=True):
-    """The names of one interface, its own first. The ``unlisted`` stay out of the domain."""
+    """The names of one interface. The first of ``names`` is its primary name.
+
+    The ``unlisted`` names resolve only on the interface's network, and are not put in the domain.
+    """
 
     addresses: tuple[Interface, ...]
     names: tuple[str, ...]
     unlisted: tuple[str, ...] = ()
 
 
-#: Names without the domain, the own name first, by container and address.
+#: Maps a container and an address to names without the domain, with the primary name first.
 ShortNames = Mapping[tuple[str, int], Sequence[str]]
-#: Some owners of names; None stands for all.
+#: The idents of some owners of names; None means all owners.
 Idents = Collection[str] | None
 
 
 class Host(Protocol):
-    """The containers of the host, as far as their names depend on them."""
+    """What LocalNames needs to know about the host's containers."""
 
     def attached(self, idents: Idents) -> dict[str, Attached]:
-        """Return those of these containers that are attached, by their ids."""
+        """Return those of the containers ``idents`` that are attached, by container ID."""
 
     def names_of(self, ident: str) -> Iterable[str]:
-        """Return the names that an attached container has by itself. May block."""
+        """Return the default names for a container that was attached without names. May block."""
 
     def announce(
         self, idents: Idents, names: ShortNames, ended: Collection[str]
     ) -> Mapping[tuple[str, int], str]:
-        """Announce their endpoints; return the isolated networks, by container and address."""
+        """Announce the endpoints of the containers ``idents``, with their ``names``, to all hosts.
+
+        Return the name of the isolated network of each (container, address) that is on one.
+        """
 
     def runs(self, ident: str) -> bool | None:
-        """Return whether a container of another program is running; None: unknown. May block."""
+        """Return whether another program's container is running, or None if unknown. May block."""
 
 
 class LocalNames:
-    """The names of this host, each in the one of ``channels`` that has its family.
+    """The names of this host. Each name is published on the channel of its address's family.
 
     Raises:
         ConfigError: the stored names cannot be read.
@@ -79,11 +89,12 @@ class LocalNames:
     def __init__(
         self, channels: Sequence[NameChannel], domain: Domain, store: NameStore, host: Host
     ) -> None:
-        #: The owners that have changed, and those among them that other programs have attached.
+        #: Emitted with the owners that have changed, and with those of them that are containers
+        #: which another program has attached.
         self.unmanaged_changed = Signal[[Idents, list[str]]]()
-        #: An owner registers a name, maybe one that it has already.
+        #: Emitted with the owner whenever a name is registered, even if it has the name already.
         self.registered = Signal[[str]]()
-        #: Repeats a write that has failed; the service runs it.
+        #: Retries a write of the state file that has failed. NameService runs it.
         self.saver = Reconciler("store DNS records", self._save)
         self._channels = channels
         self._domain = domain
@@ -91,17 +102,19 @@ class LocalNames:
         self._host = host
         self._registry = NameRegistry(store.load())
         self._exposed: Collection[int] = ()
-        self._undecided: set[str] = set()
+        self._awaiting_names: set[str] = set()
 
     async def sync(self, idents: Idents, exposed: Collection[int], tasks: TaskGroup) -> None:
         """Update the names from these containers, and from the host's exposed addresses."""
         self._exposed = exposed
         idents = None if idents is None else {*idents, EXPOSE}
-        attached = {ident: one.addresses for ident, one in self._host.attached(idents).items()}
+        attached = {ident: found.addresses for ident, found in self._host.attached(idents).items()}
         for ident in self._registry.sync(attached, idents):
-            if ident not in self._undecided:
-                self._undecided.add(ident)
-                tasks.start_soon(keep_running, "name a container", partial(self._decide, ident))
+            if ident not in self._awaiting_names:
+                self._awaiting_names.add(ident)
+                tasks.start_soon(
+                    keep_running, "name a container", partial(self._give_default_names, ident)
+                )
         self._apply(idents)
         await self._try_to_save()
 
@@ -119,7 +132,7 @@ class LocalNames:
         return await run_in_thread(self._host.runs, ident)
 
     async def name_container(self, ident: str, names: Iterable[str]) -> None:
-        """Give an attached container these names, of which the first is its own."""
+        """Give an attached container these names. The first one becomes its primary name."""
         if (attached := self._attached(ident)) is not None:
             full = [found for name in names if (found := self._domain.of_container(name))]
             self._registry.name(ident, full, attached.addresses)
@@ -135,12 +148,12 @@ class LocalNames:
         if (attached := self._attached(ident)) is None:
             return
         rows, listed = set(), []
-        for each in endpoints:
-            full = [*filter(None, map(self._domain.of_container, each.names))]
-            bare = {name.rstrip(".").lower() for name in each.unlisted}
+        for endpoint in endpoints:
+            full = [*filter(None, map(self._domain.of_container, endpoint.names))]
+            bare = {name.rstrip(".").lower() for name in endpoint.unlisted}
             bare -= {self._domain.short(name).lower() for name in full}
             names = [*full, *(name for name in bare if is_hostname(f"{name}."))]
-            addresses = attached.addresses.intersection(map(int, each.addresses))
+            addresses = attached.addresses.intersection(map(int, endpoint.addresses))
             rows |= {Row(name, address) for name in names for address in addresses}
             listed += full
         self._registry.name_endpoints(
@@ -152,10 +165,10 @@ class LocalNames:
         await self._try_to_save()
 
     def remarks(self, ident: str, names: Iterable[str]) -> Iterator[str]:
-        """Yield a line for each name of a container that is not registered, or not only for it."""
+        """Yield a remark for each name that is invalid, or that other containers have too."""
         for name in dict.fromkeys(names):
             if (full := self._domain.of_container(name)) is None:
-                if not name.endswith("."):  # a host name in another domain is usual
+                if not name.endswith("."):  # A full name in another domain is normal; stay silent.
                     yield f'"{name}" is not registered: it is not a valid DNS name'
             elif others := self._containers_named(full) - {ident}:
                 count = (
@@ -185,29 +198,29 @@ class LocalNames:
         return True
 
     async def remove(self, ident: str | None, name: str | None, address: int | None) -> None:
-        """Remove the names that match everything that is given.
+        """Remove the names that match every argument that is not None.
 
         Raises:
-            ConfigError: the disk write failed, and is repeated later. After a restart before that
-                the names are back.
+            ConfigError: the disk write failed. It is retried later, but if the node restarts
+                before that, the names come back.
         """
         full = None if name is None else self._domain.of_user(name)
         if name is None or full is not None:
             self._apply(self._registry.remove(ident, full, address))
             await self._save()
 
-    # --- inside ----------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------
 
     def _attached(self, ident: str) -> Attached | None:
         return self._host.attached([ident]).get(ident)
 
     def _containers_named(self, full: str) -> set[str]:
-        return {name.container for each in self._channels for name in each.table.lookup(full)}
+        return {name.container for channel in self._channels for name in channel.table.lookup(full)}
 
-    async def _decide(self, ident: str) -> None:
+    async def _give_default_names(self, ident: str) -> None:
         """Find the names of a container for which none were given."""
         names = await run_in_thread(self._host.names_of, ident)
-        self._undecided.discard(ident)
+        self._awaiting_names.discard(ident)
         if ident not in self._registry:
             await self.name_container(ident, names)
 
@@ -227,10 +240,10 @@ class LocalNames:
             raise
 
     def _apply(self, idents: Idents) -> None:
-        """Bring these owners' part of the tables up to date."""
+        """Update the endpoints and the table entries of the owners ``idents`` from the registry."""
         self.unmanaged_changed.emit(idents, self._registry.others(idents))
         attached = self._host.attached(idents).items()
-        ended = {ident for ident, one in attached if not any(map(index_of, one.links))}
+        ended = {ident for ident, found in attached if not any(map(index_of, found.links))}
         active = [
             (name.lower() != self._registry.primary(ident), name, ident, address)
             for name, ident, address in self._registry.active(ended, self._exposed, idents)
@@ -246,14 +259,15 @@ class LocalNames:
         }
         for channel in self._channels:
             numbers = channel.table.numbers
-            of_family = {key: one for key, one in listed.items() if key[2] in numbers}
+            of_family = {key: found for key, found in listed.items() if key[2] in numbers}
             self._announce(channel, idents, of_family)
 
     def _listed(self, name: str, network: str) -> str | None:
-        """Return a name as the table has it, on the isolated ``network`` or on none.
+        """Return the form that a name has in the table; None if the name is outside the domain.
 
-        Nodes of earlier releases give every client all names of the table, so it must not have a
-        plain ``db``.
+        ``network`` is the isolated network of the name's address, or "". On an isolated network a
+        single label such as ``db`` becomes ``db.NETWORK``. Nodes of earlier releases serve the
+        whole table to every client, so a plain ``db`` would resolve on other networks too.
         """
         if not name.endswith("."):
             return None
@@ -264,7 +278,7 @@ class LocalNames:
     def _announce(
         self, channel: NameChannel, idents: Idents, active: Mapping[tuple[str, str, int], bool]
     ) -> None:
-        """Update a table; ``active`` says of each name whether it is an alias."""
+        """Update a channel's table. ``active`` maps each wanted entry to whether it is an alias."""
         primary = {(full.lower(), *rest) for (full, *rest), alias in active.items() if not alias}
         own = {(name.hostname.lower(), *name[2:]): name for name in channel.table.own(idents)}
         wanted = {(full.lower(), ident, address): full for full, ident, address in active}

@@ -1,10 +1,14 @@
-"""The DNS servers inside containers, one for each network namespace.
+"""This module starts and stops the DNS servers inside containers, one for each network namespace.
 
-A container of Docker always has one. Before version 28, Docker creates the namespace only after its
-last call of the driver, so a task waits for it. A container of podman has one while it is also on a
-bridge of podman; netavark does not tell a plugin of those, so a task watches its addresses.
+The servers themselves are in :mod:`weftnet.nameserver.embedded`.
 
-Source of truth: docs/protocol/dns.md#in-front-of-a-runtimes-resolver.
+A container of Docker always gets a server. Before version 28, Docker creates the namespace only
+after its last call to the network driver, so a task waits for the namespace to appear.
+
+A container of podman gets a server only while it is also on one of podman's own bridges. netavark
+does not inform a plugin about those bridges, so a task watches the container's addresses.
+
+Ref: docs/protocol/dns.md#in-front-of-a-runtimes-resolver.
 """
 
 from __future__ import annotations
@@ -56,21 +60,23 @@ from weftnet.nameserver.server import Upstream
 
 log = logging.getLogger(__name__)
 
-#: Time between two checks for the namespace, and for how long they are made without an event.
+#: Interval at which the node polls for a namespace that does not exist yet.
 _POLL_S: Final = 0.004
+#: Maximum duration of that polling. Afterwards the node checks again only at an event.
 _WAIT_S: Final = 120.0
-#: Limits the work for a container that keeps changing its addresses.
+#: Pause after a change of a container's addresses, which limits the work if they keep changing.
 _PAUSE_S: Final = 0.02
 _BRIDGED_MAX: Final = 32
-#: Files for one namespace: itself, its table, and two sockets that are each watched by another.
+#: File descriptors for each namespace: one for the namespace, one for its nftables table, the UDP
+#: and the TCP socket, and one to watch each of these two sockets.
 _FILES: Final = 6
 _NO_FILES: Final = "the node has too many files open"
-#: Pauses after failures, as in a namespace that its runtime is still setting up.
+#: Pauses before the retries of a failed server. The runtime may still be setting up the namespace.
 _RETRIES_S: Final = (0.01, 0.05, 0.25, 1.0, 3.0)
 
 
 class _Namespace(msgspec.Struct):
-    """A namespace, and its attachments by the names of their host ends."""
+    """A container's network namespace. ``records`` has its attachments, by host interface name."""
 
     runtime: Runtime
     responder: ScopedResponder
@@ -80,20 +86,21 @@ class _Namespace(msgspec.Struct):
     records: dict[str, Attachment] = {}
     #: The networks that the runtime lists, in its order.
     joined: list[Joined] = []
-    #: Whether the runtime's resolver may get any query, also with only internal networks.
+    #: True if Docker's resolver itself keeps queries inside internal networks. Then any query may
+    #: be passed to it, even if all of the container's networks are internal.
     is_guarded: bool = False
-    #: The namespace itself, if the node does not see its path.
+    #: An open handle of the namespace, if the namespace's path is not visible to the node.
     given: Netns | None = None
     problem: str = ""
     cancel: anyio.CancelScope = msgspec.field(default_factory=anyio.CancelScope)
     changed: Trigger = msgspec.field(default_factory=Trigger)
     described: anyio.Event = msgspec.field(default_factory=anyio.Event)
-    #: Set when names are served, or never will be.
+    #: Set when the server runs, or when its start has failed.
     served: anyio.Event = msgspec.field(default_factory=anyio.Event)
 
 
 class NamespaceServers:
-    """The servers, by the paths of their namespaces. ``upstream`` has the host's resolvers."""
+    """The DNS servers in containers, by namespace path. ``upstream`` is the host's forwarder."""
 
     def __init__(
         self,
@@ -112,20 +119,20 @@ class NamespaceServers:
         self._tasks = tasks
         self._by_path: dict[str, _Namespace] = {}
         self._path_of: dict[str, str] = {}
-        #: The host ends of podman's containers that have been served.
+        #: Maps each container of podman to the host interface names of its served attachments.
         self._of_podman: dict[str, set[str]] = {}
         self._locks = KeyedLocks()
         #: The number of namespaces that are being served.
         self._count = 0
 
     async def join(self, path: str, record: Attachment) -> None:
-        """Serve an endpoint of Docker. If its namespace exists, names work when this returns."""
+        """Serve DNS for a Docker endpoint. If its namespace exists, wait until the server runs."""
         space = self._add(path, record, Runtime.DOCKER)
         if self._exists(path):
             await space.served.wait()
 
     def join_podman(self, records: Iterable[Attachment], netns: Netns) -> None:
-        """Serve those of a container's attachments that are podman's."""
+        """Serve DNS for those of a container's attachments that are on podman's networks."""
         for record in records:
             if self._scopes.dns_of(record).is_podmans and record.netns_id == netns.ident:
                 is_hidden = record.netns not in self._by_path and not self._exists(record.netns)
@@ -144,7 +151,7 @@ class NamespaceServers:
             space.changed.set()
 
     def leave(self, port: str) -> None:
-        """Stop serving the interface with this host end, and its namespace with the last one."""
+        """Remove the attachment with the host interface ``port``; stop a server that has none."""
         if (path := self._path_of.pop(port, None)) is not None:
             space = self._by_path[path]
             gone = {*space.records.pop(port).addresses}
@@ -155,9 +162,10 @@ class NamespaceServers:
                 self._by_path.pop(path).cancel.cancel()
 
     def sync_podman(self, containers: Collection[str] | None) -> None:
-        """Serve podman's attachments; let go of namespaces that only the node keeps alive.
+        """Update the servers of podman's ``containers``; None means all containers.
 
-        Only these containers are checked; None stands for all.
+        A server whose namespace has lost its path is stopped, because its sockets would keep the
+        namespace alive.
         """
         wanted = {
             each.host_ifname: each
@@ -172,7 +180,7 @@ class NamespaceServers:
             self._add(record.netns, record, Runtime.PODMAN)
 
     def networks_changed(self) -> None:
-        """Update all scopes."""
+        """Recompute the list of networks (the scope) of every container."""
         for space in self._by_path.values():
             self._set_scope(space)
 
@@ -217,7 +225,8 @@ class NamespaceServers:
 
     def _set_scope(self, space: _Namespace) -> None:
         """Combine the networks of the attachments with those that the runtime lists."""
-        for record in list(space.records.values())[:1]:  # the host's forwarder goes by this address
+        # The host's forwarder identifies the container by its first address.
+        for record in list(space.records.values())[:1]:
             space.share.address = str(record.addresses[0].ip)
         scope = self._scopes.of_records(space.records.values())
         ours = {each.network: each for each in scope.networks}
@@ -228,12 +237,12 @@ class NamespaceServers:
             for address in endpoint.addresses
         }
         members = []
-        for each in space.joined:
-            names = (network_at[one.ip] for one in each.addresses if one.ip in network_at)
-            subnets = tuple(one.network for one in each.addresses)
-            member = ours.get(next(names, "")) or Membership(each.name, subnets, is_ours=False)
-            internal = member.internal or each.internal
-            members.append(replace(member, links=each.links, internal=internal))
+        for joined in space.joined:
+            names = (network_at[own.ip] for own in joined.addresses if own.ip in network_at)
+            subnets = tuple(own.network for own in joined.addresses)
+            member = ours.get(next(names, "")) or Membership(joined.name, subnets, is_ours=False)
+            internal = member.internal or joined.internal
+            members.append(replace(member, links=joined.links, internal=internal))
         listed = {each.network for each in members if each.is_ours}
         members += [each for each in scope.networks if each.network not in listed]
         forwards = space.is_guarded or not all(each.internal for each in members)
@@ -243,7 +252,7 @@ class NamespaceServers:
         """Serve until the last attachment leaves; try again after a failure."""
         try:
             with space.cancel, space.given or await self._wait_for(path, space) as netns:
-                # after a quick reconnect, the earlier server may still have its table
+                # After a quick reconnect, the previous server may still own the nftables table.
                 async with self._locks.hold(path):
                     for pause_s in _RETRIES_S:
                         try:
@@ -289,7 +298,7 @@ class NamespaceServers:
                     space.joined = [Joined("", (each,), not has_outbound) for each in gateways]
                     self._set_scope(space)
                     settings = map(self._scopes.dns_of, space.records.values())
-                    ours = [one for each in settings for one in each.servers]
+                    ours = [resolver for setting in settings for resolver in setting.servers]
                     theirs = list(gateways.values())
                     if served != (wanted := theirs and theirs + ours):
                         await server.aclose()
@@ -300,7 +309,10 @@ class NamespaceServers:
                             await server.enter_async_context(_serving(space, behind, wanted))
 
     async def _wait_for(self, path: str, space: _Namespace) -> Netns:
-        """Wait for a mount, which has no event. The Docker driver reports one that stays away."""
+        """Poll until the namespace is mounted at ``path``, since the mount causes no event.
+
+        If the mount never appears, the Docker driver reports that.
+        """
         polls_until = anyio.current_time() + _WAIT_S
         while (netns := self._open(path)) is None:
             await space.changed.wait(_POLL_S if anyio.current_time() < polls_until else None)
@@ -315,7 +327,7 @@ class NamespaceServers:
         return False
 
     def _open(self, path: str) -> Netns | None:
-        """Open a namespace; None while its path is missing, or a file without the mount."""
+        """Open a namespace; return None if its path is missing or nothing is mounted there yet."""
         try:
             return self._files.netns(path)
         except (NetnsGoneError, NetnsError):
@@ -331,7 +343,9 @@ async def _serving(
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(server.run)
             space.served.set()
-            if space.is_running:  # a client that keeps its socket would keep its earlier server
+            if space.is_running:
+                # Delete the conntrack entries, or a client that keeps its socket open would
+                # continue to reach the previous server.
                 await run_in_thread(behind.netns.run, partial(delete_flows, PORT))
             yield
             tasks.cancel_scope.cancel()
@@ -349,16 +363,21 @@ def _has_default_route() -> bool:
 
 
 def _gateways(netns: Netns, own_bridge: str) -> dict[Interface, str]:
-    """Return the host's address for each that a container has on another bridge. This blocks."""
+    """Map each address of a container on another bridge to the host's address on that bridge.
+
+    This call blocks.
+    """
     with netns.run(RouteSocket) as inside:
-        addresses = [each.address for each in list_addresses(inside)]
+        addresses = [address.address for address in list_addresses(inside)]
     found = {}
     with RouteSocket() as host:
-        for each in [one for one in addresses if not one.is_link_local][:_BRIDGED_MAX]:
+        for address in [candidate for candidate in addresses if not candidate.is_link_local][
+            :_BRIDGED_MAX
+        ]:
             with contextlib.suppress(NetlinkError):
-                path = route(str(each.ip))
+                path = route(str(address.ip))
                 link = find_link_of(host, path.interface)
                 is_bridge = link is not None and link.kind == "bridge" and link.name != own_bridge
-                if is_bridge and ip_address(path.source) in each.network:
-                    found[each] = path.source
+                if is_bridge and ip_address(path.source) in address.network:
+                    found[address] = path.source
     return found

@@ -1,9 +1,14 @@
-"""The names that this host's containers have, and which of them are active; sans-IO.
+"""NameRegistry records the DNS names that were registered on this host. Sans-IO.
 
-A name belongs to an owner and maps to one address. Owners are containers on the network, the host
-itself (``weave:expose``), machines elsewhere (``weave:extern``), and containers that another
-program has attached. The names of a container are active while it exists; those of the host while
-its bridge has the address.
+A name belongs to an *owner*, and maps to one address. An owner is identified by an ``ident``, and
+is one of these:
+
+- a container that this node has attached, or that another program has attached;
+- the host itself (``weave:expose``);
+- machines outside the overlay (``weave:extern``).
+
+Only *active* names are published. A container's names are active while the container exists. A
+name of the host is active while the bridge has the name's address.
 """
 
 from __future__ import annotations
@@ -13,15 +18,16 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-#: The owner of names for the host's own addresses, and of names for addresses elsewhere.
+#: The owner of the names for the host's own addresses.
 EXPOSE: Final = "weave:expose"
+#: The owner of the names for addresses outside the overlay.
 EXTERN: Final = "weave:extern"
 
 
 class Row(NamedTuple):
     """A name and the address that it maps to.
 
-    A name without a final dot is not in the domain, and holds only on the address's network.
+    A name without a final dot is not in the domain, and resolves only on the address's network.
     """
 
     hostname: str
@@ -31,8 +37,8 @@ class Row(NamedTuple):
 class OwnedNames(msgspec.Struct):
     """The names of one owner.
 
-    ``is_attached`` is true for a container that this node has attached: its names end with it.
-    ``primary`` is its own name, which reverse lookups return; "" if it has none.
+    ``is_attached`` is true for a container that this node has attached; its names end with it.
+    ``primary`` is the name that reverse lookups return, or "" if the owner has no such name.
     ``by_endpoint`` is true if a runtime names each of its interfaces separately.
     """
 
@@ -51,7 +57,7 @@ class NameRegistry:
         self._changed: set[str] = set()
 
     def take_changes(self) -> dict[str, OwnedNames | None]:
-        """Return the owners that have changed since the last call; those that are gone as None."""
+        """Map each owner that changed since the last call to its names, or to None if gone."""
         changed, self._changed = self._changed, set()
         return {ident: self._owned.get(ident) for ident in changed}
 
@@ -67,13 +73,13 @@ class NameRegistry:
         return ident in self._owned and row in self._owned[ident].rows
 
     def primary(self, ident: str) -> str:
-        """Return an owner's own name in lower case; "" if it has none."""
+        """Return an owner's primary name in lower case; "" if it has none."""
         return self._owned[ident].primary if ident in self._owned else ""
 
     # --- names -----------------------------------------------------------------------------------
 
     def name(self, ident: str, hostnames: Iterable[str], addresses: Collection[int]) -> None:
-        """Give an attached container these names at all these addresses; there may be none."""
+        """Give an attached container each name at each address. The names may be empty."""
         owned = self._owned.setdefault(ident, OwnedNames())
         owned.is_attached = True
         owned.rows |= {Row(hostname, address) for hostname in hostnames for address in addresses}
@@ -87,7 +93,7 @@ class NameRegistry:
         self._changed.add(ident)
 
     def set_primary(self, ident: str, hostname: str) -> None:
-        """Make one of an owner's names its own name."""
+        """Make one of an owner's names its primary name, which reverse lookups return."""
         self._owned[ident].primary = hostname.lower()
         self._changed.add(ident)
 
@@ -97,7 +103,10 @@ class NameRegistry:
         self._changed.add(ident)
 
     def remove(self, ident: str | None, hostname: str | None, address: int | None) -> list[str]:
-        """Remove the names that match all that is given, in any case; return their owners."""
+        """Remove the names that match every argument that is not None; return their owners.
+
+        ``hostname`` is compared case-insensitively.
+        """
         wanted, owners = None if hostname is None else hostname.lower(), []
         for owner, owned in self._select(None if ident is None else [ident]):
             gone = {
@@ -121,11 +130,14 @@ class NameRegistry:
     def sync(
         self, addresses: Mapping[str, frozenset[int]], idents: Collection[str] | None = None
     ) -> list[str]:
-        """Update from the attached containers and their addresses; return those not yet named.
+        """Update the names from the attached containers; return the containers without names yet.
 
-        A container that is not attached any more loses its names. One that gets another address has
-        its names there, too, and none at an address that it has lost. With ``idents``, only these
-        owners are updated, and ``addresses`` has the attached ones among them.
+        ``addresses`` maps each attached container to its addresses. A container that is no longer
+        attached loses its names. If a container gains an address, its names also map to the new
+        address. If it loses an address, the names for that address are removed.
+
+        If ``idents`` is given, only these owners are updated, and ``addresses`` has only the
+        attached containers among them.
         """
         for ident, owned in self._select(idents):
             if ident not in addresses:

@@ -1,4 +1,4 @@
-"""The host's own resolvers, as its resolv.conf lists them."""
+"""This module reads the host's resolvers and search domains from its resolv.conf."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 #: Shortest time between two checks of the file.
 CHECK_INTERVAL_S: Final = 1.0
 _LEN_MAX: Final = 65536
-#: The server of a file that names none, as in resolver(5).
+#: The server that is used if the file names none, as in resolver(5).
 _LOCAL: Final = "127.0.0.1"
 
 
@@ -78,12 +78,12 @@ def parse(text: str) -> Resolvers:
     found = parse_resolver(text)
     servers = filter(None, map(_canonical, found.get("nameservers", ())))
     search = found.get("search") or [found[key] for key in ("domain",) if key in found]
-    search = [domain for domain in search if domain != "."]  # systemd-resolved's word for none
+    search = [domain for domain in search if domain != "."]  # systemd-resolved writes "." for none.
     return Resolvers(tuple(dict.fromkeys(servers)) or (_LOCAL,), tuple(dict.fromkeys(search)))
 
 
 def _canonical(text: str) -> str:
-    """Return an address in the spelling of the node's own; "" if the text is none."""
+    """Return an IP address in its canonical spelling; "" if the text is not an address."""
     try:
         return str(ipaddress.ip_address(text))
     except ValueError:

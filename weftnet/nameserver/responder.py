@@ -1,13 +1,13 @@
-"""Responses to DNS queries for the names of the network; sans-IO.
+"""The responder builds the DNS responses for the names of the overlay network. Sans-IO.
 
-Most queries repeat: the same program sends the same query again. So responses are cached, keyed by
-all bytes of a query but its id. The cache is flushed when the table changes. Other queries are
-parsed by dnspython.
+Most queries are repetitions: the same program sends the same bytes again. So responses are cached,
+keyed by all bytes of the query except its id. The cache is flushed when the table of names changes.
+Queries that miss the cache are parsed by dnspython.
 
 A name has an A or AAAA record for each of its addresses, in round-robin order. A response
 that is too long for a datagram holds as many addresses as fit, and has the TC bit set.
 
-Source of truth: docs/protocol/dns.md#responses, vectors ``dns_queries.json``.
+Ref: docs/protocol/dns.md#responses, vectors ``dns_queries.json``.
 """
 
 from __future__ import annotations
@@ -40,8 +40,9 @@ from weftnet.nameserver.domain import is_hostname
 from weftnet.nameserver.table import NameTable
 
 HEADER_LEN: Final = 12
-#: UDP payload size for clients without EDNS, and the largest that is sent to any client.
+#: Maximum size of a UDP response to a client without EDNS.
 PLAIN_LEN: Final = 512
+#: Maximum size of a UDP response to any client.
 DATAGRAM_LEN_MAX: Final = 4096
 TCP_LEN_MAX: Final = 65535
 _LABEL_LEN_MAX: Final = 63
@@ -108,7 +109,7 @@ class _Lookup(msgspec.Struct, frozen=True):
 
 
 class Responder:
-    """Builds the responses for the names of ``domain`` in the ``tables`` of IPv4 and IPv6.
+    """The responder for the names of ``domain``, from the ``tables`` of IPv4 and IPv6.
 
     ``ttl`` is in seconds. With ``prefer_local`` the addresses of this host's containers come first.
     Reverse queries for the addresses in ``networks`` are never forwarded.
@@ -193,13 +194,13 @@ class Responder:
     def _is_external(self, query: bytes) -> bool:
         """Return True for a standard query whose name is certainly outside the network's zones.
 
-        For any other query the name has to be parsed.
+        This is a fast check on the raw bytes. If it returns False, the query has to be parsed.
         """
         if query[2] & 0x78 or query[4:6] != b"\0\1" or len(query) == HEADER_LEN:
             return False
         length = query[HEADER_LEN]
         if length > _LABEL_LEN_MAX or query[HEADER_LEN + 1 + length :][:1] in (b"", b"\0"):
-            return False  # a name of one label is ours
+            return False  # A name of one label may be a container's.
         name = query[HEADER_LEN:].lower()
         return not any(suffix in name for suffix in self._suffixes)
 
@@ -220,10 +221,10 @@ class Responder:
         """Look up the entry of a question section; None if it has to be forwarded."""
         name = question.name
         if len(name) == 1 or question.rdtype == dns.rdatatype.DS:
-            return None  # the root, and records of the parent zone
+            return None  # Forward queries for the root, and for records of the parent zone.
         if _is_reverse(name):
             return self._find_reverse(question)
-        if len(name) == 2:  # an unqualified name never leaves the host
+        if len(name) == 2:  # A name of one label is looked up in our domain, and not forwarded.
             if question.rdtype in _ZONE_TYPES:
                 return None
             name = dns.name.Name((name[0], *self.domain.labels))
@@ -233,7 +234,9 @@ class Responder:
         found = self._lookup(text)
         if question.name == self.domain and question.rdtype == dns.rdatatype.SOA:
             return _Lookup(dns.rcode.NOERROR, [[self._soa()]])
-        if not found:  # NXDOMAIN would say that nothing is below the name either (RFC 8020)
+        if not found:
+            # If names exist below this one, respond NOERROR without records. NXDOMAIN would say
+            # that nothing exists below the name either (RFC 8020).
             below = self._ipv4.has_names_below(text) or self._ipv6.has_names_below(text)
             exists = below or name == self.domain
             return _Lookup(dns.rcode.NOERROR if exists else dns.rcode.NXDOMAIN)
@@ -263,7 +266,7 @@ class Responder:
         return [group for group in groups if group]
 
     def _find_reverse(self, question: dns.rrset.RRset) -> _Lookup | None:
-        """Return the name of an address, None if the address is not one of the network's."""
+        """Look up a reverse query; return None if it is not for an address of the overlay."""
         if (address := _address_of(question.name)) is None:
             return None
         if not (found := self._names_at(address)):
@@ -283,7 +286,7 @@ class Responder:
         return (self._ipv4 if address.version == 4 else self._ipv6).reverse(int(address))
 
     def _soa(self) -> bytes:
-        """Return the domain's SOA record. Without zone transfers its timers mean nothing."""
+        """Return the domain's SOA record. Its timers are unused, since there are no secondaries."""
         names = _QNAME_POINTER.to_bytes(2, "big") * 2
         return self._record(dns.rdatatype.SOA, names + struct.pack("!5I", 1, *[self._ttl] * 4))
 
@@ -293,9 +296,10 @@ class Responder:
 
 
 class ScopedResponder(Responder):
-    """The responder for clients with one ``scope``; the other arguments are those of its base.
+    """The responder for clients that are on the networks of one ``scope``.
 
-    It leaves a query to the forwarder also if a network of another driver may have the name.
+    Besides external names, it also leaves a name to the forwarder if a network of another driver
+    may have that name. The other arguments are those of :class:`Responder`.
     """
 
     cache_bytes_max = 64 * 1024
@@ -322,14 +326,15 @@ class ScopedResponder(Responder):
     def set_scope(self, scope: Scope) -> None:
         """Change the scope."""
         self.scope = scope
-        # For Weave Net's clients, a container called example.org does not hide that domain.
+        # Only clients of Docker, podman and isolated networks resolve short names with dots. For
+        # other clients, as in Weave Net, a container called example.org does not hide that domain.
         is_named = any(each.isolated for each in scope.networks)
-        self._has_dotted = is_named or scope.runtime is not Runtime.OTHER
+        self._resolves_dotted_names = is_named or scope.runtime is not Runtime.OTHER
         self._flush()
 
     def cached(self, query: bytes) -> bytes | None:
         """Return the cached response to a UDP query, or None."""
-        # this repeats the base's method, to spare each query a call
+        # This duplicates the method of the base class, to save a function call for each query.
         generation = self._ipv4.generation + self._ipv6.generation + self._directory.generation
         if self._generation != generation:
             self._generation = generation
@@ -350,7 +355,7 @@ class ScopedResponder(Responder):
 
     def match(self, query: bytes) -> Match:
         """Look up the name of a query as a short name."""
-        return self._directory.short(self.scope, name_of(query))
+        return self._directory.lookup_short_name(self.scope, name_of(query))
 
     def respond_with(self, query: bytes, entries: list[Name], *, tcp: bool) -> bytes:
         """Return the response that has the addresses of these entries."""
@@ -360,16 +365,19 @@ class ScopedResponder(Responder):
         scope = self.scope
         if scope.runtime is Runtime.PODMAN:
             is_local = name_of(query).endswith(f".{PODMAN_DOMAIN}")
-            return bool(scope.others) or (scope.forwards and not is_local)
-        if scope.forwards or not scope.others:
+            return bool(scope.other_networks) or (scope.forwards and not is_local)
+        if scope.forwards or not scope.other_networks:
             return scope.forwards
-        # only Docker knows the names on its internal bridges
+        # The client may not query external names. But only Docker knows the names on its own
+        # internal bridges, so pass on the queries that may be for such a name.
         zone = name_of(query).partition(".")[2]
-        zones = ("", *(each.network.lower() for each in scope.others))
+        zones = ("", *(each.network.lower() for each in scope.other_networks))
         return zone in zones or bool(self.match(query).entries)
 
     def _is_external(self, query: bytes) -> bool:
-        return super()._is_external(query) and not (self._has_dotted and self.match(query).entries)
+        return super()._is_external(query) and not (
+            self._resolves_dotted_names and self.match(query).entries
+        )
 
     def _find(self, question: dns.rrset.RRset) -> _Lookup | None:
         name, scope = question.name, self.scope
@@ -380,17 +388,19 @@ class ScopedResponder(Responder):
             or (is_bare and scope.runtime is Runtime.OTHER)
         ):
             return super()._find(question)
-        entries, rivals = self._directory.short(scope, name.to_text(omit_final_dot=True).lower())
-        if entries and not rivals:
+        entries, other_networks = self._directory.lookup_short_name(
+            scope, name.to_text(omit_final_dot=True).lower()
+        )
+        if entries and not other_networks:
             return self._found(question, entries)
-        is_final = scope.runtime is Runtime.PODMAN and is_bare and not rivals
+        is_final = scope.runtime is Runtime.PODMAN and is_bare and not other_networks
         return (
             _Lookup(dns.rcode.NXDOMAIN) if is_final and question.rdtype not in _ZONE_TYPES else None
         )
 
     def _lookup(self, hostname: str) -> list[Name]:
         if name := self._directory.domain.short(hostname).lower():
-            return self._directory.full(self.scope, name)
+            return self._directory.lookup_fqdn(self.scope, name)
         return super()._lookup(hostname)
 
     def _names_at(self, address: Address) -> list[str]:
@@ -407,7 +417,7 @@ def _is_reverse(name: dns.name.Name) -> bool:
 
 
 def _address_of(name: dns.name.Name) -> Address | None:
-    """Return the address of a name in a reverse zone; None unless it has a whole one."""
+    """Return the address for a name in a reverse zone; None if the name is not a whole address."""
     labels = name.labels[-4::-1]
     if name.is_subdomain(_IP6):
         is_whole = len(labels) == 32 and all(map(_NIBBLE.fullmatch, labels))

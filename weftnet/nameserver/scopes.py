@@ -1,6 +1,10 @@
-"""The networks of attachments, and the scope of a client at each source address.
+"""This module finds out which networks a DNS client is on, from its source address.
 
-Source of truth: docs/protocol/dns.md#scopes.
+The list of a client's networks is its *scope*, which decides which names the client can resolve
+(:mod:`weftnet.nameserver.directory`). The module also derives the endpoints of this host's
+attachments, one for each network of an attachment.
+
+Ref: docs/protocol/dns.md#scopes.
 """
 
 from __future__ import annotations
@@ -22,11 +26,11 @@ from weftnet.networks.service import NetworkService
 
 
 class RuntimeDns(msgspec.Struct, frozen=True):
-    """What a runtime has set for an attachment.
+    """The DNS settings that a container runtime has given for an attachment.
 
-    ``servers`` are in the container's resolv.conf, and ``upstream`` replaces the host's resolvers.
-    ``is_podmans``: the attachment is on a network of podman that has DNS. For ``unique``, see
-    :class:`Endpoint`.
+    ``servers`` are in the container's resolv.conf. ``upstream`` replaces the host's resolvers.
+    ``is_podmans`` is true if the attachment is on a podman network that has DNS enabled. For
+    ``unique``, see :class:`Endpoint`.
     """
 
     names: tuple[str, ...] = ()
@@ -47,9 +51,9 @@ class DockerEndpoints(Protocol):
 
 
 class Scopes:
-    """The networks of the attachments; none without ``networks``.
+    """The source of the clients' scopes. ``networks`` is None on a node without named networks.
 
-    ``records`` returns the attachments of some containers, and for None those of all.
+    ``records`` returns the attachments of the given containers, or of all containers for None.
     ``docker`` is None on a node that does not run the Docker driver.
     """
 
@@ -91,33 +95,40 @@ class Scopes:
     def of_records(self, records: Iterable[Attachment]) -> Scope:
         """Return the scope of the container that has these attachments."""
         records = list(records)
-        scope = self._of_endpoints(each for one in records for each in self.endpoints(one))
+        scope = self._of_endpoints(
+            endpoint for record in records for endpoint in self.endpoints(record)
+        )
         settings = list(map(self.dns_of, records))
         if not any(each.is_podmans for each in settings):
             return scope
-        servers = (each for one in settings for each in one.upstream)
+        servers = (server for setting in settings for server in setting.upstream)
         return replace(scope, runtime=Runtime.PODMAN, upstream=tuple(dict.fromkeys(servers)))
 
     def of_client(self, client: str, directory: Directory) -> Scope | None:
-        """Return the scope of a source address; None for the host, and other machines."""
+        """Return the scope of a source address; None for the host itself and for other machines."""
         address = ip_address(client)
         if (endpoints := directory.container_at(int(address))) and not self._is_absent(address):
             records = self._records_of(endpoints[0].container)
-            if any(each.ip == address for one in records for each in one.addresses):
+            if any(own.ip == address for record in records for own in record.addresses):
                 return self.of_records(records)
             return self._of_endpoints(endpoints)
         if records := self._records_of(self.bridged.get(address, "")):
             return replace(self.of_records(records), forwards=True)
         if address.version == 6 and address.is_link_local and self._has_isolated():
-            return Scope((), forwards=False)  # it may be a container of any network
-        # a container may give itself another address of its network
+            # A link-local address could belong to a container of any network, so it gets no names.
+            return Scope((), forwards=False)
+        # A container may have given itself another address of its isolated network.
         if (network := self._around(address)) is None or is_local(client):
             return None
         member = self._membership(network.name, self._plan.networks(network.subnet))
         return Scope((member,), forwards=not member.internal)
 
     def _is_absent(self, address: Address) -> bool:
-        """Return whether an address is of a custom subnet that may mean a bridge on this host."""
+        """Return whether an address is in a custom subnet that only other hosts have.
+
+        On this host the same subnet may belong to a local bridge, so the address does not identify
+        a container of the overlay.
+        """
         subnets = () if self.networks is None else self.networks.custom.absent
         return any(address in each for each in subnets)
 
@@ -130,7 +141,9 @@ class Scopes:
     def _of_endpoints(self, endpoints: Iterable[Endpoint]) -> Scope:
         subnets: dict[str, list[Network]] = {}
         for each in endpoints:
-            subnets.setdefault(each.network, []).extend(one.network for one in each.addresses)
+            subnets.setdefault(each.network, []).extend(
+                address.network for address in each.addresses
+            )
         members = tuple(self._membership(name, subnets[name]) for name in sorted(subnets))
         return Scope(members, forwards=not all(each.internal for each in members))
 

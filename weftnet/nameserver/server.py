@@ -1,7 +1,7 @@
-"""The DNS server on one address, by UDP and TCP.
+"""DnsServer serves DNS on one address, over UDP and TCP.
 
-Datagrams are read until there are none, so a burst of queries costs one wake-up. Responses for the
-network's names are sent at once; other queries go to the forwarder.
+Each wake-up reads all waiting datagrams, up to ``BURST``, so a burst of queries is cheap. Queries
+for the overlay's names get their response at once. Other queries go to the forwarder.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ from weftnet.linux import uapi
 from weftnet.nameserver.responder import Responder, error_response, is_query
 from weftnet.nameserver.tcp import MessageStream
 
-#: Datagrams after which other tasks have their turn.
+#: Maximum number of datagrams that are read before other tasks get their turn.
 BURST: Final = 64
 #: The longest query that is read.
 QUERY_LEN_MAX: Final = 4096
 _RECEIVE_BUFFER: Final = 1 << 20
-#: Limits of a connection: how long it may be idle, and its queries.
+#: Seconds after which an idle TCP connection is closed.
 IDLE_S: Final = 8.0
+#: Maximum number of queries on one TCP connection.
 QUERIES_MAX: Final = 128
 
-#: The addresses that stand for all of their family, each with the socket option that reports to
-#: which one a datagram was sent.
+#: The wildcard addresses, each with the socket option that reports a datagram's destination.
 ANYWHERE: Final = {
     "0.0.0.0": (socket.IPPROTO_IP, uapi.IP_PKTINFO),
     "::": (socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO),
 }
-#: The place of the interface's index in in_pktinfo and in6_pktinfo, by the level of the option.
+#: The position of the interface index in in_pktinfo and in6_pktinfo, by the option's level.
 _IFINDEX: Final[dict[int, slice]] = {
     socket.IPPROTO_IP: slice(4),
     socket.IPPROTO_IPV6: slice(16, 20),
@@ -47,12 +47,12 @@ _IFINDEX: Final[dict[int, slice]] = {
 _PKTINFO_SPACE: Final = socket.CMSG_SPACE(20)
 
 Address = tuple[str, int]
-#: A client's socket address; on a socket for all addresses, followed by the packet information.
+#: A client's socket address. On a wildcard socket, the query's PKTINFO message is appended to it.
 _Client = tuple[Any, ...]
 
 
 class Upstream(Protocol):
-    """Where queries for other names go; see :class:`weftnet.nameserver.forwarder.DnsForwarder`."""
+    """A forwarder of external names, such as :class:`weftnet.nameserver.forwarder.DnsForwarder`."""
 
     def begin(self, query: bytes, client: str, on_response: Callable[[bytes], None]) -> bool:
         """Forward a query by UDP without a task; return False if it needs :meth:`forward`."""
@@ -62,13 +62,13 @@ class Upstream(Protocol):
 
 
 class Admission(Protocol):
-    """Who may query; see :class:`weftnet.nameserver.clients.Clients`."""
+    """The access control and quotas of clients; see :class:`weftnet.nameserver.clients.Clients`."""
 
     def allows(self, client: str) -> bool:
         """Return whether an address may query."""
 
     def take(self, client: str) -> bool:
-        """Reserve a socket for a client; return False if it has its share already."""
+        """Reserve a socket for a client; return False if it has reached its quota."""
 
     def release(self, client: str) -> None:
         """Release a socket that :meth:`take` has reserved."""
@@ -96,7 +96,7 @@ class DnsServer:
         self._responders = responders
         self._forwarder = forwarder
         self._clients = clients
-        #: Number of queries, and of those that went to other servers.
+        #: The number of all queries, and the number of those that were forwarded.
         self.queries = 0
         self.forwarded = 0
         family = Family.of(address[0])
@@ -155,7 +155,8 @@ class DnsServer:
             try:
                 query, client = receive(QUERY_LEN_MAX)
                 self.queries += 1
-                if client[0] != source:  # nothing else runs during a burst
+                # Reuse the responder for the same client: no other task runs during a burst.
+                if client[0] != source:
                     responder = responders(client[0]) if self._clients.allows(client[0]) else None
                     source = client[0]
                 if responder is None:
@@ -177,7 +178,7 @@ class DnsServer:
         self._respond(client, await self._forwarder.forward(query, client[0]))
 
     def _respond(self, client: _Client, response: bytes) -> None:
-        with suppress(OSError):  # the client is gone, or this address
+        with suppress(OSError):  # The client is gone, or our address has been removed.
             self._send(response, client)
 
     def _receive_anywhere(self, size: int) -> tuple[bytes, _Client]:
@@ -185,10 +186,10 @@ class DnsServer:
         return query, (*client, control[0])
 
     def _send_from_queried(self, response: bytes, client: _Client) -> None:
-        """Send from the address that was queried; a client drops a response from another."""
+        """Send a response from the address that was queried, since clients drop any other."""
         level, kind, received = client[-1]
         source = bytearray(received)
-        source[_IFINDEX[level]] = bytes(4)  # the route to the client chooses the interface
+        source[_IFINDEX[level]] = bytes(4)  # Let the route to the client choose the interface.
         self._udp.sendmsg([response], [(level, kind, source)], 0, client[:-1])
 
     # --- TCP -------------------------------------------------------------------------------------
@@ -211,7 +212,7 @@ class DnsServer:
     async def _serve(self, client: socket.socket, address: Address) -> None:
         try:
             client.setblocking(False)
-            # ValueError: the client has reset the connection before it was taken over
+            # AnyIO raises ValueError if the client has already reset the connection.
             with suppress(OSError, ValueError, anyio.EndOfStream, anyio.BrokenResourceError):
                 async with await SocketStream.from_socket(client) as stream:
                     await self._converse(MessageStream(stream), address[0])
@@ -230,7 +231,7 @@ class DnsServer:
                 response = await self._forwarder.forward(query, client, tcp=True)
             if not response:
                 return
-            with anyio.fail_after(IDLE_S):  # a client that does not read
+            with anyio.fail_after(IDLE_S):  # Give up on a client that does not read.
                 await messages.send(response)
 
 

@@ -1,4 +1,4 @@
-"""The DNS service of a node as one object, to start and stop with the daemon.
+"""NameService joins the parts of a node's DNS into one object, which the daemon starts and stops.
 
 ::
 
@@ -11,7 +11,7 @@
 
 The service itself watches the links and addresses of the host.
 
-Source of truth: docs/protocol/dns.md.
+Ref: docs/protocol/dns.md.
 """
 
 from __future__ import annotations
@@ -68,20 +68,21 @@ from weftnet.options.node import NameOptions
 GOSSIP_DELAY_S: Final = 0.05
 #: Pause between a change on the host and the reconciliation, since changes come in bursts.
 DEBOUNCE_S: Final = 0.05
-#: Time between two reconciliations while a port is taken, or the names of a router are about to go.
+#: Interval of reconciliations while an address cannot be served, or names wait to expire or merge.
 RETRY_S: Final = 5.0
-#: Clients whose responders are kept, and the cache of those that are on no isolated network.
+#: Maximum number of client addresses whose responder is cached.
 _CLIENTS_MAX: Final = 16384
+#: Size of the response cache for clients that are on no isolated network.
 _OPEN_CACHE_BYTES: Final = 8 * 1024 * 1024
 
 
 class NameSettings(msgspec.Struct, frozen=True):
     """The DNS options, and the values that are parsed from them.
 
-    ``listen`` are the addresses to listen on; without any these are the addresses of ``bridges``,
-    of which the first is the node's own, and only the host and its containers may query.
-    ``networks`` are those in which containers get addresses. ``filters`` is false if the node must
-    not change the host's packet filter.
+    ``listen`` are the addresses that the user has given to listen on. If there are none, the node
+    listens on the addresses of ``bridges``, and only the host and its containers may query. The
+    first bridge is the node's own. ``networks`` are the subnets in which containers get addresses.
+    ``filters`` is false if the node must not change the host's packet filter.
     """
 
     options: NameOptions
@@ -172,7 +173,7 @@ class NameService:
         )
         self._of_scope: dict[Scope, Responder] = {}
         self._bridged: dict[str, dict[Attachment, list[Interface]]] = {}
-        #: The containers that the next round has to read; None for all.
+        #: The containers that the next reconciliation has to read again; None means all.
         self._stale: set[str] | None = None
         self._reconciling = anyio.Lock()
         #: The host's addresses in isolated networks.
@@ -197,7 +198,7 @@ class NameService:
                 try:
                     await self._reconcile()
                 except (WeftError, OSError):
-                    notify()  # the reconciler reports the error, and the node starts
+                    notify()  # Start the node anyway. The reconciler retries and reports the error.
                 for name, task in (
                     ("watch other DNS servers", partial(listeners.watch_others, notify)),
                     ("gossip DNS records", self._gossip_updates),
@@ -213,12 +214,14 @@ class NameService:
         self, ident: str, records: Sequence[Attachment], netns: Netns
     ) -> None:
         """Name a container's interfaces and serve its queries, before its programs start."""
-        records = [each for each in records if each.bridge == self._settings.bridges[0]]
+        records = [record for record in records if record.bridge == self._settings.bridges[0]]
         self.namespaces.join_podman(records, netns)
-        named = [EndpointNames(each.addresses, self._scopes.dns_of(each).names) for each in records]
-        if any(each.names for each in named):
+        named = [
+            EndpointNames(record.addresses, self._scopes.dns_of(record).names) for record in records
+        ]
+        if any(record.names for record in named):
             await self.local.name_endpoints(ident, named)
-        servers = (one for each in records for one in self._scopes.dns_of(each).servers)
+        servers = (server for record in records for server in self._scopes.dns_of(record).servers)
         if not self._listeners.hosts.issuperset(servers):
             await self._reconcile()
 
@@ -237,7 +240,7 @@ class NameService:
         self._reconciler.request()
 
     def containers_changed(self, idents: Idents) -> None:
-        """Read the attachments of these containers again soon; None stands for all."""
+        """Read the attachments of these containers again soon; None means all containers."""
         if idents is None:
             self._stale = None
         elif self._stale is not None:
@@ -253,7 +256,7 @@ class NameService:
             self.reconcile_soon()
 
     def directory_changed(self) -> None:
-        """Handle routers that have turned out to be old ones, or no longer are."""
+        """Update which peers run Weave Net or an early release, and so lack the IPv6 names."""
         self._ipv6.set_legacy_peers(self._mesh.legacy_peers())
 
     def peer_timed_out(self, peer: PeerName) -> None:
@@ -263,9 +266,11 @@ class NameService:
         self.topology_changed()
 
     def resolvers(self, *, any_port: bool = False) -> list[str]:
-        """Return the addresses that containers can query: one bridge's first of each family.
+        """Return the resolver addresses for containers, at most one of each family.
 
-        resolv.conf cannot name a port, so only port 53 counts, unless ``any_port`` is set.
+        The result comes from the first bridge on which DNS is served, unless the user has named
+        specific addresses to listen on. Since resolv.conf cannot name a port, only port 53 counts
+        unless ``any_port`` is set.
         """
         served = [host for host, port in self._listeners.addresses if any_port or port == PORT]
         everywhere = {Family.of(host) for host in served if host in ANYWHERE}
@@ -324,7 +329,7 @@ class NameService:
             no_address=self.no_address(),
         )
 
-    # --- inside ----------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------
 
     def _is_settled(self) -> bool:
         return all(channel.is_settled for channel in self._channels)
@@ -405,14 +410,18 @@ class NameService:
                 raise
 
     async def _find_bridged(self, idents: Idents) -> None:
-        """Find the addresses from which containers of ``weft attach`` query Docker's bridge."""
+        """Find the addresses on Docker's bridge of containers that ``weft attach`` has isolated.
+
+        Such a container sends its queries from that address, so the server needs the address to
+        find the container's networks.
+        """
         found: dict[str, dict[Attachment, list[Interface]]] = {}
-        for each in self._scopes.records(idents):
-            is_isolated = any(map(self._scopes.isolated, each.addresses))
-            if is_isolated and not each.memo and not is_of_docker_driver(each):
-                if (known := self._bridged.get(each.container, {}).get(each)) is None:
-                    known = await run_in_thread(self.namespaces.bridged_addresses, each)
-                found.setdefault(each.container, {})[each] = known
+        for record in self._scopes.records(idents):
+            is_isolated = any(map(self._scopes.isolated, record.addresses))
+            if is_isolated and not record.memo and not is_of_docker_driver(record):
+                if (known := self._bridged.get(record.container, {}).get(record)) is None:
+                    known = await run_in_thread(self.namespaces.bridged_addresses, record)
+                found.setdefault(record.container, {})[record] = known
         for ident in {*found, *(self._bridged if idents is None else idents)}:
             if found.get(ident) != self._bridged.get(ident):
                 self._set_bridged(ident, found.get(ident, {}))
@@ -428,7 +437,7 @@ class NameService:
         self._forget_clients()
 
     async def _read_host(self, idents: Idents, tasks: TaskGroup) -> None:
-        """Read the host's containers and addresses, and remove routers that have left."""
+        """Read the host's containers and addresses, and drop the names of departed routers."""
         for channel in self._channels:
             channel.topology_changed()
         self._clients.links_changed()
@@ -487,7 +496,9 @@ class NameService:
                 f"have it forward only {self.domain.text} to the node, or name other resolvers "
                 "with --resolv-conf",
             )
-        skews = {name: s for channel in self._channels for name, s in channel.skews().items()}
+        skews = {
+            name: skew_s for channel in self._channels for name, skew_s in channel.skews().items()
+        }
         if clocks := [
             f"the clock of {format_peer(name, peer.nick)} is {abs(seconds)} s "
             f"{'ahead of' if seconds > 0 else 'behind'} this host's"

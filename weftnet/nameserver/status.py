@@ -1,4 +1,4 @@
-"""The state of a node's names at one moment, for status, report and metrics."""
+"""NamesView is a snapshot of a node's DNS service, for status, report and metrics."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ NO_ADDRESS: Final = "none; run 'weft expose'"
 class NamesView(msgspec.Struct, frozen=True):
     """The names that a node knows, and the state of its DNS server.
 
-    ``domain`` ends in a dot. ``upstream`` are the servers that other queries are forwarded to,
-    ``addresses`` (``IP:port``) those on which DNS is served. ``ttl`` is in seconds. ``living`` and
-    ``own`` are the numbers of names that are not deleted, in the network and on this host.
-    ``entries`` returns all entries of both families, sorted, which takes a while if they are many.
-    ``counters`` maps names to values for the metrics. ``no_address`` is shown in place of
-    ``addresses`` while there are none.
+    - ``domain`` ends in a dot, and ``ttl`` is in seconds.
+    - ``upstream`` are the servers to which queries for external names are forwarded.
+    - ``addresses`` are the ``IP:port`` on which DNS is served. If there are none, ``no_address`` is
+      shown instead.
+    - ``living`` is the number of names that are not deleted; ``own`` counts only this host's.
+    - ``entries`` returns the sorted entries of both families. It is slow if there are many.
+    - ``counters`` has the values for the metrics, by name.
     """
 
     domain: str

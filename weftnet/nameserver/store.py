@@ -1,9 +1,15 @@
-"""The names of this host's containers in the state file, one setting for each owner.
+"""NameStore keeps this host's DNS names in the state file, as one setting for each owner.
 
-The value of ``names:OWNER`` is the word ``attached`` or ``other``, and a line with a full name and
-its address for each name. A line ``primary NAME``, which earlier releases skip, has its own name.
-Releases without IPv6 also skip a line with such an address. Earlier releases skip
-``alias NAME ADDRESS`` too, which is a name outside of the domain, and the line ``by-endpoint``.
+The setting's key is ``names:OWNER``, where the owner is usually a container's ID. The first line of
+its value is ``attached`` if this node has attached the container, and else ``other``. The remaining
+lines have these forms:
+
+- ``NAME ADDRESS``: a full name in the domain. Releases without IPv6 skip IPv6 addresses.
+- ``alias NAME ADDRESS``: a name outside the domain.
+- ``by-endpoint``: the runtime names each of the container's interfaces separately.
+- ``primary NAME``: the name that reverse lookups return.
+
+Earlier releases skip the last three forms.
 """
 
 from __future__ import annotations
@@ -63,7 +69,7 @@ def _decode(text: str) -> OwnedNames:
     rows, primary = set(), ""
     for line in lines:
         hostname, _, address = line.removeprefix(_ALIAS).partition(" ")
-        if line.startswith(f"{_PRIMARY} "):  # a full name ends in a dot
+        if line.startswith(f"{_PRIMARY} "):  # This cannot be a full name, which ends in a dot.
             primary = address
         elif (number := parse_address(address)) is not None:
             rows.add(Row(hostname, number))

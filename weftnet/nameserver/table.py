@@ -1,20 +1,20 @@
-"""The table of all names of one family, of which every router has a copy; sans-IO.
+"""NameTable is the table of all DNS names of one IP family; every router has a copy. Sans-IO.
 
-Only the router that wrote an entry changes it: a new state has a higher version. So copies can be
-merged in any order, any number of times, and become equal. An entry that was deleted stays for half
-an hour as a tombstone, which keeps an old copy from bringing it back.
+A *router* is a node, as in Weave Net. Only the router that wrote an entry, its *origin*, changes
+the entry, and each change raises the entry's version. So copies can be merged in any order and any
+number of times, and they converge. A deleted entry stays for half an hour as a *tombstone*, which
+keeps an old copy from bringing the entry back.
 
-Rules on top of those, for the hazards of Weave Net's table (docs/protocol/dns.md#hazards):
+Two more rules avoid the hazards of Weave Net's table (docs/protocol/dns.md#hazards):
 
-- The entries of one router that differ only in the case of letters are never sent together, and
-  this router makes no such entries.
-- Entries with a time or version out of bounds are not kept, and neither is more than a limited
-  number of entries.
+- Two entries of one router that differ only in letter case are never sent in one message, and this
+  router creates no such pairs.
+- Entries whose time or version is out of bounds are refused, and the number of entries is limited.
 
-The protocol has no field for a container's own name, which reverse lookups should return. So this
-router keeps the version of that entry even, and those of the container's other names odd.
+Reverse lookups should return a container's primary name, but the protocol has no field to mark it.
+So this router keeps the version of a primary name even, and the versions of aliases odd.
 
-Source of truth: docs/protocol/dns.md#merging-entries, vectors ``dns_gossip.json``.
+Ref: docs/protocol/dns.md#merging-entries, vectors ``dns_gossip.json``.
 """
 
 from __future__ import annotations
@@ -32,18 +32,20 @@ from weftnet.nameserver.registry import EXTERN
 
 _Key = TypeVar("_Key", str, int)
 
-#: Most entries of one router, and of all of them together.
+#: Maximum number of entries of one router.
 ORIGIN_MAX: Final = 10_000
+#: Maximum number of entries of all routers together.
 ENTRIES_MAX: Final = 200_000
 
 
 class MergeResult(msgspec.Struct):
     """The result of merging entries of other routers.
 
-    ``updated`` are the entries that were new or have changed. ``corrected`` are entries of this
-    router that others had in a wrong state; some of them it never had, or not since its start.
-    ``refused`` is the number of entries that were not kept, ``invalid`` the first whose content was
-    the reason.
+    - ``updated`` are the entries that were new or have changed.
+    - ``corrected`` are this router's own entries of which the sender had a wrong state. They
+      include entries that this router has not had since its start, and now marks as deleted.
+    - ``refused`` is the number of entries that were invalid or did not fit into the table.
+    - ``invalid`` is the first entry that was refused as invalid.
     """
 
     updated: list[Name] = msgspec.field(default_factory=list)
@@ -53,7 +55,7 @@ class MergeResult(msgspec.Struct):
 
     @property
     def all(self) -> list[Name]:
-        """All entries that others should receive."""
+        """All entries that other routers should receive."""
         return self.updated + self.corrected
 
     @property
@@ -69,7 +71,7 @@ class NameTable:
         self.ourself = ourself
         #: The addresses that an entry may have.
         self.numbers = NUMBERS[family]
-        #: Counts the changes of what :meth:`lookup` and :meth:`reverse` may return.
+        #: Incremented whenever the results of :meth:`lookup` or :meth:`reverse` may have changed.
         self.generation = 0
         self._states: dict[Name, State] = {}
         self._dead: set[Name] = set()
@@ -80,7 +82,7 @@ class NameTable:
         self._below: Counter[str] = Counter()
         #: The spelling of this router's own names, by container, name in lower case and address.
         self._spelling: dict[str, dict[tuple[str, int], Name]] = {}
-        #: Whether an entry of this router is an alias, where :meth:`rank` has said so.
+        #: Whether each of this router's entries is an alias, as set by :meth:`rank`.
         self._is_alias: dict[Name, bool] = {}
 
     def __len__(self) -> int:
@@ -92,8 +94,8 @@ class NameTable:
     # --- lookups ---------------------------------------------------------------------------------
 
     def lookup(self, hostname: str) -> list[Name]:
-        """Return the live entries of a full name, in any spelling; sorted."""
-        return sorted(self._living.get(hostname.lower(), ()), key=_stored)
+        """Return the sorted live entries of a full name, which is compared case-insensitively."""
+        return sorted(self._living.get(hostname.lower(), ()), key=_sort_key)
 
     def has(self, hostname: str) -> bool:
         """Return whether a full name has a live entry."""
@@ -104,13 +106,13 @@ class NameTable:
         return hostname.lower() in self._below
 
     def reverse(self, address: int) -> list[Name]:
-        """Return the live entries of an address: own names of containers, aliases, others."""
+        """Return an address's live entries: primary names, then aliases, then external names."""
         return sorted(
             self._at.get(address, ()),
             key=lambda name: (
                 name.container == EXTERN,
                 self._states[name].version % 2,
-                _stored(name),
+                _sort_key(name),
             ),
         )
 
@@ -129,7 +131,7 @@ class NameTable:
     def own(self, containers: Iterable[str] | None = None) -> set[Name]:
         """Return the live entries of this router: those of some containers, by default of all."""
         owners = self._spelling if containers is None else containers
-        found = (name for each in owners for name in self._spelling.get(each, {}).values())
+        found = (name for owner in owners for name in self._spelling.get(owner, {}).values())
         return {name for name in found if name not in self._dead}
 
     def origins(self) -> dict[int, int]:
@@ -149,7 +151,8 @@ class NameTable:
             ConfigError: the name is not valid, or there are too many.
         """
         name = Name(hostname, self.ourself, container, address)
-        # another spelling would be another entry, and Weave Net's table grows with such pairs
+        # Keep the existing spelling. Another letter case would make a second entry, and such pairs
+        # make Weave Net's table grow.
         name = self._spelling.get(container, {}).get(_folded(name), name)
         known = self._states.get(name)
         if known is not None and not known.tombstone:
@@ -203,22 +206,25 @@ class NameTable:
         return merge
 
     def _merge_own(self, name: Name, theirs: State, merge: MergeResult, now: int) -> None:
-        """Merge a state of an own entry from before a restart; the current state must win."""
+        """Merge a peer's copy of one of our own entries, which may date from before a restart.
+
+        Our current state must win, so its version is raised above the copy's if necessary.
+        """
         ours = self._states.get(name)
         if ours is None and theirs.tombstone:
             self._put(name, theirs)
             merge.updated.append(name)
             return
         if ours is None:
-            self._put(name, State(theirs.version + 1, now))  # its container has gone meanwhile
+            self._put(name, State(theirs.version + 1, now))  # Delete it: its container is gone.
         elif theirs.version >= ours.version:
             self._put(name, State(theirs.version + 1, ours.tombstone))
         elif theirs.tombstone or not ours.tombstone:
-            return  # gossip corrects the other router; only a missed deletion is repeated
+            return  # Periodic gossip corrects the peer. Only a missed deletion is announced again.
         merge.corrected.append(name)
 
     def forget(self, origins: Collection[int]) -> None:
-        """Drop all entries of some routers, without tombstones: only they may delete them."""
+        """Drop all entries of some routers. No tombstones are made, since only an origin may."""
         self._drop([name for name, _ in self.entries_of(origins)])
 
     def sweep(self, now: int) -> list[Name]:
@@ -227,7 +233,7 @@ class NameTable:
         self._drop(old)
         return old
 
-    # --- inside ----------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------
 
     def _is_full(self, origin: int) -> bool:
         return self._of_origin[origin] >= ORIGIN_MAX or len(self._states) >= ENTRIES_MAX
@@ -272,7 +278,7 @@ class NameTable:
         self.generation += 1
         hostname = name.hostname.lower()
         if hostname == name.hostname:
-            hostname = name.hostname  # one object instead of two
+            hostname = name.hostname  # Share the string object, to save memory.
         self._living[hostname] = (*self._living.get(hostname, ()), name)
         self._at[name.addr] = (*self._at.get(name.addr, ()), name)
         self._count_below(hostname, 1)
@@ -293,7 +299,7 @@ class NameTable:
 def all_entries(*tables: NameTable) -> list[tuple[Name, State]]:
     """Return the entries of some tables, sorted as Weave Net shows them."""
     found = (entry for table in tables for entry in table.entries_of(table.origins()))
-    return sorted(found, key=lambda entry: _stored(entry[0]))
+    return sorted(found, key=lambda entry: _sort_key(entry[0]))
 
 
 def _take_out(lists: dict[_Key, tuple[Name, ...]], key: _Key, name: Name) -> None:
@@ -307,6 +313,6 @@ def _folded(name: Name) -> tuple[str, int]:
     return name.hostname.lower(), name.addr
 
 
-def _stored(name: Name) -> tuple[str, int, str, int, str]:
+def _sort_key(name: Name) -> tuple[str, int, str, int, str]:
     """Return the key by which Weave Net sorts its table; the spelling comes last."""
     return name.hostname.lower(), name.origin, name.container, name.addr, name.hostname

@@ -1,4 +1,4 @@
-"""DNS messages in a TCP stream: each has its length before it, in two bytes."""
+"""MessageStream frames DNS messages on a TCP connection, each with a two-byte length prefix."""
 
 from __future__ import annotations
 

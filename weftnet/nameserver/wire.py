@@ -1,11 +1,16 @@
-"""The messages of names for each family: weaveDNS's for IPv4, and ours on ``WeftNames6``.
+"""This module encodes the gossip messages that replicate DNS names.
+
+IPv4 names use the format of weaveDNS (:mod:`weftnet.mesh.gossip.dns_wire`). IPv6 names have the
+channel ``WeftNames6``, with two kinds of message that differ in their first byte:
 
 ::
 
     entries  1 | time | msgpack [[hostname, origin, container, address, version, tombstone]…]
     request  2 | msgpack [[origin, digest]…]
 
-Later releases may append fields to the inner arrays. Source of truth: docs/protocol/dns.md#ipv6.
+Later releases may append fields to the inner arrays.
+
+Ref: docs/protocol/dns.md#ipv6.
 """
 
 from __future__ import annotations
@@ -101,7 +106,10 @@ def _unpack(decoder: msgspec.msgpack.Decoder[_T], data: bytes) -> _T:
 
 
 def encode_request(digests: Mapping[int, bytes]) -> bytes:
-    """Encode a request for the entries of some routers, unless they have these digests."""
+    """Encode a request for the entries of some routers, given as a map from router to digest.
+
+    The receiver sends a router's entries only if its own digest of them differs.
+    """
     return _REQUEST + msgspec.msgpack.encode(list(digests.items()))
 
 
