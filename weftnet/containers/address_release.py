@@ -1,10 +1,12 @@
-"""Release of the addresses of containers that ended without a detach.
+"""Releases the addresses of containers that ended without a detach.
 
 Nobody runs ``weft detach`` for a container that ends by itself, and a runtime may crash before it
-can report the end. :mod:`weftnet.containers.liveness` finds such containers while the node runs,
-:mod:`weftnet.containers.recovery` at its start.
+can report the end. While the node runs, :mod:`weftnet.containers.liveness` finds such containers.
+When the node starts, :mod:`weftnet.containers.recovery` finds them.
 
-Source of truth: docs/protocol/attachments.md#records-and-recovery,
+An *ident* is the name under which the allocator holds an address, such as a container's ID.
+
+Ref: docs/protocol/attachments.md#records-and-recovery,
 docs/protocol/addresses.md#requests.
 """
 
@@ -32,9 +34,10 @@ log = logging.getLogger(__name__)
 
 
 class AttachmentReleases:
-    """Releases the addresses of attachments whose port is gone, except ``persistent`` ones.
+    """Releases the addresses of attachments whose bridge port is gone.
 
-    ``checked`` has the idents that have requested addresses with ``check-alive``.
+    The attachments in ``persistent`` keep their addresses. ``checked`` has the idents that have
+    requested addresses with ``check-alive`` (see :class:`CheckAlive`).
     """
 
     def __init__(
@@ -55,9 +58,10 @@ class AttachmentReleases:
         self._registry.changed.connect(self._on_record)
 
     async def release_further(self, container: str, records: Iterable[Attachment]) -> None:
-        """Release a container's ``check-alive`` addresses, unless ``records`` has a port of it.
+        """Release the addresses that a container has requested with ``check-alive``.
 
-        The addresses of the attachments themselves stay. Raises WeftError if the disk fails.
+        Do nothing if one of the container's attachments in ``records`` still has its port. The
+        addresses of the attachments themselves stay allocated. Raises WeftError if the disk fails.
         """
         if container not in self._checked or container in self._allocations.other_ipams.idents:
             return
@@ -106,11 +110,11 @@ class AttachmentReleases:
 
 
 class CheckAlive:
-    """Notifies the allocator when containers end that other programs have attached.
+    """Notifies the allocator when a container ends that another program has attached.
 
-    Weave Net's script and plugin request addresses with ``check-alive=true`` and make the interface
-    themselves, so only the runtimes at ``sockets`` know such a container. ``stored`` has the ident
-    of each such address, and ``idents`` counts the addresses of each ident.
+    Weave Net's script and plugin request addresses with ``check-alive=true``, and create the
+    interface themselves. Only the runtimes at ``sockets`` can tell whether such a container runs.
+    ``stored`` maps each such address to its ident, and ``idents`` counts each ident's addresses.
     """
 
     def __init__(
@@ -138,18 +142,18 @@ class CheckAlive:
             self.watches.add(ident)
 
     def _on_commit(self, change: Change) -> None:
-        changed = (*change.addrs_gone, *(one.addr for one in change.allocations))
+        changed = (*change.addrs_gone, *(allocation.addr for allocation in change.allocations))
         for addr in tuple(self._ident_at) if change.reset else changed:
             if (ident := self._ident_at.pop(addr, None)) is not None:
                 self.idents[ident] -= 1
                 if not self.idents[ident]:
                     del self.idents[ident]
                     self.watches.discard(ident)
-        for one in change.allocations:
-            if one.is_container:
-                self._ident_at[one.addr] = one.ident
-                self.idents[one.ident] += 1
-                self._watch(one.ident)
+        for allocation in change.allocations:
+            if allocation.is_container:
+                self._ident_at[allocation.addr] = allocation.ident
+                self.idents[allocation.ident] += 1
+                self._watch(allocation.ident)
 
     async def _on_ended(self, verdict: Verdict[str]) -> bool:
         if self._is_attached(verdict.key):

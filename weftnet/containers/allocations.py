@@ -1,4 +1,8 @@
-"""The addresses of attachments in the node's allocator and in other IPAMs."""
+"""Looks up and releases the addresses of attachments, in the node's allocator and in other IPAMs.
+
+The allocator holds *ring addresses*, each under an *ident* such as a container's ID. A ring address
+is an IPv4 address as the IPAM ring records it. It also stands for the mapped IPv6 address.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
 
 
 class OtherIpams(Protocol):
-    """The addresses that containers have from other IPAMs, or by other plugins.
+    """The addresses that containers have from other IPAMs, or through other CNI plugins.
 
     :meth:`release` blocks.
     """
@@ -37,7 +41,7 @@ class OtherIpams(Protocol):
         """The idents under which the node's allocator holds addresses for other plugins."""
 
     def ipv6_addresses(self) -> Iterable[tuple[str, Interface]]:
-        """List ident and address of the IPv6 addresses that other plugins have from the node."""
+        """List the IPv6 addresses that other plugins have from the node, each with its ident."""
 
     def published_ports(self, records: list[Attachment], /) -> Iterable[Published]:
         """List the ports that plugins have published for these attachments."""
@@ -67,13 +71,13 @@ class Allocations:
         return self._former.get((network, label), frozenset())
 
     async def held(self, ident: str) -> tuple[Interface, ...]:
-        """Return all numbers that are allocated to an ident, also those outside the range."""
+        """Return all ring addresses of an ident, including those outside the allocation range."""
         if self.allocator is None:
             return ()
         return tuple(await self.allocator.lookup(ident, _EVERYWHERE))
 
     async def release(self, ident: str, address: Interface) -> None:
-        """Release the number of an address; do nothing if it is not allocated."""
+        """Release an address's ring address. Do nothing if that is not allocated."""
         if self.allocator is not None:
             with contextlib.suppress(NotHeldError):
                 ring_address = self.mapping.plan.ring_address(address.ip) or ring_address_of(
@@ -82,14 +86,14 @@ class Allocations:
                 await self.allocator.free(ident, ring_address)
 
     async def missing(self, record: Attachment) -> list[Interface]:
-        """Return the addresses of an attachment whose numbers are not allocated to it."""
-        # an address from a pool is allocated with the pool's prefix length
+        """Return the addresses of an attachment that the allocator does not hold for it."""
+        # Ignore prefix lengths: an address from a pool is allocated with the pool's length.
         return self.mapping.not_among(
             record.addresses, ring_addresses_of(await self.held(record.ident))
         )
 
     async def release_all(self, record: Attachment) -> None:
-        """Release the addresses of an attachment, also those that an unfinished change left."""
+        """Release the addresses of an attachment, including those of an unfinished change."""
         addresses = record.addresses
         if record.label and addresses:
             self._former.pop(key := (record.network, record.label), None)
@@ -106,9 +110,10 @@ class Allocations:
     def fixed_ipv6(
         self, records: Iterable[Attachment], further: Iterable[tuple[str, Interface]]
     ) -> dict[IPv6Address, str]:
-        """Return the addresses without a number, each with its ident; ``further`` are candidates.
+        """Return the IPv6 addresses that are not mapped from a ring address, each with its ident.
 
-        Those from another IPAM are left out, as they are in IPv4: its subnets may be local ones.
+        The method searches ``records``, and the pairs of ident and address in ``further``. As with
+        IPv4, it skips addresses from another IPAM, whose subnets may be local to this host.
         """
 
         def is_fixed(address: Interface) -> TypeGuard[IPv6Interface]:
@@ -125,7 +130,7 @@ class Allocations:
         """Return whether ``spec`` names this address, its mapped address, or the subnet of either.
 
         Raises:
-            ConfigError: it names the default subnet, and the node has no IPAM.
+            ConfigError: ``spec`` names the default subnet, and the node has no IPAM.
         """
         mapping = self.mapping
         ring_address = mapping.ring_address(address)

@@ -1,10 +1,12 @@
-"""The order in which attaches and detaches work on interfaces: the oldest first, a few at a time.
+"""The queue that lets a few attaches and detaches at a time work on interfaces, oldest first.
 
 That work has several steps, each of which waits for a worker thread or the kernel. If all attaches
-took turns step by step, all would finish last, and no thread would be left for other requests. So
-each needs one of a few slots, which go to the oldest that waits. It holds none while it waits for
-something that takes no CPU time: for an address from a peer, or for the disk, whose flushes the
-waiting attaches share. The queue refuses nobody; a caller leaves it by cancellation.
+took turns step by step, every one of them would finish late, and no thread would be left for other
+requests. An attach therefore needs one of a few slots, and a free slot goes to the oldest attach.
+
+An attach holds no slot during waits that take no CPU time: for an address from a peer, or for the
+disk, whose flushes the waiting attaches share. The queue refuses no request. A caller that wants to
+stop waiting cancels its task.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from typing import Final
 
 import anyio
 
-#: Enough for calls of the kernel to overlap with other work.
+#: The number of slots. It is large enough for kernel calls to overlap with other work.
 SLOTS: Final = 4
 
 
@@ -27,13 +29,13 @@ class AttachQueue:
 
     def __init__(self) -> None:
         self._free = SLOTS
-        self._numbers = itertools.count()
+        self._sequence = itertools.count()
         self._waiting: list[tuple[float, int, anyio.Event]] = []
         self._busy_s = 0.0
         self._busy_since = 0.0
 
     def busy_s(self) -> float:
-        """Return the total time in which some slot was taken."""
+        """Return the total time during which at least one slot was taken."""
         return self._busy_s + (time.monotonic() - self._busy_since if self._free < SLOTS else 0)
 
     @asynccontextmanager
@@ -46,14 +48,14 @@ class AttachQueue:
             self.release()
 
     async def acquire(self, arrived_at: float) -> None:
-        """Take a slot, before all that arrived later."""
+        """Wait for a slot. This request gets one before any request that arrived later."""
         if self._free == SLOTS:
             self._busy_since = time.monotonic()
         if self._free:
             self._free -= 1
             return
         granted = anyio.Event()
-        heapq.heappush(self._waiting, (arrived_at, next(self._numbers), granted))
+        heapq.heappush(self._waiting, (arrived_at, next(self._sequence), granted))
         try:
             await granted.wait()
         except BaseException:

@@ -1,4 +1,8 @@
-"""The steps of an attach: allocate addresses, create the interface, store the record; or undo."""
+"""The steps of one attach: allocate addresses, create the interface, and store the record.
+
+If a step fails, the earlier steps are undone. :mod:`weftnet.containers.attachments` runs these
+steps while it holds the container's lock.
+"""
 
 from __future__ import annotations
 
@@ -47,21 +51,25 @@ ROUTES_MAX: Final = 256
 _UNDO_TIMEOUT_S: Final = 60.0
 _NOTHING: Final = Attachment("", "", "", "", "")
 
-#: Applies the rules of the port with this name, and keeps them until its record is published.
+#: A context manager that applies the packet filter's rules for a new bridge port, given its name.
+#: It keeps the rules until the attachment's record is published in the registry.
 Admitting = Callable[[str, Port], contextlib.AbstractAsyncContextManager[None]]
 
 
 class AttachRequest(msgspec.Struct, frozen=True):
     """A request of a user or a runtime to attach a container.
 
-    The caller keeps ``netns`` open until the attach returns. Without it the container's end stays
-    on the host, for a runtime that moves and configures it. ``ident`` is that of addresses that
-    were allocated beforehand. ``addresses`` are in the order in which the container gets them,
-    each with its mapped address unless the request ``restores`` an earlier attachment as it was.
-    ``fixed`` are further addresses, which this node does not allocate. ``timeout_s`` limits the
-    wait for each address; None means no limit. ``arrived_at`` is the monotonic time of the call
-    behind the request, by which attaches are ordered. For the other fields see
-    :class:`weftnet.containers.records.Attachment` and
+    - ``netns``: the container's namespace, which the caller keeps open until the attach returns.
+      If it is None, the container's end stays on the host, for the runtime to move and configure.
+    - ``ident``: the ident of addresses that were allocated beforehand.
+    - ``addresses``: the addresses to allocate or claim, in the order in which the container gets
+      them. Each comes with its mapped address in the other family.
+    - ``restores``: the request restores an earlier attachment, so no mapped addresses are added.
+    - ``fixed``: further addresses, which this node does not allocate.
+    - ``timeout_s``: the limit of the wait for each address; None means no limit.
+    - ``arrived_at``: the monotonic time at which the call arrived. It orders the attaches.
+
+    For the other fields, see :class:`weftnet.containers.records.Attachment` and
     :class:`weftnet.containers.interfaces.DesiredInterface`.
     """
 
@@ -137,7 +145,7 @@ class Attaching:
         self._held_before: tuple[Interface, ...] = ()
         #: The addresses that the container is about to get.
         self.obtained: list[Interface] = []
-        #: The MAC address that it is about to get; "" while that is open.
+        #: The MAC address that the container is about to get; "" while it is undecided.
         self.mac = request.mac or ""
         self._pair: VethPair | None = None
 
@@ -160,13 +168,15 @@ class Attaching:
                 if await self._host.run(self._is_here, self._before):
                     self._known = self._before
         begun = await self._draft()
-        # the record shares the flush of the first address, which is never stored without it
+        # The record is written in the same flush as the first address, so that no address is ever
+        # on disk without its record.
         self._locked.prepare(begun)
         try:
             try:
                 await self._obtain()
             except NotStoredError:
-                await self._locked.await_prepared()  # a disk that refuses both fails the first
+                # If the disk refused both writes, report the error of the first: the record.
+                await self._locked.await_prepared()
                 raise
             await self._locked.await_prepared()
             async with self._host.queue.slot(arrived_at):
@@ -186,7 +196,7 @@ class Attaching:
         return record
 
     async def _create(self, begun: Attachment) -> Attachment:
-        """Create the interface with the obtained addresses; return the record of it."""
+        """Create the interface with the obtained addresses, and return its record."""
         every = dict.fromkeys((*begun.addresses, *self.obtained))
         addresses = tuple(sorted(every, key=lambda each: each.version))
         desired = self._with_mac(replace(self._desired(addresses), label=begun.label))
@@ -207,7 +217,10 @@ class Attaching:
         return record
 
     def _with_mac(self, desired: DesiredInterface) -> DesiredInterface:
-        """Derive the MAC address unless one is asked for, and find what needs no announcement."""
+        """Return ``desired`` with a derived MAC address, unless the request gives another one.
+
+        The result also lists the addresses that need no announcement.
+        """
         macs, bridge, addresses = self._macs, desired.bridge, desired.addresses
         if macs is None or not macs.enabled:
             return desired
@@ -231,8 +244,8 @@ class Attaching:
     def _attach(self, desired: DesiredInterface) -> VethPair:
         attacher, before = self._host.attacher, self._before
         if before is not None and self._known is None and before.host_ifname != desired.host_ifname:
-            # attach() replaces an old pair of the same name; under another name the old pair would
-            # stay, and both would have the addresses
+            # Attacher.attach() replaces an old pair only if it has the same name. An old pair with
+            # another name would stay, and both pairs would have the addresses.
             attacher.detach(before.container, before.ifname, host_name=before.host_ifname)
         netns = self._request.netns
         return attacher.offer(desired) if netns is None else attacher.attach(netns, desired)
@@ -311,17 +324,19 @@ class Attaching:
             self.ident, spec.pool or subnet, preferred=spec.preferred, timeout_s=timeout_s
         )
         given = self._with_mapped(IPv4Interface((found.ip, (subnet or found.network).prefixlen)))
-        # a mapped address fixed with a wider subnet stays so; the kernel allows only one length
+        # If the interface already has the mapped address, with a wider subnet, keep that prefix
+        # length. The kernel allows only one length for an IPv6 address.
         there = {each.ip: each for each in (self._known or _NOTHING).addresses}
         self.obtained += [there.get(each.ip, each) if each.version == 6 else each for each in given]
 
     def _with_mapped(self, address: Interface) -> tuple[Interface, ...]:
-        """Return the addresses that the interface gets for one that is asked for or allocated."""
+        """Return the addresses of all families that the interface gets for one given address."""
         request, known = self._request, self._known
         if request.restores:
             return (address,)
         if known is not None and (known.network or request.network):
-            # a runtime learns the addresses only once, and network policy denies any other
+            # A runtime has made this attachment, so add no address of the other family. A runtime
+            # learns the addresses only once, and network policy denies any other address.
             ring_address = ring_address_of(address)
             if present := tuple(
                 each for each in known.addresses if ring_address_of(each) == ring_address
@@ -332,13 +347,14 @@ class Attaching:
                         f"{request.ifname}; restart the container to give it an IPv6 address"
                     )
                 return present if present[0].version == 6 else (address, *present)
-        # both of a pair may be asked for, the mapped address with a prefix length of its own
+        # The request may name both an address and its mapped address, each with its own prefix
+        # length.
         fixed = (spec.address for spec in request.addresses if isinstance(spec, FixedAddress))
         chosen = {each.ip: each for each in fixed if each.version != address.version}
         mapping = self._allocations.mapping
         if chosen and address.network in (mapping.plan.custom.pair_of(address.ip) or ()):
             return (address,)  # a custom IPv6 subnet has fixed addresses of its own
-        return tuple(chosen.get(one.ip, one) for one in mapping.addresses(address))
+        return tuple(chosen.get(each.ip, each) for each in mapping.addresses(address))
 
     def _desired(self, addresses: tuple[Interface, ...]) -> DesiredInterface:
         request = self._request
@@ -420,7 +436,7 @@ class Attaching:
 
 @contextlib.contextmanager
 def _claiming(address: Interface, ring_address: IPv4Interface) -> Iterator[None]:
-    """Name the ``address`` asked for in a conflict of the enclosed claim of ``number``."""
+    """Add the requested ``address`` to the error if the claim of its ring address conflicts."""
     try:
         yield
     except ClaimConflictError as err:

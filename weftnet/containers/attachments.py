@@ -1,19 +1,20 @@
-"""The operations on a node's attachments: attach and detach. Every front end calls these two.
+"""The attach and detach operations of a node, which all front ends (CLI, CNI, Docker) use.
 
-An attachment gets its addresses, its interface and its record, or none of them:
+An *attachment* is one interface of a container on the overlay. It gets its addresses, its interface
+and its record, or none of them:
 
     attach   stage record and allocate addresses → create veth pair → store record
     detach   remove veth pair or addresses → release addresses → delete record
 
-Both run under the container's lock (:mod:`weftnet.containers.registry`). After a crash between two
-steps the next start repairs the attachment (:mod:`weftnet.containers.recovery`). A failed attach is
-undone before the error is reported. An attach that waits for an address does not delay other
-containers, and a detach of the same interface cancels the wait.
+Both operations hold the container's lock (:mod:`weftnet.containers.registry`). If the node crashes
+between two steps, its next start repairs the attachment (:mod:`weftnet.containers.recovery`). A
+failed attach is undone before the error is reported. An attach that waits for an address does not
+delay other containers, and a detach of the same interface cancels the wait.
 
-The addresses of a container's first interface are allocated under the container's id, those of
-further interfaces under ``<id>:<interface>``.
+The allocator holds addresses under a name, called *ident*. The ident of a container's first
+interface is the container's id. The ident of each further interface is ``<id>:<interface>``.
 
-Source of truth: docs/protocol/attachments.md#attaching-a-container, docs/protocol/cni.md#add, #del,
+Ref: docs/protocol/attachments.md#attaching-a-container, docs/protocol/cni.md#add, #del,
 #stub-and-node.
 """
 
@@ -133,7 +134,7 @@ class Attachments:
         self._macs = macs
         self._require_rules = require_rules
         self._admitting = admitting
-        #: Awaited before an attach returns, for other hosts to learn of its addresses.
+        #: Awaited before an attach returns, so that other hosts learn the new addresses.
         self._announce_to_peers = announce_to_peers or anyio.lowlevel.checkpoint_if_cancelled
         self._running: dict[Key, Attaching] = {}
         self._attach_durations = Durations()
@@ -178,7 +179,7 @@ class Attachments:
                     del self._running[key]
                 with anyio.CancelScope(shield=True):
                     try:
-                        await self._require_rules()  # now with those of the new port
+                        await self._require_rules()  # now including the new port's rules
                     except NftError:
                         if is_new:
                             await Detaching(locked, self.host, self.allocations).remove(record)
@@ -202,12 +203,13 @@ class Attachments:
     ) -> list[Interface]:
         """Remove addresses from a container's interface, and return them.
 
-        An address and its mapped address go together, and the interface with its last address.
-        Without ``specs`` the addresses in the default
-        subnet are removed. All addresses are removed if ``everything`` is true, or if there are no
-        ``specs`` and the node has no IPAM. ``netns``, which the caller keeps, is needed only if
-        addresses remain and the namespace in the record cannot be opened. This never waits for
-        other peers.
+        An address is removed together with its mapped address. The interface is removed together
+        with its last address. Without ``specs``, the addresses in the default subnet are removed.
+        All addresses are removed if ``everything`` is true, or if there are no ``specs`` and the
+        node has no IPAM.
+
+        ``netns`` is needed only if addresses remain and the namespace in the record cannot be
+        opened. The caller closes it. A detach never waits for other peers.
 
         Raises:
             ConfigError: a name is not valid, or the disk is full.
@@ -231,9 +233,10 @@ class Attachments:
         return []
 
     async def rename(self, record: Attachment, renamed: Attachment) -> None:
-        """Replace the record of an attachment whose container was not known when it was made.
+        """Replace the record of an attachment that was made before its container was known.
 
-        Nothing happens if the attachment is gone. An earlier one under the new key is detached.
+        Nothing happens if the attachment is gone. If an earlier attachment has the new key, that
+        attachment is detached.
 
         Raises:
             WeftError: the kernel refused, or the disk is full.
@@ -273,10 +276,13 @@ class Attachments:
         )
 
     def _holder_of(self, key: Key, address: Interface) -> str:
-        """Return the ident that has an address or is about to get it, except that of ``key``."""
+        """Return the ident of another attachment that has or is getting an address; else ""."""
         others = [
-            *((one.key, one.ident, one.addresses) for one in self.registry.by_ip.find(address.ip)),
-            *((other, one.ident, one.obtained) for other, one in self._running.items()),
+            *(
+                (record.key, record.ident, record.addresses)
+                for record in self.registry.by_ip.find(address.ip)
+            ),
+            *((other, attach.ident, attach.obtained) for other, attach in self._running.items()),
         ]
         for other, ident, addresses in others:
             if other != key and any(each.ip == address.ip for each in addresses):
@@ -284,14 +290,14 @@ class Attachments:
         return ""
 
     def _other_macs(self, key: Key) -> set[str]:
-        """Return the MAC addresses of all attachments but ``key``, also of those under way."""
+        """Return the MAC addresses of all attachments but ``key``, including unfinished ones."""
         taken, own = set(self.registry.by_mac), self.registry.get(*key)
         if own is not None and self.registry.by_mac[own.mac] == [own]:
             taken.remove(own.mac)
-        return taken | {one.mac for other, one in self._running.items() if other != key}
+        return taken | {attach.mac for other, attach in self._running.items() if other != key}
 
     def _adopted_as(self, container: str, ifname: str) -> str:
-        """Return the id of a container of Weave Net that is known by its link's name, else ""."""
+        """Return the link name under which a container of Weave Net was adopted; else ""."""
         link = host_ifname(container, ifname, legacy=True)
         record = self.registry.get(link, ifname)
         return link if record is not None and record.host_ifname == link else ""
@@ -320,12 +326,14 @@ class Detaching:
     async def run(
         self, record: Attachment, specs: Sequence[AddressSpec], *, everything: bool
     ) -> list[Interface]:
-        """Remove the selected addresses, and the interface with its last one; return them."""
+        """Remove and return the selected addresses. Remove the interface if none remains."""
         if everything or (not specs and self._allocations.allocator is None):
             gone = list(record.addresses)
         else:
             selected, matches = specs or (FromSubnet(None),), self._allocations.matches
-            gone = [one for one in record.addresses if any(matches(one, spec) for spec in selected)]
+            gone = [
+                each for each in record.addresses if any(matches(each, spec) for spec in selected)
+            ]
         if len(gone) == len(record.addresses):
             await self.remove(record)
         elif gone:
@@ -334,7 +342,7 @@ class Detaching:
 
     async def remove(self, record: Attachment) -> None:
         """Remove an attachment: its interface, its addresses and its record."""
-        # the interface goes first, or its addresses could be in use by two containers
+        # Remove the interface first. Otherwise two containers could use its addresses at once.
         async with self._host.queue.slot(time.monotonic()):
             await self._host.run(self._remove_interface, record)
         await self._allocations.release_all(record)

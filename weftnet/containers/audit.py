@@ -1,10 +1,10 @@
-"""A search for leftovers: interfaces without records, records without interfaces, unused addresses.
+"""The audit behind ``weft audit``, which searches for leftovers of attachments.
 
-The audit changes nothing, and leaves out containers that are being attached or detached. Addresses
-are compared only if the allocator can list them.
+It finds interfaces without records, records without interfaces, and unused addresses. The audit
+changes nothing, and skips containers that are being attached or detached. It compares addresses
+only if the allocator can list them.
 
-Source of truth: docs/protocol/attachments.md#records-and-recovery; the output format is Weftnet's
-own.
+Ref: docs/protocol/attachments.md#records-and-recovery; the output format is Weftnet's own.
 """
 
 from __future__ import annotations
@@ -33,9 +33,11 @@ Owned = Iterable[tuple[str, tuple[IPv4Interface, ...]]]
 class Audit(msgspec.Struct):
     """The result of an audit, as sentences for people.
 
-    ``leaks`` are leftovers of errors, ``problems`` are faults of existing attachments. The others
-    may be intended: ``unattached`` addresses are allocated to an ident that a user chose, and
-    ``notes`` are mostly about interfaces without an alias that names their container.
+    - ``leaks``: leftovers of errors.
+    - ``problems``: faults of existing attachments.
+    - ``unattached``: unused addresses under an ident that a user chose. They may be intended.
+    - ``notes``: other findings that may be intended. Most are about interfaces without an alias
+      that names their container.
     """
 
     leaks: list[str] = msgspec.field(default_factory=list)
@@ -136,8 +138,8 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
     by_ident = {record.ident: record for record in registry.records}
     exposed: list[tuple[str, IPv4Interface]] = []
     held: dict[str, set[IPv4Address]] = {}  # an interface may have one address in nested subnets
-    for number, (ident, cidrs) in enumerate(owned):
-        if number % _AT_ONCE == 0:
+    for count, (ident, cidrs) in enumerate(owned):
+        if count % _AT_ONCE == 0:
             await anyio.lowlevel.checkpoint()  # a full range has a million addresses
         held[ident] = {each.ip for each in cidrs}
         if (bridge := exposed_bridge(ident)) is not None:
@@ -158,7 +160,7 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
         addresses = () if record is None else record.addresses
         used = {
             *ring_addresses_of(addresses),
-            *(allocations.mapping.plan.ring_address(one.ip) for one in addresses),
+            *(allocations.mapping.plan.ring_address(each.ip) for each in addresses),
         }
         unused = (each for each in cidrs if each.ip not in used)
         texts = [str(address) for each in unused for address in allocations.mapping.addresses(each)]
@@ -186,9 +188,9 @@ def _not_on_bridges(
 ) -> list[tuple[str, IPv4Interface]]:
     """List the addresses that are missing on their bridges."""
     return [
-        (bridge, number)
-        for bridge, number in exposed
-        if number.ip not in ring_addresses_of(addresses_on(host, bridge))
+        (bridge, ring_address)
+        for bridge, ring_address in exposed
+        if ring_address.ip not in ring_addresses_of(addresses_on(host, bridge))
     ]
 
 

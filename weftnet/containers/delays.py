@@ -1,4 +1,4 @@
-"""Why a request about a container is late: the disk, the CPU, the kernel, or an address."""
+"""Finds out why a request about a container is late: the disk, CPU, kernel, or an address."""
 
 from __future__ import annotations
 
@@ -21,7 +21,12 @@ _SLOW_KERNEL: Final = (
 
 
 class Usage(NamedTuple):
-    """The totals at the monotonic time ``at_s``: for the disk, on or for a CPU, for interfaces."""
+    """The node's time totals at the monotonic time ``at_s``.
+
+    - ``disk_s``: time spent waiting for the disk.
+    - ``cpu_s``: time spent running on a CPU, or waiting for one.
+    - ``interfaces_s``: time during which an attach or detach was working on interfaces.
+    """
 
     at_s: float
     disk_s: float

@@ -1,14 +1,16 @@
-"""MAC addresses that are derived from addresses, so that a new container needs no announcement.
+"""Derives MAC addresses from IP addresses, so that a new container needs no announcement. Sans-IO.
 
-The first half of such a MAC address comes from the peer's name, the second from the address. So no
-two addresses of a host share one, and none ever moves to another host, whose routers would have to
-be told.
+The first half of a derived MAC address comes from the peer's name. The second half comes from the
+container's *ring address*: its IPv4 address as the IPAM ring records it. No two addresses of a host
+therefore share a MAC address. A MAC address also never moves to another host, which the routers
+would have to be notified of.
 
-An announcement replaces what neighbours have cached. It is needless only if they can have nothing
-but the derived MAC address: the address was never used, or its last holder had that one. Any
-address about which this is not certain is announced. Without I/O.
+An announcement (gratuitous ARP or neighbour advertisement) replaces what neighbours have cached for
+an IP address. It is unnecessary only if they can have cached nothing but the derived MAC address.
+That is so if the IP address was never used, or if its last holder had the derived MAC address. In
+case of doubt, the address is announced.
 
-Source of truth: docs/protocol/floods.md#mac-addresses.
+Ref: docs/protocol/floods.md#mac-addresses.
 """
 
 from __future__ import annotations
@@ -27,7 +29,8 @@ from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.store import Change
 
-#: A set of more ranges is emptied, since containers can fragment it by false claims.
+#: Maximum number of ranges in a set of the history. A larger set is emptied, because containers
+#: can fragment a set by claiming addresses that are not theirs.
 RANGES_MAX: Final = 4096
 
 _Bound = Annotated[int, msgspec.Meta(ge=0, le=ADDRESS_MAX)]
@@ -41,7 +44,11 @@ class History(msgspec.Struct, frozen=True):
 
 
 class DerivedMacs:
-    """The MAC addresses for a peer's own space on its own ``bridge``, and the history of that."""
+    """The derived MAC addresses for this peer's part of the allocation range, on ``bridge``.
+
+    The object also keeps the history that shows which addresses need no announcement. In the
+    methods, ``addr`` is a ring address as an integer.
+    """
 
     def __init__(self, name: PeerName, bridge: str, mapping: AddressMapping) -> None:
         digest = hashlib.sha256(name.octets).digest()
@@ -54,7 +61,8 @@ class DerivedMacs:
         self._owned = RangeSet()
         self._unused = RangeSet()
         self._derived = RangeSet()
-        #: Numbers that have left these sets by their allocation, and are not attached yet.
+        #: Ring addresses that were in one of the two sets above when they were allocated, and that
+        #: are not attached yet.
         self._allocated: set[int] = set()
 
     # --- attachments -----------------------------------------------------------------------------
@@ -64,63 +72,68 @@ class DerivedMacs:
     ) -> str | None:
         """Return the MAC address for a new interface; None if the kernel is to choose one.
 
-        ``taken`` are those of other interfaces, which may have given up the address since.
+        ``taken`` has the MAC addresses of other interfaces. An interface keeps its derived MAC
+        address even if it gives up the IP address.
         """
         if bridge != self._bridge:
             return None
-        macs = (self._mac(number) for _, number in self._numbers(addresses))
+        macs = (self._mac(addr) for _, addr in self._in_own_space(addresses))
         return next((mac for mac in macs if mac not in taken), None)
 
     def is_derived(self, mac: str | None, addresses: Iterable[Interface]) -> bool:
         """Return whether a MAC address is derived from one of the addresses."""
-        return any(self._mac(number) == mac for _, number in self._numbers(addresses))
+        return any(self._mac(addr) == mac for _, addr in self._in_own_space(addresses))
 
     def needing_no_announcement(
         self, bridge: str, mac: str | None, addresses: Iterable[Interface]
     ) -> tuple[Interface, ...]:
-        """Return those of the addresses that no neighbour can know at another MAC address."""
+        """Return the addresses that no neighbour can have cached with another MAC address."""
         if bridge != self._bridge:
             return ()
         return tuple(
             address
-            for address, number in self._numbers(addresses)
-            if self._mac(number) == mac and self._is_certain(number)
+            for address, addr in self._in_own_space(addresses)
+            if self._mac(addr) == mac and self._is_certain(addr)
         )
 
     def attached(self, record: Attachment, *, announced: bool) -> None:
-        """Note an attachment; ``announced``: it has sent the announcements that it needed."""
-        for number in {number for _, number in self._numbers(record.addresses)}:
-            is_certain = announced or self._is_certain(number)
-            self.forget([number])
-            if is_certain and (record.bridge, record.mac) == (self._bridge, self._mac(number)):
-                self._derived.add(number, number + 1)
+        """Record an attachment. ``announced`` is true if it has sent all needed announcements."""
+        for addr in {addr for _, addr in self._in_own_space(record.addresses)}:
+            is_certain = announced or self._is_certain(addr)
+            self.forget([addr])
+            if is_certain and (record.bridge, record.mac) == (self._bridge, self._mac(addr)):
+                self._derived.add(addr, addr + 1)
 
-    def _numbers(self, addresses: Iterable[Interface]) -> Iterator[tuple[Interface, int]]:
-        """Yield the addresses of our own space, each with its number."""
+    def _in_own_space(self, addresses: Iterable[Interface]) -> Iterator[tuple[Interface, int]]:
+        """Yield the addresses in this peer's part of the range, each with its ring address."""
         for address in addresses:
             ring_address = self._mapping.ring_address(address)
             if ring_address is not None and int(ring_address.ip) in self._owned:
                 yield address, int(ring_address.ip)
 
-    def _mac(self, number: int) -> str:
-        return (self.prefix + number.to_bytes(4)[1:]).hex(":")
+    def _mac(self, addr: int) -> str:
+        return (self.prefix + addr.to_bytes(4)[1:]).hex(":")
 
-    def _is_certain(self, number: int) -> bool:
-        return number in self._allocated or number in self._unused or number in self._derived
+    def _is_certain(self, addr: int) -> bool:
+        return addr in self._allocated or addr in self._unused or addr in self._derived
 
     # --- the history -----------------------------------------------------------------------------
 
-    def forget(self, numbers: Iterable[int]) -> None:
-        """Have the next holders of these numbers announced."""
-        for number in numbers:
-            self._allocated.discard(number)
+    def forget(self, addrs: Iterable[int]) -> None:
+        """Forget the history of these ring addresses, so that their next holders are announced."""
+        for addr in addrs:
+            self._allocated.discard(addr)
             for known in (self._unused, self._derived):
-                if number in known:
-                    known.remove(number, number + 1)
+                if addr in known:
+                    known.remove(addr, addr + 1)
                     _bound(known)
 
     def apply(self, change: Change) -> None:
-        """Follow the allocator. Other plugins use its addresses too, with any MAC address."""
+        """Update the history after a change in the allocator.
+
+        Other plugins use the allocator too, with any MAC address. The history of an address is
+        therefore lost if the address is allocated and freed without an attachment.
+        """
         self.forget([each for each in change.addrs_gone if each not in self._derived])
         for allocation in change.allocations:
             if self._is_certain(allocation.addr):
@@ -128,7 +141,7 @@ class DerivedMacs:
                 self._allocated.add(allocation.addr)
 
     def set_owned(self, ranges: Iterable[Range]) -> list[Range]:
-        """Follow this peer's space; return the unused addresses that it has lost."""
+        """Set this peer's part of the range. Return the never-used ranges that it has lost."""
         before, self._owned = self._owned, RangeSet(ranges)
         lost = [part for each in before for part in before.clipped_except(each, self._owned)]
         unused = [part for each in lost for part in self._unused.clipped(each)]
@@ -138,7 +151,7 @@ class DerivedMacs:
         return unused
 
     def add_unused(self, ranges: Iterable[Range]) -> None:
-        """Note that addresses which are about to become ours were never used."""
+        """Record that ranges which this peer is about to own were never used."""
         universe = self._mapping.universe
         first, last = int(universe.network_address), int(universe.broadcast_address)
         for start, end in ranges:
@@ -148,23 +161,19 @@ class DerivedMacs:
         _bound(self._unused)
 
     def history(self) -> History:
-        """Return what the next run may rely on, unless addresses are allocated before it."""
+        """Return the history for the node's next run. Any later allocation invalidates it."""
         return History(tuple(self._unused), tuple(self._derived))
 
     def restore(self, history: History, records: Iterable[Attachment]) -> None:
-        """Replace the history, as far as the attachments agree with it."""
+        """Replace the history, leaving out addresses that are attached with another MAC address."""
         self._unused = RangeSet(Range(*each) for each in history.unused)
         self._derived = RangeSet(Range(*each) for each in history.derived)
         self._allocated.clear()
         for record in records:
-            ring_addresses = [
+            addrs = [
                 int(each.ip) for each in map(self._mapping.ring_address, record.addresses) if each
             ]
-            self.forget(
-                ring_address
-                for ring_address in ring_addresses
-                if self._mac(ring_address) != record.mac
-            )
+            self.forget(addr for addr in addrs if self._mac(addr) != record.mac)
 
 
 def _bound(known: RangeSet) -> None:

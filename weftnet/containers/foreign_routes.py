@@ -1,10 +1,11 @@
-"""Host routes to foreign addresses, in containers that are on an open and on an isolated network.
+"""Maintains host routes in containers that are on both an open and an isolated network.
 
-A foreign address (see :class:`NamedNetwork`) is on an open network, but lies in an isolated
-subnet. In such a container the longer prefix would lead its packets to the isolated network, which
-drops them.
+A *foreign address* belongs to a container on an open network, but lies in the subnet of an isolated
+network (see :class:`NamedNetwork`). In a container that is on both networks, the longer prefix
+would send packets for that address to the isolated network, which drops them. A host route sends
+them to the open network instead.
 
-Source of truth: docs/protocol/attachments.md#named-networks.
+Ref: docs/protocol/attachments.md#named-networks.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class _Route(NamedTuple):
 
 
 class ForeignRoutes:
-    """The reconciler of these routes, but for Docker's endpoints, whose driver has all routes."""
+    """The reconciler of these routes. It skips Docker's endpoints, which their driver routes."""
 
     def __init__(self, service: NetworkService, attachments: Attachments, bridge: str) -> None:
         self._service = service
@@ -82,9 +83,14 @@ class ForeignRoutes:
         self._is_settled = True
 
     def _desired(self, records: list[Attachment]) -> Iterator[tuple[Attachment, set[_Route]]]:
-        """Yield the routes of each interface on an open network, if the container has both."""
+        """Yield each of a container's attachments on an open network, with its desired routes.
+
+        Yield nothing if the container is on no isolated network.
+        """
         networks = {
-            each: self._service.network_of(each) for one in records for each in one.addresses
+            address: self._service.network_of(address)
+            for record in records
+            for address in record.addresses
         }
         if not any(networks.values()) or all(map(is_of_docker_driver, records)):
             return
@@ -97,7 +103,7 @@ class ForeignRoutes:
         foreign -= {each.ip for each in networks}
         for record in records:
             if sources := [each for each in record.addresses if networks[each] is None]:
-                found = {one: own.ip for own in sources for one in foreign if one in own.network}
+                found = {ip: own.ip for own in sources for ip in foreign if ip in own.network}
                 foreign -= found.keys()
                 yield record, set(map(_Route._make, found.items()))
 

@@ -1,4 +1,4 @@
-"""Access to the host's kernel and files for the work on attachments."""
+"""Gives the code for attachments access to the host's kernel and files, in worker threads."""
 
 from __future__ import annotations
 

@@ -1,23 +1,24 @@
-"""Creation and removal of a container's veth pair, with its addresses and routes.
+"""Creates and removes a container's veth pair, with its addresses and routes.
 
 All calls block and belong in worker threads; one :class:`Attacher` serves many threads. An attach
 is atomic: after a failure the new pair is deleted, or, if the pair existed before, the additions to
 it are removed.
 
 1. One request creates the pair, with the container's end in its namespace under its final name.
-2. Both ends get their sysctl settings while they are down, and the host end the qdisc for the flow
-   cache: adding that later would drop frames.
+2. Both ends get their sysctl settings while they are down. The host end also gets the qdisc for the
+   flow cache now, because adding a qdisc later would drop frames.
 3. The host end gets its alias and hairpin mode and goes up. Then one batch adds the addresses to
    the container's end, sets it up and adds the routes.
-4. Once the bridge's port forwards, the addresses are announced, except the silent ones.
+4. Once the bridge's port forwards, the addresses are announced, except those that need no
+   announcement (:mod:`weftnet.containers.derived_macs`).
 5. The multicast route comes last, because programs wait for it as the sign that all is done.
 
 Docker insists on moving and configuring the container's end itself. So :meth:`Attacher.offer` makes
 the pair with both ends on the host, and :meth:`Attacher.finish` does what Docker leaves out.
 
-This module knows neither records nor locks, nor where addresses come from.
+This module does not deal with records, locks, or the allocation of addresses.
 
-Source of truth: docs/protocol/attachments.md#attaching-a-container, #records-and-recovery,
+Ref: docs/protocol/attachments.md#attaching-a-container, #records-and-recovery,
 docs/protocol/cni.md#add, #del.
 """
 
@@ -70,12 +71,15 @@ log = logging.getLogger(__name__)
 class DesiredInterface(msgspec.Struct, frozen=True):
     """The desired state of a container's interface.
 
-    ``container`` and ``ifname`` are validated names (:mod:`weftnet.linux.interface_names`). ``mtu``
-    None means the bridge's MTU, ``mac`` None an address that the kernel chooses. A gateway outside
-    all networks of ``addresses`` gets a route of its own first. ``label`` goes into the alias.
-    For ``has_derived_mac``, and the addresses that are ``silent`` with that MAC address, see
-    :mod:`weftnet.containers.derived_macs`. ``may_get_qdisc``: another CNI plugin may add an ingress
-    qdisc to the host end, which ours would exclude.
+    - ``container``, ``ifname``: validated names (see :mod:`weftnet.linux.interface_names`).
+    - ``routes``: if a gateway is outside all subnets of ``addresses``, it gets a host route first.
+    - ``mtu``: None means the bridge's MTU.
+    - ``mac``: None lets the kernel choose.
+    - ``label``: a name for people, which is written into the host end's alias.
+    - ``has_derived_mac``: see :mod:`weftnet.containers.derived_macs`.
+    - ``silent``: the addresses that need no announcement with that derived MAC address.
+    - ``may_get_qdisc``: another CNI plugin may add an ingress qdisc to the host end. The node then
+      adds no qdisc, because the two cannot coexist.
     """
 
     container: str
@@ -200,7 +204,9 @@ class Attacher:
         return _pair(desired, bridge, host, container, created=True, added=())
 
     def finish(self, netns: Netns, host_name: str) -> bool:
-        """Guard and announce the container's end of an offered pair; False until that is up.
+        """Set the sysctls of an offered pair's container end, and announce its addresses.
+
+        Return False, and do nothing, if that end is not yet up with its addresses.
 
         Raises:
             NetlinkError: the kernel refused, or the pair is gone.
@@ -233,7 +239,7 @@ class Attacher:
     def _own_host_end(self, desired: DesiredInterface, container: Link) -> Link:
         """Find the host end of a container's interface by its index and alias.
 
-        Its name does not count, since adopted host ends keep the name that Weave Net gave them.
+        The name is ignored, because adopted host ends keep the name that Weave Net gave them.
         """
         host = None
         if container.kind == "veth" and container.peer_index:
@@ -303,8 +309,8 @@ class Attacher:
         try:
             return self.host.batch([req.make_pair(pair), req.get_link(pair.host_ifname)])
         except BaseException:
-            # the pair may have been created in spite of the error; one of an earlier attachment has
-            # an alias and must stay
+            # The pair may have been created in spite of the error, so delete it. A pair that has an
+            # alias belongs to an earlier attachment, and must stay.
             self._delete_named(pair.host_ifname, unmarked=True)
             raise
 
@@ -351,7 +357,7 @@ class Attacher:
         guard_host_end(host.name)
         disable_ipv6(host.name)
         if not host.up and not desired.may_get_qdisc and self._has_flow_cache():
-            # a kernel that refuses costs only speed, and the router reports it
+            # Ignore a refusal by the kernel. It costs only speed, and the router reports it.
             self.host.batch([tc.add_clsact(host.index, host.name)])
         self.host.one(
             req.finish_host_end(host.index, host.name, str(desired.alias), hairpin=desired.hairpin)
@@ -416,10 +422,10 @@ class Attacher:
     ) -> bool:
         """Delete the veth pair of an attachment; return False if there was none.
 
-        The host end is found by its alias and its name, which is ``host_name`` or the usual one. So
-        ``netns`` may be gone. If the alias was changed, the host end is found by ``mac``,
-        the address of the container's end. Interfaces that Weave Net created have no alias on the
-        host end; they are found if ``netns`` is given.
+        The host end is found by its alias and its name, so the namespace need not exist any more.
+        The name is ``host_name``, or else the usual one. If the alias was changed, the host end is
+        recognised by ``mac``, the MAC address of the container's end. Host ends that Weave Net
+        created have no alias, and are found only if ``netns`` is given.
 
         Raises:
             NetlinkError: the kernel refused.
@@ -441,8 +447,7 @@ class Attacher:
     def detach_inside(self, netns: Netns, ifname: str, mac: str) -> bool:
         """Delete a veth pair by the container's end; return False if there was none.
 
-        This is for host ends that were renamed. The container's end must have the
-        address ``mac``.
+        Use this if the host end was renamed. The container's end must have the address ``mac``.
 
         Raises:
             NetlinkError: the kernel refused.
@@ -491,12 +496,12 @@ class Attacher:
 
 
 def has_ipv6(addresses: Sequence[Interface]) -> bool:
-    """Return whether one of the addresses is of IPv6."""
+    """Return whether any of the addresses is an IPv6 address."""
     return any(each.version == 6 for each in addresses)
 
 
 def _mtu_on(bridge: Link, desired: DesiredInterface) -> int:
-    """Return the MTU of a new interface; the user's is an upper bound."""
+    """Return the MTU of a new interface: the requested one, but at most the bridge's."""
     return min(desired.mtu or bridge.mtu, bridge.mtu)
 
 
@@ -542,7 +547,7 @@ def _pair(
 def logged(message: str) -> Iterator[None]:
     """Log an error of the enclosed step instead of raising it.
 
-    So the other steps of an undo still run, and the caller gets the error that was the cause.
+    In an undo, the other steps then still run, and the caller gets the original error.
     """
     try:
         yield

@@ -1,10 +1,10 @@
-"""The containers' veth pairs that exist in the kernel, found by their host ends. Blocking.
+"""Reads the containers' veth pairs from the kernel, starting from their host ends. All calls block.
 
-This needs no path to a container's namespace: the kernel shows the container's interface and
-addresses by the namespace id (netnsid) of the host end's peer. So attachments are found even if
-their records are lost, and without access to the host's processes.
+The functions need no path to a container's namespace. The kernel shows the container's interface
+and addresses, given the namespace id (netnsid) of the host end's peer. Attachments can therefore be
+found even if their records are lost, and without access to the host's processes.
 
-Source of truth: docs/protocol/attachments.md#records-and-recovery.
+Ref: docs/protocol/attachments.md#records-and-recovery.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ def is_host_end(link: Link, wanted: Alias) -> bool:
 class HostEnd(msgspec.Struct, frozen=True):
     """The host end of a container's veth pair.
 
-    ``alias`` is None if another program created the pair, or if this one created it and never
-    finished. ``bridge`` is the bridge's name, "" for none.
+    ``alias`` is None if another program created the pair, or if the node never finished creating
+    it. ``bridge`` is the bridge's name, or "" if the link is on no bridge.
     """
 
     link: Link
@@ -74,7 +74,9 @@ def host_ends(host: RouteSocket, bridge: str = "", expected: Iterable[str] = ())
         master = found.index
     ends = []
     names: dict[int, str] = {}
-    links = {one.name: one for one in map(read_link, host.one(req.list_links(master=master)).found)}
+    links = {
+        each.name: each for each in map(read_link, host.one(req.list_links(master=master)).found)
+    }
     skipped = (find_link(host, name) for name in expected if name not in links)
     for link in (*links.values(), *filter(None, skipped)):
         if not link.name.startswith(HOST_PREFIX):
@@ -143,7 +145,7 @@ def container_end(host: RouteSocket, link: Link) -> ContainerEnd | None:
 
 
 class Overlap(msgspec.Struct, frozen=True):
-    """Two subnets of one container that share addresses; ``other`` is that of ``other_ifname``."""
+    """Two overlapping subnets in one container. ``other`` is the subnet of ``other_ifname``."""
 
     subnet: Network
     other: Network
@@ -162,18 +164,18 @@ def overlaps(host: RouteSocket, link: Link) -> list[Overlap]:
     if not link.peer_index or link.peer_nsid is None or link.peer_nsid < 0:
         return []
     found = list_addresses(host, netnsid=link.peer_nsid)
-    ours = {one.network for one in read_addresses(found, link.peer_index)}
+    ours = {each.network for each in read_addresses(found, link.peer_index)}
     made = []
     for index in sorted({each.index for each in found} - {link.peer_index}):
-        theirs = {one.network for one in read_addresses(found, index)}
-        shared = [(one, other) for one in ours for other in theirs if _share(one, other)]
+        theirs = {each.network for each in read_addresses(found, index)}
+        shared = [(subnet, other) for subnet in ours for other in theirs if _share(subnet, other)]
         if shared and (far := find_link_of(host, index, netnsid=link.peer_nsid)) is not None:
-            made += [Overlap(one, other, far.name) for one, other in shared]
+            made += [Overlap(subnet, other, far.name) for subnet, other in shared]
     return made
 
 
-def _share(one: Network, other: Network) -> bool:
-    return one.version == other.version and one.overlaps(other)
+def _share(subnet: Network, other: Network) -> bool:
+    return subnet.version == other.version and subnet.overlaps(other)
 
 
 def is_other_end_in(host: RouteSocket, link: Link, netns: Netns) -> bool:
@@ -186,7 +188,7 @@ def is_other_end_in(host: RouteSocket, link: Link, netns: Netns) -> bool:
 
 
 def addresses_on(host: RouteSocket, ifname: str) -> tuple[Interface, ...]:
-    """Return the addresses of an interface of the host, but link-local ones; none if it is missing.
+    """Return a host interface's addresses, except link-local ones. A missing interface has none.
 
     Raises:
         NetlinkError: the kernel refused.

@@ -1,10 +1,11 @@
-"""The named networks that this host has for ``weft attach``, CNI and podman.
+"""Tracks which named networks this host needs for ``weft attach``, CNI and podman.
 
-Each of the three is a user of :class:`NetworkService`, with one reference to each of its networks.
-``attach`` follows the records of attachments, so the host keeps a network while a container is on
-it, however it came there.
+A host keeps a named network as long as some *user* of :class:`NetworkService` holds a reference to
+it. The users here are ``attach``, ``cni`` and ``podman``, and each holds at most one reference to a
+network. The references of ``attach`` follow the records of attachments. The host therefore keeps a
+network while any container is on it, however that container was attached.
 
-Source of truth: docs/protocol/attachments.md#named-networks.
+Ref: docs/protocol/attachments.md#named-networks.
 """
 
 from __future__ import annotations
@@ -53,8 +54,9 @@ class Entered(msgspec.Struct, frozen=True):
 class NetworkReferences:
     """The references that keep networks on this host. Call all methods in the event loop's thread.
 
-    ``join`` gives the host its address in an isolated network. The functions in ``before_removal``
-    raise ConfigError to keep the network with that name; those in ``after_removal`` are notified.
+    ``join`` gives the host its address in an isolated network. Before a network is removed, the
+    functions in ``before_removal`` get its name, and may raise ConfigError to prevent the removal.
+    The functions in ``after_removal`` get the name afterwards.
     """
 
     def __init__(
@@ -71,7 +73,7 @@ class NetworkReferences:
         self.before_removal: list[Callable[[str], Awaitable[None]]] = []
         self.after_removal: list[Callable[[str], Awaitable[None]]] = []
         self._registry = attachments.registry
-        #: The number of attaches under way, whose records do not show the network yet.
+        #: By network name, the number of attaches in progress that have no record yet.
         self._pins: Counter[str] = Counter()
         self._locks = KeyedLocks()
         self._rounds = Reconciler(
@@ -86,7 +88,7 @@ class NetworkReferences:
 
     @contextmanager
     def pinned(self, name: str) -> Iterator[None]:
-        """Count a network as used during the block, from before its acquisition to the record."""
+        """Count a network as used during the block, which lasts until the attach has a record."""
         self._pins[name] += 1
         try:
             yield
@@ -95,12 +97,12 @@ class NetworkReferences:
             self._rounds.request()
 
     async def acquire(self, request: NetworkRequest, user: str) -> NamedNetwork:
-        """Acquire a network, after any drop of it that is under way. Raises ConfigError."""
+        """Acquire a network, after waiting for a drop that is in progress. Raises ConfigError."""
         async with self._locks.hold(request.name):
             return await self.service.acquire(request, user)
 
     async def drop(self, name: str, user: str) -> None:
-        """Drop a runtime's reference; containers that are still on the network keep it."""
+        """Drop a runtime's reference. The host keeps the network while containers are on it."""
         async with self._locks.hold(name):
             if self.members(name):
                 await self._keep(name)
@@ -108,35 +110,44 @@ class NetworkReferences:
         self._rounds.request()
 
     def members(self, name: str) -> list[Attachment]:
-        """List the attachments on a network, also those of stopped containers."""
+        """List the attachments on a network, including those of stopped containers."""
         by_subnet = self._by_subnet()
-        found = (one for each in self.service.named(name) for one in self._members(each, by_subnet))
-        return list({one.key: one for one in found}.values())
+        found = (
+            record
+            for network in self.service.named(name)
+            for record in self._members(network, by_subnet)
+        )
+        return list({record.key: record for record in found}.values())
 
     def next_hops(self, record: Attachment) -> dict[Interface, Address | None]:
-        """Return the gateway for each address on an isolated network; None if it is internal."""
+        """Return the gateway for each address that an attachment has on an isolated network.
+
+        The gateway is None if the network is internal, or if the host has no address in it yet.
+        """
         found: dict[Interface, Address | None] = {}
         for address in record.addresses if record.bridge == self.bridge else ():
             if (network := self.service.network_of(address)) is not None:
                 found[address] = None
                 joined = self._joined.joined.get(network.subnet)
                 if joined is not None and not network.internal:
-                    number = network.gateway or joined.ring_address
-                    found[address] = (
-                        number if address.version == 4 else self.mapping.plan.mapped(number)
-                    )
+                    hop = network.gateway or joined.ring_address
+                    found[address] = hop if address.version == 4 else self.mapping.plan.mapped(hop)
         return found
 
     def with_return_paths(self, ports: Sequence[Published]) -> Iterator[Published]:
-        """Masquerade the clients of containers whose replies would go to a gateway's holder."""
-        held = [one for one in self.service.enforced() if one.gateway_held] if ports else []
+        """Yield the published ports, with masquerading turned on where replies need it.
+
+        If a container or an exposed host holds a network's gateway address, replies to outside
+        clients would go to that holder instead of returning through this host.
+        """
+        held = [each for each in self.service.enforced() if each.gateway_held] if ports else []
         for port in ports:
             ring_address = ring_address_of(port.address)
             is_diverted = any(
-                ring_address in one.subnet
-                and ring_address != one.gateway
-                and ring_address not in one.foreign_addresses
-                for one in held
+                ring_address in network.subnet
+                and ring_address != network.gateway
+                and ring_address not in network.foreign_addresses
+                for network in held
             )
             yield replace(port, keeps_source=False) if is_diverted else port
 
@@ -173,7 +184,9 @@ class NetworkReferences:
     async def entering(
         self, names: Sequence[str], specs: Sequence[AddressSpec], timeout_s: float | None
     ) -> AsyncIterator[Entered]:
-        """Prepare the host for an attach to ``names``, or without any to the networks of ``specs``.
+        """Prepare the host for an attach to the networks ``names``.
+
+        If ``names`` is empty, the addresses in ``specs`` determine the networks.
 
         Raises:
             WeftError: the addresses do not fit the network, or the host gets no address in it.
@@ -193,10 +206,10 @@ class NetworkReferences:
             yield Entered(tuple(found), tuple(created))
 
     def specs_of(self, names: Sequence[str]) -> list[AddressSpec]:
-        """Return what selects the addresses on these networks; an unknown one has none."""
-        found = (one for name in names for one in self.service.named(name))
+        """Return the specs that select all addresses on these networks; skip unknown names."""
+        found = (network for name in names for network in self.service.named(name))
         default = [FromSubnet(None)] if DEFAULT_NETWORK in names else []
-        return [*default, *(FromSubnet(one.subnet) for one in found)]
+        return [*default, *(FromSubnet(network.subnet) for network in found)]
 
     def isolated_at(self, subnet: IPv4Network) -> NamedNetwork | None:
         """Return the isolated network that has exactly this subnet."""
@@ -237,7 +250,10 @@ class NetworkReferences:
     # --- the user "attach" -----------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Follow the records until cancelled. The registry has to be open."""
+        """Keep the references of the user "attach" in line with the records, until cancelled.
+
+        The registry must be open.
+        """
         await self._rounds.run(at_once=True)
 
     async def drop_unused(self) -> None:
@@ -249,13 +265,13 @@ class NetworkReferences:
                 await self._drop_if_unused(name)
 
     async def _drop_if_unused(self, name: str) -> None:
-        if not self._pins[name]:  # else the lock's holder may be waiting for peers
+        if not self._pins[name]:  # an attach may hold the lock for long, while it waits for peers
             async with self._locks.hold(name):
                 if not self._pins[name] and not self.members(name):
                     await self.service.drop(name, ATTACH)
 
     async def _keep_used(self) -> None:
-        """Acquire the networks that attachments are on by their addresses alone."""
+        """Acquire the isolated networks that have attachments but lack a reference for them."""
         if self.service.networks():
             users = self.service.users()
             await attempt_all(
@@ -276,12 +292,13 @@ class NetworkReferences:
         for network in self.service.named(name):
             is_new = self.service.name not in network.hosts
             if not (is_new and network.conflict):
-                # a request that is not isolated takes the host's network as it is, even a loser
+                # A request with isolated=False accepts the network as this host has it, even if
+                # that network has lost a conflict with another one.
                 request = NetworkRequest(name, network.subnet, isolated=network.isolated and is_new)
                 await self.service.acquire(request, ATTACH)
 
     def _by_subnet(self) -> dict[IPv4Network, list[Attachment]]:
-        """Group the attachments by the ring's form of their subnets, once for each family."""
+        """Group the attachments by ring subnet. An attachment appears once for each family."""
         found: dict[IPv4Network, list[Attachment]] = {}
         for subnet, records in self._registry.by_subnet.items():
             ring_subnet = self.mapping.plan.ring_subnet(subnet)
@@ -291,14 +308,17 @@ class NetworkReferences:
         return found
 
     def subnets_of(self, addresses: Collection[Interface]) -> set[IPv4Network]:
-        """Return the ring's form of the addresses' subnets."""
+        """Return the ring subnets of these addresses: their subnets as the IPAM ring has them."""
         found = (self.mapping.plan.ring_subnet(one.network) for one in addresses)
         return {one for one in found if one is not None}
 
     def _members(
         self, network: NamedNetwork, by_subnet: dict[IPv4Network, list[Attachment]]
     ) -> list[Attachment]:
-        """Select the attachments on a network; open networks may share their subnet."""
+        """Select the attachments on a network.
+
+        Several open networks may share a subnet, so their attachments are also matched by name.
+        """
         is_default = network.subnet == self.mapping.default_subnet
         names = (network.name,) if is_default else (network.name, "")
         found = by_subnet.get(network.subnet, ())
@@ -306,5 +326,8 @@ class NetworkReferences:
 
 
 def _needs_reference(records: list[Attachment], users: Collection[str]) -> bool:
-    """Return whether no runtime's reference keeps a network for all of these attachments."""
+    """Return whether these attachments need the reference of "attach" to keep their network.
+
+    They do if no runtime holds a reference, or if ``weft attach`` has made one of them.
+    """
     return not set(users) - {ATTACH} or any(not one.network for one in records)

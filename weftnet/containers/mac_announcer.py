@@ -1,12 +1,13 @@
-"""Announcements of containers' MAC addresses, from which other hosts learn where containers are.
+"""Announces containers' MAC addresses, so that other hosts learn where the containers are.
 
 Routers learn the location of a MAC address from the source of frames, and expire it after ten
 minutes. Frames for a container that only listens would then be flooded to every host. So this host
 sends a frame with the container's MAC address as source before the entry expires, and also after a
 new router has joined, which cannot know the address yet.
 
-In a large network the router answers senders instead (docs/protocol/floods.md#silent-containers).
-The frames then go only to this host's router, which has to know its containers for that.
+In a large network, these frames are not broadcast. Instead, this host's router responds to a host
+that floods a frame for one of its containers (docs/protocol/floods.md#silent-containers). The
+announcements then go only to this host's router, which must know its containers to respond.
 
 The frame is a RARP request. Hypervisors send the same after a virtual machine has moved. It
 names no IP address, so no neighbour's table changes, and no host responds.
@@ -35,7 +36,7 @@ from weftnet.linux.devices import PORT
 PERIOD_S: Final = 240.0
 #: Pauses before the announcements after a router has joined, which may still lack connections.
 GAPS_S: Final = (1.0, 5.0, 15.0)
-#: Number of frames sent together, and the pause after them: other hosts have short queues.
+#: Number of frames in a burst, and the pause after each burst. Other hosts have short queues.
 BURST: Final = 50
 PAUSE_S: Final = 0.05
 _BROADCAST: Final = b"\xff" * 6
@@ -55,7 +56,7 @@ def announcement(mac: bytes, to: bytes = _BROADCAST) -> bytes:
 class MacAnnouncer:
     """The task that announces the addresses from ``macs()`` on the node's bridge.
 
-    ``router_answers`` returns whether only this host's router needs them.
+    ``router_answers`` returns True if only this host's router needs the announcements.
     All methods must be called in the event loop's thread.
     """
 
@@ -78,7 +79,7 @@ class MacAnnouncer:
         self._reachable = reachable
 
     def router_started(self) -> None:
-        """Request an announcement to a new router of this host, if it has to answer senders."""
+        """Request an announcement after this host's router has started, if that router needs it."""
         if self._router_answers():
             self._joined.set()
 
@@ -105,5 +106,5 @@ class MacAnnouncer:
                         out.send(announcement(mac, to))
                     await anyio.sleep(PAUSE_S)
         except OSError as err:
-            # the bridge is down or being recreated; the next announcement will do
+            # The bridge is down or being recreated. The next announcement makes up for this one.
             log.debug("cannot announce containers", extra=kv(bridge=self._bridge, err=err.strerror))

@@ -1,9 +1,11 @@
-"""One MTU for the containers on the node's bridge.
+"""Keeps all containers on the node's bridge at the same MTU.
 
-A bridge drops a packet that is too long for a port, without an ICMP error. So the containers that
-Weave Net attached get the MTU of new containers, and all are updated when that changes. Only an MTU
-that a user has chosen stays, unless it exceeds the bridge's; status warns of it. A container with
-IPv6 stays at 1280 or more, since the kernel would remove its addresses.
+A bridge drops a packet that is too long for a port, and sends no ICMP error. For that reason, the
+containers that Weave Net attached get the same MTU as new containers. When that MTU changes, all
+containers are updated. There are two exceptions:
+
+- An MTU that a user has chosen stays, unless it exceeds the bridge's. ``weft status`` warns of it.
+- A container with IPv6 keeps at least 1280, or the kernel would remove its IPv6 addresses.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ _NETNS_DIRECTORIES: Final = (
 
 
 class Namespaces:
-    """The network namespaces of a host, for the containers of which only the host end is known."""
+    """Finds a container's network namespace when only the host end of its veth pair is known."""
 
     def __init__(self, host: RouteSocket, files: HostFiles) -> None:
         self._host = host
@@ -78,13 +80,13 @@ class Namespaces:
 
 def _namespace_paths(files: HostFiles) -> Iterator[str]:
     for directory, pattern in _NETNS_DIRECTORIES:
-        # a pod without the host's processes sees them below the host's root
+        # A pod without the host's PID namespace finds the host's /proc below the host's root.
         for place in dict.fromkeys((files.path(directory), f"{files.root}{directory}")):
             yield from map(str, Path(place).glob(pattern))
 
 
 def resize(host: RouteSocket, end: Link, netns: Netns, mtu: int) -> str:
-    """Set the MTU at both ends of a container's veth pair; return the name of the inner one.
+    """Set the MTU at both ends of a container's veth pair. Return the container end's name.
 
     Raises:
         PlatformError: the kernel refused, or the container has gone.
@@ -167,7 +169,10 @@ class MtuKeeper:
         return tuple(found)
 
     def _is_smaller(self, record: Attachment) -> bool:
-        """Return whether others have a larger MTU; an isolated network's option is for all."""
+        """Return whether an attachment has a smaller MTU than the containers that it can reach.
+
+        The MTU option of an isolated network applies to all of its containers, so it is harmless.
+        """
         if not 0 < record.mtu < self._mtu:
             return False
         return not (record.network and all(map(self._network_of, record.addresses)))
@@ -176,7 +181,8 @@ class MtuKeeper:
         return [each for each in self._registry.records if each.bridge == self._bridge]
 
     async def _reconcile(self) -> None:
-        # the Docker driver may have renamed the record of an adopted one during the last round
+        # Check for adopted containers again. The last round may have missed one because the Docker
+        # driver renamed its record meanwhile.
         is_due = self._adopted and any(one.host_ifname in self._adopted for one in self._ours())
         if not (mtu := self._default_mtu()) or (mtu == self._mtu and not is_due):
             return
@@ -187,7 +193,8 @@ class MtuKeeper:
             async with self._registry.lock(container) as locked:
                 if (record := locked.get(ifname)) is None:
                     return
-                # one that an earlier run has adopted has no namespace, unless it is Docker's
+                # A record that an earlier run adopted has no namespace path, unless it belongs to
+                # the Docker driver.
                 is_adopted = record.host_ifname in self._adopted or not record.netns
                 follows = (
                     is_adopted or record.mtu == _fitted(before, record) or record.mtu > bridge_mtu
@@ -227,6 +234,8 @@ class MtuKeeper:
                 raise
             log.warning("cannot change the MTU of a container", extra=fields(err=str(err)))
             return
-        locked.publish(record)  # whatever the disk does, or the port would be changed back
+        # Publish before the record is on disk. If the write failed first, the port's repair would
+        # restore the old MTU.
+        locked.publish(record)
         self._unstored.add(record.key)
         log.info("MTU of a container changed", extra=fields())

@@ -1,4 +1,4 @@
-"""Indexes of attachments, so that the work for one container does not read the records of all."""
+"""An index of attachment records, so that work on one container need not scan all records."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ V = TypeVar("V", bound=Hashable)
 
 
 class RecordIndex(Mapping[V, list[Attachment]]):
-    """The records, oldest first, under each of the values that ``values_of`` returns for them.
+    """A mapping from a value to the records that have the value, oldest first.
 
-    The result of ``values_of`` must depend on the record alone. Any thread may call :meth:`find`.
+    ``values_of`` returns the values of a record, and must depend on nothing but the record. Any
+    thread may call :meth:`find`.
     """
 
     def __init__(self, values_of: Callable[[Attachment], Iterable[V]]) -> None:
@@ -37,7 +38,7 @@ class RecordIndex(Mapping[V, list[Attachment]]):
         return self.get(value, [])
 
     def replace(self, key: Key, before: Attachment | None, record: Attachment | None) -> bool:
-        """Follow the change of a record; return whether it was in the index, or is now."""
+        """Update the index for a changed record. Return whether the record was or is indexed."""
         old, new = (set() if one is None else {*self._values_of(one)} for one in (before, record))
         for value in old - new:
             del self._records[value][key]

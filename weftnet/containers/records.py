@@ -1,11 +1,12 @@
-"""Records of attachments in the state file, written before an attachment is reported as done.
+"""The records of attachments, and their table in the state file.
 
-Lists are stored as text, so that people can read the file: addresses are separated by spaces, and a
-route is ``destination`` or ``destination@gateway``. ``under_way`` is NULL except while an
-attachment is being created or changed. Then it holds the addresses that were allocated under the
-same ident before and do not belong to the attachment.
+An attachment is one interface of a container on the overlay. Its record is written before the
+attach is reported as done.
 
-Source of truth: docs/protocol/attachments.md#records-and-recovery.
+Lists are stored as text, so that people can read the file. Addresses are separated by spaces, and a
+route is ``destination`` or ``destination@gateway``.
+
+Ref: docs/protocol/attachments.md#records-and-recovery.
 """
 
 from __future__ import annotations
@@ -46,13 +47,19 @@ Key = tuple[str, str]
 class Attachment(msgspec.Struct, frozen=True):
     """The record of one interface of one container.
 
-    ``ident`` is the name under which its addresses are allocated. ``network`` is the name in the
-    CNI configuration, "" for an attachment by hand. ``mac`` is "" until the interface exists;
-    ``mtu`` is in bytes. ``addresses`` are those that the interface has, IPv4 first.
-    ``netns`` is the path by which the container's namespace was opened,
-    ``netns_id`` the kernel's identity of it. ``label`` is for people. ``memo`` is up to 64 KiB of
-    text for the program that attached the container. ``made_at_s`` is in seconds since 1970. For
-    ``under_way`` see the module.
+    - ``ident``: the name under which the allocator holds its addresses.
+    - ``network``: the name in the CNI configuration; "" for ``weft attach``; "docker:" and the
+      network's ID for an endpoint of the Docker driver.
+    - ``mac``: "" until the interface exists.
+    - ``mtu``: in bytes.
+    - ``addresses``: the addresses that the interface has, IPv4 first.
+    - ``netns``: the path by which the container's namespace was opened.
+    - ``netns_id``: the kernel's identity of that namespace.
+    - ``label``: the container's name for people.
+    - ``memo``: up to 64 KiB of text for the program that attached the container.
+    - ``made_at_s``: the time of the attach, in seconds since 1970.
+    - ``under_way``: None, except while the attachment is being created or changed. It then has the
+      addresses that the ident already held for other purposes, which an undo must not release.
     """
 
     container: str
@@ -101,8 +108,8 @@ class Attachment(msgspec.Struct, frozen=True):
 class AttachmentStore:
     """The table of attachments in the state file.
 
-    Each method raises ConfigError if the file cannot be read or written, and has changed nothing
-    then. For cancellation, and for prepared changes, see :mod:`weftnet.state.commits`.
+    If the file cannot be read or written, each method raises ConfigError and changes nothing. For
+    cancellation, and for prepared changes, see :mod:`weftnet.state.commits`.
     """
 
     def __init__(self, state: StateStore) -> None:
@@ -110,7 +117,9 @@ class AttachmentStore:
         self.disk = state.disk
 
     def load(self) -> list[Attachment]:
-        """Read all records, oldest first, but no damaged one: recovery adopts its interface.
+        """Read all records, oldest first.
+
+        A damaged record is skipped. Recovery then adopts its interface as one without a record.
 
         Raises:
             ConfigError: the file cannot be read.
@@ -125,11 +134,11 @@ class AttachmentStore:
         return records
 
     async def write(self, key: Key, record: Attachment | None) -> None:
-        """Replace a record, or delete it for None; return when that is on the disk."""
+        """Write a record, or delete it if ``record`` is None. Return when that is on disk."""
         await self._state.commits.commit(_writing(key, record))
 
     def prepare(self, key: Key, record: Attachment | None) -> Change:
-        """Have a record stored or deleted before any later change of the file, without waiting."""
+        """Queue a write or deletion, without waiting. It reaches the disk before later changes."""
         return self._state.commits.prepare(_writing(key, record))
 
     async def finish(self, prepared: Change) -> None:
@@ -194,12 +203,12 @@ def _route(text: str) -> Route:
 
 
 def is_of_docker_driver(record: Attachment) -> bool:
-    """Return whether an attachment is an endpoint of Docker; no CNI network has a colon."""
+    """Return whether an attachment is an endpoint of Docker. No CNI network's name has a colon."""
     return ":" in record.network
 
 
 def has_link(record: Attachment) -> bool:
-    """Return whether the host end of an attachment exists; True in doubt."""
+    """Return whether the host end of an attachment exists; True if that cannot be determined."""
     return not is_missing(record.host_ifname)
 
 

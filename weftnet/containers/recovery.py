@@ -1,21 +1,21 @@
-"""Recovery of attachments when the node starts: records are corrected to match the kernel.
+"""Recovers the attachments when the node starts, by correcting the records to match the kernel.
 
 An attachment exists if the host end of its veth pair exists, with the right name and alias.
 The kernel deletes the pair with the container's namespace, so there is no need to ask a runtime or
 to open a path. Recovery has two steps:
 
 1. :func:`prepare` runs before addresses are allocated. It finds the existing attachments and the
-   addresses in use. The names of renamed host ends are restored. A veth pair
-   that was never finished, because the node stopped meanwhile, is deleted.
+   addresses in use, and restores the names of renamed host ends. It deletes the veth pairs that the
+   node was still creating when it stopped.
 2. :class:`Recovery` runs once addresses can be allocated. It releases the addresses of containers
-   that are gone, claims those that are in use, and writes the records. What the disk refuses is
-   repeated while the node runs; until then, the addresses of those containers stay allocated.
+   that are gone, claims the addresses that are in use, and writes the records. If the disk refuses
+   a write, the node retries while it runs. The affected addresses stay allocated until then.
 
-An attachment without a record, as after the loss of the state file, is adopted with the addresses
-that its interface has, because they are in use. The same holds for attachments of Weave Net on a
-node that replaced it in place (:func:`recognise`).
+An attachment may have no record, for example after the state file was lost. The node *adopts* such
+an attachment with the addresses that its interface has, because they are in use. A node that has
+replaced Weave Net in place adopts Weave Net's attachments in the same way (:func:`recognise`).
 
-Source of truth: docs/protocol/attachments.md#records-and-recovery,
+Ref: docs/protocol/attachments.md#records-and-recovery,
 docs/internals/testing.md#weave-nets-smoke-tests (rows 310, 320, 370).
 """
 
@@ -82,7 +82,7 @@ class Adopted(msgspec.Struct, frozen=True):
         return self.alias.container, self.alias.ifname
 
     def by_link(self) -> Adopted:
-        """Return the same container with its link's name as id, because another has the same id."""
+        """Return a copy that uses the link's name as the id, for when the real id is taken."""
         return Adopted(Alias(self.end.link.name, self.alias.ifname), self.end, marked=False)
 
     def mark(self, host: RouteSocket) -> None:
@@ -121,13 +121,13 @@ def recognise(
         weave-net, id shorter than five       random digits
         weave attach, weave run, the proxy    the number of a process in the container
 
-    Those of its Docker plugin are ``vethwl`` and the beginning of the endpoint's id. They are
-    renamed first, since the packet filter knows containers' ports by their names.
+    The host ends of its Docker plugin are named ``vethwl`` and the beginning of the endpoint's id.
+    The node renames them beforehand, because the packet filter recognises ports by their names.
 
-    None of them has an alias. So a link with such a name on the bridge belongs to a container if
-    its other end is in another namespace and has addresses. The container's id is found by its
-    address in Weave's state file; without that file the link's name serves as the id. Then the link
-    gets this node's alias, and from there on the container is like any other.
+    None of these links has an alias. Such a link on the bridge is therefore assumed to belong to a
+    container if its other end is in another namespace and has addresses. The container's id is
+    looked up by address in Weave Net's state file. Without that file, the link's name serves as the
+    id. The link then gets this node's alias, and the container is treated like any other.
 
     ``records`` has the node's records by the names of their links.
 
@@ -175,10 +175,13 @@ def _is_id(text: str) -> bool:
 class Recovered(msgspec.Struct):
     """The attachments that :func:`prepare` has found, for :class:`Recovery`.
 
-    ``alive`` has records of the existing attachments, ``gone`` records of those that no longer
-    exist. ``adopted`` has the keys of existing attachments that had no record, ``persistent`` the
-    entries of persistent attachments. ``store`` has their records. ``gateways`` has those
-    addresses of the node's own bridge that are allocated to the ident of another bridge.
+    - ``store``: the table of records in the state file.
+    - ``alive``: the records of the existing attachments.
+    - ``gone``: the records of attachments that no longer exist.
+    - ``adopted``: the keys of existing attachments that had no record.
+    - ``persistent``: the entries of the persistent attachments.
+    - ``gateways``: the addresses of the node's own bridge that are allocated to the ident of
+      another bridge.
     """
 
     store: AttachmentStore
@@ -190,7 +193,7 @@ class Recovered(msgspec.Struct):
     gateways: list[IPv4Interface] = msgspec.field(default_factory=list)
 
     def addresses_in_use(self, mapping: AddressMapping) -> list[Allocation]:
-        """List the numbers in use on this host, for the allocator's start."""
+        """List the ring addresses in use on this host, which the allocator needs when it starts."""
         found: dict[IPv4Address, tuple[str, IPv4Interface]] = {}
         for record in self.alive:  # attachments with a record come first and get the address
             for ring_address in filter(None, map(mapping.ring_address, record.addresses)):
@@ -284,9 +287,10 @@ def _own_gateways(host: RouteSocket, bridge: str, owner_of: OwnerLookup) -> list
 
 
 class Recovery:
-    """The work that the attachments ``found`` leave to do; making this opens the registry.
+    """The second step of recovery for the attachments ``found``. Creating it opens the registry.
 
-    ``release_further`` releases the other addresses of a container, given the known records.
+    ``release_further`` releases the addresses that a container has apart from its attachments. Its
+    arguments are the container's id and all known records.
     """
 
     def __init__(
@@ -305,12 +309,13 @@ class Recovery:
         attachments.registry.open(record.finished() for record in found.alive)
 
     async def reconcile(self) -> None:
-        """Do what is left; the first call has to precede all attaches.
+        """Do the remaining work. The first call must come before any attach.
 
         Raises:
             WeftError: the first failure, after all attachments were tried.
         """
-        if self._in_other_ipams is None:  # together, since each call reads whole directories
+        # Release all in one call, because each call reads whole directories.
+        if self._in_other_ipams is None:
             release = self._attachments.allocations.other_ipams.release
             self._in_other_ipams = await self._attachments.host.run(release, self._found.gone)
         gone = map(self._release, [*self._gone.values()])
@@ -338,7 +343,7 @@ class Recovery:
         del self._gone[record.key]
 
     def _is_reused(self, record: Attachment) -> bool:
-        """Return whether another interface has come to hold addresses under a record's ident."""
+        """Return whether another interface now holds addresses under a record's ident."""
         attachments = self._attachments
         others = (each for each in attachments.registry.records if each.ident == record.ident)
         return (

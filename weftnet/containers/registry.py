@@ -3,7 +3,7 @@
 Any task may read the registry. A record changes only through the :class:`LockedContainer` that
 :meth:`AttachmentRegistry.lock` yields, and it is on disk before readers and watchers see it.
 
-Source of truth: docs/protocol/attachments.md#records-and-recovery.
+Ref: docs/protocol/attachments.md#records-and-recovery.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ from weftnet.state.commits import Change
 
 def ports_of(records: Iterable[Attachment]) -> dict[str, Port]:
     """Return what the packet filter knows of attachments, by the names of their host ends."""
-    return {one.host_ifname: Port(one.mac, tuple(one.addresses), one.bridge) for one in records}
+    return {
+        record.host_ifname: Port(record.mac, tuple(record.addresses), record.bridge)
+        for record in records
+    }
 
 
 class AttachmentRegistry:
@@ -36,18 +39,20 @@ class AttachmentRegistry:
         self._store = store
         self._host = host
         self._records: dict[Key, Attachment] = {}
-        self.by_container = RecordIndex[str](lambda one: [one.container])
-        self.by_ident = RecordIndex[str](lambda one: [one.ident])
-        self.by_bridge = RecordIndex[str](lambda one: [one.bridge])
-        self.by_mac = RecordIndex[str](lambda one: [one.mac])
-        self.by_ip = RecordIndex[Address](lambda one: (each.ip for each in one.addresses))
-        self.by_subnet = RecordIndex[Network](lambda one: (each.network for each in one.addresses))
+        self.by_container = RecordIndex[str](lambda record: [record.container])
+        self.by_ident = RecordIndex[str](lambda record: [record.ident])
+        self.by_bridge = RecordIndex[str](lambda record: [record.bridge])
+        self.by_mac = RecordIndex[str](lambda record: [record.mac])
+        self.by_ip = RecordIndex[Address](lambda record: (each.ip for each in record.addresses))
+        self.by_subnet = RecordIndex[Network](
+            lambda record: (each.network for each in record.addresses)
+        )
         self._by_port = RecordIndex[str](lambda one: [one.host_ifname])
         self._ports: dict[str, Port] = {}
         #: The records as the indexes have them.
         self._indexed: dict[Key, Attachment] = {}
         self._followers: list[tuple[RecordIndex[bool], Callable[[list[Attachment]], None]]] = []
-        #: The record with this key is new, replaced or deleted.
+        #: Emits the key of each record that is added, replaced or deleted.
         self.changed = Signal[[Key]]()
         self._opened = anyio.Event()
         self._locks = KeyedLocks()
@@ -74,7 +79,7 @@ class AttachmentRegistry:
         """List the attachments of some containers; None stands for all."""
         if containers is None:
             return self.records
-        return [one for each in containers for one in self.by_container.find(each)]
+        return [record for container in containers for record in self.by_container.find(container)]
 
     def at_port(self, name: str) -> Attachment | None:
         """Return the oldest record with this host end, or None."""
@@ -93,7 +98,7 @@ class AttachmentRegistry:
         ]
 
     def ports(self) -> Ports:
-        """Return the addresses of all containers by their host ends; the mapping stays current."""
+        """Return the ports of all containers by host end. The returned mapping is kept current."""
         return self._ports
 
     async def stored(self) -> list[Attachment]:
@@ -115,7 +120,7 @@ class AttachmentRegistry:
     ) -> None:
         """Call ``follower`` with the selected records once the registry is open.
 
-        It is called again after each change of these records, but not for other records.
+        The follower is called again whenever a selected record changes, and only then.
         """
         index = RecordIndex[bool](lambda one: [True] if selects(one) else [])
         for key, record in self._indexed.items():
@@ -176,8 +181,8 @@ class AttachmentRegistry:
             index.replace(key, before, record)
         # while an attachment is renamed, two records have its port
         for name in {one.host_ifname for one in (before, record) if one is not None}:
-            if having := self._by_port.find(name):
-                self._ports |= ports_of(having)
+            if records := self._by_port.find(name):
+                self._ports |= ports_of(records)
             else:
                 del self._ports[name]
 
@@ -185,9 +190,10 @@ class AttachmentRegistry:
 class LockedContainer:
     """The right to change the records of one container, valid while its lock is held.
 
-    A change of several steps first stages a record, so that recovery finds it after a crash, and
-    ends with :meth:`publish` or :meth:`roll_back`. Async methods raise ConfigError if the disk
-    cannot be written, and have changed nothing then.
+    A change of several steps first *stages* a record: it writes the record to disk without showing
+    it to readers, so that recovery finds it after a crash. The change ends with :meth:`publish` or
+    :meth:`roll_back`. If the disk cannot be written, the async methods raise ConfigError and change
+    nothing.
     """
 
     def __init__(self, registry: AttachmentRegistry, container: str) -> None:
@@ -217,7 +223,7 @@ class LockedContainer:
     def prepare(self, record: Attachment) -> None:
         """Stage a record with the next flush of the state file, before any later change in it.
 
-        :meth:`await_prepared` or :meth:`roll_back` has to follow.
+        The caller must then call :meth:`await_prepared` or :meth:`roll_back`.
         """
         self._prepared = self._checked(record)._store.prepare(record.key, record)
 
@@ -245,7 +251,7 @@ class LockedContainer:
             await registry._store.write(staged.key, None)
 
     def roll_back_later(self, staged: Attachment) -> None:
-        """Leave a roll-back that the disk has refused to the next transaction that it takes."""
+        """Queue a roll-back that the disk has refused, to be written with the next transaction."""
         self._checked(staged)._store.prepare(staged.key, self.get(staged.ifname))
 
     async def put(self, record: Attachment) -> None:

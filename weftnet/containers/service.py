@@ -1,4 +1,4 @@
-"""The containers of a node as one subsystem: its parts, made and connected, and their tasks."""
+"""The container subsystem of a node: this module creates its parts, connects and runs them."""
 
 from __future__ import annotations
 
@@ -67,9 +67,10 @@ def find_containers(
 
 
 class ContainerService:
-    """The containers of the node ``name``, beginning with those ``found``. Run each object once.
+    """The container subsystem of the node ``name``. Call :meth:`run` only once.
 
-    For ``router_answers`` see :class:`MacAnnouncer`.
+    ``found`` has the attachments that existed when the node started. For ``router_answers``, see
+    :class:`MacAnnouncer`.
     """
 
     def __init__(
@@ -96,7 +97,8 @@ class ContainerService:
         #: Set once the router has made the bridge.
         self.bridge_ready = anyio.Event()
         self.macs = DerivedMacs(name, own_bridge, mapping_of(ipam))
-        # the admission of network policy waits for the ports' rules, for many pods at once
+        # With network policy, an attach need not wait for its port's rules. The policy's admission
+        # of the pod waits for them instead, and does so for many pods at once.
         awaits_ports = options.port_security and (options.expect_npc or not options.kubernetes)
         attachments = self.attachments = Attachments(
             found.store,
@@ -136,7 +138,8 @@ class ContainerService:
         #: Name → index of each bridge that containers are on.
         self._bridges: dict[str, int] = {}
         connect_host(host_service, attachments, ipam)
-        # without these, networks would be open and published ports closed during recovery
+        # Give the host the stored ports now. Otherwise networks would not be isolated, and
+        # published ports would be closed, until recovery is over.
         host_service.set_stored_ports(ports_of(found.alive))
         self._follow_published(host_service)
         host_service.links_changed.connect(self.links_changed)
@@ -210,7 +213,7 @@ class ContainerService:
         return replace(view, attached=attached, repairs=repairs.count, warnings=warnings)
 
     def links_changed(self) -> None:
-        """Check the bridges after links or addresses have changed, and all ports if one is new."""
+        """Handle a change of links or addresses. If a bridge is new, check all ports."""
         found = {name: index_of(name) for name in self.attachments.registry.by_bridge}
         if any(index not in (0, self._bridges.get(name)) for name, index in found.items()):
             self.ports.request_check()
@@ -219,12 +222,13 @@ class ContainerService:
 
 
 def connect_host(host: HostService, attachments: Attachments, ipam: IpamService | None) -> None:
-    """Keep the host service up to date, and IPAM's list of IPv6 addresses outside the range."""
+    """Keep the host service's ports up to date, and IPAM's list of fixed IPv6 addresses."""
     registry, others = attachments.registry, attachments.allocations.other_ipams
 
     has_prefix = ipam is not None and ipam.plan.prefix is not None
     mapped = ipam.plan.mapped(ipam.universe) if ipam is not None and has_prefix else ()
-    #: The attachments with an IPv6 address outside the range; custom subnets decide on the rest.
+    #: The attachments with an IPv6 address outside the mapped allocation range. Whether such an
+    #: address counts as fixed depends on the custom subnets, so fixed_ipv6() decides that.
     candidates: list[Attachment] = []
 
     def list_fixed_ipv6(*_: object) -> None:
@@ -246,7 +250,7 @@ def connect_host(host: HostService, attachments: Attachments, ipam: IpamService 
 
 
 async def gateway_use(attachments: Attachments, bridge: str, ring_address: IPv4Address) -> Use:
-    """Return whether a container on ``bridge`` has a route through ``number``, in either family.
+    """Return whether a container on ``bridge`` routes through ``ring_address``, in either family.
 
     Both the records and the containers' own routes count, because a route that was added by hand
     inside a container is in no record.
@@ -262,7 +266,7 @@ async def gateway_use(attachments: Attachments, bridge: str, ring_address: IPv4A
     near = [
         record
         for record in records
-        if any(one in each.network for each in record.addresses for one in addresses)
+        if any(gateway in own.network for own in record.addresses for gateway in addresses)
     ]
     uses = (_read_use(attachments.host.files, one, addresses) for one in near if has_link(one))
     return await attachments.host.run(
@@ -277,7 +281,9 @@ def _read_use(files: HostFiles, record: Attachment, addresses: set[Address]) -> 
             if link is None:
                 return set()
             families = set(map(Family.of, addresses))
-            found = (each for one in families for each in list_routes(inside, one, link.index))
+            found = (
+                route for family in families for route in list_routes(inside, family, link.index)
+            )
             return {each.gateway for each in found if each.gateway is not None}
 
     try:

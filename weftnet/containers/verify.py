@@ -1,6 +1,6 @@
-"""Comparison of an attachment with its record, and repair of its host end.
+"""Compares an attachment's interfaces with its record, and repairs the host end of its veth pair.
 
-Source of truth: docs/protocol/attachments.md#records-and-recovery,
+Ref: docs/protocol/attachments.md#records-and-recovery,
 docs/protocol/cni.md#other-commands (CHECK).
 """
 
@@ -34,8 +34,9 @@ def problems(
 ) -> list[str]:
     """List the faults of an attachment as sentences; the list is empty if there are none.
 
-    Additional addresses and routes are not faults. ``mac`` is not compared if it is "", nor the MTU
-    if ``desired.mtu`` is None. ``host_name`` "" stands for the usual name of the host end.
+    Additional addresses and routes are not faults. The MAC address is not compared if ``mac`` is
+    "". The MTU is not compared if ``desired.mtu`` is None. An empty ``host_name`` stands for the
+    usual name of the host end.
 
     Raises:
         NetlinkError: the kernel refused to show a link, an address or a route.
@@ -63,7 +64,7 @@ def problems(
 def host_problems(
     host: RouteSocket, desired: DesiredInterface, *, host_name: str = ""
 ) -> list[str]:
-    """List only those faults of an attachment that show without the container's namespace.
+    """List the faults of an attachment that are visible from outside the container's namespace.
 
     Raises:
         NetlinkError: the kernel refused to show a link.
@@ -97,7 +98,10 @@ def _host_problems(
 
 
 class _Difference(NamedTuple):
-    """A fault of a host end, and its repair. Without ``request``, finishing the port repairs it."""
+    """A fault of a host end, and its repair.
+
+    If ``request`` is None, the final request of :func:`repair_host_end` repairs the fault.
+    """
 
     problem: str
     change: str

@@ -1,13 +1,14 @@
-"""Repair of containers' ports after changes: their bridge, state, hairpin mode and MTU.
+"""Watches the containers' bridge ports, and repairs their bridge, state, hairpin mode and MTU.
 
-The kernel notifies the node of each link that changes, and only that link is compared. All ports
-are checked once a minute, because some settings change without a notification, and notifications
-can get lost. They are also checked after a bridge was recreated, since it has lost its ports.
-The port of a container whose address is a duplicate is set down instead, and stays down.
+A port is the host end of a container's veth pair. The kernel notifies the node of each link that
+changes, and the node compares only that link with its record. All ports are checked once a minute,
+because some settings change without a notification, and notifications can get lost. All ports are
+also checked after a bridge was recreated, because a new bridge has no ports. If a container's
+address is a duplicate, its port is set down and kept down.
 
-This is the one observer of the ports: others subscribe to learn of those that go or return.
+No other module observes the ports. Others subscribe here to learn when a port vanishes or returns.
 
-Source of truth: docs/reference/host.md#bridge-settings,
+Ref: docs/reference/host.md#bridge-settings,
 docs/protocol/attachments.md#records-and-recovery.
 """
 
@@ -47,12 +48,12 @@ from weftnet.linux.rtnetlink import RouteSocket
 log = logging.getLogger(__name__)
 
 
-#: With this many repairs of one port within a minute, some other program keeps changing the port.
+#: If one port needs this number of repairs within a minute, another program keeps changing it.
 OFTEN: Final = 5
 _PERIOD_S: Final = 60.0
-#: Shortest time between two repairs of such a port.
-_REST_S: Final = 5.0
-#: Enough for notifications about some thousand links at once.
+#: Minimum interval between two repairs of such a port.
+_REPAIR_PAUSE_S: Final = 5.0
+#: The socket's buffer size, which holds the notifications of several thousand links.
 _BUFFER_LEN: Final = 8 << 20
 #: Time between two checks of all ports.
 CHECK_INTERVAL_S: Final = 60.0
@@ -90,7 +91,7 @@ class Repairs:
         known = self._ports.get(port)
         if known is None or not known.is_undone(now):
             return now
-        return max(now, known.repaired_s[-1] + _REST_S)
+        return max(now, known.repaired_s[-1] + _REPAIR_PAUSE_S)
 
     def warnings(self, now: float) -> tuple[NodeWarning, ...]:
         """Return a warning about ports whose repairs are undone repeatedly."""
@@ -125,14 +126,14 @@ def _is_port(link: Link) -> bool:
 
 
 class PortEvent(msgspec.Struct, frozen=True):
-    """The new state of a port, or its last one."""
+    """The new state of a port, or its last state if the port was deleted."""
 
     link: Link
     is_deleted: bool
 
 
 class PortEvents(EventSocket):
-    """A socket for notifications about containers' ports, also about renamed ones.
+    """A socket for notifications about containers' ports, including renamed ones.
 
     Raises:
         NetlinkError: the socket cannot be opened.
@@ -190,10 +191,11 @@ class PortWatch:
         #: Port → time of its next check.
         self._due: dict[str, float] = {}
         self._is_duplicate = is_duplicate
-        #: The ports that are down because of a duplicate address; a check of all ports sets it.
+        #: The ports that are down because of a duplicate address. check_all() updates the set.
         self.duplicates: set[str] = set()
         self._has_checked = False
-        #: The ports of these attachments have gone or returned; None stands for any attachment.
+        #: Emits the keys of attachments whose port has vanished or returned. None means that any
+        #: attachment may be affected.
         self.presence_changed = Signal[[Collection[Key] | None]]()
         #: The attachments whose port has gone, and whether it was deleted rather than renamed.
         self._missing: dict[Key, bool] = {}

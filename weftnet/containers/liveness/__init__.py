@@ -1,1 +1,1 @@
-"""Whether a container lives: the sources that know, and the watches that act on them."""
+"""Detects when containers end or restart, by querying the kernel and the container runtimes."""

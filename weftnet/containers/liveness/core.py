@@ -1,12 +1,17 @@
-"""The watches on one source: when to query it, and what follows from its responses. Sans-IO.
+"""Decides when to query the state of containers, and what follows from the responses. Sans-IO.
 
     take_queries ──▶ source ──▶ handle_state ──▶ subscriber ──▶ handle_outcome
 
-A wrong verdict gives an address to two containers. So a verdict always rests on the response that
-has just arrived, never on a timer or on UNKNOWN, and a new attach voids all earlier observations.
-Nothing is stored: after a restart subscribers add their watches again, with new grace periods.
+A *source*, such as the kernel or a runtime, reports the state of containers. A *watch* follows one
+container at one source. A *verdict* is a response on which the watch's subscriber has to act, for
+example by releasing the addresses of a container that has ended.
 
-Source of truth: docs/protocol/attachments.md#container-liveness.
+A wrong verdict would give one address to two containers. A verdict is therefore always based on the
+response that has just arrived, never on a timer or on the state UNKNOWN. A new attach invalidates
+all earlier observations. Nothing is stored: after a restart, the subscribers add their watches
+again, and the grace periods begin anew.
+
+Ref: docs/protocol/attachments.md#container-liveness.
 """
 
 from __future__ import annotations
@@ -41,16 +46,17 @@ class Observation(msgspec.Struct, frozen=True):
 
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True):
-    """The timing of a source's watches, and the responses that are verdicts."""
+    """When a source is queried, and which of its responses are verdicts."""
 
     poll_s: float = math.inf
     #: The time between the first response that shows a container's end and the confirming query.
     grace_s: float = 0.0
     #: The first and the longest delay after a failure of the subscriber or of a confirming query.
     retry_s: tuple[float, float]
-    #: Each container is queried on request until its state is known, and each state is a verdict.
-    #: Otherwise all containers are polled together, and only an end or a return is a verdict.
-    #: A request, a grace period and a retry concern only their own container.
+    #: If true, a container is queried on request, repeatedly until its state is known, and every
+    #: known state is a verdict. If false, all containers are polled together, and a verdict is only
+    #: that a container has ended or runs again. In both modes, a requested check, a grace period or
+    #: a retry causes a query for its own container only.
     by_events: bool = False
 
 
@@ -58,17 +64,18 @@ class _Watch(msgspec.Struct):
     backoff: Backoff
     #: The time of a query for this watch alone.
     due_at: float = math.inf
-    #: Whether the source or the subscriber is at work on a query.
+    #: True while the source or the subscriber is working on a query.
     is_busy: bool = False
     #: The time of the first response that showed the end; None while the container runs.
     ended_at: float | None = None
-    #: Whether the last verdict that the subscriber has completed was an end.
+    #: True if the last verdict that the subscriber completed was that the container has ended.
     is_released: bool = False
 
 
 class Query(msgspec.Struct, Generic[K], frozen=True):
     """One query about ``key``, which is void once ``watch`` is replaced or discarded."""
 
+    """One query about ``key``. It becomes invalid once ``watch`` is replaced or discarded."""
     key: K
     watch: _Watch
     began_at: float
@@ -80,7 +87,7 @@ class LivenessCore(Generic[K]):
     def __init__(self, rule: Rule) -> None:
         self._rule = rule
         self._watches: dict[K, _Watch] = {}
-        #: The watches that may have a time of their own, and the earliest of these times.
+        #: The watches that may be due outside the common poll, and the earliest of their times.
         self._scheduled: dict[K, _Watch] = {}
         self._deadline = math.inf
         self._poll_at = math.inf
@@ -108,7 +115,7 @@ class LivenessCore(Generic[K]):
             self._poll_at = math.inf
 
     def request_check(self, keys: Iterable[K], due_at: float) -> None:
-        """Have the watched ones of these containers queried at ``due_at``, or earlier."""
+        """Schedule queries for these containers no later than ``due_at``. Skip unwatched ones."""
         for key in keys:
             if (watch := self._watches.get(key)) is not None:
                 watch.backoff.reset()
@@ -119,7 +126,7 @@ class LivenessCore(Generic[K]):
         return min(self._deadline, self._poll_at) if self._watches else math.inf
 
     def take_queries(self, now: float) -> list[Query[K]]:
-        """Return the queries that are due. Each has to end in :meth:`handle_state`."""
+        """Return the queries that are due. The caller must pass each to :meth:`handle_state`."""
         if now < self.next_deadline():
             return []
         is_poll = now >= self._poll_at
@@ -142,7 +149,10 @@ class LivenessCore(Generic[K]):
         return self._watches.get(query.key) is query.watch
 
     def handle_state(self, query: Query[K], state: State, now: float) -> bool:
-        """Take a response; return True if it is a verdict, which ends in :meth:`handle_outcome`."""
+        """Process a response, and return True if it is a verdict.
+
+        After a verdict, the caller must call :meth:`handle_outcome`.
+        """
         if not self.is_current(query):
             return False
         rule, watch = self._rule, query.watch
@@ -164,7 +174,7 @@ class LivenessCore(Generic[K]):
         return False
 
     def handle_outcome(self, query: Query[K], now: float, *, is_done: bool) -> None:
-        """Take the outcome of a verdict. A retry begins with a new query."""
+        """Record whether the subscriber has completed a verdict. If not, schedule a new query."""
         watch = query.watch
         if is_done:
             watch.is_released = watch.ended_at is not None

@@ -1,10 +1,11 @@
-"""The source for persistent attachments: the one Docker or podman that has the container.
+"""Watches the containers of persistent attachments at their *origin*: their Docker or podman.
 
-Docker is asked at its socket. podman has no daemon, its API service is optional, and its command
-cannot run under the node's hardened unit. So its files are read: the container's directory, which
-exists until ``podman rm``, and the file to which the OCI runtime writes the process id.
+Docker is queried at its socket. podman has no daemon, its API service is optional, and its command
+cannot run under the node's hardened systemd unit. The node therefore reads podman's files. One is
+the container's directory, which exists until ``podman rm``. The other is the file to which the OCI
+runtime writes the process id.
 
-Source of truth: podman-container-inspect(1), ``PidFile`` and ``StaticDir``.
+Ref: podman-container-inspect(1), ``PidFile`` and ``StaticDir``.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ _PARENT_PAUSE_S: Final = 0.005
 
 
 class Origin(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """The host's paths for a container: Docker's ``socket``, or podman's two."""
+    """A container's runtime, as host paths: Docker's socket, or podman's PID file and directory."""
 
     socket: str = ""
     pid_file: str = ""
@@ -69,7 +70,7 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
         try:
             directory = Path(files.path(self.directory))  # CONTAINERS/ID/userdata
             if not exists(directory) and exists(directory.parent.parent):
-                # without CONTAINERS, the storage may just not be mounted yet
+                # CONTAINERS must exist. If it is missing too, the storage may be unmounted.
                 return Observation(State.GONE)
             pid = _podman_pid(files, Path(files.path(self.pid_file)), ident)
             return Observation(State.RUNNING if pid else State.STOPPED, pid)
@@ -79,7 +80,7 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
 
 
 class OriginWatch:
-    """The watches of containers by their origins, checked on Docker's events and podman's files.
+    """Checks containers at their origins whenever Docker sends an event or podman's files change.
 
     ``on_state`` gets each known state, ``on_error`` the errors that a runtime reports.
     """
@@ -98,10 +99,11 @@ class OriginWatch:
         self._on_error = on_error
         self._origins: dict[Key, Origin] = {}
         self._receivers: dict[str, tuple[Path, Receiver]] = {}
-        #: The sockets that serve. Containers of the others are watched from the next connection on.
+        #: The sockets of the Docker daemons that respond. The containers of any other daemon are
+        #: watched again when the node has reconnected to it.
         self._connected: set[str] = set()
         self._waiting = anyio.CancelScope()
-        #: Not the threads of attaches, which a slow runtime would take away.
+        #: A separate limit, so that a slow runtime cannot occupy the threads that attaches need.
         self._limiter = anyio.CapacityLimiter(_INSPECTIONS_MAX)
 
     def follow(self, key: Key, origin: Origin | None) -> None:
@@ -127,8 +129,10 @@ class OriginWatch:
             while True:
                 self._subscribe()
                 serving = {"", *self._connected}
-                self.watches.set_keys([key for key, one in origins if one.socket in serving])
-                paths = {key: one.watched(self._files) for key, one in origins if not one.socket}
+                self.watches.set_keys([key for key, origin in origins if origin.socket in serving])
+                paths = {
+                    key: origin.watched(self._files) for key, origin in origins if not origin.socket
+                }
                 with anyio.CancelScope() as self._waiting:
                     if not paths:
                         watch.close()
@@ -185,8 +189,9 @@ def _version(path: Path) -> object:
 def _podman_pid(files: HostFiles, pid_file: Path, ident: str) -> int:
     """Return the process id of a running container, else 0.
 
-    The file outlives the process, whose id another may have by now. But only the container's
-    process has a parent of the file's owner with the container's id in its arguments.
+    The PID file outlives the process, and another process may have the id by now. The function
+    therefore checks the parent process: it must belong to the file's owner, and must have the
+    container's id in its arguments.
     """
     try:
         with os.fdopen(os.open(pid_file, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:

@@ -1,6 +1,7 @@
-"""The service that knows whether a container lives: the shell around the cores of all sources.
+"""The service that queries the state of containers, and calls subscribers when one has ended.
 
-::
+It performs the I/O for :mod:`weftnet.containers.liveness.core`, which defines the terms *source*,
+*watch* and *verdict*. A subscriber uses it like this::
 
     watches = liveness.subscribe(sources.runtimes(sockets), release)
     watches.add(key)        # after each attach
@@ -30,10 +31,11 @@ log = logging.getLogger(__name__)
 
 
 class Source(msgspec.Struct, Generic[K], frozen=True):
-    """A source of containers' states. A key that ``query`` omits is UNKNOWN, as after an error.
+    """A source of containers' states.
 
-    With ``one_by_one`` each key has a call of its own, since a single container may hang.
-    ``forget`` is called with the key of each watch that ends.
+    A key is UNKNOWN if ``query`` omits it or fails. With ``one_by_one``, ``query`` is called for
+    each key separately, because the query for a single container may hang. ``forget`` is called
+    with the key of each watch that ends.
     """
 
     query: Callable[[list[K]], Awaitable[Mapping[K, Observation]]]
@@ -43,7 +45,11 @@ class Source(msgspec.Struct, Generic[K], frozen=True):
 
 
 class Verdict(msgspec.Struct, Generic[K], frozen=True):
-    """An observation to act on. A subscriber that has waited for a lock checks ``is_current``."""
+    """An observation on which a subscriber has to act.
+
+    A subscriber that has waited for a lock must call ``is_current`` first, because the container
+    may have been attached again meanwhile.
+    """
 
     key: K
     seen: Observation
@@ -70,7 +76,7 @@ class Watches(Generic[K]):
         self._core = LivenessCore[K](source.rule)
         self._timer = Trigger()
         self._wakes_at = self._core.next_deadline()
-        #: For each batch of queries that has begun, the event of its end.
+        #: One event for each batch of queries in progress. It is set when the batch ends.
         self._under_way: set[anyio.Event] = set()
 
     def __contains__(self, key: K) -> bool:
@@ -88,7 +94,10 @@ class Watches(Generic[K]):
         self._rearm()
 
     def set_keys(self, keys: Collection[K], among: Iterable[K] | None = None) -> None:
-        """Watch exactly these containers, of all or ``among`` some; existing watches continue."""
+        """Add and end watches so that exactly ``keys`` are watched. Existing watches continue.
+
+        If ``among`` is given, only the watches of those keys may be ended.
+        """
         watched = self._core.keys if among is None else self._core.keys & among
         for key in watched - set(keys):
             self.discard(key)
@@ -102,7 +111,7 @@ class Watches(Generic[K]):
         self._rearm()
 
     async def check(self) -> None:
-        """Query the source after the queries under way, and wait until the subscriber has acted."""
+        """Wait for running queries, then query all containers, and wait for the subscriber."""
         while self._under_way:
             await next(iter(self._under_way)).wait()
         self.request_check()

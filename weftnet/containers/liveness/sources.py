@@ -1,6 +1,9 @@
-"""The sources that are polled: ports, network namespaces, Docker and podman, the CRI, the boot id.
+"""The polled sources, each of which reports whether containers still exist.
 
-Source of truth: docs/protocol/attachments.md#sources.
+The sources are the bridge's ports, network namespaces, Docker and podman, the CRI, and the kernel's
+boot id. :mod:`weftnet.containers.liveness.service` queries them.
+
+Ref: docs/protocol/attachments.md#sources.
 """
 
 from __future__ import annotations
@@ -38,7 +41,8 @@ log = logging.getLogger(__name__)
 
 #: Time for which an ended container keeps its addresses, since it may only be restarting.
 ENDED_S: Final = 30.0
-#: Time for which a sandbox has to be missing; one list may lack a sandbox that is being created.
+#: Time for which a pod's sandbox must be missing before it counts as gone. A single listing may
+#: lack a sandbox that is being created.
 SANDBOX_GRACE_S: Final = 60.0
 #: The form of Docker's and podman's container ids. Any other ident was chosen by a user.
 RUNTIME_ID: Final = re.compile("[0-9a-f]{64}")
@@ -52,7 +56,7 @@ def presence(is_present: bool) -> Observation:
 
 
 def boot_state(boot: str | None) -> State:
-    """Return the state of all containers of the boot with this id: none survives a reboot."""
+    """Return GONE if ``boot`` is the id of an earlier boot, whose containers have all ended."""
     return State.UNKNOWN if boot in (None, boot_id()) else State.GONE
 
 
@@ -64,44 +68,52 @@ def ports(
 ) -> Source[Key]:
     """Return the source for attachments, whose ports the kernel deletes with their namespaces.
 
-    A missing port is looked for under other names, unless it ``is_deleted``.
+    If a port is missing and the kernel has not reported that it ``is_deleted``, the source searches
+    for the port under other names.
     """
-    #: Persistent attachments without a port, for which each query would list all links otherwise.
+    #: Persistent attachments that are known to have no port. Without this set, each query would
+    #: list all links to search for their ports.
     stopped: set[Key] = set()
     registry.changed.connect(stopped.discard)
 
     async def query(keys: list[Key]) -> dict[Key, Observation]:
         records = [record for key in keys if (record := registry.get(*key)) is not None]
-        present = await host.run(lambda: {one.key for one in records if has_link(one)})
+        present = await host.run(lambda: {record.key for record in records if has_link(record)})
         known = present | stopped
         if lost := [one for one in records if one.key not in known and not is_deleted(one.key)]:
             present |= await host.run(marked_keys, host.netlink)
-            for one in lost:
-                if one.key in present:
+            for record in lost:
+                if record.key in present:
                     try:
-                        await host.run(restore_names, host.netlink, {one.key: one.host_ifname})
+                        await host.run(
+                            restore_names, host.netlink, {record.key: record.host_ifname}
+                        )
                     except NetlinkError as err:
                         log.warning("cannot restore the name of a port", extra=kv(err=err))
-                elif one.key in persistent and registry.get(*one.key) is one:
-                    stopped.add(one.key)
-        return {one.key: presence(one.key in present) for one in records}
+                elif record.key in persistent and registry.get(*record.key) is record:
+                    stopped.add(record.key)
+        return {record.key: presence(record.key in present) for record in records}
 
     return Source(query, Rule(poll_s=60, grace_s=ENDED_S, retry_s=(5, 5)))
 
 
 def namespaces(files: HostFiles, watched: Mapping[str, tuple[str, str, str]]) -> Source[str]:
-    """Return the source for namespaces, each with path, :func:`netns_ident` and :func:`started`."""
+    """Return the source for network namespaces.
+
+    ``watched`` has each namespace's path, its :func:`netns_ident`, and its :func:`started` time.
+    """
     limiter = anyio.CapacityLimiter(1)
 
     def observe(path: str, ident: str, start: str) -> Observation:
         try:
             found = netns_ident(files, path)
-            # without the directory, this process sees other files than before
+            # A missing file proves the end only if its directory exists. Otherwise this process
+            # may just be seeing other mounts than before.
             if found or path.startswith(f"{PROC}/") or exists(Path(files.path(path)).parent):
                 return presence(found == ident)
         except (ConfigError, OSError):
             if start and started(files, path) not in ("", start):
-                return presence(False)  # a process that the node may not inspect has the id now
+                return presence(False)  # the PID was reused by a process that the node cannot read
         return Observation(State.UNKNOWN)
 
     async def query(keys: list[str]) -> dict[str, Observation]:
@@ -139,8 +151,9 @@ def runtimes(
 ) -> Source[str]:
     """Return the source for ids of Docker and podman. An attached container counts as running."""
     limiter = anyio.CapacityLimiter(_INSPECTIONS_MAX)
-    #: The sockets that may have a container. A daemon that restarts removes its socket, and the
-    #: other runtime's "no such container" proves nothing then.
+    #: By container, the sockets of the runtimes that may have it. Once a runtime has reported the
+    #: container, only that runtime is queried. While a daemon restarts, its socket is missing, and
+    #: the other runtime's "no such container" would prove nothing.
     candidates: dict[str, list[Path]] = {}
 
     async def query(idents: list[str]) -> dict[str, Observation]:
@@ -195,7 +208,7 @@ def inspect(socket: Path, ident: str) -> Observation:
 
 
 def sandboxes(list_ids: Callable[[], Awaitable[set[str] | None]]) -> Source[str]:
-    """Return the source for pods, by keys ``SANDBOX@…``; see :func:`query_sandboxes`."""
+    """Return the source for pods, whose keys are ``SANDBOX@…``. See :func:`query_sandboxes`."""
 
     async def query(keys: list[str]) -> dict[str, Observation]:
         if (listed := await list_ids()) is None:
@@ -208,7 +221,7 @@ def sandboxes(list_ids: Callable[[], Awaitable[set[str] | None]]) -> Source[str]
 async def query_sandboxes(seen: Callable[[str], str]) -> set[str] | None:
     """Query the runtimes of this host for the ids of all sandboxes; None if that fails.
 
-    ``seen`` returns where this process sees a path of the host.
+    ``seen`` converts a path of the host to the path at which this process sees it.
     """
     program = [sys.executable, "-P", "-m", "weftnet.containers.runtimes.cri.sandboxes"]
     environ = with_our_code(os.environ)

@@ -1,1 +1,1 @@
-"""Attachments by hand that outlast the restarts of their Docker or podman containers."""
+"""Attachments of ``weft attach`` that the node restores each time their container restarts."""

@@ -1,6 +1,7 @@
-"""A default route of each family, for a container that has no other.
+"""Gives a container a default route for each IP family in which it has none.
 
-It leads to the gateway of a named network, or to the exposed host.
+The route leads to the gateway of a named network, or to the address that ``weft expose`` has given
+to the host.
 
 Ref: rtnetlink(7).
 """
@@ -22,7 +23,7 @@ NextHops = Mapping[Interface, Address | None]
 
 
 class _Hop(NamedTuple):
-    """A gateway, and the source address if the kernel might choose that of another network."""
+    """A route's gateway and source. ``source`` is set if the kernel might choose a wrong one."""
 
     gateway: Address
     source: Address | None
@@ -46,7 +47,9 @@ def set_default_routes(
     on_bridge: Collection[Interface],
     named: NextHops | None = None,
 ) -> bool:
-    """Add, change or remove the routes to match the bridge; return True if an old one went.
+    """Update a container's default routes. Return True if an old route was removed or replaced.
+
+    ``on_bridge`` has the host's addresses on the container's bridge.
 
     Raises:
         PlatformError: the kernel refused.
@@ -62,7 +65,7 @@ def set_default_routes(
 
 
 def has_default_route(netns: Netns) -> bool:
-    """Return whether a container has a route of :func:`set_default_routes`. Raises as that."""
+    """Return whether :func:`set_default_routes` has added a route. Raises PlatformError."""
     with netns.run(RouteSocket) as inside:
         routes = (route for family in Family for route in _defaults(inside, family))
         return any(route.metric == METRIC for route in routes)
@@ -76,7 +79,8 @@ def _set(inside: RouteSocket, index: int, family: Family, hop: _Hop | None) -> b
     found = _defaults(inside, family)
     ours = [each for each in found if each.gateway and (each.index, each.metric) == (index, METRIC)]
     desired = [] if hop is None else [marked_route(family.everywhere, index, *hop)]
-    if len(found) > len(ours):  # beside another default route, ours may only stay
+    # If there is another default route, keep the node's route if it is right, but add none.
+    if len(found) > len(ours):
         desired = [each for each in desired if each in ours]
     change(inside, ours, desired)
     return any(each not in desired for each in ours)

@@ -1,7 +1,8 @@
-"""What the node keeps of a persistent attachment, besides its record.
+"""The stored entries of persistent attachments, which the node restores when a container restarts.
 
-Each is the setting ``lasting:CONTAINER:IFNAME`` of the state file, as JSON. An earlier release
-ignores these, and frees the addresses of stopped containers.
+An entry has what the node needs for that besides the attachment's record. Each entry is stored as
+JSON in the setting ``lasting:CONTAINER:IFNAME`` of the state file. An earlier release ignores these
+settings, and frees the addresses of stopped containers.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ _PREFIX: Final = "lasting:"
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A persistent attachment.
+    """The entry of a persistent attachment.
 
-    ``mtu`` is the one that the user chose. ``aliases`` are the container's DNS names other than its
-    name; None if it is not to be in DNS. ``mac`` and ``addresses`` repeat the record, which lacks
-    them while a new interface is being made.
+    ``mtu`` is the MTU that the user chose. ``aliases`` are the container's DNS names other than its
+    own name, or None if the container is not to be in DNS. ``mac`` and ``addresses`` are copies
+    from the record, because the record lacks them while a new interface is being created.
     """
 
     origin: Origin
@@ -46,7 +47,7 @@ class Entry(msgspec.Struct, frozen=True):
         return replace(self, mac=record.mac, addresses=tuple(map(str, record.addresses)))
 
     def revived(self, record: Attachment) -> Attachment:
-        """Return a record that was found without its interface, as that of a stopped container."""
+        """Convert a record whose interface is missing into the record of a stopped container."""
         # after a reboot, the old path and inode may be those of another namespace
         record = replace(record, netns="", netns_id=None)
         if record.addresses:
@@ -75,7 +76,7 @@ class EntryStore:
         return found
 
     async def put(self, key: Key, entry: Entry | None) -> None:
-        """Write an entry, or delete it for None."""
+        """Write an entry, or delete it if ``entry`` is None."""
         await self._table.commit({":".join(key): entry})
 
 

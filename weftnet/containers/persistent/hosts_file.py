@@ -1,7 +1,8 @@
-"""A container's /etc/hosts, for ``--rewrite-hosts`` and ``--add-host``.
+"""Edits a container's /etc/hosts, for ``--rewrite-hosts`` and ``--add-host``.
 
-The runtime writes the file anew at each start, and mounts it into the container, so it is changed
-in place. Every change has a mark with the interface's name, by which it can be undone::
+The runtime writes the file anew at each start, and mounts it into the container, so the node must
+change it in place. Each added or disabled line is marked with the interface's name, so that the
+change can be undone::
 
     10.32.0.2   kafka1  # weft ethwe
     # weft ethwe: 172.17.0.2  kafka1
@@ -49,7 +50,7 @@ class HostsOptions(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
             parse_extra(text)
 
     def after(self, earlier: HostsOptions | None) -> HostsOptions:
-        """Return these options added to ``earlier`` ones; a name given again moves."""
+        """Return these options added to ``earlier`` ones. A repeated name gets its new address."""
         if earlier is None:
             return self
         again = {parse_extra(text)[0] for text in self.extra}
@@ -67,10 +68,10 @@ def parse_extra(text: str) -> tuple[str, str]:
 
 
 def rewritten(text: str, ifname: str, options: HostsOptions, addresses: Iterable[str]) -> str:
-    """Return a hosts file with these changes in place of the interface's earlier ones."""
+    """Return the text of a hosts file, with an interface's earlier changes replaced by these."""
     added, disabled = f"\t# weft {ifname}", f"# weft {ifname}: "
     own = {name.lower() for name in options.own_names}
-    # ours come first, since most resolvers take the first match
+    # The node's lines come first, because most resolvers take the first match.
     lines = [f"{address}\t{' '.join(options.own_names)}{added}" for address in addresses if own]
     lines += [f"{address}\t{name}{added}" for name, address in map(parse_extra, options.extra)]
     for each in text.removesuffix("\n").split("\n") if text else ():
@@ -90,7 +91,7 @@ def rewritten(text: str, ifname: str, options: HostsOptions, addresses: Iterable
 
 @contextlib.contextmanager
 def open_hosts(files: HostFiles, pid: int, path: str) -> Iterator[BinaryIO]:
-    """Open the hosts file of the container with process ``pid``; ``path`` is the host's for it.
+    """Open the hosts file of the container with process ``pid``. ``path`` is its path on the host.
 
     Raises:
         PlatformError: the file cannot be opened, or an access in the block fails.
@@ -106,9 +107,9 @@ def open_hosts(files: HostFiles, pid: int, path: str) -> Iterator[BinaryIO]:
 
 
 def _open(files: HostFiles, pid: int, path: str) -> int:
-    """Open the file through the container's root, where the node's unit does not protect it.
+    """Open the file through the container's root, which the node's systemd unit leaves writable.
 
-    The container controls these paths, so no link is followed and no device opened.
+    The container controls these paths, so the function follows no symlink and opens no device.
     """
     with contextlib.ExitStack() as held:
         etc = os.open(f"{files.proc}/{pid}/root/etc", os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY)

@@ -1,9 +1,10 @@
-"""The operations on persistent attachments: attach, detach, and the comparison with a runtime.
+"""Attaches and detaches persistent attachments, and restores them when their containers restart.
 
-While its container is stopped, a persistent attachment keeps its record, and with that its
-addresses and names. It ends by a detach or with the container's removal.
+An attachment is *persistent* if the node follows its container in Docker or podman. While the
+container is stopped, the attachment keeps its record, and thus its addresses and DNS names. The
+attachment ends when it is detached, or when the container is removed.
 
-Source of truth: docs/protocol/attachments.md#persistent-attachments.
+Ref: docs/protocol/attachments.md#persistent-attachments.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ _OF_PROCESS: Final = re.compile("/proc/([0-9]+)/ns/net")
 class Wanted(msgspec.Struct, frozen=True):
     """What a request asks for besides the interface; the fields are those of an Entry.
 
-    With ``default_route`` None, only a persistent attachment gets that route.
+    If ``default_route`` is None, the container gets a default route only if the attachment is
+    persistent.
     """
 
     origin: Origin | None = None
@@ -68,8 +70,9 @@ class PersistentAttachments:
     """The persistent attachments, beginning with the stored ``entries``.
 
     ``gateway_left`` is emitted after a default route was removed. The functions in ``on_rename``
-    are awaited after a container was renamed. A gateway is chosen and set within ``attaching``,
-    which keeps its number allocated. Call all methods in the event loop's thread.
+    are awaited after a container was renamed. A gateway is chosen and set inside the context
+    manager ``attaching``, which keeps the gateway's address allocated meanwhile. Call all methods
+    in the event loop's thread.
     """
 
     def __init__(
@@ -89,7 +92,8 @@ class PersistentAttachments:
         self.gateway_left = Signal[[]]()
         self._registry, self._host = attachments.registry, attachments.host
         self._store = store
-        #: Held around the registry's locks, and never while a user's request waits for an address.
+        #: Locks by container. They are taken before the registry's locks, and are never held while
+        #: a user's request waits for an address.
         self._locks = KeyedLocks()
         self._origins = OriginWatch(liveness, self._host.files, self._on_state, self._on_error)
         for key, entry in entries.items():
@@ -108,7 +112,7 @@ class PersistentAttachments:
             await self._links.run()
 
     def links_changed(self) -> None:
-        """Check for other addresses of the bridges."""
+        """Request a check whether the addresses of the bridges have changed."""
         self._links.request()
 
     def ports_changed(self, keys: Collection[Key] | None) -> None:
@@ -152,7 +156,8 @@ class PersistentAttachments:
         async with self._locks.hold(request.container):
             before = self._registry.get(*key)
             if before is not None and (entry := self.entries.get(key)) is not None:
-                # the request adds to what the container had; if that fails, it replaces it
+                # Restore the old interface first, so that the request adds to it. If that fails,
+                # the request replaces the old attachment.
                 with contextlib.suppress(WeftError):
                     await self._restore(before, entry, netns, before.label)
         record = await self.attachments.attach(request)
@@ -164,7 +169,7 @@ class PersistentAttachments:
         return record, "" if key in self.entries else problem
 
     async def _check(self, container: str, netns: Netns, wanted: Wanted) -> str:
-        """Refuse what cannot be done; return why the node cannot follow the container, or ""."""
+        """Validate a request. Return why the attachment cannot be persistent, or "" if it can."""
         files = self._host.files
         if (hosts := wanted.hosts) is not None:
             hosts.check()
@@ -221,7 +226,7 @@ class PersistentAttachments:
         everything: bool,
         netns: Netns | None,
     ) -> list[Interface]:
-        """Detach as :meth:`Attachments.detach`; what is removed does not come back."""
+        """Detach as :meth:`Attachments.detach` does. A restart does not restore what is removed."""
         key = (container, ifname)
         async with self._locks.hold(container):
             before = self._registry.get(*key)
@@ -305,15 +310,19 @@ class PersistentAttachments:
                     await self._start(record, self.entries[key], netns, label)
 
     async def _start(self, record: Attachment, entry: Entry, netns: Netns, label: str) -> None:
-        """Give a running container all that it had. A failing hosts file does not cost the rest."""
-        try:  # first, since programs take the interface as the sign that all is ready
+        """Restore a running container's hosts file, interface and default route.
+
+        The interface and the route are restored even if the hosts file cannot be written.
+        """
+        # The hosts file comes first, because programs take the interface as a sign of readiness.
+        try:
             await self._host.run(self._write_hosts, record, entry.hosts, netns)
         finally:
             await self._restore(record, entry, netns, label)
             await self._route(record, netns, wanted=entry.default_route)
 
     async def _restore(self, record: Attachment, entry: Entry, netns: Netns, label: str) -> None:
-        """Make the interface of a record in ``netns``, unless it is there under this label."""
+        """Create a record's interface in ``netns``, unless it is there and has this label."""
         is_there = await self._host.run(self._is_in, record, netns)
         if is_there and label == record.label and record.netns == netns.path:
             return
@@ -374,7 +383,7 @@ class PersistentAttachments:
             for rename in self.on_rename:
                 await rename(record.container, [record.label], {old} - {*entry.aliases})
 
-    # --- inside ----------------------------------------------------------------------------------
+    # --- helpers ---------------------------------------------------------------------------------
 
     async def _put(self, key: Key, entry: Entry | None) -> None:
         if entry is None:

@@ -1,15 +1,16 @@
-"""The one client of Docker's API, which podman serves too.
+"""The client through which all of Weftnet calls Docker's API. podman serves the same API.
 
-A path without a version means the newest version that the server knows.
+A request path without a version selects the newest API version that the server knows.
 
 A node must not start a Docker that was stopped. After ``systemctl stop docker``, ``docker.socket``
-still listens, and a connection starts the daemon again. So does one while the daemon stops its
-containers: it accepts none by then, and systemd finds the connection waiting. Therefore systemd is
-asked before each new connection. The stop may begin right after its response, so connections are
-reused: a request on an open one starts nothing.
+still listens, and a new connection starts the daemon again. The same happens if the connection is
+made while the daemon is stopping its containers: the daemon no longer accepts it, and systemd finds
+it waiting afterwards. The client therefore asks systemd before each new connection. A stop may
+still begin right after systemd's response, so the client also reuses its connections. A request on
+an open connection never starts the daemon.
 
-Requests to podman are exempt, since its API service is meant to start on demand, and to end when it
-has no connection.
+Requests to podman are exempt. Its API service is meant to start on demand, and to end when it has
+no connection.
 
 Ref: systemd.socket(5); systemd links ``/run/systemd/units/invocation:UNIT`` while a unit runs.
 """
@@ -43,16 +44,17 @@ _ASK_S: Final = 5.0
 _UNIT_DIRECTORIES: Final = ("etc/systemd/system", "usr/lib/systemd/system", "lib/systemd/system")
 _IDLE_MAX: Final = 4
 
-#: Until when a daemon counts as stopping without a query. All its containers end at once then.
+#: By daemon, the time until which it counts as stopping without a new query to systemd. The cache
+#: avoids a burst of queries, because all containers end at once when their daemon stops.
 _stopping_until: dict[str, float] = {}
 
 
 class EngineError(WeftError):
-    """A request that a runtime refused, in its own words, or whose response cannot be read."""
+    """A runtime refused a request, or sent an unreadable response. A refusal quotes the runtime."""
 
 
 class NoResponseError(WeftError):
-    """A runtime that does not respond; the message is a phrase for a longer one."""
+    """A runtime does not respond. The message is a phrase to be used within a longer message."""
 
 
 class DownError(NoResponseError):
@@ -66,7 +68,7 @@ class StoppedError(DownError):
 class Activation:
     """The systemd units of the runtime at ``socket``, such as ``/run/docker.sock``.
 
-    ``paths`` are the files whose change may end the dormancy.
+    ``paths`` are the files that appear when the daemon starts.
     """
 
     def __init__(self, socket: Path) -> None:
@@ -75,7 +77,7 @@ class Activation:
         run = socket.parent.parent if socket.parent.name == name else socket.parent
         self._root = run.parent
         self._units = run / "systemd/units"
-        # a process id file is there also if the daemon was started by hand, or is a snap
+        # The PID file exists even if the daemon was started by hand, or is a snap.
         pid_files = (run / f"{name}.pid", run / f"snap.{name}/{name}.pid")
         self.paths = (self._units / f"invocation:{name}.service", *pid_files)
 
@@ -85,18 +87,22 @@ class Activation:
 
     def require_running(self) -> None:
         """Raise StoppedError if a connection would start the daemon. This blocks."""
-        # the stop may end during the query
+        # Check twice, because the daemon may finish stopping while systemd is being queried.
         if self.is_dormant() or self._is_deactivating() or self.is_dormant():
             raise StoppedError("Docker is stopped")
 
     def _is_deactivating(self) -> bool:
-        """Ask systemd, since no file shows a stop in progress; False in a pod, which cannot ask."""
+        """Return whether systemd is stopping the daemon, which no file shows.
+
+        A node in a pod cannot query systemd, and gets False.
+        """
         if not (self._root == Path("/") or in_container()) or not self.has_socket_unit():
             return False
         if time.monotonic() < _stopping_until.get(self.name, 0.0):
             return True
         argv = ["systemctl", "is-active", f"{self.name}.service"]
-        environ = {"PATH": os.environ.get("PATH", os.defpath)}  # it would use our NOTIFY_SOCKET
+        # Pass only PATH, or systemctl would use the node's NOTIFY_SOCKET.
+        environ = {"PATH": os.environ.get("PATH", os.defpath)}
         try:
             done = subprocess.run(
                 argv, capture_output=True, check=False, env=environ, timeout=_ASK_S
@@ -118,8 +124,8 @@ class Activation:
 class Docker:
     """The Docker or podman at ``socket``. The methods block, and any thread may call them.
 
-    ``may_start``: a user asks, so systemd may start a stopped Docker, as it does for the command
-    ``docker``. ``timeout_s`` limits each step of a request.
+    Set ``may_start`` if a user's command makes the request. systemd may then start a stopped
+    Docker, as it does for the command ``docker``. ``timeout_s`` limits each step of a request.
 
     Methods raise:
         NoResponseError: the connection failed, or the response is late or not HTTP.
@@ -139,7 +145,7 @@ class Docker:
         if response.status == HTTPStatus.NOT_FOUND:
             return None
         if _checked(response).strip() == b"null" and get_origin(kind) is list:
-            return None  # Go encodes an empty list so
+            return None  # Go encodes an empty list as null
         try:
             return msgspec.json.decode(response.text, type=kind)
         except (msgspec.DecodeError, RecursionError) as err:

@@ -1,6 +1,6 @@
-"""The description of a Docker or podman container, and the names and paths in it.
+"""Reads the description that Docker or podman gives of a container: its names, networks and paths.
 
-Source of truth: Docker Engine API, "Inspect a container"; podman-container-inspect(1).
+Ref: Docker Engine API, "Inspect a container"; podman-container-inspect(1).
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ _COMPOSE: Final = "com.docker.compose."
 #: Host names and aliases that a runtime generates are a prefix of the container's id.
 _SHORT_ID_LEN: Final = 12
 
-#: Changes a container's DNS names: its id, the names that it gets, and those that it loses.
+#: A function that changes a container's DNS names. Its arguments are the container's id, the names
+#: to add, and the names to remove.
 Rename = Callable[[str, Iterable[str], Iterable[str]], Awaitable[None]]
 #: The prefix of podman's own API, which Docker does not have.
 _LIBPOD: Final = "/v4.0.0/libpod"
@@ -115,12 +116,12 @@ class Description(msgspec.Struct, rename="pascal"):
     def hostnames(self, only: Iterable[str] | None = None) -> tuple[str, ...]:
         """Return the container's DNS names.
 
-        These are its name, its host name if the user set one, its aliases in the runtime's
-        networks, and those in its label ``weftnet.names``, separated by commas. A service of
-        Compose is also ``SERVICE.PROJECT``, since its alias may be that of another project too. A
-        full name ends in a dot.
+        These are its name, its host name if the user set one, and its aliases in the runtime's
+        networks. The label ``weftnet.names`` adds further names, separated by commas. A Compose
+        service also gets the name ``SERVICE.PROJECT``, because another project may use the same
+        alias. A fully qualified name ends in a dot.
 
-        ``only`` names the networks whose aliases count, if not all do.
+        If ``only`` is given, only the aliases in those networks count.
         """
         host, domain, labels = self.config.hostname, self.config.domainname, self.config.labels
         names = [self.name.lstrip("/")]
@@ -137,40 +138,51 @@ class Description(msgspec.Struct, rename="pascal"):
         return tuple(dict.fromkeys(name for one in names if (name := one.strip()) and name != made))
 
     def generated_names(self) -> tuple[str, ...]:
-        """Return the rest of Docker's ``DNSNames``, which 20.10 lacks: short ID and host name."""
+        """Return the short ID and the host name.
+
+        Docker lists both in ``DNSNames``, but Docker 20.10 does not have that field.
+        """
         return self.id[:_SHORT_ID_LEN], self.config.hostname
 
     def joined_networks(self, internal: Iterable[str]) -> list[Joined]:
         """Return the networks in the order in which Docker's resolver searches them.
 
-        That is by gateway priority, the ``internal`` ones last, by the number of gateways, and by
-        name. The default bridge has no names, so it comes last of all.
+        Docker sorts by gateway priority, then puts the ``internal`` networks last, then sorts by
+        the number of gateways, and finally by name. The default bridge has no DNS names, so it
+        comes after all others.
         """
         internal, ranked = set(internal), {}
-        for name, each in self.networks.items():
+        for name, endpoint in self.networks.items():
             addresses = []
-            for address, length in ((each.address, each.length), (each.address6, each.length6)):
+            for address, length in (
+                (endpoint.address, endpoint.length),
+                (endpoint.address6, endpoint.length6),
+            ):
                 with suppress(ValueError):
                     addresses.append(ip_interface(f"{address}/{length}"))
-            pairs = (one.lower().split(":") for one in each.links)
+            pairs = (link.lower().split(":") for link in endpoint.links)
             links = tuple((pair[-1].rpartition("/")[2], pair[0].lstrip("/")) for pair in pairs)
-            gateways = bool(each.gateway) + bool(each.gateway6)
-            rank = (name == "bridge", -each.priority, name in internal, -gateways, name)
+            gateways = bool(endpoint.gateway) + bool(endpoint.gateway6)
+            rank = (name == "bridge", -endpoint.priority, name in internal, -gateways, name)
             ranked[rank] = Joined(name, tuple(addresses), name in internal, links)
         return [ranked[rank] for rank in sorted(ranked) if ranked[rank].addresses]
 
     def guards_queries(self) -> bool:
         """Return whether Docker's resolver keeps the container's queries inside internal networks.
 
-        Old versions query a resolver on the host's loopback from the host; ``GwPriority`` shows a
-        new one. Servers of ``--dns`` are always queried from the container.
+        Old versions of Docker do not: if the host's resolver is on a loopback address, they query
+        it from the host's namespace. A new version is recognised by the field ``GwPriority``. All
+        versions query the servers of ``--dns`` from the container's namespace.
         """
         is_new = any(each.gw_priority is not None for each in self.networks.values())
         return is_new or bool(self.host_config.dns)
 
 
 def read_description(found: object) -> Description:
-    """Read decoded JSON. Runtimes differ, so a value of another type counts as empty."""
+    """Convert decoded JSON to a Description.
+
+    Runtimes differ in their types, so a value of an unexpected type counts as empty.
+    """
     described: Description = _read(found, _declared())
     return described
 
@@ -185,7 +197,9 @@ def _read(value: object, kind: inspect.Type) -> Any:
     match kind:
         case inspect.StructType():
             given = (each for each in kind.fields if each.encode_name in table)
-            return kind.cls(**{one.name: _read(table[one.encode_name], one.type) for one in given})
+            return kind.cls(
+                **{field.name: _read(table[field.encode_name], field.type) for field in given}
+            )
         case inspect.DictType():
             return {key: _read(each, kind.value_type) for key, each in table.items()}
         case inspect.ListType() if isinstance(value, list):
@@ -234,10 +248,11 @@ def aliases(found: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def runtime_paths(found: Mapping[str, Any], socket: Path | None) -> dict[str, str]:
-    """Return the fields of the container's Origin; none if it has no such runtime.
+    """Return the fields of the container's Origin; none if neither Docker nor podman runs it.
 
-    ``socket`` is where the description came from. If podman serves it, its files are named all the
-    same: its service ends when idle, while its containers go on.
+    ``socket`` is the socket from which the description came. If podman serves that socket, the
+    result names podman's files instead. podman's API service ends when it is idle, while its
+    containers keep running.
     """
     if socket is not None:
         with suppress(NoResponseError, EngineError):

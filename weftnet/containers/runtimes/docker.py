@@ -1,9 +1,9 @@
-"""Inspection of a Docker or podman container, through a Unix socket or by the command ``podman``.
+"""Inspects a Docker or podman container, through a Unix socket or with the command ``podman``.
 
-One request suits every release of both: the fields that are read here have never changed.
+The same request suits every release of both runtimes, because the fields that are read here have
+never changed.
 
-Source of truth: Docker Engine API, "Inspect a container"; podman-container-exists(1) for the exit
-codes.
+Ref: Docker Engine API, "Inspect a container"; podman-container-exists(1) for the exit codes.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def inspect_by_podman(podman: str, name: str, user: User | None = None) -> dict[
     lines = done.stderr.strip().splitlines()
     message = one_line(lines[-1] if lines else f"exit status {done.returncode}")
     if _run(user, podman, "ps", "--quiet").returncode != 0:
-        # podman lacks a part that all of its commands need, so it can have no containers
+        # Every podman command fails on this host, so podman can have no containers.
         raise NoResponseError(message)
     raise EngineError(message)
 

@@ -1,10 +1,10 @@
-"""The events of Docker and podman, with one stream for each socket that has subscribers.
+"""Follows the events of Docker and podman, with one stream for each socket that has subscribers.
 
 A stream waits for its socket to appear, and reconnects when the daemon is back. Events between two
 connections are lost, so a subscriber compares its state with the runtime's at each
 :class:`Connected`. Without a subscriber there is no connection and no timer.
 
-Source of truth: Docker Engine API, "Monitor events".
+Ref: Docker Engine API, "Monitor events".
 """
 
 from __future__ import annotations
@@ -34,20 +34,22 @@ from weftnet.containers.runtimes.path_watch import PathWatch
 
 log = logging.getLogger(__name__)
 
-#: Delays between attempts at a socket that exists. A new socket ends the delay at once.
+#: First and longest delay between attempts to connect to an existing socket. The delay ends at
+#: once if the socket is created anew.
 _RETRY_FIRST_S: Final = 0.02
 _RETRY_MAX_S: Final = 30.0
 #: A stream that has lasted this long counts as a success for the back-off.
 _STABLE_S: Final = 1.0
-#: An event has all labels of its container.
+#: Maximum length of an event. It is large because an event includes all labels of its container.
 EVENT_LEN_MAX: Final = 1 << 20
 
 
 class Event(msgspec.Struct, frozen=True):
-    """An event: ``type`` as "container" or "network", ``action`` as "start" or "connect".
+    """An event of a runtime.
 
-    ``actor`` is the id of the container or network. ``attributes`` has its ``name``, a container's
-    labels, and the ``container`` that a network connects.
+    ``type`` is, for example, "container" or "network", and ``action`` is "start" or "connect".
+    ``actor`` is the id of the container or network. ``attributes`` has the actor's ``name``. It
+    also has a container's labels, or the ``container`` that was connected to a network.
     """
 
     type: str
@@ -85,7 +87,7 @@ class _Message(msgspec.Struct, rename="pascal"):
 
 
 class EventDecoder:
-    """The response to ``GET /events``, from bytes to notices. Sans-IO.
+    """Decodes the response to ``GET /events`` into notices. Sans-IO.
 
     Lines that are not events are skipped. ``ended`` is true after the last byte of the response.
     """
@@ -168,7 +170,8 @@ class _Stream:
                     await self._follow()
                     if anyio.current_time() - began > _STABLE_S:
                         backoff.reset()
-                    if activation.has_socket_unit():  # until systemd knows of the daemon's end
+                    # Give systemd time to notice that the daemon has ended.
+                    if activation.has_socket_unit():
                         await anyio.sleep(SETTLE_S)
                     delay_s = backoff.next_delay()
                 with anyio.move_on_after(delay_s):
@@ -177,7 +180,8 @@ class _Stream:
 
     async def _follow(self) -> None:
         """Connect, and pass on the events until the stream ends."""
-        # dockerd sends the head before it subscribes; `since` covers the events in between
+        # dockerd sends the response's headers before it subscribes to events. The parameter
+        # `since` makes it replay the events in between.
         head = f"GET /events?since={time.time():.6f}000 HTTP/1.1\r\nHost: localhost\r\n\r\n"
         decoder = EventDecoder()
         try:
@@ -213,7 +217,7 @@ class RuntimeEvents:
             receiver(Connected())
 
     def unsubscribe(self, socket: Path, receiver: Receiver) -> None:
-        """End a subscription, and the stream with its last one."""
+        """End a subscription. Close the stream if it has no other subscriber."""
         stream = self._streams[socket]
         stream.receivers.remove(receiver)
         if not stream.receivers:

@@ -1,10 +1,12 @@
-"""Search for a container by name with ``ip netns``, podman, Docker and runtimes that speak the CRI.
+"""Finds a container by name, in ``ip netns``, podman, Docker and the runtimes that serve the CRI.
 
-The search queries root's podman and Docker, those that the environment names, and those of the user
-who ran the command by sudo. If podman serves no socket, its command is used. In a CRI runtime
-(containerd, CRI-O) the search finds a pod, by the pod's own name or id or by those of a container
-in it. For any other container, users give ``--pid`` or ``--netns``. The search runs in the command
-``weft``, which sees the host as its user does, and not in the daemon.
+The search queries root's podman and Docker, the sockets that the environment names, and the
+runtimes of the user who ran the command with sudo. If podman serves no socket, its command is used.
+In a CRI runtime (containerd, CRI-O), the search finds a pod. It accepts the name or id of the pod,
+or of a container in the pod. For any other container, users give ``--pid`` or ``--netns``.
+
+The search runs in the command ``weft`` and not in the daemon, because the command sees the host as
+its user does.
 """
 
 from __future__ import annotations
@@ -48,15 +50,16 @@ _REMEDY: Final = "name its namespace with --netns or a process of it with --pid"
 
 
 class UnknownContainerError(ConfigError):
-    """A container that none of the runtimes asked knows."""
+    """None of the queried runtimes knows the container."""
 
 
 class Container(msgspec.Struct, frozen=True):
     """A container or pod: its whole id, the path to its network namespace, and a name for people.
 
-    ``netns`` is "" while the container does not run. ``label`` is the name that the user gave
-    it, for a pod ``namespace/name``. ``names`` are its DNS names. A container of Docker or podman
-    has the runtime's ``description``, and the ``socket`` that it came from, if any.
+    ``netns`` is "" while the container does not run. ``label`` is the name that the user gave the
+    container, or ``namespace/name`` for a pod. ``names`` are its DNS names. For a container of
+    Docker or podman, ``description`` is the runtime's description. ``socket`` is the socket from
+    which the description came, if any.
     """
 
     ident: str
@@ -78,7 +81,7 @@ class _Search(msgspec.Struct):
     denied: str = ""
 
     def query(self, who: str, inspect: Callable[[], dict[str, Any] | None]) -> Container | None:
-        """Query one Docker or podman, ``who`` in messages; return None if it finds nothing."""
+        """Query one Docker or podman, which messages call ``who``. Return the container or None."""
         try:
             found = inspect()
         except NoResponseError as err:

@@ -1,4 +1,4 @@
-"""Waiting for files to appear, change or disappear, by inotify.
+"""Waits for files to appear, change or disappear, using inotify.
 
 inotify watches only directories that exist. So a path is watched through its nearest existing
 ancestor, and the caller names its paths again after each wake-up.
@@ -31,7 +31,7 @@ _MASK: Final = (
 #: struct inotify_event: watch, mask, cookie, length of the name that follows.
 _EVENT: Final = struct.Struct("iIII")
 _READ_LEN: Final = 1 << 16
-#: Time between wake-ups while the kernel refuses a watch, as it does at a user's limit.
+#: The polling interval if the kernel refuses a watch, as it does at the user's inotify limit.
 BLIND_POLL_S: Final = 1.0
 
 _libc: Final = ctypes.CDLL(None, use_errno=True)
@@ -42,13 +42,14 @@ class PathWatch:
 
     def __init__(self) -> None:
         self._fd = -1
-        #: The paths that matter in each watched directory, by name; none stands for all.
+        #: By watch descriptor, the watched paths in that directory, by name. An empty dictionary
+        #: means that all files of the directory are watched.
         self._names: dict[int, dict[bytes, Path]] = {}
         self._deleted: set[Path] = set()
         self._blind = False
 
     def watch(self, paths: Iterable[Path]) -> None:
-        """Replace the watched paths. Call it before reading the state that they have."""
+        """Replace the watched paths. Call this before reading the files, to miss no change."""
         if self._fd < 0:
             self._fd = _libc.inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK)
         self._blind = self._fd < 0
@@ -62,13 +63,13 @@ class PathWatch:
             _libc.inotify_rm_watch(self._fd, watch)
 
     def watch_arrivals(self, directory: Path) -> None:
-        """Replace the watched paths by all files that are renamed into an existing directory."""
+        """Watch only for files that are renamed into ``directory``, which must exist."""
         self.watch(())
         watch = _libc.inotify_add_watch(self._fd, os.fsencode(directory), uapi.IN_MOVED_TO)
         self._names, self._blind = {watch: {}}, watch < 0
 
     def _add(self, path: Path) -> None:
-        """Watch the parent of ``path``, or else the place where that will appear."""
+        """Watch the parent of ``path``. If the parent is missing, watch for it to appear."""
         if path == path.parent:
             return
         if not self._add_in_parent(path):
@@ -93,7 +94,7 @@ class PathWatch:
                 await anyio.wait_readable(self._fd)
 
     def deleted(self) -> set[Path]:
-        """Return the paths deleted since :meth:`watch`. This takes the pending wake-up."""
+        """Return the paths deleted since :meth:`watch`. The call consumes any pending wake-up."""
         if self._fd >= 0:
             self._changed()
         return set(self._deleted)
@@ -110,7 +111,7 @@ class PathWatch:
             name = events[offset - length : offset].rstrip(b"\0")
             names = self._names.get(watch)
             if names is None and mask & uapi.IN_IGNORED:
-                continue  # the echo of a watch that was removed here
+                continue  # the kernel confirms that watch() has removed a watch
             if not name or (names is not None and (not names or name in names)):
                 changed = True
             if mask & uapi.IN_DELETE and names and name in names:

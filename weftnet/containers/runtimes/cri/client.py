@@ -2,7 +2,7 @@
 
 gRPC is slow to import, so import this module only if there is a socket to connect to.
 
-Source of truth: kubernetes/cri-api, pkg/apis/runtime/v1/api.proto, service RuntimeService.
+Ref: kubernetes/cri-api, pkg/apis/runtime/v1/api.proto, service RuntimeService.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from weftnet.containers.runtimes.cri.pods import (
     read_pods,
 )
 
-# otherwise the library would write its errors between those of the command
+# Without this setting, gRPC would print its own errors among those of the command.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 import grpc

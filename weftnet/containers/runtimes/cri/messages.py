@@ -7,7 +7,7 @@ the parsing, and raises ``DecodeError`` for bytes that are not a message.
 Enumerations are declared as integers, and a map of texts as a repeated :data:`ENTRY`; both are the
 same on the wire.
 
-Source of truth: kubernetes/cri-api, pkg/apis/runtime/v1/api.proto (names and numbers of fields).
+Ref: kubernetes/cri-api, pkg/apis/runtime/v1/api.proto (names and numbers of fields).
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorP
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 
-#: Field → its number and type: the name of a scalar or a message, after a ``*`` if repeated.
+#: Maps a field's name to its number and type. The type is the name of a scalar or of a message,
+#: with a leading ``*`` if the field is repeated.
 Fields = Mapping[str, tuple[int, str]]
 
 SANDBOX_READY: Final = 0

@@ -1,14 +1,14 @@
-"""Choice of a pod by name, and the path to its network namespace; without I/O.
+"""Chooses a pod by name from a CRI runtime's responses, and finds its network namespace. Sans-IO.
 
-A user may give the whole id of a pod or of a container in it, or the name of either, or the
-beginning of an id. These are tried in this order. A pod's name may be alone or ``namespace/name``.
-After a pod was restarted, its earlier sandbox still has the same name, so ready pods are
-preferred.
+The name that a user gives may refer to a pod or to a container in the pod. It is tried first as a
+whole id, then as a name, and then as the beginning of an id. A pod's name may be given alone or as
+``namespace/name``. After a pod was restarted, its earlier sandbox still has the same name, so ready
+pods are preferred.
 
 The path to the namespace is in the verbose status of containerd and CRI-O (``info``, JSON).
 cri-dockerd does not give it.
 
-Source of truth: docs/protocol/attachments.md#attaching-a-container,
+Ref: docs/protocol/attachments.md#attaching-a-container,
 docs/reference/scripting.md#output.
 """
 
@@ -91,10 +91,16 @@ def choose(name: str, pods: Sequence[Pod], containers: Iterable[PodContainer]) -
         ConfigError: several pods match the name.
     """
     by_ident = {pod.ident: pod for pod in pods}
-    inside = [(one, by_ident[one.pod_ident]) for one in containers if one.pod_ident in by_ident]
-    idents = [(pod.ident, pod) for pod in pods] + [(one.ident, pod) for one, pod in inside]
+    inside = [
+        (container, by_ident[container.pod_ident])
+        for container in containers
+        if container.pod_ident in by_ident
+    ]
+    idents = [(pod.ident, pod) for pod in pods] + [
+        (container.ident, pod) for container, pod in inside
+    ]
     names = [(text, pod) for pod in pods for text in (pod.name, pod.label)]
-    names += [(one.name, pod) for one, pod in inside]
+    names += [(container.name, pod) for container, pod in inside]
     for found in (
         [pod for ident, pod in idents if ident == name],
         [pod for text, pod in names if text == name],

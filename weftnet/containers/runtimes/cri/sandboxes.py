@@ -1,10 +1,10 @@
-"""A program that prints the ids of all pod sandboxes of this host, one in a line.
+"""A program that prints the ids of all pod sandboxes of this host, one per line.
 
     python -m weftnet.containers.runtimes.cri.sandboxes SOCKET…
 
-This is a process of its own because gRPC would add much to the memory of control, for one request
-every few minutes. The exit code is 1, with the reason on standard error, if one of the runtimes
-does not respond or if none of them speaks the CRI.
+The node runs this as a separate process. Importing gRPC would add much memory to the node's control
+process, for only one request every few minutes. If a runtime does not respond, or if none serves
+the CRI, the program prints the reason on standard error and exits with code 1.
 """
 
 from __future__ import annotations
