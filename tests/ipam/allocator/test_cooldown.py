@@ -20,7 +20,7 @@ def fill(host: InMemoryIpamHost, count: int, prefix: str = "old") -> list[str]:
     return found
 
 
-def test_an_address_stays_quarantined_through_a_restart() -> None:
+def test_a_cooldown_outlasts_a_restart() -> None:
     host = alone(in_cluster=True)
     freed = host.allocate("a")
     host.ask("delete", "a")
@@ -37,7 +37,7 @@ def test_a_node_requests_space_before_it_reuses_an_address() -> None:
     assert fill(first, 32, "new")[-1] == freed
 
 
-def test_quarantined_addresses_are_donated_last() -> None:
+def test_addresses_in_cooldown_are_donated_last() -> None:
     first, second = seeded(2)
     freed = fill(first, 27)[7:23]
     for number in range(7, 23):
@@ -46,7 +46,7 @@ def test_quarantined_addresses_are_donated_last() -> None:
     assert second.allocate("last") in freed
 
 
-def test_the_ranges_of_a_dead_peer_are_quarantined() -> None:
+def test_the_ranges_of_a_dead_peer_get_a_cooldown() -> None:
     first, second = seeded(2)
     lost = first.allocate("a")
     first.cluster.lose(1)
