@@ -32,7 +32,7 @@ from tests import weave_host
 from tests.migration.bolt_file import bolt_file
 from weftnet.base.go import gob
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.store import Allocation, Identity, Stored
+from weftnet.ipam.store import Allocation, Identity, StoredIpam
 from weftnet.ipam.wire import RingState, encode_ring
 from weftnet.migration.weave_file import encode_owned
 from weftnet.state.store import StateStore, state_path
@@ -61,7 +61,7 @@ def _held(text: str) -> Allocation:
     return Allocation(int(IPv4Address(address)), 12, ident, is_container=False)
 
 
-def _values(whose: Identity, stored: Stored, lost: Iterable[Allocation]) -> dict[bytes, bytes]:
+def _values(whose: Identity, stored: StoredIpam, lost: Iterable[Allocation]) -> dict[bytes, bytes]:
     name = int(whose.name)
     seeds = tuple(map(int, stored.seeds))
     return {

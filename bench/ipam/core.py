@@ -28,7 +28,7 @@ from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.events import RequestResult
 from weftnet.ipam.options import AllocatorOptions, Mode
 from weftnet.ipam.ring.ring import Ring
-from weftnet.ipam.store import Entry, Stored
+from weftnet.ipam.store import RingEntry, StoredIpam
 from weftnet.ipam.wire import GossipState, RingState
 
 UNIVERSE: Final = Cidr.parse("10.32.0.0/12")
@@ -40,7 +40,7 @@ def allocator(universe: Cidr = UNIVERSE) -> Allocator:
     """Return the allocator of a peer that owns the whole range."""
     options = AllocatorOptions(NAME, "host1", 7, universe, mode=Mode.SEED, seeds=(NAME,))
     core = Allocator(options, 0.0, random.Random(1))
-    core.restore(Stored(), (), 0.0)
+    core.restore(StoredIpam(), (), 0.0)
     _commit(core)
     return core
 
@@ -134,7 +134,7 @@ def merging(peers: int = 1000, rounds: int = 15) -> Merging:
     core = allocator()
     nicks = {int(NAME) + index: f"host{index}" for index in range(peers)}
 
-    def message(entries: list[Entry]) -> bytes:
+    def message(entries: list[RingEntry]) -> bytes:
         state = RingState(ring.universe, ring.peer + 1, tuple(entries), (int(NAME),))
         return wire.encode_state(GossipState(1, nicks, None, state))
 
@@ -143,7 +143,7 @@ def merging(peers: int = 1000, rounds: int = 15) -> Merging:
     core = Allocator(
         AllocatorOptions(NAME, "host1", 7, UNIVERSE, mode=Mode.OBSERVER), 0.0, random.Random(1)
     )
-    core.restore(Stored(), (), 0.0)
+    core.restore(StoredIpam(), (), 0.0)
     core.on_gossip(message(entries), 0.0)
     _commit(core)
     news: list[float] = []

@@ -19,7 +19,7 @@ from weftnet.ipam.allocator.lookups import NO_LOOKUPS
 from weftnet.ipam.events import Broadcast, Event, RequestResult, SendUnicast
 from weftnet.ipam.options import CHANNEL, AllocatorOptions, KnownPeer, Mode
 from weftnet.ipam.ring.delta import DELTA_CHANNEL
-from weftnet.ipam.store import Identity, Stored
+from weftnet.ipam.store import Identity, StoredIpam
 from weftnet.mesh.connection.protocol import Envelope, encode_envelope
 
 
@@ -48,7 +48,7 @@ def measure(peers: int = 5000) -> Donation:
         )
         lookups = NO_LOOKUPS._replace(reads_deltas=lambda _: True)
         core = Allocator(options, 0.0, random.Random(1), lookups)
-        core.restore(Stored(Identity(name, UNIVERSE.range), (NAME,), entries), (), 0.0)
+        core.restore(StoredIpam(Identity(name, UNIVERSE.range), (NAME,), entries), (), 0.0)
         core.set_topology(known, 0.0)
         _step(core)
         return core

@@ -18,7 +18,7 @@ from weftnet.base.names import PeerName
 from weftnet.contract.features import Feature
 from weftnet.ipam import wire
 from weftnet.ipam.address import Range
-from weftnet.ipam.store import Entry
+from weftnet.ipam.store import RingEntry
 from weftnet.mesh.gossip import dns_wire
 from weftnet.mesh.gossip.peer_info import PeerInfo, Record
 from weftnet.mesh.thin.orders import ROUNDS, positions
@@ -135,7 +135,7 @@ class PreparedMesh:
             owners[:0] = [int(self.names[0])] * TOKENS_PER_PEER
         step = universe.size // len(owners)
         entries = tuple(
-            Entry(universe.start + place * step, owner, 50, step - 10)
+            RingEntry(universe.start + place * step, owner, 50, step - 10)
             for place, owner in enumerate(owners)
         )
         nicks = sorted((int(name), self.nick(number)) for number, name in enumerate(self.names))

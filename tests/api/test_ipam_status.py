@@ -18,7 +18,7 @@ from weftnet.base.console import literal_console
 from weftnet.base.names import PeerName
 from weftnet.cli.render import print_report
 from weftnet.ipam.address import Cidr
-from weftnet.ipam.status import IpamStatus, PaxosStatus, PeerShare, State
+from weftnet.ipam.status import AllocatorState, IpamStatus, PaxosStatus, PeerShare
 
 
 def test_status_as_in_the_vectors() -> None:
@@ -96,7 +96,7 @@ def test_who_has_voted_and_who_has_not() -> None:
     votes = "by ce:01:00:00:00:01(\x1b[31m); 1 more peer expected, not connected"
     paxos = PaxosStatus(True, 1, 2, (US,), (), 1, votes)
     text = "awaiting consensus (quorum: 2, known: 1)"
-    view = seen(replace(FRESH, state=State.ELECTING, text=text, paxos=paxos))
+    view = seen(replace(FRESH, state=AllocatorState.ELECTING, text=text, paxos=paxos))
     assert (
         "         Status: awaiting consensus (quorum: 2, known: 1)\n"
         "          Votes: by ce:01:00:00:00:01(\\x1b[31m); 1 more peer expected, not connected\n"
@@ -119,10 +119,10 @@ def test_what_an_operator_should_read() -> None:
     [
         (FRESH, True),
         (SEEDED, True),
-        (replace(FRESH, state=State.ELECTING), True),
-        (replace(FRESH, state=State.ELECTING, pending_allocates=(("c", RANGE),)), False),
-        (replace(FRESH, state=State.ELECTING, pending_claims=(("c", RANGE),)), False),
-        (replace(SEEDED, state=State.WAITING, pending_allocates=(("c", RANGE),)), True),
+        (replace(FRESH, state=AllocatorState.ELECTING), True),
+        (replace(FRESH, state=AllocatorState.ELECTING, pending_allocates=(("c", RANGE),)), False),
+        (replace(FRESH, state=AllocatorState.ELECTING, pending_claims=(("c", RANGE),)), False),
+        (replace(SEEDED, state=AllocatorState.WAITING, pending_allocates=(("c", RANGE),)), True),
     ],
 )
 def test_ready_unless_somebody_waits_for_a_vote(known: IpamStatus, ready: bool) -> None:
@@ -144,11 +144,15 @@ def test_what_is_pending() -> None:
 
 
 def test_an_election_shows_once_it_is_wanted() -> None:
-    def shown(state: State) -> Any:
+    def shown(state: AllocatorState) -> Any:
         return json.loads(json_text(report.build(seen(replace(FRESH, state=state)))))["IPAM"]
 
-    assert shown(State.IDLE)["Paxos"] is None
-    assert shown(State.ELECTING)["Paxos"] == {"Elector": True, "KnownNodes": 0, "Quorum": 0}
+    assert shown(AllocatorState.IDLE)["Paxos"] is None
+    assert shown(AllocatorState.ELECTING)["Paxos"] == {
+        "Elector": True,
+        "KnownNodes": 0,
+        "Quorum": 0,
+    }
 
 
 def test_the_report_for_people() -> None:

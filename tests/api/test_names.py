@@ -31,7 +31,7 @@ from weftnet.mesh.newcomers import never_recursive
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 from weftnet.nameserver.domain import Domain
-from weftnet.nameserver.local import Attached, Idents
+from weftnet.nameserver.local import AttachedContainer, Idents
 from weftnet.nameserver.scopes import Scopes
 from weftnet.nameserver.server import Address
 from weftnet.nameserver.service import NameService, NameSettings
@@ -52,11 +52,11 @@ class Containers:
     """A host whose containers are what a test says."""
 
     def __init__(self) -> None:
-        self.there: dict[str, Attached] = {}
+        self.there: dict[str, AttachedContainer] = {}
         self.running: set[str] = set()
         self.named: dict[str, tuple[str, ...]] = {}
 
-    def attached(self, idents: Idents) -> dict[str, Attached]:
+    def attached(self, idents: Idents) -> dict[str, AttachedContainer]:
         return {key: one for key, one in self.there.items() if idents is None or key in idents}
 
     def names_of(self, ident: str) -> Iterable[str]:
@@ -183,20 +183,22 @@ async def test_the_names_of_a_container() -> None:
 
 async def _name_containers(directory: Path) -> None:
     async with served(directory) as api:
-        api.containers.there["c"] = Attached(frozenset({1, 2}), frozenset({"lo"}))
+        api.containers.there["c"] = AttachedContainer(frozenset({1, 2}), frozenset({"lo"}))
         api.containers.named["c"] = ("web",)
         api.names.containers_changed(None)
         await until(lambda: api.rows() == ["web 0.0.0.1 c", "web 0.0.0.2 c"], "names")
         body = "fqdn=shop&fqdn=web"
         assert (await api.client.put("/name/c", content=body)).status_code == 204
         assert len(api.rows()) == 4
-        api.containers.there["c"] = Attached(frozenset({1, 2}), frozenset({"gone"}))
+        api.containers.there["c"] = AttachedContainer(frozenset({1, 2}), frozenset({"gone"}))
         api.names.containers_changed(None)
         await until(lambda: api.rows() == [], "names")
-        api.containers.there["c"] = Attached(frozenset({1}), frozenset({"lo"}))  # it is back
+        api.containers.there["c"] = AttachedContainer(
+            frozenset({1}), frozenset({"lo"})
+        )  # it is back
         api.names.containers_changed(None)
         await until(lambda: api.rows() == ["shop 0.0.0.1 c", "web 0.0.0.1 c"], "names")
-        api.containers.there["quiet"] = Attached(frozenset({3}), frozenset({"lo"}))
+        api.containers.there["quiet"] = AttachedContainer(frozenset({3}), frozenset({"lo"}))
         assert (await api.client.put("/name/quiet")).status_code == 204
         api.containers.named["quiet"] = ("quiet",)
         api.names.containers_changed(None)
@@ -265,7 +267,7 @@ async def test_the_reverse_name_is_the_own_name_of_a_container() -> None:
 
     with tempfile.TemporaryDirectory() as directory:
         async with served(Path(directory)) as api:
-            api.containers.there["c"] = Attached(frozenset({1}), frozenset({"lo"}))
+            api.containers.there["c"] = AttachedContainer(frozenset({1}), frozenset({"lo"}))
             await api.client.put("/name/c", content="fqdn=db1&fqdn=alias")
             await api.client.put("/name/c/0.0.0.1?fqdn=aaa")
             await api.client.put("/name/weave:extern/0.0.0.1?fqdn=a")

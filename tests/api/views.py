@@ -24,7 +24,14 @@ from weftnet.contract.ipc import (
 )
 from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerRecord
 from weftnet.ipam.address import Cidr
-from weftnet.ipam.status import EntryStatus, IpamStatus, IpamView, PaxosStatus, PeerShare, State
+from weftnet.ipam.status import (
+    AllocatorState,
+    EntryStatus,
+    IpamStatus,
+    IpamView,
+    PaxosStatus,
+    PeerShare,
+)
 
 NOW_S = 1_700_000_030.9
 US = PeerName.parse("ce:01:00:00:00:01")
@@ -211,7 +218,7 @@ def every_kind_of_peer() -> NodeView:
 
 RANGE = Cidr.parse("10.32.0.0/16")
 FRESH = IpamStatus(
-    state=State.IDLE,
+    state=AllocatorState.IDLE,
     text="idle",
     paxos=PaxosStatus(elector=True, known_nodes=0, quorum=0),
     range=RANGE,
@@ -226,7 +233,7 @@ FRESH = IpamStatus(
 #: The two nodes of the vectors.
 SEEDED = replace(
     FRESH,
-    state=State.RUNNING,
+    state=AllocatorState.RUNNING,
     text="ready",
     paxos=None,
     active_ips=1,

@@ -11,7 +11,7 @@ from weftnet.containers.derived_macs import RANGES_MAX, DerivedMacs
 from weftnet.containers.records import Attachment
 from weftnet.ipam.address import Range
 from weftnet.ipam.mapping import AddressMapping
-from weftnet.ipam.store import Allocation, Change
+from weftnet.ipam.store import Allocation, IpamChange
 
 UNIVERSE = IPv4Network("10.32.0.0/12")
 ADDRESS = IPv4Interface("10.32.0.5/12")
@@ -32,7 +32,7 @@ def record(mac: str) -> Attachment:
 
 
 def allocate(macs: DerivedMacs) -> None:
-    macs.apply(Change(allocations=(Allocation(NUMBER, 12, "web", is_container=True),)))
+    macs.apply(IpamChange(allocations=(Allocation(NUMBER, 12, "web", is_container=True),)))
 
 
 def is_silent(macs: DerivedMacs, asked: str = "", *, announced: bool = True) -> bool:
@@ -41,7 +41,7 @@ def is_silent(macs: DerivedMacs, asked: str = "", *, announced: bool = True) -> 
     mac = asked or macs.choose("weave", [ADDRESS], ()) or ""
     silent = macs.needing_no_announcement("weave", mac, [ADDRESS])
     macs.attached(record(mac), announced=announced)
-    macs.apply(Change(addrs_gone=(NUMBER,)))
+    macs.apply(IpamChange(addrs_gone=(NUMBER,)))
     return bool(silent)
 
 
@@ -73,7 +73,7 @@ def test_an_address_is_announced_after_another_use(between: str) -> None:
         assert not is_silent(macs, OTHER_MAC)
     elif between == "another plugin":
         allocate(macs)
-        macs.apply(Change(addrs_gone=(NUMBER,)))
+        macs.apply(IpamChange(addrs_gone=(NUMBER,)))
     elif between == "claim":
         macs.forget([NUMBER])
     else:

@@ -7,7 +7,7 @@ import random
 from weftnet.base.names import PeerName
 from weftnet.contract.floods import Receives
 from weftnet.control.floods import BURST, CHANNEL, NARROWING_S, OwnGroups, Receivers, encode_groups
-from weftnet.ipam.store import Change, Entry
+from weftnet.ipam.store import IpamChange, RingEntry
 from weftnet.mesh.gossip.peer_info import PeerInfo
 
 
@@ -39,11 +39,11 @@ ONE, TWO = (PeerName.from_int(number) for number in (1, 2))
 
 
 def test_only_a_new_owner_is_a_change_of_the_ring() -> None:
-    table = Receivers(Entry(token, 1, 0, 8) for token in range(0, 8 * 65_536, 8))
+    table = Receivers(RingEntry(token, 1, 0, 8) for token in range(0, 8 * 65_536, 8))
     assert len(table.take_changes()[1]) == 65_536 * 23
-    table.apply(Change(entries=(Entry(8, 1, 1, 7),)))
+    table.apply(IpamChange(entries=(RingEntry(8, 1, 1, 7),)))
     assert not table.has_changes
-    table.apply(Change(tokens_gone=(0,), entries=(Entry(8, 2, 2, 7),)))
+    table.apply(IpamChange(tokens_gone=(0,), entries=(RingEntry(8, 2, 2, 7),)))
     removed = Receives.TOKEN.entry(ONE.octets, 0) + Receives.TOKEN.entry(ONE.octets, 8)
     assert table.take_changes() == (removed, Receives.TOKEN.entry(TWO.octets, 8))
 

@@ -14,7 +14,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.records import Attachment
 from weftnet.control.names import Containers, parse_names, runtime_dns
-from weftnet.nameserver.local import Attached
+from weftnet.nameserver.local import AttachedContainer
 from weftnet.nameserver.scopes import RuntimeDns, Scopes
 from weftnet.options.node import NameOptions
 
@@ -69,7 +69,7 @@ def test_attached_containers() -> None:
     found = Containers(Scopes(None, IPV4_ONLY, lambda _: records), "weave", ()).attached(None)
     addresses = {int(IPv4Interface(f"10.32.0.{last}/12").ip) for last in (7, 8)}
     addresses.add(int(IPv6Interface("fd00::1")))
-    assert found == {"web": Attached(frozenset(addresses), frozenset({"vethwe", "veth7"}))}
+    assert found == {"web": AttachedContainer(frozenset(addresses), frozenset({"vethwe", "veth7"}))}
 
 
 def test_names_that_containers_have_by_themselves(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.options import AllocatorOptions, Mode
 from weftnet.ipam.ring.delta import Delta
-from weftnet.ipam.store import Stored
+from weftnet.ipam.store import StoredIpam
 from weftnet.kube_pod.addressing import owners
 
 
@@ -24,7 +24,7 @@ def ipam_delta(data: bytes) -> None:
         name, "one", 1, Cidr.parse("10.32.0.0/12"), mode=Mode.SEED, seeds=(name, other), stale_s=0
     )
     core = Allocator(options, 0.0, random.Random(1))
-    core.restore(Stored(), (), 0.0)
+    core.restore(StoredIpam(), (), 0.0)
     core.allocate(1, "held", None, 0.0)
     state, source = core._context.state, Source(data)
     while source.left > 0:

@@ -42,7 +42,7 @@ from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.options import AllocatorOptions, KnownPeer, Mode
-from weftnet.ipam.store import Stored
+from weftnet.ipam.store import StoredIpam
 from weftnet.linux.packet_filter.packet_log import decode_packets
 from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.framing import FrameReader
@@ -300,7 +300,7 @@ def ipam_peer(data: bytes) -> None:
         name, "one", 1, Cidr.parse("10.32.0.0/12"), mode=Mode.SEED, seeds=(name, other)
     )
     core = Allocator(options, 0.0, random.Random(1))
-    core.restore(Stored(), (), 0.0)
+    core.restore(StoredIpam(), (), 0.0)
     core.set_topology([KnownPeer(other, "two", 2)], 0.0)
     core.allocate(1, "held", None, 0.0)
     core.claim(2, "held", Cidr.parse("10.9.0.1/24"), 0.0)

@@ -26,7 +26,7 @@ from weftnet.ipam.events import (
     SendUnicast,
 )
 from weftnet.ipam.options import AllocatorOptions, KnownPeer
-from weftnet.ipam.store import Allocation, Change, Entry
+from weftnet.ipam.store import Allocation, IpamChange, RingEntry
 from weftnet.ipam.wire import GossipState, RingState
 
 CANCELLED = "RequestCancelledError"
@@ -48,7 +48,7 @@ class InMemoryIpamHost:
         self.results: dict[int, RequestResult] = {}
         self.notices: list[str] = []
         self.sent: list[Event] = []
-        self.changes: list[Change] = []
+        self.changes: list[IpamChange] = []
         #: The name of the container that this host knows at any address of a peer.
         self.containers: dict[PeerName, str] = {}
         self.core = self._new()
@@ -222,7 +222,7 @@ def alone(universe: str = "10.32.0.0/26", **options: object) -> InMemoryIpamHost
     return InMemoryCluster(1, universe, **options).hosts[0]
 
 
-def gossip(host: InMemoryIpamHost, entries: list[Entry], seeds: tuple[int, ...] = ()) -> None:
+def gossip(host: InMemoryIpamHost, entries: list[RingEntry], seeds: tuple[int, ...] = ()) -> None:
     ring = RingState(host.cluster.universe.range, int(name_of(2)), tuple(entries), seeds)
     host.core.on_gossip(wire.encode_state(GossipState(1, {}, None, ring)), 1.0)
     host.cluster.settle()

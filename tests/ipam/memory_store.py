@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range
-from weftnet.ipam.store import Allocation, Change, Entry, Identity, Stored
+from weftnet.ipam.store import Allocation, Identity, IpamChange, RingEntry, StoredIpam
 
 
 class MemoryStore:
@@ -13,15 +13,15 @@ class MemoryStore:
     def __init__(self) -> None:
         self._identity: Identity | None = None
         self._seeds: tuple[PeerName, ...] = ()
-        self._entries: dict[int, Entry] = {}
+        self._entries: dict[int, RingEntry] = {}
         self._holdings: dict[int, Allocation] = {}
         self._drained = False
         self._fixed: tuple[int, ...] | None = None
         self._cooldown: tuple[Range, ...] = ()
 
-    def load(self) -> Stored:
+    def load(self) -> StoredIpam:
         """Return a copy of the stored state."""
-        return Stored(
+        return StoredIpam(
             self._identity,
             self._seeds,
             tuple(self._entries[token] for token in sorted(self._entries)),
@@ -31,7 +31,7 @@ class MemoryStore:
             self._cooldown,
         )
 
-    def commit(self, change: Change) -> None:
+    def commit(self, change: IpamChange) -> None:
         """Apply ``change``; never fail."""
         if change.reset:
             self._identity, self._seeds, self._drained = None, (), False

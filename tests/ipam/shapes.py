@@ -9,7 +9,7 @@ from weftnet.ipam.address import Range, merge_adjacent, parse_address
 from weftnet.ipam.allocator.space import Space
 from weftnet.ipam.ring.paxos import Claims, NodeId, ProposalId
 from weftnet.ipam.ring.ring import Ring
-from weftnet.ipam.store import Entry
+from weftnet.ipam.store import RingEntry
 
 
 def peer(text: str) -> int:
@@ -20,9 +20,9 @@ def range_of(item: dict[str, Any], start: str = "start", end: str = "end_exclusi
     return Range(parse_address(item[start]), parse_address(item[end]))
 
 
-def entries_of(item: dict[str, Any]) -> list[Entry]:
+def entries_of(item: dict[str, Any]) -> list[RingEntry]:
     return [
-        Entry(parse_address(one["token"]), peer(one["peer"]), one["version"], one["free"])
+        RingEntry(parse_address(one["token"]), peer(one["peer"]), one["version"], one["free"])
         for one in item["entries"] or []
     ]
 

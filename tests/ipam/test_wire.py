@@ -13,7 +13,7 @@ from weftnet.ipam import wire
 from weftnet.ipam.address import Range
 from weftnet.ipam.ring.paxos import Claims, NodeId, ProposalId
 from weftnet.ipam.ring.paxos import seeds_of as seeds_of_value
-from weftnet.ipam.store import Entry
+from weftnet.ipam.store import RingEntry
 from weftnet.ipam.wire import GossipState, RingState
 
 VECTORS = load("ipam_gossip")
@@ -158,7 +158,7 @@ def test_extreme_values_round_trip() -> None:
         -5,
         {(1 << 48) - 1: "é" * 255},
         {top: Claims()},
-        RingState(Range(0, 1 << 31), 0, (Entry(0, 0, (1 << 32) - 1, 0),), (0,)),
+        RingState(Range(0, 1 << 31), 0, (RingEntry(0, 0, (1 << 32) - 1, 0),), (0,)),
     )
     assert wire.decode_state(wire.encode_state(state)) == state
 
@@ -168,10 +168,14 @@ BAD_STATES = {
     "long nickname": GossipState(nicknames={1: "x" * 256}),
     "negative range": GossipState(ring=RingState(Range(9, 3), 1)),
     "more entries than addresses": GossipState(
-        ring=RingState(Range(0, 1), 1, (Entry(0, 1, 0, 0), Entry(1, 1, 0, 0)))
+        ring=RingState(Range(0, 1), 1, (RingEntry(0, 1, 0, 0), RingEntry(1, 1, 0, 0)))
     ),
-    "token of 33 bits": GossipState(ring=RingState(Range(0, 99), 1, (Entry(1 << 32, 1, 0, 0),))),
-    "version of 33 bits": GossipState(ring=RingState(Range(0, 99), 1, (Entry(1, 1, 1 << 32, 0),))),
+    "token of 33 bits": GossipState(
+        ring=RingState(Range(0, 99), 1, (RingEntry(1 << 32, 1, 0, 0),))
+    ),
+    "version of 33 bits": GossipState(
+        ring=RingState(Range(0, 99), 1, (RingEntry(1, 1, 1 << 32, 0),))
+    ),
     "end of 33 bits": GossipState(ring=RingState(Range(0, 1 << 32), 1)),
     "too many seeds": GossipState(
         ring=RingState(Range(0, 9), 1, (), tuple(range(wire.PEERS_MAX + 1)))
@@ -240,7 +244,7 @@ def test_every_truncation_is_refused() -> None:
 
 def test_repeated_parts_of_a_state_are_decoded_once() -> None:
     def state(sender: int, free: int, count: int = 40, nick: str = "host") -> GossipState:
-        entries = tuple(Entry(10 * n, n + 1, 1, free if n == 30 else 5) for n in range(count))
+        entries = tuple(RingEntry(10 * n, n + 1, 1, free if n == 30 else 5) for n in range(count))
         nicks = dict.fromkeys(range(1, count + 1), nick)
         return GossipState(sender, nicks, None, RingState(Range(0, 1000), sender, entries))
 
@@ -254,6 +258,6 @@ def test_repeated_parts_of_a_state_are_decoded_once() -> None:
 
 
 def test_a_ring_may_have_more_entries_than_earlier_releases_accept() -> None:
-    entries = tuple(Entry(n, 1, 0, 0) for n in range(wire.ENTRIES_MAX + 1))
+    entries = tuple(RingEntry(n, 1, 0, 0) for n in range(wire.ENTRIES_MAX + 1))
     state = GossipState(ring=RingState(Range(0, 1 << 20), 1, entries))
     assert wire.decode_state(wire.encode_state(state)) == state

@@ -13,7 +13,7 @@ from weftnet.cli.removal import Removal
 from weftnet.cli.rollback import Rollback
 from weftnet.host.files import HostFiles
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.store import Allocation, Change
+from weftnet.ipam.store import Allocation, IpamChange
 from weftnet.migration.return_state import ReturnedState
 from weftnet.migration.take_over import open_state
 from weftnet.migration.weave_file import WeaveState, find
@@ -37,7 +37,7 @@ def test_only_dockers_containers_stay_marked_as_containers(
     held = tuple(Allocation(FIRST + at, 16, ident, True) for at, ident in enumerate(idents))
     with open_state(prefix, wanted(files)) as store:
         old = tuple(each.addr for each in decoded().allocations)
-        IpamStore(store).commit(Change(addrs_gone=old, allocations=held))
+        IpamStore(store).commit(IpamChange(addrs_gone=old, allocations=held))
         returned = ReturnedState.of(store, {"of-docker"})
     assert returned is not None
     assert returned.unseen == (Allocation(FIRST + 1, 16, "of-podman", False),)
@@ -57,7 +57,7 @@ def test_the_file_returns_to_its_place_and_is_adopted_again(
     for turn in range(2):
         expected.add(new := Allocation(FIRST + turn, 16, f"new{turn}", False))
         with open_state(prefix, wanted(files)) as store:
-            IpamStore(store).commit(Change(allocations=(new,)))
+            IpamStore(store).commit(IpamChange(allocations=(new,)))
         for _ in range(2):  # the same command again changes nothing
             hand_back(prefix, files)
             left = WeaveState.decode(path.read_bytes())

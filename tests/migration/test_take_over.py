@@ -17,7 +17,7 @@ from weftnet.containers.liveness.sources import SANDBOX_GRACE_S
 from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.store import Allocation, Change, Identity
+from weftnet.ipam.store import Allocation, Identity, IpamChange
 from weftnet.migration import take_over
 from weftnet.migration.take_over import open_state, record_pods
 from weftnet.migration.weave_file import encode_owned
@@ -170,7 +170,7 @@ def test_a_node_with_an_allocation_of_its_own_keeps_it(
     elsewhere: Path, files: HostFiles, prefix: str
 ) -> None:
     with StateStore.open(prefix) as store:
-        IpamStore(store).commit(Change(identity=Identity(OTHER, RANGE)))
+        IpamStore(store).commit(IpamChange(identity=Identity(OTHER, RANGE)))
     elsewhere.write_bytes(elsewhere.read_bytes()[:5000])  # nor is it looked at
     with open_state(prefix, wanted(files, "/weavedb/weavedata.db")) as store:
         assert IpamStore(store).load().entries == ()
@@ -253,7 +253,7 @@ def test_weave_net_has_served_a_node_of_kubernetes_in_between(
     leave(place)
     with open_state(prefix, pods) as store:
         outdated = Allocation(Cidr.parse("10.40.0.9/16").addr, 16, "ended since", False)
-        IpamStore(store).commit(Change(allocations=(outdated,)))
+        IpamStore(store).commit(IpamChange(allocations=(outdated,)))
     with open_state(prefix, pods) as store:
         assert IpamStore(store).ident_at(outdated.addr) == "ended since"
     leave(place)

@@ -15,7 +15,7 @@ from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Cidr
-from weftnet.ipam.store import Allocation, Entry
+from weftnet.ipam.store import Allocation, RingEntry
 from weftnet.migration.bolt import BoltError
 from weftnet.migration.weave_file import (
     WeaveState,
@@ -40,10 +40,10 @@ def test_all_that_weave_net_stored() -> None:
     assert state.ring.universe == Cidr.parse(VECTOR["range"]).range
     assert state.ring.seeds == (first,)
     assert state.ring.entries == (
-        Entry(Cidr.parse("10.40.0.0/32").addr, first, 5, 49149),
-        Entry(Cidr.parse("10.40.192.0/32").addr, second, 3, 2056),
-        Entry(Cidr.parse("10.40.200.9/32").addr, first, 1, 0),
-        Entry(Cidr.parse("10.40.200.10/32").addr, second, 0, 14326),
+        RingEntry(Cidr.parse("10.40.0.0/32").addr, first, 5, 49149),
+        RingEntry(Cidr.parse("10.40.192.0/32").addr, second, 3, 2056),
+        RingEntry(Cidr.parse("10.40.200.9/32").addr, first, 1, 0),
+        RingEntry(Cidr.parse("10.40.200.10/32").addr, second, 0, 14326),
     )
     assert set(state.allocations) == {
         held("10.40.0.1/16", "weave:expose"),

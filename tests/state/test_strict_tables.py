@@ -14,7 +14,7 @@ from weftnet.base.names import PeerName
 from weftnet.containers.records import Attachment, AttachmentStore
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.store import Allocation, Change, Entry, Identity
+from weftnet.ipam.store import Allocation, Identity, IpamChange, RingEntry
 from weftnet.state.database import supports_strict
 from weftnet.state.store import StateStore
 
@@ -27,8 +27,10 @@ def _write(store: StateStore, number: int) -> None:
     store.set_name(NAME)
     store.set_peers([f"host{number}"])
     holding = Allocation(number, 12, f"c{number}", True)
-    IpamStore(store).commit(Change(False, IDENTITY, (NAME,), entries=(Entry(1, 2, 3, number),)))
-    IpamStore(store).commit(Change(allocations=(holding,)))
+    IpamStore(store).commit(
+        IpamChange(False, IDENTITY, (NAME,), entries=(RingEntry(1, 2, 3, number),))
+    )
+    IpamStore(store).commit(IpamChange(allocations=(holding,)))
     address = ipaddress.ip_interface("10.32.0.1/12")
     one = Attachment(f"c{number}", "ethwe", f"c{number}", "weave", "vethwe1", addresses=(address,))
     anyio.run(AttachmentStore(store).write, one.key, one)

@@ -18,7 +18,7 @@ from weftnet.containers.records import Attachment
 from weftnet.contract.ipc import ForwarderReport, PeerSpec, Snapshot, UnicastRoute
 from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerRecord
 from weftnet.ipam.address import Cidr
-from weftnet.ipam.status import EntryStatus, IpamStatus, IpamView, PeerShare, State
+from weftnet.ipam.status import AllocatorState, EntryStatus, IpamStatus, IpamView, PeerShare
 
 SLOW_US = 122_000
 RANGE = Cidr.parse("10.32.0.0/16")
@@ -120,7 +120,7 @@ class SimulatedMeshView:
         pieces = list(itertools.pairwise(bounds))
         alive = [index not in self.unreachable for index in range(len(self.nicks))]
         return IpamStatus(
-            state=State.RUNNING,
+            state=AllocatorState.RUNNING,
             text="ready",
             paxos=None,
             range=self.range,

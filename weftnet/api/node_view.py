@@ -26,7 +26,7 @@ from weftnet.contract.networks import Endpoint, NamedNetwork
 from weftnet.contract.status import ConnectionRecord, PeerRecord, Restart
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.service import HostView
-from weftnet.ipam.status import IpamStatus, IpamView, State
+from weftnet.ipam.status import AllocatorState, IpamStatus, IpamView
 from weftnet.nameserver.status import NamesView
 from weftnet.policy.status import PolicyView
 
@@ -178,7 +178,7 @@ class NodeView(msgspec.Struct, frozen=True):
         """
         if self.ready is None:
             return False
-        if self.ipam is None or self.ipam.status.state is not State.ELECTING:
+        if self.ipam is None or self.ipam.status.state is not AllocatorState.ELECTING:
             return True
         return not (self.ipam.status.pending_allocates or self.ipam.status.pending_claims)
 

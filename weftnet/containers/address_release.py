@@ -28,7 +28,7 @@ from weftnet.containers.records import Attachment, Key, has_link
 from weftnet.containers.watch import PortWatch
 from weftnet.ipam.mapping import ring_addresses_of
 from weftnet.ipam.service import IpamService
-from weftnet.ipam.store import Change
+from weftnet.ipam.store import IpamChange
 
 log = logging.getLogger(__name__)
 
@@ -141,7 +141,7 @@ class CheckAlive:
             self._ipam.container_started(ident)  # a new watch presumes that its container runs
             self.watches.add(ident)
 
-    def _on_commit(self, change: Change) -> None:
+    def _on_commit(self, change: IpamChange) -> None:
         changed = (*change.addrs_gone, *(allocation.addr for allocation in change.allocations))
         for addr in tuple(self._ident_at) if change.reset else changed:
             if (ident := self._ident_at.pop(addr, None)) is not None:

@@ -27,7 +27,7 @@ from weftnet.containers.records import Attachment
 from weftnet.ipam.address import ADDRESS_MAX, Range
 from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.rangeset import RangeSet
-from weftnet.ipam.store import Change
+from weftnet.ipam.store import IpamChange
 
 #: Maximum number of ranges in a set of the history. A larger set is emptied, because containers
 #: can fragment a set by claiming addresses that are not theirs.
@@ -128,7 +128,7 @@ class DerivedMacs:
                     known.remove(addr, addr + 1)
                     _bound(known)
 
-    def apply(self, change: Change) -> None:
+    def apply(self, change: IpamChange) -> None:
         """Update the history after a change in the allocator.
 
         Other plugins use the allocator too, with any MAC address. The history of an address is

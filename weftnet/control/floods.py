@@ -59,7 +59,7 @@ from weftnet.host.service import HostService
 from weftnet.ipam.address import Range
 from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.service import IpamService
-from weftnet.ipam.store import Change, Entry
+from weftnet.ipam.store import IpamChange, RingEntry
 from weftnet.linux.devices import index_of
 from weftnet.linux.memberships import joined_groups
 from weftnet.mesh.gossip.peer_info import PeerInfo
@@ -274,7 +274,7 @@ class OwnGroups:
 class Receivers:
     """Tracks the inputs of the router's table of receivers, and collects the changes to send."""
 
-    def __init__(self, ring: Iterable[Entry]) -> None:
+    def __init__(self, ring: Iterable[RingEntry]) -> None:
         self._owners: dict[int, int] = {}
         self._peers: Mapping[PeerName, PeerInfo] = {}
         self._lists: Lists = {}
@@ -294,7 +294,7 @@ class Receivers:
         removed = b"".join(entry for entry, is_added in changes if not is_added)
         return removed, b"".join(entry for entry, is_added in changes if is_added)
 
-    def apply(self, change: Change) -> None:
+    def apply(self, change: IpamChange) -> None:
         """Update the table for a change of the IPAM ring."""
         for token in list(self._owners) if change.reset else change.tokens_gone:
             self._set_owner(token, None)
@@ -434,7 +434,7 @@ class FloodService:
             self._listeners = event
             self._changed.set()
 
-    def _ring_changed(self, change: Change) -> None:
+    def _ring_changed(self, change: IpamChange) -> None:
         if self._receivers is not None:
             self._receivers.apply(change)
             if self._receivers.has_changes:

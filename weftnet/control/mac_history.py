@@ -33,7 +33,7 @@ from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.service import IpamService
-from weftnet.ipam.store import Change
+from weftnet.ipam.store import IpamChange
 from weftnet.mesh.gossip.gossip import UnicastOnly
 from weftnet.mesh.interface import Mesh
 from weftnet.state.store import StateStore
@@ -85,7 +85,7 @@ class HistoryKeeper(UnicastOnly):
             if (info := self._mesh.peer_info(name)) is not None and Feature.FLOODS in info.features:
                 self._channel.send(name, encode_unused(parts))
 
-    def _committed(self, change: Change) -> None:
+    def _committed(self, change: IpamChange) -> None:
         if change.reset or change.tokens_gone:  # Another ring has replaced ours.
             self._macs.restore(History(), ())
         elif not self._has_ring and self._mesh.options.name in (change.seeds or ()):

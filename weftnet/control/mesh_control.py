@@ -68,7 +68,7 @@ from weftnet.host.service import HostService, make_host, ring_addresses_on_bridg
 from weftnet.ipam.mapping import cidr_of, container_at
 from weftnet.ipam.service import Guard, IpamService, make_ipam
 from weftnet.ipam.settings import IpamSettings, parse_allocation
-from weftnet.ipam.status import State
+from weftnet.ipam.status import AllocatorState
 from weftnet.members.service import MemberService
 from weftnet.mesh.interface import Mesh
 from weftnet.networks.closed import ClosedAddresses
@@ -88,7 +88,12 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-_CANNOT_ALLOCATE: Final = (State.ELECTING, State.WAITING, State.UNREACHABLE, State.STOPPED)
+_CANNOT_ALLOCATE: Final = (
+    AllocatorState.ELECTING,
+    AllocatorState.WAITING,
+    AllocatorState.UNREACHABLE,
+    AllocatorState.STOPPED,
+)
 
 
 class Stage(enum.IntEnum):
@@ -626,5 +631,5 @@ def cni_problem(router_ready: bool, ipam: IpamService | None, mesh: Mesh) -> Pro
         return Problem(Code.LIMITED, f"none of the {peers - 1} other peers is connected")
     if ipam is not None and (state := ipam.allocator.state()) in _CANNOT_ALLOCATE:
         reason = f"no address can be allocated: {state.fact}"
-        return Problem(Code.UNAVAILABLE, reason, is_grave=state is State.STOPPED)
+        return Problem(Code.UNAVAILABLE, reason, is_grave=state is AllocatorState.STOPPED)
     return None

@@ -31,7 +31,7 @@ from weftnet.mesh.gossip.dns_wire import NUMBERS
 from weftnet.nameserver.channel import HasPath
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.forwarder import PORT
-from weftnet.nameserver.local import Attached, Idents, LocalNames, ShortNames
+from weftnet.nameserver.local import AttachedContainer, Idents, LocalNames, ShortNames
 from weftnet.nameserver.scopes import RuntimeDns, Scopes
 from weftnet.nameserver.server import Address
 from weftnet.nameserver.service import NameService, NameSettings
@@ -55,16 +55,16 @@ class Containers:
         self._bridge = bridge
         self._sockets = tuple(sockets)
 
-    def attached(self, idents: Idents) -> dict[str, Attached]:
+    def attached(self, idents: Idents) -> dict[str, AttachedContainer]:
         """Return the addresses and interfaces of each attached container in ``idents``, by ID."""
-        found: dict[str, Attached] = {}
+        found: dict[str, AttachedContainer] = {}
         for record in self._records(idents):
             if record.bridge == self._bridge and record.mac:
-                known = found.get(record.container, Attached(frozenset(), frozenset()))
+                known = found.get(record.container, AttachedContainer(frozenset(), frozenset()))
                 addresses = {
                     int(one) for one in record.addresses if int(one) in NUMBERS[Family.of(one)]
                 }
-                found[record.container] = Attached(
+                found[record.container] = AttachedContainer(
                     known.addresses | addresses, known.links | {record.host_ifname}
                 )
         return found

@@ -1,6 +1,6 @@
 """This module stores IPAM's state in the state file: the ring, and the addresses in use here.
 
-Each :class:`weftnet.ipam.store.Change` is written atomically, and is durable when ``commit``
+Each :class:`weftnet.ipam.store.IpamChange` is written atomically, and is durable when ``commit``
 returns. The node's peer name and allocation range are stored too. The allocator compares them at
 the start, so that a node with another name or range does not mistake the state for its own.
 
@@ -20,7 +20,7 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import ADDRESS_MAX, Cidr, Range
-from weftnet.ipam.store import Allocation, Change, Entry, Identity, Stored
+from weftnet.ipam.store import Allocation, Identity, IpamChange, RingEntry, StoredIpam
 from weftnet.state.store import SET_SETTING, StateStore
 
 _NAME: Final = "ipam_name"
@@ -71,7 +71,7 @@ class IpamStore:
             state.rows("SELECT coalesce(max(position) + 1, 0) FROM ipam_owned")[0][0]
         )
 
-    def load(self) -> Stored:
+    def load(self) -> StoredIpam:
         """Return everything as the last commit left it; allocations are read lazily.
 
         Raises:
@@ -83,14 +83,14 @@ class IpamStore:
                 f"--db-prefix: {state.path} is damaged: it holds impossible addresses or peers; "
                 "move it away to start afresh"
             )
-        return Stored(
+        return StoredIpam(
             identity=self.identity(),
             seeds=tuple(
                 PeerName.from_int(peer)
                 for (peer,) in state.rows("SELECT peer FROM ipam_seed ORDER BY position")
             ),
             entries=tuple(
-                Entry(*row)
+                RingEntry(*row)
                 for row in state.rows(
                     "SELECT token, peer, version, free FROM ipam_ring ORDER BY token"
                 )
@@ -153,7 +153,7 @@ class IpamStore:
             raise ConfigError(f"--db-prefix: {self._state.path} is damaged: {err}") from err
 
     def commit(
-        self, change: Change, write_more: Callable[[sqlite3.Connection], None] = lambda _: None
+        self, change: IpamChange, write_more: Callable[[sqlite3.Connection], None] = lambda _: None
     ) -> None:
         """Write ``change`` and the rows that ``write_more`` writes in one transaction.
 

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range, merge_adjacent
 from weftnet.ipam.rangeset import RangeSet
-from weftnet.ipam.store import Change, Entry
+from weftnet.ipam.store import IpamChange, RingEntry
 
 
 class OwnedTokens:
@@ -23,7 +23,7 @@ class OwnedTokens:
     A token is the first address of a piece, and the piece extends to the next token.
     """
 
-    def __init__(self, ourself: PeerName, universe: Range, entries: Iterable[Entry]) -> None:
+    def __init__(self, ourself: PeerName, universe: Range, entries: Iterable[RingEntry]) -> None:
         self._ourself = int(ourself)
         self._universe = universe
         self._ours: dict[int, bool] = {}
@@ -31,7 +31,7 @@ class OwnedTokens:
         self._record(entries)
         self._owned = RangeSet(self.ranges())
 
-    def apply(self, change: Change) -> bool:
+    def apply(self, change: IpamChange) -> bool:
         """Apply a durable change; return whether :meth:`ranges` may have changed."""
         moved = change.reset
         if change.reset:
@@ -42,7 +42,7 @@ class OwnedTokens:
             self._owned = RangeSet(self.ranges())
         return moved
 
-    def _record(self, entries: Iterable[Entry]) -> bool:
+    def _record(self, entries: Iterable[RingEntry]) -> bool:
         moved = False
         for entry in entries:
             ours = entry.peer == self._ourself

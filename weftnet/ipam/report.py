@@ -11,7 +11,7 @@ from weftnet.ipam.allocator.context import Context
 from weftnet.ipam.allocator.donations import Donations
 from weftnet.ipam.allocator.requests import Requests
 from weftnet.ipam.allocator.waiting import list_waiting, names
-from weftnet.ipam.status import EntryStatus, IpamStatus, PaxosStatus, PeerShare, State
+from weftnet.ipam.status import AllocatorState, EntryStatus, IpamStatus, PaxosStatus, PeerShare
 
 
 def make_status(
@@ -21,7 +21,7 @@ def make_status(
     state = state_of(context, requests)
     paxos = None if context.state.ring else _paxos(context)
     text = state.value
-    if state is State.ELECTING and paxos is not None:
+    if state is AllocatorState.ELECTING and paxos is not None:
         text += f" (quorum: {paxos.quorum}, known: {paxos.known_nodes})"
     universe = context.options.universe
     claims = [
@@ -53,19 +53,19 @@ def make_status(
     )
 
 
-def state_of(context: Context, requests: Requests) -> State:
+def state_of(context: Context, requests: Requests) -> AllocatorState:
     """Return the summary of the allocator's state."""
     ring, peers = context.state.ring, context.peers
     if context.stopped:
-        return State.STOPPED
+        return AllocatorState.STOPPED
     if ring:
         owners = (entry.peer for entry in ring.entries)
         if not any(peer == ring.peer or peers.reachable(peer) for peer in owners):
-            return State.UNREACHABLE
-        return State.WAITING if requests.allocates else State.RUNNING
+            return AllocatorState.UNREACHABLE
+        return AllocatorState.WAITING if requests.allocates else AllocatorState.RUNNING
     if not context.election.awaiting:
-        return State.IDLE
-    return State.ELECTING if context.election.elector else State.OBSERVING
+        return AllocatorState.IDLE
+    return AllocatorState.ELECTING if context.election.elector else AllocatorState.OBSERVING
 
 
 def _paxos(context: Context) -> PaxosStatus:

@@ -76,7 +76,7 @@ from weftnet.ipam.owned_ranges import OwnedTokens
 from weftnet.ipam.ring.ring import RingError
 from weftnet.ipam.settings import IpamSettings
 from weftnet.ipam.status import IpamView, Waiting
-from weftnet.ipam.store import Allocation, Change, Store
+from weftnet.ipam.store import Allocation, IpamChange, Store
 from weftnet.mesh.interface import Mesh
 from weftnet.state.store import StateStore
 
@@ -167,7 +167,7 @@ class IpamService:
         #: Emitted with the ranges that this peer owns, at the start and whenever they change.
         self.ranges_changed = Signal[[list[Range]]]()
         #: Emitted when a change is durable, before ``ranges_changed`` and before any response.
-        self.committed = Signal[[Change]]()
+        self.committed = Signal[[IpamChange]]()
         #: Emitted with the ident of each allocation or claim, even if it has the address already.
         self.requested = Signal[[str]]()
         #: Emitted with the name or nickname of a peer that the user has removed (``rmpeer``).

@@ -15,7 +15,7 @@ from weftnet.base.text import list_some
 from weftnet.ipam.address import Cidr
 
 
-class State(Enum):
+class AllocatorState(Enum):
     """The state of the allocator. Each value is the text that status shows for the state."""
 
     IDLE = "idle"
@@ -116,7 +116,7 @@ class IpamStatus(msgspec.Struct, frozen=True):
     - ``refusals`` are the reasons why this node refuses the rings of peers.
     """
 
-    state: State
+    state: AllocatorState
     text: str
     paxos: PaxosStatus | None
     range: Cidr

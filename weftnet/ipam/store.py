@@ -23,7 +23,7 @@ from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range
 
 
-class Entry(NamedTuple):
+class RingEntry(NamedTuple):
     """An entry of the ring: ``peer`` owns the addresses from ``token`` to the next token.
 
     ``token`` is the first address of the piece, and the key of the entry. ``peer`` is the owner's
@@ -57,7 +57,7 @@ class Identity(msgspec.Struct, frozen=True):
     universe: Range
 
 
-class Stored(msgspec.Struct, frozen=True):
+class StoredIpam(msgspec.Struct, frozen=True):
     """The whole content of a store; ``identity`` is None before the first commit.
 
     - ``allocations`` are in the order of their first commit, and can be iterated only once.
@@ -69,14 +69,14 @@ class Stored(msgspec.Struct, frozen=True):
 
     identity: Identity | None = None
     seeds: tuple[PeerName, ...] = ()
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[RingEntry, ...] = ()
     allocations: Iterable[Allocation] = ()
     drained: bool = False
     fixed: tuple[int, ...] | None = None
     cooldown: tuple[Range, ...] = ()
 
 
-class Change(msgspec.Struct, frozen=True):
+class IpamChange(msgspec.Struct, frozen=True):
     """The content of one transaction, applied in the order of the fields.
 
     - ``reset``: delete everything first.
@@ -91,7 +91,7 @@ class Change(msgspec.Struct, frozen=True):
     identity: Identity | None = None
     seeds: tuple[PeerName, ...] | None = None
     tokens_gone: tuple[int, ...] = ()
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[RingEntry, ...] = ()
     addrs_gone: tuple[int, ...] = ()
     allocations: tuple[Allocation, ...] = ()
     drained: bool | None = None
@@ -102,7 +102,7 @@ class Change(msgspec.Struct, frozen=True):
 class Store(Protocol):
     """The durable store of the state. Its calls block, so the service uses a worker thread."""
 
-    def load(self) -> Stored:
+    def load(self) -> StoredIpam:
         """Return everything as the last commit left it.
 
         Raises:
@@ -110,7 +110,7 @@ class Store(Protocol):
         """
         ...
 
-    def commit(self, change: Change, /) -> None:
+    def commit(self, change: IpamChange, /) -> None:
         """Make ``change`` durable, or raise and change nothing.
 
         Raises:

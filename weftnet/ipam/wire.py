@@ -23,7 +23,7 @@ import msgspec
 from weftnet.base.go import gob
 from weftnet.ipam.address import ADDRESS_MAX, Range
 from weftnet.ipam.ring.paxos import NO_NODE, NO_PROPOSAL, Claims, NodeId, ProposalId
-from weftnet.ipam.store import Entry
+from weftnet.ipam.store import RingEntry
 
 SPACE_REQUEST, RING_UPDATE, SPACE_DENIED = range(3)
 
@@ -94,7 +94,7 @@ class RingState(msgspec.Struct, frozen=True):
 
     universe: Range
     peer: int
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[RingEntry, ...] = ()
     seeds: tuple[int, ...] = ()
 
 
@@ -342,7 +342,7 @@ def _ring_state(found: dict[str, Any]) -> RingState:
     )
 
 
-def _entry(row: Any) -> Entry:
+def _entry(row: Any) -> RingEntry:
     if not isinstance(row, tuple):
         raise gob.GobError("gob: bad ring entry")
-    return Entry._make(row)
+    return RingEntry._make(row)

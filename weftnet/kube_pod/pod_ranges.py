@@ -25,7 +25,7 @@ from weftnet.host.service import HostService
 from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.service import IpamService
-from weftnet.ipam.store import Change
+from weftnet.ipam.store import IpamChange
 from weftnet.kube_pod.service import KubeService
 from weftnet.mesh.interface import Mesh
 from weftnet.policy.knowledge.confirmations import CONFIRM_S
@@ -155,7 +155,7 @@ class RangeTracker:
         self._policy.clean.set_owned(in_families(self._owned, self._plan))
         self._publishing.request()
 
-    def _on_ipam(self, change: Change) -> None:
+    def _on_ipam(self, change: IpamChange) -> None:
         self._publishing.request()
         has_moved = any(self._tokens.get(each.token) != each.peer for each in change.entries)
         if has_moved or change.tokens_gone or change.reset:

@@ -47,7 +47,7 @@ from weftnet.cni.request import Request
 from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Range
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.store import Allocation, Change, Identity
+from weftnet.ipam.store import Allocation, Identity, IpamChange
 from weftnet.migration.weave_file import (
     OPTION,
     WeaveStateFile,
@@ -220,9 +220,9 @@ def _import(
             connection.execute(SET_SETTING, (key, str(file.path)))
 
     peers = () if store.peers() else state.peers
-    change = Change(reset=True)
+    change = IpamChange(reset=True)
     if state.ring is not None and state.name is not None:
-        change = Change(
+        change = IpamChange(
             reset=True,
             identity=Identity(state.name, state.ring.universe),
             seeds=tuple(map(PeerName.from_int, state.ring.seeds)),

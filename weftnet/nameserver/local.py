@@ -34,7 +34,7 @@ from weftnet.nameserver.store import NameStore
 log = logging.getLogger(__name__)
 
 
-class Attached(msgspec.Struct, frozen=True):
+class AttachedContainer(msgspec.Struct, frozen=True):
     """An attached container: its addresses, and the names of the host ends of its veth pairs."""
 
     addresses: frozenset[int]
@@ -61,7 +61,7 @@ Idents = Collection[str] | None
 class Host(Protocol):
     """What LocalNames needs to know about the host's containers."""
 
-    def attached(self, idents: Idents) -> dict[str, Attached]:
+    def attached(self, idents: Idents) -> dict[str, AttachedContainer]:
         """Return those of the containers ``idents`` that are attached, by container ID."""
 
     def names_of(self, ident: str) -> Iterable[str]:
@@ -211,7 +211,7 @@ class LocalNames:
 
     # --- internals -------------------------------------------------------------------------------
 
-    def _attached(self, ident: str) -> Attached | None:
+    def _attached(self, ident: str) -> AttachedContainer | None:
         return self._host.attached([ident]).get(ident)
 
     def _containers_named(self, full: str) -> set[str]:

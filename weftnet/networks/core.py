@@ -41,7 +41,7 @@ from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.idents import NETWORK_IDENT, exposed_bridge
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.ring.ring import Ring
-from weftnet.ipam.store import Allocation, Entry
+from weftnet.ipam.store import Allocation, RingEntry
 from weftnet.mesh.gossip.replication import Replication
 from weftnet.mesh.gossip.table import Record, Table
 from weftnet.mesh.interface import Mesh
@@ -395,7 +395,7 @@ class NetworkCore:
 
     # --- this host's addresses and endpoints -----------------------------------------------------
 
-    def set_ring(self, entries: Iterable[Entry]) -> None:
+    def set_ring(self, entries: Iterable[RingEntry]) -> None:
         """Record a change of the owners in the ring; call :meth:`refresh` afterwards."""
         self._ring = Ring(self._ring.universe, self._ring.peer, entries)
         before, self._owners = self._owners, self._ring.peers()

@@ -20,7 +20,7 @@ from weftnet.contract.networks import DEFAULT_NETWORK
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.allocator.outside import FORM, OutsideLists
 from weftnet.ipam.mapping import cidr_of, from_ring
-from weftnet.ipam.store import Allocation, Change
+from weftnet.ipam.store import Allocation, IpamChange
 from weftnet.mesh.interface import Mesh
 from weftnet.networks.core import NetworkCore
 from weftnet.networks.wire import Settings
@@ -84,7 +84,7 @@ class CustomNetworks:
             if not any(map(Range(int(each[0]), int(each[-1]) + 1).overlaps, ours))
         }
 
-    def in_addresses(self, change: Change) -> tuple[list[int], list[Allocation]]:
+    def in_addresses(self, change: IpamChange) -> tuple[list[int], list[Allocation]]:
         """Return the addresses that a change of the allocator has freed and allocated.
 
         A ring address in a slot is translated to its address in the custom subnet.

@@ -28,7 +28,7 @@ from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork, N
 from weftnet.contract.warnings import NodeWarning
 from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.service import IpamService
-from weftnet.ipam.store import Allocation, Change
+from weftnet.ipam.store import Allocation, IpamChange
 from weftnet.mesh.interface import Mesh, mesh_without_peers
 from weftnet.networks import status
 from weftnet.networks.core import Changes, NetworkCore, Stored
@@ -308,7 +308,7 @@ class NetworkService:
     # --- inside ----------------------------------------------------------------------------------
 
     def _follow(self, ipam: IpamService) -> None:
-        def committed(change: Change) -> None:
+        def committed(change: IpamChange) -> None:
             self._core.allocated(*self.custom.in_addresses(change))
             is_moved = any(self._tokens.get(each.token) != each.peer for each in change.entries)
             if is_moved or change.tokens_gone or change.reset:
@@ -319,7 +319,7 @@ class NetworkService:
 
         owned = ipam.allocator.owned()
         in_use = (Allocation(*each, ident, False) for ident, cidrs in owned for each in cidrs)
-        committed(Change(reset=True, allocations=tuple(in_use)))
+        committed(IpamChange(reset=True, allocations=tuple(in_use)))
         self._core.set_leaving(ipam.allocator.has_left)
         ipam.committed.connect(committed)
         ipam.peer_removed.connect(self._core.remove_peer)

@@ -20,7 +20,7 @@ from weftnet.ipam.allocator.state import LocalState
 from weftnet.ipam.events import SendUnicast
 from weftnet.ipam.options import KnownPeer, Mode
 from weftnet.ipam.ring.paxos import Claims, NodeId
-from weftnet.ipam.store import Allocation, Entry, Identity, Stored
+from weftnet.ipam.store import Allocation, Identity, RingEntry, StoredIpam
 from weftnet.ipam.wire import GossipState, RingState
 
 
@@ -144,7 +144,7 @@ def test_hostile_versions_are_refused(version: int) -> None:
     host.allocate("a")
     us = int(host.name)
     with pytest.raises(RemoteProtocolError, match="version"):
-        gossip(host, [Entry(0x0A200000, us, version, 3)])
+        gossip(host, [RingEntry(0x0A200000, us, version, 3)])
 
 
 @pytest.mark.parametrize("version", [(1 << 20) + 500, (1 << 31) - 1])
@@ -171,7 +171,7 @@ def test_donation_at_the_highest_version_keeps_our_ring_valid() -> None:
     last = (1 << 31) - 1
     gift = [
         piece._replace(version=piece.version + 1, free=0),
-        Entry(middle, int(one.name), last, 8),
+        RingEntry(middle, int(one.name), last, 8),
     ]
     gossip(one, gift)
     assert one.claim("b", str(Cidr(middle + 1, 26))) == "ok"
@@ -188,8 +188,8 @@ def test_merge_hazards_h1_and_h2() -> None:
     """
     us, other, start = int(name_of(1)), int(name_of(2)), 0x0A200000
     for entries in (
-        [Entry(start, us, 20, 9), Entry(start + 32, other, 0, 9)],
-        [Entry(start + 16, us, 0, 9), Entry(start + 32, other, 0, 9)],
+        [RingEntry(start, us, 20, 9), RingEntry(start + 32, other, 0, 9)],
+        [RingEntry(start + 16, us, 0, 9), RingEntry(start + 32, other, 0, 9)],
     ):
         host = alone()
         host.claim("a", "10.32.0.50/26")
@@ -210,7 +210,7 @@ def test_seeds_without_entries_are_ignored() -> None:
 
 def test_mismatches_are_refused_with_a_reason() -> None:
     one = alone(mode=Mode.SEED, seeds=(name_of(1), name_of(2)))
-    entries = (Entry(0x0A200000, 2, 0, 32), Entry(0x0A200020, 3, 0, 32))
+    entries = (RingEntry(0x0A200000, 2, 0, 32), RingEntry(0x0A200020, 3, 0, 32))
     other = RingState(one.cluster.universe.range, 2, entries, (2,))
     data = wire.encode_state(GossipState(1, {}, None, other))
     with pytest.raises(RemoteProtocolError, match="seeded by different peers") as refused:
@@ -218,7 +218,7 @@ def test_mismatches_are_refused_with_a_reason() -> None:
     assert str(refused.value).endswith(
         "(received: [00:00:00:00:00:02], ours: [ce:00:00:00:00:01(host1) ce:00:00:00:00:02])"
     )
-    other = RingState(Range(0x0A200000, 0x0A200080), 2, (Entry(0x0A200000, 2, 0, 64),), ())
+    other = RingState(Range(0x0A200000, 0x0A200080), 2, (RingEntry(0x0A200000, 2, 0, 64),), ())
     data = wire.encode_state(GossipState(1, {}, None, other))
     with pytest.raises(RemoteProtocolError, match="Incompatible IP allocation ranges"):
         one.core.on_gossip(data, 1.0)
@@ -229,8 +229,8 @@ def _owner_of(universe: str, *entries: tuple[int, int]) -> LocalState:
     """The state of peer 1; ``entries`` are last octets and owners."""
     where = Cidr.parse(universe).range
     state = LocalState(PeerName.from_int(1), where, 0.0)
-    ring = tuple(Entry(where.start + last, peer, 0, 0) for last, peer in entries)
-    state.load(Stored(Identity(PeerName.from_int(1), where), (), ring))
+    ring = tuple(RingEntry(where.start + last, peer, 0, 0) for last, peer in entries)
+    state.load(StoredIpam(Identity(PeerName.from_int(1), where), (), ring))
     return state
 
 

@@ -11,7 +11,7 @@ from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, Range, parse_address
 from weftnet.ipam.allocator.allocator import TICK_S, Allocator
 from weftnet.ipam.events import Broadcast, Event, RequestResult, SendUnicast
-from weftnet.ipam.store import Allocation, Change, Identity
+from weftnet.ipam.store import Allocation, Identity, IpamChange
 
 
 def test_results_wait_for_the_commit() -> None:
@@ -97,7 +97,7 @@ def test_another_range_or_name_starts_afresh() -> None:
         Identity(name_of(9), stored.identity.universe),
         Identity(host.name, Range(0, 4096)),
     ):
-        host.store.commit(Change(identity=other))
+        host.store.commit(IpamChange(identity=other))
         host.restart()
         assert "starting afresh" in host.notices[-1]
         assert list(host.core.owned()) == []

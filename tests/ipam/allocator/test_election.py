@@ -9,7 +9,7 @@ from weftnet.ipam import wire
 from weftnet.ipam.events import Broadcast
 from weftnet.ipam.options import KnownPeer, Mode
 from weftnet.ipam.ring.paxos import Claims, NodeId, ProposalId
-from weftnet.ipam.status import PaxosStatus, State
+from weftnet.ipam.status import AllocatorState, PaxosStatus
 from weftnet.ipam.wire import GossipState
 
 
@@ -39,7 +39,7 @@ def test_quorum(expected: int, targets: int, quorum: int) -> None:
     host.ask("prime")
     status = host.core.status()
     if quorum == 1:
-        assert status.state is State.RUNNING
+        assert status.state is AllocatorState.RUNNING
     else:
         assert status.text == f"awaiting consensus (quorum: {quorum}, known: 1)"
         assert status.paxos is not None
@@ -56,7 +56,7 @@ def test_the_second_node_of_kubernetes_does_not_elect_alone() -> None:
     assert cluster.hosts[0].allocate("weave:expose") == ""  # it counts its target as well
     cluster.lose()
     cluster.pass_time(20)
-    assert second.core.status().state is State.RUNNING
+    assert second.core.status().state is AllocatorState.RUNNING
     assert len({host.core._context.state.ring.seeds for host in cluster.hosts}) == 1
 
 
@@ -78,7 +78,7 @@ def test_the_first_node_does_not_decide_alone_beside_others() -> None:
     assert messages
     cluster.lose()
     cluster.gossip()
-    assert first.core.status().state is State.RUNNING
+    assert first.core.status().state is AllocatorState.RUNNING
     assert len({host.core._context.state.ring.seeds for host in cluster.hosts}) == 1
 
 
@@ -91,7 +91,7 @@ def test_guessed_quorum_is_recomputed_among_observers() -> None:
     cluster.gossip()
     assert cluster.hosts[0].allocate("a") == ""
     cluster.pass_time(15)
-    assert cluster.hosts[0].core.status().state is State.RUNNING
+    assert cluster.hosts[0].core.status().state is AllocatorState.RUNNING
 
 
 def test_node_seeds_alone_after_the_grace_time() -> None:
@@ -100,9 +100,9 @@ def test_node_seeds_alone_after_the_grace_time() -> None:
     host = cluster.hosts[0]
     assert host.allocate("a") == ""
     cluster.pass_time(29)
-    assert host.core.status().state is State.ELECTING
+    assert host.core.status().state is AllocatorState.ELECTING
     cluster.pass_time(20)
-    assert host.core.status().state is State.RUNNING
+    assert host.core.status().state is AllocatorState.RUNNING
 
 
 def test_quorum_of_one_does_not_wait_for_an_observer() -> None:
@@ -113,7 +113,7 @@ def test_quorum_of_one_does_not_wait_for_an_observer() -> None:
     assert observer.allocate("a") == ""
     waiting = observer.last()
     cluster.pass_time(60)
-    assert elector.core.status().state is State.RUNNING
+    assert elector.core.status().state is AllocatorState.RUNNING
     assert text_of(observer.results[waiting]) != ""
 
 
@@ -126,10 +126,10 @@ def test_quorum_of_one_waits_for_the_vote_of_a_new_peer() -> None:
     known = [KnownPeer(two.name, "host2", two.uid)]
     one.core.set_topology(known, cluster.now)  # but nothing is received from it yet
     cluster.pass_time(9)
-    assert one.core.status().state is State.ELECTING
+    assert one.core.status().state is AllocatorState.ELECTING
     cluster.lose()
     cluster.gossip()
-    assert one.core.status().state is State.RUNNING
+    assert one.core.status().state is AllocatorState.RUNNING
     assert one.core._context.state.ring.seeds == (int(one.name), int(two.name))
 
 
@@ -153,7 +153,7 @@ def test_early_claims_count_once_their_node_is_in_the_topology() -> None:
     second.core.on_gossip(first.core.encode_state(), cluster.now)
     first.core.on_gossip(second.core.encode_state(), cluster.now)
     cluster.settle()
-    assert first.core.status().state is not State.RUNNING
+    assert first.core.status().state is not AllocatorState.RUNNING
     cluster.lose()
     assert text_of(first.results[first.last()]) == "10.32.0.1/26"
 
@@ -171,7 +171,7 @@ def test_reachable_minority_does_not_decide_for_all_targets() -> None:
     cluster.lose(4, 5)
     cluster.gossip()
     cluster.pass_time(40)
-    assert one.core.status().state is State.RUNNING
+    assert one.core.status().state is AllocatorState.RUNNING
 
 
 def test_a_target_that_is_forgotten_is_not_counted() -> None:
@@ -183,7 +183,7 @@ def test_a_target_that_is_forgotten_is_not_counted() -> None:
     assert one.core.status().text == "awaiting consensus (quorum: 2, known: 1)"
     one.core.set_targets(0, cluster.now)
     cluster.pass_time(40)
-    assert one.core.status().state is State.RUNNING
+    assert one.core.status().state is AllocatorState.RUNNING
 
 
 def test_retry_without_updates_is_silent() -> None:
@@ -215,7 +215,7 @@ def test_an_observer_makes_electors_start() -> None:
     assert state.paxos is None
     cluster.pass_time(10)
     assert {e.peer for e in cluster.hosts[0].core.status().entries} >= {name_of(1), name_of(2)}
-    assert observer.core.status().state is State.RUNNING
+    assert observer.core.status().state is AllocatorState.RUNNING
 
 
 def test_votes_of_others_are_relayed_after_ours_is_cast() -> None:
@@ -271,4 +271,4 @@ def test_invented_voters_do_not_count(known: bool) -> None:
         host.core.set_topology(everybody, 1.0)
     host.core.on_gossip(wire.encode_state(GossipState(1, {}, fake)), 1.0)
     host.cluster.settle()
-    assert host.core.status().state is State.ELECTING
+    assert host.core.status().state is AllocatorState.ELECTING

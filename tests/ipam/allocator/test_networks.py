@@ -18,7 +18,7 @@ from weftnet.ipam.events import SendUnicast
 from weftnet.ipam.idents import NETWORK_IDENT
 from weftnet.ipam.mapping import host_pool
 from weftnet.ipam.options import Mode
-from weftnet.ipam.store import Allocation, Change
+from weftnet.ipam.store import Allocation, IpamChange
 from weftnet.state.store import StateStore
 
 RANGE, SHOP = "10.32.0.0/12", "10.33.1.0/24"
@@ -429,9 +429,9 @@ def test_fixed_addresses_are_bounded_and_stored(tmp_path: Path) -> None:
     assert list(fixed.by_age) == [0, *range(2, FIXED_MAX + 1)]
     with StateStore.open(f"{tmp_path}/") as state:
         store = IpamStore(state)
-        store.commit(Change(fixed=(7, 5)))
+        store.commit(IpamChange(fixed=(7, 5)))
         assert store.load().fixed == (7, 5)
-        store.commit(Change(reset=True))
+        store.commit(IpamChange(reset=True))
         assert store.load().fixed is None
 
 

@@ -13,8 +13,8 @@ from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, Range, parse_address
 from weftnet.ipam.events import SendUnicast
 from weftnet.ipam.options import Mode
-from weftnet.ipam.status import State
-from weftnet.ipam.store import Entry
+from weftnet.ipam.status import AllocatorState
+from weftnet.ipam.store import RingEntry
 
 # --- allocate, lookup, free ----------------------------------------------------------------------
 
@@ -45,7 +45,7 @@ def test_a_full_subnet_waits_for_an_address() -> None:
     assert [host.allocate(c, "10.32.0.0/30") for c in "ab"] == ["10.32.0.1/30", "10.32.0.2/30"]
     assert host.allocate("c", "10.32.0.0/30") == ""
     waiting = host.last()
-    assert host.core.status().state is State.WAITING
+    assert host.core.status().state is AllocatorState.WAITING
     assert text_of(host.ask("free", "a", parse_address("10.32.0.1"))) == "ok"
     assert text_of(host.results[waiting]) == "10.32.0.1/30"
 
@@ -178,7 +178,7 @@ def test_an_address_claimed_on_two_hosts_before_they_met() -> None:
 
 def test_owner_without_a_nickname_is_shown_by_name() -> None:
     host = alone()
-    gossip(host, [Entry(0x0A200000, 9, 0, 64)])
+    gossip(host, [RingEntry(0x0A200000, 9, 0, 64)])
     assert host.claim("a", "10.32.0.7/26") == ""
     request = host.last()
     host.cluster.pass_time(60)

@@ -14,7 +14,7 @@ from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.options import AllocatorOptions
-from weftnet.ipam.store import Allocation, Stored
+from weftnet.ipam.store import Allocation, StoredIpam
 
 FOUND = Allocation(0x0A200005, 24, "c", True)
 
@@ -22,7 +22,7 @@ FOUND = Allocation(0x0A200005, 24, "c", True)
 def _alone(in_use: tuple[Allocation, ...] = ()) -> Allocator:
     made = AllocatorOptions(name_of(1), "host1", 7, Cidr.parse("10.32.0.0/24"))
     allocator = Allocator(made, 1000.0, random.Random(1))
-    allocator.restore(Stored(), in_use, 1000.0)
+    allocator.restore(StoredIpam(), in_use, 1000.0)
     return allocator
 
 

@@ -19,8 +19,8 @@ from weftnet.ipam.allocator.peers import PeerRegistry
 from weftnet.ipam.events import SendUnicast
 from weftnet.ipam.options import KnownPeer, Mode
 from weftnet.ipam.ring.ring import Ring
-from weftnet.ipam.status import State
-from weftnet.ipam.store import Allocation, Entry
+from weftnet.ipam.status import AllocatorState
+from weftnet.ipam.store import Allocation, RingEntry
 from weftnet.ipam.wire import GossipState
 
 
@@ -127,11 +127,15 @@ def test_choice_of_the_heir() -> None:
     us, owner, second, other = (int(name_of(number)) for number in range(1, 5))
     registry = PeerRegistry(us, "host1", 1, lambda _: "")
     whole = Range(0, 256)
-    ring = Ring(whole, us, [Entry(0, us, 0, 0), Entry(64, owner, 0, 0), Entry(128, second, 0, 0)])
-    assert registry.heir(Ring(whole, us, [Entry(0, us, 0, 0)]).heir) == 0
+    ring = Ring(
+        whole,
+        us,
+        [RingEntry(0, us, 0, 0), RingEntry(64, owner, 0, 0), RingEntry(128, second, 0, 0)],
+    )
+    assert registry.heir(Ring(whole, us, [RingEntry(0, us, 0, 0)]).heir) == 0
     assert registry.heir(ring.heir) == owner
     registry.learn({other: "host4"})
-    assert registry.heir(Ring(whole, us, [Entry(0, us, 0, 0)]).heir) == other
+    assert registry.heir(Ring(whole, us, [RingEntry(0, us, 0, 0)]).heir) == other
     assert registry.heir(ring.heir) == owner
     registry.set_topology([KnownPeer(PeerName.from_int(other), "host4", 4)], set())
     assert registry.heir(ring.heir) == other
@@ -149,7 +153,7 @@ def test_shutdown_leaves_everything_to_an_heir() -> None:
     assert two.core._context.state.space.free_in(cluster.universe.range) == 64
     assert one.allocate("b").startswith(CANCELLED)
     assert text_of(one.ask("prime")) == "ok"
-    assert one.core.status().state is State.STOPPED
+    assert one.core.status().state is AllocatorState.STOPPED
 
 
 def test_drained_node_stays_drained_until_resumed() -> None:
@@ -168,7 +172,7 @@ def test_drained_node_stays_drained_until_resumed() -> None:
     assert one.allocate("b").startswith("10.")
     one.restart()
     cluster.topology()
-    assert one.core.status().state is not State.STOPPED
+    assert one.core.status().state is not AllocatorState.STOPPED
 
 
 def test_live_peer_that_was_taken_over_may_inherit() -> None:

@@ -13,7 +13,7 @@ from weftnet.base.errors import LocalProtocolError
 from weftnet.ipam.address import Range, merge_adjacent
 from weftnet.ipam.ring.merge import MergeConflictError, Outcome, merge
 from weftnet.ipam.ring.ring import Ring, RingError
-from weftnet.ipam.store import Entry
+from weftnet.ipam.store import RingEntry
 
 WHOLE = Range(0x0A000000, 0x0A000100)
 A, B, C = 1, 2, 3
@@ -26,7 +26,7 @@ def at(last: int) -> int:
 
 
 def ring(peer: int, *entries: tuple[int, int, int, int]) -> Ring:
-    return Ring(WHOLE, peer, [Entry(at(t), p, v, f) for t, p, v, f in entries])
+    return Ring(WHOLE, peer, [RingEntry(at(t), p, v, f) for t, p, v, f in entries])
 
 
 def rows(of: Ring) -> list[tuple[int, int, int, int]]:
@@ -47,7 +47,7 @@ def take(mine: Ring, theirs: Ring, used: set[int] | None = None) -> Outcome:
 def random_ring(rng: random.Random, peer: int, peers: int = 4) -> Ring:
     tokens = sorted({WHOLE.start, *rng.choices(range(*WHOLE), k=rng.randrange(6))})
     found = Ring(
-        WHOLE, peer, [Entry(t, rng.randint(1, peers), rng.randrange(4), 0) for t in tokens]
+        WHOLE, peer, [RingEntry(t, rng.randint(1, peers), rng.randrange(4), 0) for t in tokens]
     )
     for index, entry in enumerate(found.entries):
         room = sum(piece.size for piece in found.pieces(index))
@@ -295,7 +295,7 @@ def test_any_received_ring_is_merged_or_refused(seed: int) -> None:
         theirs = random_ring(rng, B, 25)
         for _ in range(rng.randrange(3)):
             index = rng.randrange(len(theirs.entries))
-            field = rng.choice(Entry._fields)
+            field = rng.choice(RingEntry._fields)
             value = rng.choice([0, 1, at(7), WHOLE.end, 1 << 31, (1 << 32) - 1])
             theirs.entries[index] = theirs.entries[index]._replace(**{field: value})
         before = list(mine.entries)

@@ -12,7 +12,7 @@ from weftnet.base.errors import LocalProtocolError
 from weftnet.ipam.address import Range, parse_address
 from weftnet.ipam.ring.merge import Outcome, merge
 from weftnet.ipam.ring.ring import Ring, RingError
-from weftnet.ipam.store import Entry
+from weftnet.ipam.store import RingEntry
 
 VECTORS = load("ipam_ring")
 
@@ -65,7 +65,7 @@ def test_merge(case: dict[str, Any]) -> None:
         run_merge(ring, case["incoming"], allocated=case["we_have_allocations_everywhere"])
         assert wanted is not None
         assert ring.entries == [
-            Entry(parse_address(token), number(owner), version, free)
+            RingEntry(parse_address(token), number(owner), version, free)
             for token, owner, version, free in wanted
         ]
         return

@@ -14,14 +14,14 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.store import Allocation, Change, Entry, Identity, Stored
+from weftnet.ipam.store import Allocation, Identity, IpamChange, RingEntry, StoredIpam
 from weftnet.state.store import StateStore
 
 NAME = PeerName.parse("ce:01:00:00:00:01")
 IDENTITY = Identity(NAME, Cidr.parse("10.32.0.0/12").range)
 
 _addr = st.integers(0, 0xFFFFFFFF)
-_entry = st.builds(Entry, st.integers(0, 20), st.integers(0, (1 << 48) - 1), _addr, _addr)
+_entry = st.builds(RingEntry, st.integers(0, 20), st.integers(0, (1 << 48) - 1), _addr, _addr)
 _holding = st.builds(
     Allocation,
     st.integers(0, 20) | _addr,
@@ -31,12 +31,12 @@ _holding = st.builds(
 )
 
 
-def _unique(items: list[Entry] | list[Allocation]) -> tuple[object, ...]:
+def _unique(items: list[RingEntry] | list[Allocation]) -> tuple[object, ...]:
     return tuple({item[0]: item for item in items}.values())
 
 
 _change = st.builds(
-    Change,
+    IpamChange,
     reset=st.booleans(),
     identity=st.sampled_from([None, IDENTITY, Identity(NAME, Range(256, 512))]),
     seeds=st.none() | st.lists(st.builds(PeerName, st.binary(min_size=6, max_size=6))).map(tuple),
@@ -53,7 +53,7 @@ def state(tmp_path: Path) -> Iterator[StateStore]:
         yield store
 
 
-def everything(stored: Stored) -> tuple[object, ...]:
+def everything(stored: StoredIpam) -> tuple[object, ...]:
     return stored.identity, stored.seeds, stored.entries, tuple(stored.allocations)
 
 
@@ -62,7 +62,7 @@ def everything(stored: Stored) -> tuple[object, ...]:
     max_examples=50, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 @given(st.lists(_change, max_size=6))
-def test_the_same_as_in_memory(state: StateStore, changes: list[Change]) -> None:
+def test_the_same_as_in_memory(state: StateStore, changes: list[IpamChange]) -> None:
     with state.change() as connection:
         for table in ("ipam_ring", "ipam_seed", "ipam_owned", "setting"):
             connection.execute(f"DELETE FROM {table}")
@@ -82,28 +82,28 @@ def test_order_goes_on_after_a_restart(tmp_path: Path) -> None:
     for number in (30, 10, 20):
         with StateStore.open(f"{tmp_path}/weft-") as state:
             store = IpamStore(state)
-            store.commit(Change(allocations=(Allocation(number, 24, f"c{number}", True),)))
-            store.commit(Change(allocations=(Allocation(30, 24, "moved", False),)))
+            store.commit(IpamChange(allocations=(Allocation(number, 24, f"c{number}", True),)))
+            store.commit(IpamChange(allocations=(Allocation(30, 24, "moved", False),)))
             found = [(held.addr, held.ident) for held in store.load().allocations]
     assert found == [(30, "moved"), (10, "c10"), (20, "c20")]
 
 
 def test_a_change_that_fails_changes_nothing(state: StateStore) -> None:
     store = IpamStore(state)
-    store.commit(Change(identity=IDENTITY, entries=(Entry(1, 2, 3, 4),)))
+    store.commit(IpamChange(identity=IDENTITY, entries=(RingEntry(1, 2, 3, 4),)))
     before = everything(store.load())
     with state.change() as connection:
         connection.execute("PRAGMA max_page_count = 1")
     many = tuple(Allocation(addr, 12, "x" * 200, True) for addr in range(5000))
     with pytest.raises(ConfigError, match=r"--db-prefix: cannot write .*full"):
-        store.commit(Change(entries=(Entry(5, 6, 7, 8),), allocations=many))
+        store.commit(IpamChange(entries=(RingEntry(5, 6, 7, 8),), allocations=many))
     assert everything(store.load()) == before
 
 
 @pytest.mark.parametrize(("key", "value"), [("ipam_name", "nobody"), ("ipam_range", "10.0.0.1/8")])
 def test_inconsistent_stored_state_is_refused(state: StateStore, key: str, value: str) -> None:
     store = IpamStore(state)
-    store.commit(Change(identity=IDENTITY))
+    store.commit(IpamChange(identity=IDENTITY))
     with state.change() as connection:
         connection.execute("UPDATE setting SET value = ? WHERE key = ?", (value, key))
     with pytest.raises(ConfigError, match="is damaged"):
@@ -125,8 +125,10 @@ def test_inconsistent_stored_state_is_refused(state: StateStore, key: str, value
 )
 def test_numbers_out_of_range_are_refused(state: StateStore, statement: str) -> None:
     store = IpamStore(state)
-    entry, holding = Entry(1, 2, 3, 4), Allocation(5, 12, "c1", True)
-    store.commit(Change(identity=IDENTITY, seeds=(NAME,), entries=(entry,), allocations=(holding,)))
+    entry, holding = RingEntry(1, 2, 3, 4), Allocation(5, 12, "c1", True)
+    store.commit(
+        IpamChange(identity=IDENTITY, seeds=(NAME,), entries=(entry,), allocations=(holding,))
+    )
     store.load()
     with state.change() as connection:
         connection.execute(statement)

@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range
 from weftnet.ipam.owned_ranges import OwnedTokens
-from weftnet.ipam.store import Change, Entry
+from weftnet.ipam.store import IpamChange, RingEntry
 
 US, THEM = 1, 2
 UNIVERSE = Range(100, 200)
 
 
-def _tokens(entries: dict[int, Entry]) -> set[int]:
+def _tokens(entries: dict[int, RingEntry]) -> set[int]:
     """Every address of ours, one by one."""
     ours = set()
     order = sorted(entries)
@@ -29,10 +29,10 @@ def _tokens(entries: dict[int, Entry]) -> set[int]:
 
 
 _entry = st.builds(
-    Entry, st.integers(100, 199), st.sampled_from([US, THEM]), st.integers(0, 3), st.just(0)
+    RingEntry, st.integers(100, 199), st.sampled_from([US, THEM]), st.integers(0, 3), st.just(0)
 )
 _change = st.builds(
-    Change,
+    IpamChange,
     reset=st.booleans(),
     tokens_gone=st.lists(st.integers(100, 199), max_size=3).map(tuple),
     entries=st.lists(_entry, max_size=4, unique_by=lambda entry: entry.token).map(tuple),
@@ -41,10 +41,10 @@ _change = st.builds(
 
 @pytest.mark.slow
 @given(st.lists(_entry, max_size=4, unique_by=lambda entry: entry.token), st.lists(_change))
-def test_changes_are_followed(start: list[Entry], changes: list[Change]) -> None:
+def test_changes_are_followed(start: list[RingEntry], changes: list[IpamChange]) -> None:
     known = {entry.token: entry for entry in start}
     owned = OwnedTokens(PeerName.from_int(US), UNIVERSE, start)
-    for change in [Change(), *changes]:
+    for change in [IpamChange(), *changes]:
         before = owned.ranges()
         moved = owned.apply(change)
         known = {} if change.reset else known
@@ -58,7 +58,7 @@ def test_changes_are_followed(start: list[Entry], changes: list[Change]) -> None
 
 
 def test_a_change_of_free_counts_changes_no_range() -> None:
-    owned = OwnedTokens(PeerName.from_int(US), UNIVERSE, [Entry(100, US, 0, 100)])
-    assert not owned.apply(Change(entries=(Entry(100, US, 1, 99),)))
-    assert owned.apply(Change(entries=(Entry(150, THEM, 0, 50),)))
+    owned = OwnedTokens(PeerName.from_int(US), UNIVERSE, [RingEntry(100, US, 0, 100)])
+    assert not owned.apply(IpamChange(entries=(RingEntry(100, US, 1, 99),)))
+    assert owned.apply(IpamChange(entries=(RingEntry(150, THEM, 0, 50),)))
     assert owned.ranges() == [Range(100, 150)]

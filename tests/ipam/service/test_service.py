@@ -29,7 +29,7 @@ from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.service import IDENT_LEN_MAX, IpamService
 from weftnet.ipam.settings import parse_ipam
-from weftnet.ipam.store import Allocation, Change
+from weftnet.ipam.store import Allocation, IpamChange
 from weftnet.state.store import StateStore
 
 pytestmark = pytest.mark.anyio
@@ -185,7 +185,7 @@ async def test_requests_fail_when_the_disk_hangs(
     monkeypatch.setattr(ipam_service, "EXPLAIN_AFTER_S", 0.02)
     answers, commit = threading.Event(), IpamStore.commit
 
-    def hang(store: IpamStore, change: Change) -> None:
+    def hang(store: IpamStore, change: IpamChange) -> None:
         answers.wait(30)
         commit(store, change)
 

@@ -17,7 +17,7 @@ from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.options import Mode
 from weftnet.ipam.ring.ring import TAKEOVER_STEP
-from weftnet.ipam.store import Entry
+from weftnet.ipam.store import RingEntry
 from weftnet.ipam.wire import GossipState, RingState
 
 #: A peer that nobody has ever seen; its name is lower than all, so it wins ties.
@@ -254,14 +254,14 @@ class _Life:
         end = entries[index + 1].token if index + 1 < len(entries) else self.net.universe.range.end
         middle = rng.randrange(entry.token, end)
         ghost = int(PHANTOM)
-        inside = Entry(middle, ghost, 0, 0)
+        inside = RingEntry(middle, ghost, 0, 0)
         shape = rng.randrange(6)
         if shape == 0:  # H1: a newer version of ours, and somebody in the piece
             entries[index] = entry._replace(version=entry.version + 1, free=0)
             entries.insert(index + 1, inside)
         elif shape == 1:  # H2: a token that names us, and somebody behind it
             entries[index + 1 : index + 1] = [
-                Entry(middle, us, 0, 0),
+                RingEntry(middle, us, 0, 0),
                 inside._replace(token=middle + 1),
             ]
         elif shape == 2:  # H3: only that token, so nothing stands behind it

@@ -23,7 +23,7 @@ from weftnet.ipam.allocator.lookups import NO_LOOKUPS
 from weftnet.ipam.events import AnnounceOutside, Broadcast, RequestResult, SendUnicast
 from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.ring.delta import FORM
-from weftnet.ipam.store import Allocation, Change, Entry, Stored
+from weftnet.ipam.store import Allocation, IpamChange, RingEntry, StoredIpam
 
 if TYPE_CHECKING:
     from tests.sim.ipam.net import SimulatedIpamNet
@@ -105,7 +105,7 @@ class SimulatedIpamNode:
 
     # --- looking at it ---------------------------------------------------------------------------
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[RingEntry]:
         """Return the entries of the ring that this node has."""
         return self.core._context.state.ring.entries
 
@@ -153,13 +153,13 @@ class SimulatedIpamNode:
         held = {one.addr for one in state.allocations if whole.contains(one.addr)}
         assert held - set(state.unconfirmed) == set(state.space.used_in(whole))
 
-    def _in_use(self) -> dict[int, Entry]:
+    def _in_use(self) -> dict[int, RingEntry]:
         """Return the addresses that are in use and owned here, with their entries in the ring."""
         state = self.core._context.state
         used = state.space.used_in(state.universe)
         return {addr: state.ring.entries[state.ring.index_of(addr)] for addr in used}
 
-    def _check_losses(self, before: dict[int, Entry]) -> None:
+    def _check_losses(self, before: dict[int, RingEntry]) -> None:
         """Check rule R1: an address in use is lost only if another peer owns it."""
         state = self.core._context.state
         for addr in state.unconfirmed:
@@ -180,7 +180,7 @@ class SimulatedIpamNode:
             reads_deltas=lambda peer: self._speaks_deltas(self.net.by_name[peer])
         )
         self.allocator = Allocator(options, self.now, random.Random(rng.getrandbits(63)), lookups)
-        stored: Stored = self.store.load()
+        stored: StoredIpam = self.store.load()
         size = self.net.universe.prefix_len
         in_use = [Allocation(addr, size, ident, True) for ident, addr in self.promised.items()]
         self.core.restore(stored, in_use, self.now)
@@ -218,7 +218,7 @@ class SimulatedIpamNode:
         """Return a copy of the disk."""
         stored, copy = self.store.load(), MemoryStore()
         held = tuple(stored.allocations)
-        change = Change(True, stored.identity, stored.seeds, (), stored.entries, (), held)
+        change = IpamChange(True, stored.identity, stored.seeds, (), stored.entries, (), held)
         copy.commit(change)
         return copy
 
@@ -241,7 +241,7 @@ class SimulatedIpamNode:
                 break
         self._arm()
 
-    def _commit(self, allocator: Allocator, change: Change) -> None:
+    def _commit(self, allocator: Allocator, change: IpamChange) -> None:
         """Finish a commit: store the change, fail for a full disk, or crash before or after."""
         if self.allocator is not allocator:
             return

@@ -20,7 +20,7 @@ from weftnet.ipam.allocator.outside import OutsideLists
 from weftnet.ipam.allocator.requests import Requests
 from weftnet.ipam.allocator.state import LocalState
 from weftnet.ipam.ring import merge
-from weftnet.ipam.store import Entry
+from weftnet.ipam.store import RingEntry
 
 pytestmark = [pytest.mark.sim, pytest.mark.timeout(240), pytest.mark.slow]
 
@@ -55,7 +55,7 @@ def _without_r3(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(merge, "tie_winner", lambda my, their, _: _as_weave(my, their))
 
 
-def _as_weave(my: Entry, their: Entry) -> Entry:
+def _as_weave(my: RingEntry, their: RingEntry) -> RingEntry:
     return my if my.free >= their.free else their
 
 

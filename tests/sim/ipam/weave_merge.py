@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from weftnet.ipam.address import Range
 from weftnet.ipam.ring.ring import Ring, RingError, check_entries
-from weftnet.ipam.store import Entry
+from weftnet.ipam.store import RingEntry
 
 #: Whether any of these ranges is not entirely free in the space of the one who asks.
 Allocated = Callable[[list[Range]], bool]
@@ -19,7 +19,7 @@ Allocated = Callable[[list[Range]], bool]
 def weave_merge(
     ours: Ring,
     universe: Range,
-    theirs: Sequence[Entry],
+    theirs: Sequence[RingEntry],
     seeds: tuple[int, ...],
     allocated: Allocated,
 ) -> bool:
@@ -54,11 +54,11 @@ class _Walk:
     def __init__(self, ours: Ring, allocated: Allocated) -> None:
         self.ours, self.us = ours, ours.peer
         self.allocated = allocated
-        self.out: list[Entry] = []
+        self.out: list[RingEntry] = []
         self.updated = False
         self.owner: int | None = None
 
-    def run(self, theirs: Sequence[Entry]) -> None:
+    def run(self, theirs: Sequence[RingEntry]) -> None:
         mine, i, j = self.ours.entries, 0, 0
         while i < len(mine) and j < len(theirs):
             my, their = mine[i], theirs[j]
@@ -82,15 +82,15 @@ class _Walk:
             for their in theirs[j:]:
                 self._take(their)  # F'
 
-    def _keep(self, my: Entry) -> None:
+    def _keep(self, my: RingEntry) -> None:
         self.out.append(my)
         self.owner = my.peer
 
-    def _take(self, their: Entry) -> None:
+    def _take(self, their: RingEntry) -> None:
         self.out.append(their)
         self.owner, self.updated = None, True
 
-    def _same_token(self, index: int, my: Entry, their: Entry) -> None:
+    def _same_token(self, index: int, my: RingEntry, their: RingEntry) -> None:
         in_use = my.peer == self.us != their.peer and self.allocated(self.ours.pieces(index))
         if my.version > their.version or my[:3] == their[:3]:
             self._keep(my)  # C1, C2

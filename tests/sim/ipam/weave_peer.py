@@ -28,7 +28,7 @@ from weftnet.ipam.allocator.space import Space
 from weftnet.ipam.events import Broadcast, Event, RequestResult, SendUnicast
 from weftnet.ipam.options import KnownPeer
 from weftnet.ipam.ring.ring import Ring
-from weftnet.ipam.store import Allocation, Change, Entry, Identity, Stored
+from weftnet.ipam.store import Allocation, Identity, IpamChange, RingEntry, StoredIpam
 from weftnet.ipam.wire import GossipState, RingState
 
 TICK_S = 5.0
@@ -52,7 +52,7 @@ class WeavePeer:
         self.waiting: dict[int, tuple[str, Cidr]] = {}
         self.events: list[Event] = []
         self.next_tick: float | None = None
-        stored: Stored = store.load()
+        stored: StoredIpam = store.load()
         self.ring = Ring(universe.range, self.peer, stored.entries, tuple(map(int, stored.seeds)))
         if not self.ring:
             self.ring.claim_for_peers(seeds)
@@ -73,7 +73,7 @@ class WeavePeer:
         identity = Identity(self.name, self.universe.range)
         seeds = tuple(map(PeerName.from_int, self.ring.seeds))
         entries, held = tuple(self.ring.entries), tuple(self.held.values())
-        self.store.commit(Change(True, identity, seeds, (), entries, (), held))
+        self.store.commit(IpamChange(True, identity, seeds, (), entries, (), held))
 
     def _own(self) -> None:
         """Add newly owned ranges to the free addresses, without removing lost ones."""
@@ -215,7 +215,7 @@ class WeavePeer:
             self.next_tick = now + TICK_S if self.waiting else None
             self._retry()
 
-    def take_change(self) -> Change | None:
+    def take_change(self) -> IpamChange | None:
         self.after()
         return None
 
@@ -242,7 +242,7 @@ class WeaveNode(SimulatedIpamNode):
     def has_ring(self) -> bool:
         return self.is_up
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[RingEntry]:
         return self.weave.ring.entries
 
     def owned_ranges(self) -> list[Range]:
@@ -264,10 +264,10 @@ class WeaveNode(SimulatedIpamNode):
         if kind != "outside":  # of which it only passes the broadcasts on
             super().receive(sender, kind, data)
 
-    def _in_use(self) -> dict[int, Entry]:
+    def _in_use(self) -> dict[int, RingEntry]:
         return {}
 
-    def _check_losses(self, before: dict[int, Entry]) -> None:
+    def _check_losses(self, before: dict[int, RingEntry]) -> None:
         """Do nothing: the checks are for our own nodes."""
 
     def start(self) -> None:

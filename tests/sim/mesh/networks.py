@@ -10,7 +10,7 @@ from weftnet.base.ip import Family
 from weftnet.base.names import PeerName
 from weftnet.contract.networks import Endpoint, NamedNetwork, NetworkRequest
 from weftnet.ipam.address import Cidr
-from weftnet.ipam.store import Entry
+from weftnet.ipam.store import RingEntry
 from weftnet.mesh import events
 from weftnet.networks import status
 from weftnet.networks.core import NetworkCore, Stored
@@ -20,9 +20,11 @@ RANGE = Cidr.parse("10.32.0.0/12")
 SPACE = Space(RANGE, RANGE)
 
 
-def ring_of(owners: dict[str, int]) -> list[Entry]:
+def ring_of(owners: dict[str, int]) -> list[RingEntry]:
     """Make a ring from the first address and the host of each range."""
-    return [Entry(int(IPv4Interface(ip)), int(name_of(host)), 0, 0) for ip, host in owners.items()]
+    return [
+        RingEntry(int(IPv4Interface(ip)), int(name_of(host)), 0, 0) for ip, host in owners.items()
+    ]
 
 
 def endpoint(number: int) -> Endpoint:

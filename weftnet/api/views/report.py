@@ -32,7 +32,7 @@ from weftnet.contract.counters import COUNTER_NAMES
 from weftnet.contract.members import MembersView
 from weftnet.contract.status import rfc3339
 from weftnet.ipam.address import format_address
-from weftnet.ipam.status import IpamStatus, State
+from weftnet.ipam.status import AllocatorState, IpamStatus
 
 _PARTS: Final = frozenset(("IPAM", "DNS", "DockerDriver", "Members", "Proxy", "Plugin"))
 
@@ -173,7 +173,7 @@ def _ipam(known: IpamStatus, plan: AddressPlan) -> dict[str, Any]:
     paxos = known.paxos  # which Weave Net does not show before the first request
     return {
         "Paxos": ABSENT
-        if paxos is None or known.state is State.IDLE
+        if paxos is None or known.state is AllocatorState.IDLE
         else {
             "Elector": paxos.elector,
             "KnownNodes": paxos.known_nodes,

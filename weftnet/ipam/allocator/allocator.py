@@ -47,8 +47,8 @@ from weftnet.ipam.options import AllocatorOptions, KnownPeer, Mode
 from weftnet.ipam.report import make_status, state_of
 from weftnet.ipam.ring.delta import DIGEST_LEN, Delta, encode_digest
 from weftnet.ipam.ring.ring import Ring, ring_name
-from weftnet.ipam.status import IpamStatus, State, Waiting, WaitReason
-from weftnet.ipam.store import Allocation, Change, Entry, Stored
+from weftnet.ipam.status import AllocatorState, IpamStatus, Waiting, WaitReason
+from weftnet.ipam.store import Allocation, IpamChange, RingEntry, StoredIpam
 from weftnet.ipam.wire import GossipState, RingState
 
 #: The interval at which waiting requests are retried unconditionally.
@@ -121,7 +121,7 @@ class Allocator:
 
     def restore(
         self,
-        stored: Stored,
+        stored: StoredIpam,
         in_use: Iterable[Allocation],
         now: float,
         on_bridge: Iterable[Allocation] = (),
@@ -529,7 +529,7 @@ class Allocator:
 
     # --- outputs ---------------------------------------------------------------------------------
 
-    def take_change(self) -> Change | None:
+    def take_change(self) -> IpamChange | None:
         """Return the change that all inputs since the last call have to make durable, or None.
 
         If a change is returned, :meth:`committed` or :meth:`rollback` must be called before the
@@ -580,7 +580,7 @@ class Allocator:
 
     # --- inspection ------------------------------------------------------------------------------
 
-    def state(self) -> State:
+    def state(self) -> AllocatorState:
         """Return whether addresses can be allocated, or what they wait for."""
         return state_of(self._context, self._requests)
 
@@ -618,7 +618,7 @@ class Allocator:
         ]
 
     @property
-    def durable_ring(self) -> tuple[Entry, ...]:
+    def durable_ring(self) -> tuple[RingEntry, ...]:
         """The ring's entries as peers see them; our own are those of the last commit."""
         return self._context.state.shown.entries
 

@@ -35,7 +35,7 @@ from weftnet.ipam.ring.merge import (
     seed_mismatch,
 )
 from weftnet.ipam.ring.ring import Ring, RingError, check_entries, ring_name
-from weftnet.ipam.store import Entry
+from weftnet.ipam.store import RingEntry
 from weftnet.ipam.wire import GossipState, RingState
 
 #: Minimum interval between two requests for a whole ring after deltas that could not be merged.
@@ -157,7 +157,7 @@ class SeparateRings:
         return Reaction.WAIT if they_can and not is_late else Reaction.REFUSE
 
 
-def _weight(universe: Range, entries: Sequence[Entry]) -> tuple[int, int]:
+def _weight(universe: Range, entries: Sequence[RingEntry]) -> tuple[int, int]:
     """Return a ring's rank: more addresses in use win, and then the lower name of an owner."""
     free = sum(entry.free for entry in entries)
     return universe.size - free, -min(entry.peer for entry in entries)

@@ -31,9 +31,9 @@ from weftnet.ipam.allocator.space import Space
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.ring.merge import Outcome
 from weftnet.ipam.ring.ring import Ring
-from weftnet.ipam.store import Allocation, Change, Entry, Identity, Stored
+from weftnet.ipam.store import Allocation, Identity, IpamChange, RingEntry, StoredIpam
 
-_NO_CHANGE: Final = Change()
+_NO_CHANGE: Final = IpamChange()
 _NOWHERE: Final = Range(0, 0)
 #: Maximum number of blocks that are compared to choose a donation. Fragmented space has many more.
 _BLOCKS_MAX: Final = 256
@@ -44,7 +44,7 @@ FIXED_MAX: Final = 2048
 class Shown(msgspec.Struct, frozen=True):
     """A ring as other peers may see it."""
 
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[RingEntry, ...] = ()
     seeds: tuple[int, ...] = ()
 
 
@@ -123,7 +123,7 @@ class LocalState:
 
     # --- start -----------------------------------------------------------------------------------
 
-    def load(self, stored: Stored) -> str | None:
+    def load(self, stored: StoredIpam) -> str | None:
         """Load the stored state if it belongs to this node; otherwise return a notice.
 
         Raises:
@@ -292,7 +292,7 @@ class LocalState:
             self._own(gained)
         self._ring_changed()
 
-    def join(self, entries: tuple[Entry, ...], seeds: tuple[int, ...]) -> None:
+    def join(self, entries: tuple[RingEntry, ...], seeds: tuple[int, ...]) -> None:
         """Replace our ring with a separately seeded one.
 
         Addresses in use that the new ring assigns to other peers become unconfirmed.
@@ -409,11 +409,11 @@ class LocalState:
         changed = self._journal or ring.dirty or ring.seeds != self.shown.seeds
         return bool(changed) or self.owed_drained is not None
 
-    def seal(self) -> Change | None:
+    def seal(self) -> IpamChange | None:
         """Begin a commit: return all changes since the last call, or None if there are none."""
         self._report_free()
         ring, dirty = self.ring, self.ring.dirty | self._owed_tokens
-        entries: tuple[Entry, ...] = ()
+        entries: tuple[RingEntry, ...] = ()
         if dirty:
             entries = tuple(map(ring.entry_at, sorted(dirty)))
             ring.dirty = set()
@@ -428,7 +428,7 @@ class LocalState:
                 held.append(allocation)
         self.allocations.touched.clear()
         seeds = ring.seeds != self.shown.seeds
-        change = Change(
+        change = IpamChange(
             self._owed_reset,
             Identity(self.name, self.universe) if self._owed_identity else None,
             tuple(map(PeerName.from_int, ring.seeds)) if seeds else None,

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from weftnet.ipam.address import Range
 from weftnet.ipam.ring.ring import Ring, RingError
-from weftnet.ipam.store import Entry
+from weftnet.ipam.store import RingEntry
 
 #: The name of the mesh's channel for deltas.
 DELTA_CHANNEL: Final = "WeftRing"
@@ -39,7 +39,7 @@ class Delta(NamedTuple):
     """Some entries of the ring with the ID ``ring``. ``ends`` has the end of each entry's piece."""
 
     ring: bytes
-    entries: tuple[Entry, ...]
+    entries: tuple[RingEntry, ...]
     ends: tuple[int, ...]
 
     @classmethod
@@ -76,7 +76,7 @@ class Delta(NamedTuple):
         if not data.startswith(FORM) or rest or count < 0:
             raise RingError("malformed delta")
         rows = list(_ROW.iter_unpack(data[_HEAD_LEN:]))
-        entries = (Entry(row[0], int.from_bytes(row[1]), row[2], row[3]) for row in rows)
+        entries = (RingEntry(row[0], int.from_bytes(row[1]), row[2], row[3]) for row in rows)
         return cls(data[1:_HEAD_LEN], tuple(entries), tuple(row[4] for row in rows))
 
     def is_of(self, ring: Ring) -> bool:
@@ -95,7 +95,7 @@ class Delta(NamedTuple):
         )
 
 
-def encode_digest(universe: Range, seeds: tuple[int, ...], entries: Iterable[Entry]) -> bytes:
+def encode_digest(universe: Range, seeds: tuple[int, ...], entries: Iterable[RingEntry]) -> bytes:
     """Encode the digest of a ring. It leaves out the free counts, on which peers need not agree."""
     rows = (_VERSION.pack(token, peer.to_bytes(6), version) for token, peer, version, _ in entries)
     hashed = hashlib.sha256(_ring_id(universe, seeds) + b"".join(rows))

@@ -34,7 +34,7 @@ from weftnet.ipam.ring.ring import (
     overfull,
     raised,
 )
-from weftnet.ipam.store import Entry
+from weftnet.ipam.store import RingEntry
 
 Used = Callable[[Sequence[Range]], int | None]
 
@@ -56,7 +56,7 @@ class Outcome(msgspec.Struct):
     - ``won`` is true if this node has won a tie for a piece, which the other peers have to learn.
     """
 
-    entries: list[Entry]
+    entries: list[RingEntry]
     seeds: tuple[int, ...]
     updated: bool = False
     changed: set[int] = msgspec.field(default_factory=set)
@@ -68,7 +68,7 @@ class Outcome(msgspec.Struct):
 def merge(
     ours: Ring,
     universe: Range,
-    theirs: Sequence[Entry],
+    theirs: Sequence[RingEntry],
     seeds: tuple[int, ...],
     used: Used,
     nick: Callable[[int], str] = lambda _: "",
@@ -105,7 +105,7 @@ def merge(
     return outcome
 
 
-def merge_foreign(ours: Ring, theirs: Sequence[Entry]) -> bool:
+def merge_foreign(ours: Ring, theirs: Sequence[RingEntry]) -> bool:
     """Merge entries that do not affect this node's pieces into ``ours``, in place.
 
     Unlike :func:`merge`, this function does not walk the whole ring.
@@ -155,10 +155,10 @@ def _names(peers: Sequence[int], nick: Callable[[int], str]) -> str:
     return f"[{' '.join(format_peer(*one) if one[1] else str(one[0]) for one in named)}]"
 
 
-def _merge_entries(ours: Ring, theirs: Sequence[Entry]) -> Outcome:
+def _merge_entries(ours: Ring, theirs: Sequence[RingEntry]) -> Outcome:
     """Merge the entries by the table of docs/protocol/addresses.md#merge-rules."""
     mine, own = ours.entries, ours.peer
-    merged: list[Entry] = []
+    merged: list[RingEntry] = []
     changed: set[int] = set()
     updated = won = False
     index, count = 0, len(mine)
@@ -184,7 +184,7 @@ def _merge_entries(ours: Ring, theirs: Sequence[Entry]) -> Outcome:
             if peer == own == my.peer:
                 # The peer has a newer version of our own entry, so this node has lost state. Keep
                 # our free count, which is still right, and publish it with an even higher version.
-                emit(Entry(token, own, raised(version), my.free))
+                emit(RingEntry(token, own, raised(version), my.free))
             else:
                 emit(their)
                 updated = True
@@ -199,7 +199,7 @@ def _merge_entries(ours: Ring, theirs: Sequence[Entry]) -> Outcome:
     return Outcome(merged, (), updated, changed, won=won)
 
 
-def tie_winner(my: Entry, their: Entry, own: int) -> Entry:
+def tie_winner(my: RingEntry, their: RingEntry, own: int) -> RingEntry:
     """Return the winner of two entries with the same version but different owners (rule R3).
 
     ``own`` is this node. If this node wins, the returned entry has a raised version.

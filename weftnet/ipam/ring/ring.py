@@ -21,7 +21,7 @@ from typing import Final
 from weftnet.base.errors import LocalProtocolError, RemoteProtocolError
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range, format_address, merge_adjacent
-from weftnet.ipam.store import Entry
+from weftnet.ipam.store import RingEntry
 
 #: The amount by which a take-over raises the versions of a peer's entries. It is large, so that the
 #: take-over wins against updates that the previous owner has made in the meantime.
@@ -59,7 +59,7 @@ def distance(universe: Range, start: int, end: int) -> int:
     return end - start if end > start else (universe.end - start) + (end - universe.start)
 
 
-def check_entries(universe: Range, entries: Sequence[Entry]) -> None:
+def check_entries(universe: Range, entries: Sequence[RingEntry]) -> None:
     """Check that tokens ascend and lie in the range, and that no free count exceeds its piece.
 
     Raises:
@@ -84,7 +84,7 @@ def check_entries(universe: Range, entries: Sequence[Entry]) -> None:
         )
 
 
-def overfull(universe: Range, entries: Sequence[Entry]) -> list[tuple[int, int]]:
+def overfull(universe: Range, entries: Sequence[RingEntry]) -> list[tuple[int, int]]:
     """List the index and size of each piece whose free count exceeds its size.
 
     The tokens must be in ascending order.
@@ -107,12 +107,12 @@ class Ring:
         self,
         universe: Range,
         peer: int,
-        entries: Iterable[Entry] = (),
+        entries: Iterable[RingEntry] = (),
         seeds: tuple[int, ...] = (),
     ) -> None:
         self.universe = universe
         self.peer = peer
-        self.entries: list[Entry] = list(entries)
+        self.entries: list[RingEntry] = list(entries)
         self.seeds = seeds
         self.dirty: set[int] = set()
         #: Tokens that were dropped when :meth:`join` replaced the ring. The caller clears this too.
@@ -134,7 +134,7 @@ class Ring:
         """
         return (bisect_right(self.entries, addr, key=_token) or len(self.entries)) - 1
 
-    def entry_at(self, addr: int) -> Entry:
+    def entry_at(self, addr: int) -> RingEntry:
         """Return the entry whose piece holds ``addr``; the ring must not be empty."""
         return self.entries[self.index_of(addr)]
 
@@ -162,7 +162,7 @@ class Ring:
             return [Range(token, end)]
         return [Range(start, following), Range(token, end)]
 
-    def all_pieces(self) -> Iterator[tuple[Entry, Range]]:
+    def all_pieces(self) -> Iterator[tuple[RingEntry, Range]]:
         """Yield every entry with its range; an entry whose piece wraps appears twice."""
         for index, entry in enumerate(self.entries):
             for piece in self.pieces(index):
@@ -210,22 +210,22 @@ class Ring:
 
     # --- modification ----------------------------------------------------------------------------
 
-    def _put(self, index: int, entry: Entry) -> None:
+    def _put(self, index: int, entry: RingEntry) -> None:
         self.entries[index] = entry
         self.dirty.add(entry.token)
 
-    def _insert(self, index: int, entry: Entry) -> None:
+    def _insert(self, index: int, entry: RingEntry) -> None:
         self.entries.insert(index, entry)
         self.dirty.add(entry.token)
         self.gone.discard(entry.token)
 
-    def replace(self, entries: list[Entry], seeds: tuple[int, ...], changed: set[int]) -> None:
+    def replace(self, entries: list[RingEntry], seeds: tuple[int, ...], changed: set[int]) -> None:
         """Apply the result of a merge. ``changed`` are the tokens whose entries have changed."""
         self.entries, self.seeds = entries, seeds
         self.dirty |= changed
         self.gone -= changed
 
-    def update(self, entries: Sequence[Entry]) -> None:
+    def update(self, entries: Sequence[RingEntry]) -> None:
         """Replace or insert entries, and limit the free counts of the pieces that they split."""
         for entry in entries:
             index = bisect_right(self.entries, entry.token, key=_token)
@@ -239,7 +239,7 @@ class Ring:
                 if self.entries[index].free > size:
                     self._put(index, self.entries[index]._replace(free=size))
 
-    def join(self, entries: Iterable[Entry], seeds: tuple[int, ...]) -> None:
+    def join(self, entries: Iterable[RingEntry], seeds: tuple[int, ...]) -> None:
         """Replace this ring with a separately seeded one."""
         before = {entry.token for entry in self.entries}
         self.entries, self.seeds = list(entries), seeds
@@ -264,7 +264,7 @@ class Ring:
         if share == 0 or not peers:
             return
         if share == 1 or len(peers) == 1:
-            self._insert(len(self.entries), Entry(start, peers[0], 0, share))
+            self._insert(len(self.entries), RingEntry(start, peers[0], 0, share))
             return
         half = len(peers) // 2
         middle = start + share // 2
@@ -288,26 +288,26 @@ class Ring:
         following = entries[(index + 1) % len(entries)].token
         free = min(distance(universe, start, following), end - start)
         if entries[index].token == start:
-            self._put(index, Entry(start, peer, raised(entries[index].version), free))
+            self._put(index, RingEntry(start, peer, raised(entries[index].version), free))
         else:
             before = entries[index]
             room = distance(universe, before.token, start)
             self._put(index, before._replace(version=raised(before.version), free=room))
             # an address before the first token belongs to the last piece
             index = bisect_right(entries, start, key=_token) - 1
-            self._insert(index + 1, Entry(start, peer, 0, free))
+            self._insert(index + 1, RingEntry(start, peer, 0, free))
             index += 1
         index += 1
         while index < len(entries) and entries[index].token < end:
             one = entries[index]
             room = distance(universe, one.token, end)
-            self._put(index, Entry(one.token, peer, raised(one.version), min(one.free, room)))
+            self._put(index, RingEntry(one.token, peer, raised(one.version), min(one.free, room)))
             index += 1
         if end == universe.end:
             end, index = universe.start, 0
         if index == len(entries) or entries[index].token != end:
             following = entries[index % len(entries)].token
-            self._insert(index, Entry(end, self.peer, 0, distance(universe, end, following)))
+            self._insert(index, RingEntry(end, self.peer, 0, distance(universe, end, following)))
 
     def transfer(self, peer: int, to: int) -> list[Range]:
         """Transfer all pieces of one peer to another; return their ranges in order."""

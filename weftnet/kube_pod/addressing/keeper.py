@@ -29,7 +29,7 @@ from weftnet.containers.attachments import Attachments
 from weftnet.ipam.address import Range, format_address
 from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.service import IpamService
-from weftnet.ipam.store import Change
+from weftnet.ipam.store import IpamChange
 from weftnet.kube_api.api import Api
 from weftnet.kube_api.errors import BACKOFF_S, ApiError
 from weftnet.kube_api.leases import PATH, Leases
@@ -194,7 +194,7 @@ class LeaseKeeper:
         self._cache.save_soon()
         self._rounds.request()
 
-    def _committed(self, change: Change) -> None:
+    def _committed(self, change: IpamChange) -> None:
         if change.addrs_gone and (self._holdings or self._own.items):
             self.update()
 
