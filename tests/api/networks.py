@@ -8,11 +8,11 @@ from tests.ui.network import name_of
 from weftnet.api.networks import NetworkHost
 from weftnet.api.views.network_records import NetworksView
 from weftnet.base.errors import ConfigError
-from weftnet.contract.networks import Endpoint, NamedNetwork
+from weftnet.contract.networks import NamedNetwork, NetworkEndpoint
 
 
 def endpoint(network, label, address, *names):
-    return Endpoint(network, label.encode().hex(), label, (IPv4Interface(address),), names)
+    return NetworkEndpoint(network, label.encode().hex(), label, (IPv4Interface(address),), names)
 
 
 _HOSTS = frozenset({name_of(0), name_of(1)})

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from tests.nameserver.responders import addresses, ask, tables
 from tests.nameserver.world import ONE
-from weftnet.contract.networks import Endpoint
+from weftnet.contract.networks import NetworkEndpoint
 from weftnet.nameserver.directory import Directory, Membership, Runtime, Scope
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.responder import ScopedResponder
@@ -27,7 +27,7 @@ EVERY_RUNTIME = pytest.mark.parametrize("runtime", Runtime)
 
 
 def endpoint(network, names, *cidrs):
-    return Endpoint(network, "c", "", (*map(ip_interface, cidrs),), (*names.split(),))
+    return NetworkEndpoint(network, "c", "", (*map(ip_interface, cidrs),), (*names.split(),))
 
 
 ENDPOINTS = [

@@ -11,7 +11,7 @@ import pytest
 from tests.sim.mesh.net import SimulatedMesh, name_of
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import ClaimConflictError, ConfigError
-from weftnet.contract.networks import Endpoint, NetworkRequest
+from weftnet.contract.networks import NetworkEndpoint, NetworkRequest
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.options import AllocatorOptions
@@ -131,7 +131,7 @@ async def test_a_drained_host_announces_no_networks_after_a_restart(state):
 
 async def test_only_containers_of_an_inherited_internal_network_are_closed(state):
     inside, other = (
-        Endpoint(name, name, "", (IPv4Interface(address),))
+        NetworkEndpoint(name, name, "", (IPv4Interface(address),))
         for name, address in (("old", "10.32.0.2/28"), ("weave", "10.32.0.3/24"))
     )
     async with running(state) as (networks, _):

@@ -22,7 +22,7 @@ from weftnet.contract.ipc import (
     Snapshot,
 )
 from weftnet.contract.members import MembersView
-from weftnet.contract.networks import Endpoint, NamedNetwork
+from weftnet.contract.networks import NamedNetwork, NetworkEndpoint
 from weftnet.contract.status import ConnectionRecord, PeerRecord, Restart
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.service import HostView
@@ -90,7 +90,7 @@ class KnownNetworks(msgspec.Struct, frozen=True):
     """The networks of all hosts, without the default one, and each host's endpoints."""
 
     named: Sequence[NamedNetwork]
-    endpoints: Mapping[PeerName, Sequence[Endpoint]]
+    endpoints: Mapping[PeerName, Sequence[NetworkEndpoint]]
 
     def counts(self) -> dict[str, int]:
         """Count the networks, with the default one, and the containers of all hosts."""

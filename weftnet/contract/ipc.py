@@ -498,10 +498,10 @@ class AddressesClaimed(msgspec.Struct, frozen=True, tag="claimed"):
     """An event: the router has seen addresses of this node's space with unexpected MAC addresses.
 
     The expected MAC address is the one that is derived from the IP address (see
-    docs/protocol/floods.md#mac-addresses). ``numbers`` holds the IPv4 addresses as integers.
+    docs/protocol/floods.md#mac-addresses). The addresses are IPv4, as integers.
     """
 
-    numbers: tuple[_Uint32, ...]
+    ring_addresses: tuple[_Uint32, ...] = msgspec.field(name="numbers")
 
 
 class Leaving(msgspec.Struct, frozen=True, tag="leaving"):

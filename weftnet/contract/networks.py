@@ -85,7 +85,7 @@ class NamedNetwork(msgspec.Struct, frozen=True):
     subnet6: IPv6Network | None = None
 
 
-class Endpoint(msgspec.Struct, frozen=True):
+class NetworkEndpoint(msgspec.Struct, frozen=True):
     """A container's interface on a network.
 
     ``container`` is the container's ID, and ``label`` is its readable name. ``names`` are the DNS

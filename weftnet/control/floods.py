@@ -429,7 +429,7 @@ class FloodService:
     def _handle_router_event(self, event: GroupListeners | AddressesClaimed) -> None:
         """Handle the router's report of multicast listeners or used addresses on the bridge."""
         if isinstance(event, AddressesClaimed):
-            self._macs.forget(event.numbers)
+            self._macs.forget(event.ring_addresses)
         elif self._settings is not None and self._settings.snoops:
             self._listeners = event
             self._changed.set()

@@ -27,7 +27,7 @@ from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Address, Family, Interface, Network
 from weftnet.base.names import PeerName
-from weftnet.contract.networks import Endpoint, NamedNetwork
+from weftnet.contract.networks import NamedNetwork, NetworkEndpoint
 from weftnet.ipam.address import ADDRESS_MAX, Cidr
 
 _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
@@ -112,7 +112,7 @@ def with_addresses(plan: AddressPlan, text: str) -> str:
 
 
 def container_at(
-    endpoints: Callable[[], Mapping[PeerName, Iterable[Endpoint]]],
+    endpoints: Callable[[], Mapping[PeerName, Iterable[NetworkEndpoint]]],
     plan: AddressPlan,
     peer: PeerName,
     addr: int,

@@ -22,7 +22,7 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from weftnet.base.ip import Network
-from weftnet.contract.networks import PODMAN_DOMAIN, Endpoint
+from weftnet.contract.networks import PODMAN_DOMAIN, NetworkEndpoint
 from weftnet.mesh.gossip.dns_wire import Name
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.registry import EXPOSE, EXTERN
@@ -81,7 +81,7 @@ class Located(NamedTuple):
     """An endpoint, and the peer that announces it."""
 
     origin: int
-    endpoint: Endpoint
+    endpoint: NetworkEndpoint
 
 
 class Match(NamedTuple):
@@ -118,7 +118,7 @@ class Directory:
         self.generation += 1
 
     def change_endpoints(
-        self, origin: int, gone: Iterable[Endpoint], new: Iterable[Endpoint]
+        self, origin: int, gone: Iterable[NetworkEndpoint], new: Iterable[NetworkEndpoint]
     ) -> None:
         """Add the ``new`` endpoints of the peer ``origin``, and remove those that are ``gone``."""
         steps = Counter(Located(origin, endpoint) for endpoint in new)
@@ -134,7 +134,7 @@ class Directory:
             _toggle(self._of_container, {(origin, endpoint.container)}, located)
             self.generation += 1
 
-    def container_at(self, address: int) -> list[Endpoint]:
+    def container_at(self, address: int) -> list[NetworkEndpoint]:
         """Return all endpoints of the container that has an address."""
         if not (found := self._at.get(address)):
             return []
@@ -278,7 +278,7 @@ class Directory:
         for table in self.tables:
             yield from table.lookup(f"{name}.{self.domain.text}")
 
-    def _endpoint_of(self, entry: Name) -> Endpoint | None:
+    def _endpoint_of(self, entry: Name) -> NetworkEndpoint | None:
         """Return the endpoint that a table entry belongs to, or None.
 
         Entries of earlier releases have no endpoint, and neither have names that were registered
@@ -294,7 +294,7 @@ def _is_global(entry: Name) -> bool:
     return entry.container in (EXPOSE, EXTERN)
 
 
-def _covers(endpoint: Endpoint, member: Membership) -> bool:
+def _covers(endpoint: NetworkEndpoint, member: Membership) -> bool:
     return any(
         subnet.network_address in address.network and subnet.broadcast_address in address.network
         for address in endpoint.addresses

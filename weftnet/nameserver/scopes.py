@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.ip import Address, Interface, Network
 from weftnet.containers.records import Attachment
-from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork
+from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkEndpoint
 from weftnet.linux.routes import is_local
 from weftnet.nameserver.directory import Directory, Membership, Runtime, Scope
 from weftnet.networks.service import NetworkService
@@ -30,7 +30,7 @@ class RuntimeDns(msgspec.Struct, frozen=True):
 
     ``servers`` are in the container's resolv.conf. ``upstream`` replaces the host's resolvers.
     ``is_podmans`` is true if the attachment is on a podman network that has DNS enabled. For
-    ``unique``, see :class:`Endpoint`.
+    ``unique``, see :class:`NetworkEndpoint`.
     """
 
     names: tuple[str, ...] = ()
@@ -77,7 +77,7 @@ class Scopes:
         """Return the isolated network of an interface with this address."""
         return None if self.networks is None else self.networks.network_of(address)
 
-    def endpoints(self, record: Attachment) -> list[Endpoint]:
+    def endpoints(self, record: Attachment) -> list[NetworkEndpoint]:
         """Return an endpoint without names for each network of an attachment."""
         docker = self._docker
         named = self._get(record.network if docker is None else docker.network_name(record))
@@ -88,7 +88,9 @@ class Scopes:
             found.setdefault(usual if isolated is None else isolated.name, []).append(address)
         unique = (docker is not None and docker.is_unique(record)) or self.dns_of(record).unique
         return [
-            Endpoint(network, record.container, record.label, tuple(addresses), unique=unique)
+            NetworkEndpoint(
+                network, record.container, record.label, tuple(addresses), unique=unique
+            )
             for network, addresses in found.items()
         ]
 
@@ -138,7 +140,7 @@ class Scopes:
     def _records_of(self, container: str) -> list[Attachment]:
         return list(self.records([container]))
 
-    def _of_endpoints(self, endpoints: Iterable[Endpoint]) -> Scope:
+    def _of_endpoints(self, endpoints: Iterable[NetworkEndpoint]) -> Scope:
         subnets: dict[str, list[Network]] = {}
         for each in endpoints:
             subnets.setdefault(each.network, []).extend(

@@ -36,7 +36,7 @@ from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
 from weftnet.contract.features import Feature
-from weftnet.contract.networks import Endpoint, NamedNetwork, NetworkRequest
+from weftnet.contract.networks import NamedNetwork, NetworkEndpoint, NetworkRequest
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.idents import NETWORK_IDENT, exposed_bridge
 from weftnet.ipam.rangeset import RangeSet
@@ -418,7 +418,7 @@ class NetworkCore:
             self._wake()
 
     def set_endpoints(
-        self, endpoints: Iterable[Endpoint], containers: Collection[str] | None = None
+        self, endpoints: Iterable[NetworkEndpoint], containers: Collection[str] | None = None
     ) -> None:
         """Replace this host's endpoints of the given containers, or with None all of them."""
         self._endpoints.announce(self.table, endpoints, containers)
@@ -550,7 +550,7 @@ class NetworkCore:
 
     def _record_changed(self, before: Record[Value] | None, record: Record[Value]) -> None:
         if record.origin != self.name and record.kind == Kind.ENDPOINT:
-            endpoint = record.value if isinstance(record.value, Endpoint) else None
+            endpoint = record.value if isinstance(record.value, NetworkEndpoint) else None
             self._endpoints.put(record.origin, record.key, endpoint)
         elif record.origin != self.name:
             self._update(record.origin, before.value if before else None, record.value)

@@ -24,7 +24,7 @@ from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.contract.features import Feature
-from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork, NetworkRequest
+from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkEndpoint, NetworkRequest
 from weftnet.contract.warnings import NodeWarning
 from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.service import IpamService
@@ -241,12 +241,12 @@ class NetworkService:
     # --- endpoints -------------------------------------------------------------------------------
 
     def set_endpoints(
-        self, endpoints: Iterable[Endpoint], containers: Collection[str] | None = None
+        self, endpoints: Iterable[NetworkEndpoint], containers: Collection[str] | None = None
     ) -> None:
         """Replace this host's endpoints of the given containers, or with None all of them."""
         self._core.set_endpoints(endpoints, containers)
 
-    def endpoints(self) -> Mapping[PeerName, tuple[Endpoint, ...]]:
+    def endpoints(self) -> Mapping[PeerName, tuple[NetworkEndpoint, ...]]:
         """Return the endpoints of all hosts, by peer name."""
         return self._core.endpoints
 

@@ -9,7 +9,7 @@ from typing import Final
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
 from weftnet.contract.features import Feature
-from weftnet.contract.networks import DEFAULT_NETWORK, REPLICA_LABEL, Endpoint
+from weftnet.contract.networks import DEFAULT_NETWORK, REPLICA_LABEL, NetworkEndpoint
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.ipam.address import Cidr
 from weftnet.mesh.interface import Mesh
@@ -83,7 +83,7 @@ def without_custom_subnets(
 
 
 def duplicate_names(
-    endpoints: Mapping[PeerName, Iterable[Endpoint]], mesh: Mesh
+    endpoints: Mapping[PeerName, Iterable[NetworkEndpoint]], mesh: Mesh
 ) -> Iterator[NodeWarning]:
     """Yield a warning for each container name that several hosts have on one network."""
     hosts: dict[tuple[str, str], dict[PeerName, bool]] = {}

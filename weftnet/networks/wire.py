@@ -17,7 +17,7 @@ import msgspec
 
 from weftnet.base.custom_subnets import Slot
 from weftnet.base.ip import Network
-from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint
+from weftnet.contract.networks import DEFAULT_NETWORK, NetworkEndpoint
 from weftnet.ipam.address import Cidr, Range
 from weftnet.mesh.gossip.table import Codec
 
@@ -169,12 +169,12 @@ class _Endpoint(msgspec.Struct, frozen=True, omit_defaults=True):
     unique: bool = False
 
 
-Value = Claim | Usage | Endpoint
+Value = Claim | Usage | NetworkEndpoint
 
 
 def encode_value(value: Value) -> bytes:
     """Encode the body of a record."""
-    if not isinstance(value, Endpoint):
+    if not isinstance(value, NetworkEndpoint):
         return msgspec.msgpack.encode(value)
     addresses = tuple((each.packed, each.network.prefixlen) for each in value.addresses)
     texts = map(printable, (value.network, value.container, value.label))
@@ -203,14 +203,14 @@ def _decode_value(kind: int, key: str, body: bytes) -> Value | None:
     return value
 
 
-def _decode_endpoint(body: bytes) -> Endpoint:
+def _decode_endpoint(body: bytes) -> NetworkEndpoint:
     raw = msgspec.msgpack.decode(body, type=_Endpoint)
     if not all(map(str.isprintable, (raw.network, raw.container, raw.label, *raw.names))):
         raise ValueError("not printable")
     addresses = tuple(
         IPv4Interface(each) if len(each[0]) == 4 else IPv6Interface(each) for each in raw.addresses
     )
-    return Endpoint(raw.network, raw.container, raw.label, addresses, raw.names, raw.unique)
+    return NetworkEndpoint(raw.network, raw.container, raw.label, addresses, raw.names, raw.unique)
 
 
 CODEC: Final = Codec[Value](encode_value, _decode_value, frozenset((Kind.CLAIM, Kind.USAGE)))

@@ -8,7 +8,7 @@ from ipaddress import IPv4Interface, IPv4Network
 from tests.sim.mesh.net import SimulatedMesh, name_of
 from weftnet.base.ip import Family
 from weftnet.base.names import PeerName
-from weftnet.contract.networks import Endpoint, NamedNetwork, NetworkRequest
+from weftnet.contract.networks import NamedNetwork, NetworkEndpoint, NetworkRequest
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.store import RingEntry
 from weftnet.mesh import events
@@ -27,9 +27,9 @@ def ring_of(owners: dict[str, int]) -> list[RingEntry]:
     ]
 
 
-def endpoint(number: int) -> Endpoint:
+def endpoint(number: int) -> NetworkEndpoint:
     address = IPv4Interface((RANGE.addr + number, 12))
-    return Endpoint("weave", f"{number:08x}" * 8, f"web-{number}", (address,), ("web",))
+    return NetworkEndpoint("weave", f"{number:08x}" * 8, f"web-{number}", (address,), ("web",))
 
 
 class SimulatedNetworksNode:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from weftnet.api.node_view import NodeView
 from weftnet.api.views.printable import printable
 from weftnet.base.names import PeerName
-from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork
+from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkEndpoint
 from weftnet.ui.formatting import natural, short_id
 from weftnet.ui.overview import EndpointRow, NetworkList, NetworkRow
 
@@ -32,7 +32,7 @@ class NetworksView:
         self,
         view: NodeView,
         networks: Iterable[NamedNetwork],
-        endpoints: Mapping[PeerName, Sequence[Endpoint]],
+        endpoints: Mapping[PeerName, Sequence[NetworkEndpoint]],
         earlier_peers: Iterable[PeerName],
     ) -> None:
         peers = {each.peer: each.nick for each in view.membership.peers}
@@ -106,7 +106,7 @@ class NetworksView:
             unlisted=tuple(sorted(printable(self._nick(one)) for one in self._earlier_peers)),
         )
 
-    def _network_of(self, peer: PeerName, endpoint: Endpoint) -> NamedNetwork | None:
+    def _network_of(self, peer: PeerName, endpoint: NetworkEndpoint) -> NamedNetwork | None:
         """Return the network of an endpoint. Hosts may have one name with different settings."""
         named = self._named.get(endpoint.network, ())
         if len(named) < 2:
@@ -138,7 +138,9 @@ class NetworksView:
             self._counts[id(network)],
         )
 
-    def _records(self, found: Iterable[tuple[PeerName, Endpoint]]) -> Iterator[dict[str, Any]]:
+    def _records(
+        self, found: Iterable[tuple[PeerName, NetworkEndpoint]]
+    ) -> Iterator[dict[str, Any]]:
         for peer, one in sorted(found, key=self._order):
             yield {
                 "Network": one.network,
@@ -159,11 +161,11 @@ class NetworksView:
     def _nick(self, peer: PeerName) -> str:
         return self._nicks.get(peer) or str(peer)
 
-    def _by_container(self, found: tuple[PeerName, Endpoint]) -> tuple[str, str, str]:
+    def _by_container(self, found: tuple[PeerName, NetworkEndpoint]) -> tuple[str, str, str]:
         network, container, host = self._order(found)
         return container, host, network
 
-    def _order(self, found: tuple[PeerName, Endpoint]) -> tuple[str, str, str]:
+    def _order(self, found: tuple[PeerName, NetworkEndpoint]) -> tuple[str, str, str]:
         peer, one = found
         return one.network, one.label or one.container, self._nick(peer)
 
