@@ -1,1 +1,1 @@
-"""The HTTP API of a node."""
+"""The HTTP API of a node, which its control process serves. Start with :mod:`weftnet.api.app`."""

@@ -1,9 +1,12 @@
-"""The HTTP API as a Starlette application.
+"""The Starlette applications of a node's HTTP API, status port and metrics port.
 
-Errors are one line of plain text; nothing that a client sends makes a traceback. The rights of
-callers are in :mod:`weftnet.api.guard`.
+This module assembles the routes of the other modules in this package. It also has the handlers for
+status, report, metrics, ``/connect`` and ``/forget``.
 
-Source of truth: docs/reference/http-api.md#rules, vectors.
+An error response is one line of plain text, and no input from a client may cause a traceback.
+:mod:`weftnet.api.guard` checks what each caller is allowed to do.
+
+Ref: docs/reference/http-api.md#rules, vectors.
 """
 
 from __future__ import annotations
@@ -73,18 +76,18 @@ _NO_CONTAINERS: Final = (
 )
 _CHANGES: Final = ("/attach/{id}", "/expose", "/expose/{ip}/{length}")
 
-#: The pause after making a paced response, as a multiple of the CPU time that it took.
+#: The pause after a :class:`PacedResponse` is built, as a multiple of the CPU time for building it.
 _PAUSE_FACTOR: Final = 9
 _PAUSE_MAX_S: Final = 3.0
 
 
 class Commands(Protocol):
-    """Changes to a node, which are durable before the methods return."""
+    """Changes to a node's configured peers. Each change is on disk before its method returns."""
 
     async def connect(self, peers: list[str], *, replace: bool) -> list[str]:
-        """Keep connected to ``peers`` (``host[:port]``), with ``replace`` to no others.
+        """Add ``peers`` (``host[:port]``) to the configured peers, or with ``replace`` set them.
 
-        Returns a sentence for each peer that was refused; the others are taken.
+        Returns an error message for each peer that was refused. The other peers are accepted.
 
         Raises:
             ConfigError: the change could not be stored; nothing was changed.
@@ -107,14 +110,21 @@ if TYPE_CHECKING:
 
 
 class Services(NamedTuple):
-    """The parts of a node that the API serves next to status; each may be absent.
+    """The components of a node that the API serves besides status. Each may be None.
 
-    ``commands`` None: peers can't be changed, and requests get an error. ``ipam`` None: addresses
-    are not allocated, and their paths are unknown. ``tracker``: see
-    :func:`weftnet.api.ipam.routes`. ``containers`` None: no containers are attached. ``host`` None:
-    no address of this host can be exposed. ``names`` None: names are switched off. ``policy`` and
-    ``denials`` None: the node enforces no network policy. ``remove_networks`` None: it is no driver
-    for Docker. ``networks`` None: it lists no networks. ``members`` None: it signs no member list.
+    None has these meanings:
+
+    * ``commands``: the peers cannot be changed, and such requests get an error.
+    * ``ipam``: the node allocates no addresses, and the IPAM paths respond with 404.
+    * ``containers``: the node attaches no containers.
+    * ``host``: the host cannot be given an address on the overlay (``weft expose``).
+    * ``names``: DNS is switched off.
+    * ``policy`` and ``denials``: the node enforces no network policy.
+    * ``remove_networks``: the node is not a network driver for Docker.
+    * ``networks``: the node lists no networks.
+    * ``members``: the node signs no member list.
+
+    For ``tracker``, see :func:`weftnet.api.ipam.routes`.
     """
 
     commands: Commands | None = None
@@ -209,7 +219,7 @@ def _status_routes(observe: Observe) -> list[Route]:
 
 
 def _ui_routes(observe: Observe, services: Services) -> list[Route]:
-    """Return the routes of the web UI, which its first request loads."""
+    """Return the routes of the web UI. The UI's code is imported on the first request."""
 
     @cache
     def ui() -> WebUi:
@@ -249,7 +259,7 @@ def _application(routes: list[Route], middleware: Sequence[Middleware] = ()) -> 
 
 
 def _status_handler(observe: Observe, text: Text, records: Records) -> Endpoint:
-    """Make a handler for text or JSON; without content (None) it responds with 404."""
+    """Make a handler that responds with text or JSON, or with 404 if ``text`` returns None."""
 
     async def handle(request: Request) -> Response:
         view = await observe(0)
@@ -335,9 +345,9 @@ def _wants_json(request: Request) -> bool:
 
 async def _not_found(request: Request, _: Exception | None) -> Response:
     path = request.scope["path"]
-    if _DOCKER_PATH.fullmatch(path):  # clients would take a 404 for a missing image or container
+    if _DOCKER_PATH.fullmatch(path):  # A Docker client would read 404 as "no such container".
         return Response(json_bytes({"message": _NOT_DOCKER}), 400, media_type=JSON)
-    # as in Weave Net, whether there is such an endpoint or not
+    # Like Weave Net, redirect to the normalised path even if that path has no endpoint.
     if path.startswith("/") and (clean := _cleaned(path)) != path:
         query = request.url.query
         where = quote(clean) + (f"?{query}" if query else "")
@@ -352,17 +362,18 @@ async def _not_found(request: Request, _: Exception | None) -> Response:
 
 
 def _cleaned(path: str) -> str:
-    """Return ``path`` without doubled slashes and steps such as ``..``; a last slash stays."""
+    """Return ``path`` without doubled slashes, ``.`` and ``..``. A trailing slash is kept."""
     clean = posixpath.normpath(f"/{path.lstrip('/')}")
     return f"{clean}/" if path.endswith("/") and clean != "/" else clean
 
 
 async def _not_allowed(_: Request, __: Exception) -> Response:
-    return Response(status_code=405)  # one route knows only its own method, so no Allow
+    # The response has no Allow header, because each route knows only its own method.
+    return Response(status_code=405)
 
 
 def _absent_routes() -> list[Route]:
-    """Return the routes about containers for a node with a peers file, which has none."""
+    """Return routes that explain why a node with a peers file cannot attach or expose."""
     return [
         *(route(path, _absent, method) for path in _CHANGES for method in ("POST", "DELETE")),
         *(route(path, _absent) for path in ("/attach", "/audit", "/expose")),
@@ -374,9 +385,10 @@ async def _absent(_: Request) -> Response:
 
 
 class PacedResponse:
-    """A response that takes at most a tenth of the CPU time, and is never older than its request.
+    """A response body whose rebuilding is rate-limited to about a tenth of the CPU time.
 
-    All requests that arrive during a pause get the same body.
+    Each build is followed by a pause. Requests that arrive during the pause wait and share the next
+    build, so a body is never older than the request that gets it.
     """
 
     def __init__(self, make: Callable[[], Awaitable[bytes]]) -> None:
@@ -386,7 +398,7 @@ class PacedResponse:
         self._begun_at = self._next_at = -math.inf
 
     async def get(self) -> bytes:
-        """Return the body."""
+        """Return a body whose build began after this call."""
         asked_at = time.monotonic()
         async with self._lock:
             if self._begun_at <= asked_at:

@@ -1,19 +1,24 @@
-"""Containers over HTTP: ``/attach`` and ``/audit``, on the Unix socket only.
+"""The HTTP routes that attach, detach, list and audit containers: ``/attach`` and ``/audit``.
 
-A caller makes the node enter namespaces. The TCP port, open to every user of this host, must not
-allow that.
+These routes are served only on the Unix socket. They make the node enter network namespaces, which
+must not be possible through the TCP port, since every user of this host can reach that port.
 
-    POST   /attach/{id}     JSON, see :class:`AttachBody`; returns the attachment and, as Requested,
-                            which of its addresses this request named; as Created, new networks
+    POST   /attach/{id}     takes an :class:`AttachBody` as JSON, and returns the attachment.
+                            "Requested" lists those of its addresses that this request named, and
+                            "Created" lists the networks that this request created.
     DELETE /attach/{id}     ?ifname= &addr=SPEC… &network=NAME… &all=true &netns=PATH; returns the
-                            addresses
+                            removed addresses
     GET    /attach          {"Attachments": […], "Stopped": […], "Expose": {"Mac", "Addresses"},
                             "NamedNetworks": whether the node has networks by name}
-    GET    /audit           what is left over: {"Leaks", "Problems", "Unattached", "Notes"}
+    GET    /audit           reports leftovers: {"Leaks", "Problems", "Unattached", "Notes"}
 
-SPEC: see :mod:`weftnet.host.address_spec`. A POST that waits for addresses is cancelled when its
-client disconnects. 400: the request is invalid, 409: the interface is taken, 500: the kernel
-refused, 503: no address, or the disk write failed: try again.
+For the syntax of SPEC, see :mod:`weftnet.host.address_spec`. A POST that waits for addresses is
+cancelled when its client disconnects.
+
+    400  the request is invalid
+    409  the interface name is already in use
+    500  the kernel refused an operation
+    503  no address is available, or a disk write failed; the client should try again
 """
 
 from __future__ import annotations
@@ -54,10 +59,13 @@ class AttachBody(msgspec.Struct, forbid_unknown_fields=True):
     """The body of a request to attach a container.
 
     The network namespace is given by ``netns``, a path on the host, or by ``pid``. ``addresses``
-    are SPECs; without any the container gets an address of the default subnet. ``bridge`` "" is the
-    node's. With ``runtime`` the attachment is persistent; for that, ``hosts`` and ``aliases`` see
-    :class:`weftnet.containers.persistent.entries.Entry`. ``networks`` are names; ``addresses``
-    then give the subnet of a single one.
+    are SPECs; without any, the container gets an address of the default subnet. An empty ``bridge``
+    means the node's own bridge. ``networks`` has the names of the networks to join. If it names a
+    single network, ``addresses`` may give that network's subnet.
+
+    If ``runtime`` is set, the attachment is persistent: the node restores it whenever the container
+    starts. For ``runtime``, ``hosts`` and ``aliases``, see
+    :mod:`weftnet.containers.persistent.entries`.
     """
 
     netns: str = ""
@@ -80,8 +88,8 @@ class AttachBody(msgspec.Struct, forbid_unknown_fields=True):
 class ContainerHost(msgspec.Struct, frozen=True):
     """The parts of the node that the routes need.
 
-    ``owned`` lists the addresses that the allocator holds; it is None where nothing is allocated.
-    Without ``persistent`` no attachment outlasts its namespace.
+    ``owned`` lists the addresses that this node has allocated; it is None on a node without IPAM.
+    If ``persistent`` is None, every attachment ends with its network namespace.
     """
 
     attachments: Attachments
@@ -99,7 +107,7 @@ class ContainerHost(msgspec.Struct, frozen=True):
 
 
 def routes(host: ContainerHost | None) -> list[Route]:
-    """Return the routes; without a ``host`` there are none, so that the paths are unknown."""
+    """Return the routes. Without ``host`` there are none, and the paths respond with 404."""
     if host is None:
         return []
     endpoints = _Endpoints(host)
@@ -222,7 +230,7 @@ class _Endpoints:
         expose = await host.run(_expose, host.netlink, self._host.bridge)
         found: dict[str, list[dict[str, Any]]] = {"Attachments": [], "Stopped": []}
         for each in self._attachments.registry.records:
-            # a runtime's own attachment ends when the runtime says so
+            # An attachment that a container runtime made lasts until that runtime removes it.
             is_attached = each.network or has_link(each)
             found["Attachments" if is_attached else "Stopped"].append(self._record(each))
         return _json({**found, "Expose": expose, "NamedNetworks": bool(self._host.networks)})

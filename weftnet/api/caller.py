@@ -1,16 +1,17 @@
-"""The client at the other end of an API connection, and whether it is still there.
+"""Identification of the client of an API connection, and detection of its disconnect.
 
-:class:`CallerProtocol` is uvicorn's own protocol with two additions: it asks the kernel whose
-connection this is, and it cancels a waiting request when the client has disconnected.
+:class:`CallerProtocol` is uvicorn's HTTP protocol with two additions. It asks the kernel which user
+opened the connection, and it cancels a waiting request when the client disconnects.
 
-The credentials are those of the moment of connect(2): a socket that is handed on keeps its owner.
+The credentials are those at the time of connect(2). They do not change if the client passes its
+socket to another process.
 
-A TCP client has a user if it is on this host. The kernel knows the owner of each socket. It is
-queried by netlink (sock_diag, as ``ss`` does); if the kernel lacks that module, /proc/net/tcp is
-read.
+The user of a TCP client is known only if the client is on this host. The owner of the client's
+socket is queried by netlink (sock_diag, as ``ss`` does). If the kernel lacks that module, the owner
+is read from /proc/net/tcp.
 
-A socket that its process has closed already has no owner, and the kernel reports user 0 for it. So
-only a socket that still has an inode counts: otherwise a quick client could pass for root.
+The kernel reports user 0 for a socket that its process has already closed. Only a socket that still
+has an inode is therefore accepted. Otherwise any client could appear as root by closing quickly.
 
 Ref: linux/inet_diag.h, linux/sock_diag.h.
 """
@@ -37,17 +38,18 @@ from weftnet.linux.netlink import HEADER, NetlinkSocket
 
 _STATE: Final = "weft_caller"
 _UCRED: Final = struct.Struct("3i")
-#: Python's getsockopt returns at most so many groups; with more, only the primary group counts.
+#: Maximum number of groups that Python's getsockopt can return. If a client is in more groups, only
+#: its primary group counts.
 _GROUPS_MAX: Final = 256
 _GROUP: Final = struct.Struct("i")
 
 #: inet_diag_req_v2 up to its sockid: family, protocol, extensions, states.
-_WANTED: Final = struct.Struct("=BBBxI")
+_DIAG_REQUEST: Final = struct.Struct("=BBBxI")
 #: inet_diag_sockid: ports, addresses, interface, and a cookie that means "any".
 _SOCKET: Final = struct.Struct("!HH16s16s")
 _ANY_SOCKET: Final = struct.pack("=III", 0, uapi.INET_DIAG_NOCOOKIE, uapi.INET_DIAG_NOCOOKIE)
-#: inet_diag_msg: family, state, then behind its sockid timers, queues, user and inode.
-_FOUND: Final = struct.Struct("=BB2x48x12xII")
+#: inet_diag_msg: family and state, then the skipped sockid, timer and queues, then user and inode.
+_DIAG_RESPONSE: Final = struct.Struct("=BB2x48x12xII")
 _RESPONSE_LEN: Final = 4096
 #: ESTABLISHED, FIN_WAIT1, FIN_WAIT2: connected, and still able to read a response.
 _CONNECTED: Final = (uapi.TCP_ESTABLISHED, uapi.TCP_FIN_WAIT1, uapi.TCP_FIN_WAIT2)
@@ -56,7 +58,7 @@ Address = tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int]
 
 
 class Credentials(msgspec.Struct, frozen=True):
-    """A process that called over a Unix socket, and all groups that it is in."""
+    """The identity of a client on a Unix socket: its process, its user and all its groups."""
 
     pid: int
     uid: int
@@ -76,9 +78,11 @@ class Credentials(msgspec.Struct, frozen=True):
 class Caller:
     """The client of one connection.
 
-    Over a Unix socket it has ``credentials``, None if the kernel did not report them, and the
-    ``group`` of the socket's file, whose members may call. Over TCP it has the ``user``, None if
-    the client is on another host or has closed the connection.
+    For a Unix socket, ``credentials`` identifies the client; it is None if the kernel did not
+    report it. ``group`` is the group of the socket's file, whose members may call the API.
+
+    For TCP, ``user`` is the client's user ID. It is None if the client is on another host or has
+    closed the connection.
     """
 
     __slots__ = ("credentials", "gone", "group", "is_unix", "scopes", "user")
@@ -119,14 +123,14 @@ class Caller:
             scope.cancel()
 
     def while_present(self) -> Presence:
-        """Return a context whose content is cancelled when the client disconnects."""
+        """Return a context manager whose block is cancelled when the client disconnects."""
         return Presence(self)
 
 
 class Presence:
-    """The context of :meth:`Caller.while_present`.
+    """The context manager of :meth:`Caller.while_present`.
 
-    After a cancelled block execution continues behind the block.
+    If the block is cancelled, no exception escapes: execution continues after the block.
     """
 
     __slots__ = ("_caller", "_scope")
@@ -160,13 +164,13 @@ def caller_of(request: Request) -> Caller:
 
 
 def caller_in(scope: Any) -> Caller | None:
-    """Return the caller in an ASGI scope; None if another server received the request."""
+    """Return the caller in an ASGI scope; None if :class:`CallerProtocol` was not the server."""
     found = scope.get("state", {}).get(_STATE)
     return found if isinstance(found, Caller) else None
 
 
 class CallerProtocol(HttpToolsProtocol):
-    """One HTTP connection; its :class:`Caller` is in the scope's state."""
+    """The protocol of one HTTP connection. It puts a :class:`Caller` into each scope's state."""
 
     _caller: Caller
 
@@ -185,7 +189,7 @@ class CallerProtocol(HttpToolsProtocol):
 def _identify(sock: Any) -> Caller:
     if sock is None or sock.family != socket.AF_UNIX:
         return Caller(is_unix=False, user=None if sock is None else find_owner(sock))
-    # asyncio shows a view of the socket, which is enough for getsockopt
+    # ``sock`` is asyncio's restricted wrapper of the socket, which does support getsockopt.
     try:
         path = sock.getsockname()
         group = Path(path).stat().st_gid if path else None
@@ -197,7 +201,7 @@ def _identify(sock: Any) -> Caller:
 def find_owner(sock: Any) -> int | None:
     """Return the user ID at the other end; None if that end is on another host, or closed.
 
-    ``sock`` is a connected TCP socket, or asyncio's view of one.
+    ``sock`` is a connected TCP socket, or asyncio's wrapper of such a socket.
     """
     try:
         there, here = _address(sock.getpeername()), _address(sock.getsockname())
@@ -206,7 +210,7 @@ def find_owner(sock: Any) -> int | None:
     try:
         return _query_sock_diag(there, here)
     except OSError:  # ENOENT means no such socket, or no such module
-        return _read_list(there, here)
+        return _read_proc_net_tcp(there, here)
 
 
 def _address(name: tuple[Any, ...]) -> Address:
@@ -215,18 +219,18 @@ def _address(name: tuple[Any, ...]) -> Address:
 
 
 def _query_sock_diag(there: Address, here: Address) -> int | None:
-    """Query sock_diag for the socket that is connected from ``there`` to ``here``."""
+    """Return the owner of the socket connected from ``there`` to ``here``, using sock_diag."""
     family = socket.AF_INET if there[0].version == 4 else socket.AF_INET6
-    body = _WANTED.pack(family, socket.IPPROTO_TCP, 0, 0xFFFFFFFF)
+    body = _DIAG_REQUEST.pack(family, socket.IPPROTO_TCP, 0, 0xFFFFFFFF)
     body += _SOCKET.pack(there[1], here[1], there[0].packed, here[0].packed) + _ANY_SOCKET
-    with NetlinkSocket(uapi.NETLINK_SOCK_DIAG) as kernel:  # responds during the send call
+    with NetlinkSocket(uapi.NETLINK_SOCK_DIAG) as kernel:  # The kernel responds within send().
         response = kernel.request(uapi.SOCK_DIAG_BY_FAMILY, body, length=_RESPONSE_LEN)
-    _, state, user, inode = _FOUND.unpack_from(response, HEADER.size)
+    _, state, user, inode = _DIAG_RESPONSE.unpack_from(response, HEADER.size)
     return user if inode and state in _CONNECTED else None
 
 
-def _read_list(there: Address, here: Address) -> int | None:
-    """Look the socket up in the kernel's list of TCP connections."""
+def _read_proc_net_tcp(there: Address, here: Address) -> int | None:
+    """Return the owner of the socket connected from ``there`` to ``here``, using /proc/net/tcp."""
     name = "tcp" if there[0].version == 4 else "tcp6"
     ends = [_as_listed(there), _as_listed(here)]
     try:

@@ -1,8 +1,9 @@
-"""``POST /doctor``, which responds with the checks that the node proves for ``weft doctor``.
+"""The route ``POST /doctor``, which runs the node's own checks for ``weft doctor``.
 
-It is a POST, and so only for those who may change the node, since it sends packets and writes.
+The checks send packets and test writes. The method is therefore POST, which restricts the route to
+callers who may change the node.
 
-Source of truth: docs/reference/http-api.md.
+Ref: docs/reference/http-api.md.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ Prove = Callable[[], Awaitable[list[dict[str, str]]]]
 
 
 def routes(prove: Prove | None) -> list[Route]:
-    """Return the route; none without a service. Requests that arrive during a run share it."""
+    """Return the route, or no route without ``prove``.
+
+    Requests that arrive while the checks are running share the result of that run.
+    """
     if prove is None:
         return []
     running, body, ended_at = anyio.Lock(), b"", -math.inf

@@ -1,16 +1,20 @@
 """Middleware in front of the API, which checks the rights of callers and the size of requests.
 
-The API has no password, and on loopback every user of this host and every web page in a browser
-reaches it. So over TCP
+The API has no password. On loopback, every user of this host can reach it, and so can every web
+page in a browser on this host. Three rules therefore apply to requests over TCP:
 
-- a request must name an IP address or localhost as its host, which a page that rebinds its own name
-  to 127.0.0.1 cannot;
-- a request that changes something must not come from a web page (a form posted across sites has
-  Origin), and on this host only root, our own user and members of ``--http-group`` may send it.
+1. The Host header must be an IP address or localhost. This defeats DNS rebinding, in which a web
+   page makes its own domain resolve to 127.0.0.1.
+2. A request that changes something must not have an Origin header, which a browser adds to a
+   cross-site form.
+3. A request from this host that changes something must come from root, from the node's own user, or
+   from a member of ``--http-group``.
 
-Other hosts reach the API only if ``--http-addr`` names an address of the network. They may read
-without these checks, and change things if they pass the first two. Over a Unix socket the client
-must be root, our own user, or in the file's group, whatever the file's mode has become.
+Other hosts reach the API only if ``--http-addr`` names an address other than loopback. They may
+read without any check, and may change things if they meet the first two rules.
+
+Over a Unix socket, the client must be root, the node's own user, or in the group of the socket's
+file. This holds even if the file's mode has been changed to admit others.
 """
 
 from __future__ import annotations
@@ -49,7 +53,7 @@ class RefusedError(Exception):
 
 
 class Guard:
-    """ASGI middleware that rejects requests with 403.
+    """ASGI middleware that responds with 403 to requests that break this module's rules.
 
     Members of ``group`` may change the node over TCP.
     """
@@ -72,7 +76,7 @@ class Guard:
         await self._app(scope, receive, send)
 
     async def is_privileged(self, scope: Scope) -> bool:
-        """Return whether the client may change the node, as far as it is a user of this host."""
+        """Return whether the client's user may change the node; True for clients on other hosts."""
         caller = caller_in(scope)
         if caller is None or caller.is_unix or caller.trusted:
             return True
@@ -80,12 +84,15 @@ class Guard:
             return not _on_loopback(scope)
         if self._group is None:
             return False
-        # the list of users may be on a remote server, which takes time
+        # The user database may be on a remote server, so the lookup can block.
         return self._group in await run_in_thread(_groups_of, caller.user)
 
 
 async def may_change(request: Request) -> bool:
-    """Return whether a GET may have an effect: its client could send a POST, and is no browser."""
+    """Return whether a GET request may have side effects or read privileged data.
+
+    That is allowed if the client may send a POST and is not a browser.
+    """
     if "origin" in request.headers or "sec-fetch-site" in request.headers:
         return False
     guard: Guard = request.scope[_GUARD]
@@ -104,15 +111,15 @@ def _groups_of(user: int) -> list[int]:
 def refusal(scope: Scope) -> str | None:
     """Return the reason why a request is refused, None if it is not.
 
-    The user at the other end of a TCP connection does not count here. ``scope`` is an ASGI HTTP
-    scope.
+    ``scope`` is an ASGI HTTP scope. This function does not check the user of a TCP client;
+    :meth:`Guard.is_privileged` does that.
     """
     caller = caller_in(scope)
     if caller is not None and caller.is_unix:
         return None if caller.trusted else "this socket is for root and its group"
     method = scope["method"]
     if method in _READING and not _on_loopback(scope):
-        return None  # --status-addr, which monitoring reaches by the host's name
+        return None  # Monitoring systems reach --status-addr by the host's name.
     return tcp_refusal(method, Headers(scope=scope))
 
 
@@ -131,7 +138,8 @@ def tcp_refusal(method: str, headers: Mapping[str, str]) -> str | None:
     Names in ``headers`` are lower-case.
     """
     reads = method in _READING
-    host = headers.get("host", "127.0.0.1" if reads else "")  # a health check may say HTTP/1.0
+    # A health check may use HTTP/1.0 and send no Host header.
+    host = headers.get("host", "127.0.0.1" if reads else "")
     if not is_local_host(host):
         return f'Host "{printable(host)}" is neither an IP address nor localhost'
     if not reads and "origin" in headers:
@@ -161,7 +169,8 @@ async def read_body(request: Request) -> bytes:
     """Read the request's body.
 
     Raises:
-        RefusedError: more than BODY_LEN_MAX bytes (413), or not there within BODY_TIMEOUT_S (408).
+        RefusedError: the body exceeds BODY_LEN_MAX (413), or is incomplete after BODY_TIMEOUT_S or
+            a disconnect (408).
     """
     too_large = RefusedError(413, f"the request is larger than {BODY_LEN_MAX} bytes")
     length = request.headers.get("content-length", "0")

@@ -1,4 +1,4 @@
-"""Addresses of the host over HTTP: ``/expose``.
+"""The HTTP routes under ``/expose``, which give the host an address on the overlay or remove it.
 
     POST   /expose/{ip}/{len}[?skipNAT=true]   expose this address; 204, as in Weave Net
     DELETE /expose/{ip}/{len}                  hide it; 204, also if it was not exposed
@@ -6,12 +6,15 @@
     DELETE /expose   addr=SPEC…                hide and release; returns what was hidden
     GET    /expose                             JSON list of what is exposed
 
-An address is of either family, and one of the range stands for its mapped address, too.
-SPEC: see :mod:`weftnet.host.address_spec`; none: the default subnet. A POST that waits is
-withdrawn when its client disconnects. 400: the request is wrong; 503: the host or the allocator
-cannot do it now.
+An address may be IPv4 or IPv6. An IPv4 address of the allocation range also implies the IPv6
+address that is mapped from it. For the syntax of SPEC, see :mod:`weftnet.host.address_spec`; a
+request without a SPEC means the default subnet. A POST that waits for an address is cancelled when
+its client disconnects.
 
-Source of truth: docs/protocol/packet-filter.md#exposed-addresses, docs/reference/http-api.md#rules;
+    400  the request is invalid
+    503  the host or the allocator cannot meet the request now
+
+Ref: docs/protocol/packet-filter.md#exposed-addresses, docs/reference/http-api.md#rules;
 vectors ``http_api_samples.json``.
 """
 
@@ -44,7 +47,7 @@ _CLIENT_GONE: Final = 499
 
 
 def routes(addresses: BridgeAddresses | None) -> list[Route]:
-    """Return the routes; without ``addresses`` there are none, so that the paths are unknown."""
+    """Return the routes. Without ``addresses`` there are none, and the paths respond with 404."""
     if addresses is None:
         return []
     handlers = _Handlers(addresses)
@@ -64,14 +67,14 @@ class _Handlers:
         self._addresses = addresses
 
     async def expose_address(self, request: Request) -> Response:
-        """Expose one fixed address, of which no record is made."""
+        """Expose the address in the path, without recording it in IPAM."""
         cidr = _cidr_of(request)
         form = await _form(request)
         await self._addresses.add(self._addresses.own, cidr, masquerade=not form.skip_nat)
         return Response(status_code=204)
 
     async def hide_address(self, request: Request) -> Response:
-        """Hide one fixed address."""
+        """Hide the address in the path."""
         await self._addresses.hide_address(_cidr_of(request))
         return Response(status_code=204)
 
@@ -85,7 +88,7 @@ class _Handlers:
         return Response(status_code=_CLIENT_GONE) if done is None else _addresses(request, done)
 
     async def hide(self, request: Request) -> Response:
-        """Hide addresses by their SPECs and give them back."""
+        """Hide addresses by their SPECs, and release them."""
         form = await _form(request)
         return _addresses(request, await self._addresses.hide(parse_specs(form.addresses)))
 
@@ -114,9 +117,9 @@ class _Form:
 
 
 def _flag(name: str, value: str) -> bool:
-    """Parse a truth value; an empty text is false, as if the field were missing.
+    """Parse a boolean field. An empty value is false, as if the field were missing.
 
-    The error for any other text has Weave Net's words.
+    An invalid value raises FormError with the same message as in Weave Net.
     """
     said = parse_bool(value) if value else False
     if said is not None:
@@ -141,7 +144,7 @@ async def _form(request: Request) -> _Form:
 def _cidr_of(request: Request) -> Interface:
     text = f"{request.path_params['ip']}/{request.path_params['length']}"
     if Family.of(text) is Family.IPV6:
-        with suppress(ConfigError):  # the errors below have Weave Net's words
+        with suppress(ConfigError):  # Fall through, to raise Weave Net's error message below.
             return parse_cidr(text)
     try:
         Cidr.parse(text)

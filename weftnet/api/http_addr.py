@@ -1,9 +1,12 @@
-"""Addresses of the HTTP API: the value of ``--http-addr``, for the daemon and the command line.
+"""The listening addresses of the HTTP API: parsing of ``--http-addr``, and opening of the sockets.
 
-``/run/weave/weave.sock,127.0.0.1:6784``: absolute paths of Unix sockets and IP addresses with port,
-separated by commas; "" for no API. Host names other than localhost are refused: the address to
-listen on would be a guess, and the API responds with 403 to a request over TCP that names such a
-host (see :mod:`weftnet.api.guard`).
+Both the node and the command line use this module. The option's value is a comma-separated list of
+absolute paths of Unix sockets and of IP addresses with a port, such as
+``/run/weave/weave.sock,127.0.0.1:6784``. An empty value disables the API.
+
+Host names other than localhost are refused, for two reasons. The node would have to guess which
+address to listen on. And the API responds with 403 to a TCP request that has such a name in its
+Host header (see :mod:`weftnet.api.guard`).
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ OPTION: Final = "--http-addr"
 
 
 class AddressInUseError(OptionError):
-    """A TCP address on which another socket listens."""
+    """A TCP address on which another socket already listens."""
 
 
 class UnixAddr(msgspec.Struct, frozen=True):
@@ -51,7 +54,7 @@ HttpAddr = UnixAddr | TcpAddr
 
 
 def parse_http_addrs(text: str, option: str = OPTION) -> tuple[HttpAddr, ...]:
-    """Return the addresses in the text of ``option``, in its order; none for "".
+    """Return the addresses in ``text``, in order. ``option`` is the name for error messages.
 
     Raises:
         ConfigError: a part of the text is not an address.
@@ -104,11 +107,11 @@ def listen_all(
     anywhere: bool = False,
     group: int | None = None,
 ) -> list[socket.socket]:
-    """Listen on every address in the text of ``option``.
+    """Listen on every address in ``text``, the value of ``option``, and return the sockets.
 
-    The sockets are closed, and the files of Unix sockets removed, when ``held`` is left. With
-    ``anywhere`` an address may mean all interfaces, which only servers that change nothing may use.
-    ``group`` is the group of the Unix sockets' files, whose members may call the API.
+    When ``held`` exits, it closes the sockets and removes the files of the Unix sockets.
+    ``anywhere`` allows a wildcard address such as 0.0.0.0; set it only for read-only servers.
+    ``group`` becomes the group of the Unix sockets' files, whose members may call the API.
 
     Raises:
         ConfigError: an address is malformed, in use, or not an address of this host.

@@ -1,19 +1,23 @@
-"""Address allocation over HTTP: ``/ip``, ``/ipinfo``, ``/ring`` and ``/peer``, as in Weave Net.
+"""The HTTP routes of IPAM: ``/ip``, ``/ipinfo``, ``/ring`` and ``/peer``, as in Weave Net.
 
-A request that waits is withdrawn when its client disconnects. A request that is cancelled for
-another reason (the container died, IPAM was shut down) gets status 200 with ``cancelled``, as
-clients of Weave Net expect.
+A waiting request is withdrawn when its client disconnects. If a request is cancelled for another
+reason (the container died, IPAM was shut down), the response has status 200 and the body
+``cancelled``, as clients of Weave Net expect.
 
-    400  the request is wrong, or a claim or a release cannot be granted
-    503  no address within ``timeout`` seconds, or the disk write failed: try again
+    400  the request is invalid, or a claim or a release cannot be granted
+    503  no address was available within ``timeout`` seconds, or a disk write failed; try again
 
-Weave Net does not have ``timeout=SECONDS``, for requests that wait, ``force=true``, to take over a
-peer that is reachable, and ``lasting=true``, for a node that leaves until ``POST /peer``.
+Weftnet adds three parameters to those of Weave Net:
 
-On a network with an IPv6 prefix, a mapped address in the path stands for its number, and the
-response has mapped addresses; so has the response to ``family=ipv6``.
+    timeout=SECONDS  limits how long a request waits
+    force=true       takes over the addresses of a peer even if that peer is reachable
+    lasting=true     makes ``DELETE /peer`` persistent: the node stays out until ``POST /peer``
 
-Source of truth: docs/protocol/addresses.md#requests, vectors ``http_api_samples.json``.
+The ring records only IPv4 addresses (*ring addresses*). On a network with an IPv6 prefix, a path
+may name the IPv6 address that is mapped from a ring address instead. The response then has mapped
+addresses too, as it does with ``family=ipv6``.
+
+Ref: docs/protocol/addresses.md#requests, vectors ``http_api_samples.json``.
 """
 
 from __future__ import annotations
@@ -61,10 +65,12 @@ _RING_POLL_S: Final = 0.2
 
 
 def routes(ipam: IpamService | None, tracker: str, bridge: BridgeAddresses | None) -> list[Route]:
-    """Return the routes; without ``ipam`` only those that a node needs to leave.
+    """Return the routes of IPAM.
 
-    All other paths are unknown then. ``tracker`` is the name of what tracks the ranges that this
-    node owns, for ``/ipinfo/tracker``. ``bridge`` decides when its own numbers are released.
+    Without ``ipam``, only the ``/peer`` routes exist, as no-ops, so that the node can still leave
+    the network. ``tracker`` is the response to ``/ipinfo/tracker``: the name of the feature that
+    tracks this node's parts of the range. ``bridge`` decides when the bridge's own addresses are
+    released.
     """
     if ipam is None:
         return [
@@ -123,7 +129,7 @@ class _Handlers:
 
     async def claim(self, request: Request) -> Response:
         form = await _form(request)
-        cidr, timeout_s = self._number(_cidr_text(request)), _timeout_s(form)
+        cidr, timeout_s = self._ring_cidr(_cidr_text(request)), _timeout_s(form)
         try:
             if bridge := self._bridge_of(request):
                 await bridge.reclaim(IPv4Network(cidr.addr))
@@ -149,7 +155,7 @@ class _Handlers:
 
     async def free(self, request: Request) -> Response:
         text = request.path_params["ip"]
-        addr = self._number(f"{text}/128").addr if self._is_ipv6(text) else parse_address(text)
+        addr = self._ring_cidr(f"{text}/128").addr if self._is_ipv6(text) else parse_address(text)
         try:
             if bridge := self._bridge_of(request):
                 await bridge.release(IPv4Address(addr))
@@ -171,7 +177,7 @@ class _Handlers:
         return Response(status_code=204)
 
     async def owned(self, _: Request) -> Response:
-        # a copy: the allocator changes its own list while this is sent
+        # Copy the list, because the allocator may change it while the response is being sent.
         owned = list(self._ipam.allocator.owned())
         return StreamingResponse(_owned_json(owned, self._mapping), media_type=JSON)
 
@@ -193,10 +199,10 @@ class _Handlers:
                 await self._ipam.prime(timeout_s)
             else:
                 await self._wait_for_ring(timeout_s)
-        return Response()  # also when this node leaves, as in Weave Net
+        return Response()  # As in Weave Net, the status is 200 even if this node leaves the ring.
 
     async def _wait_for_ring(self, timeout_s: float | None) -> None:
-        """Wait for a ring without starting the election, for clients that may only read."""
+        """Wait for a ring without starting the consensus vote, for clients that may only read."""
         with anyio.move_on_after(timeout_s):
             while not self._ipam.allocator.has_ring:  # noqa: ASYNC110
                 await anyio.sleep(_RING_POLL_S)
@@ -221,10 +227,14 @@ class _Handlers:
         return self._bridge if request.path_params["id"] == EXPOSE_IDENT else None
 
     def _is_ipv6(self, text: str) -> bool:
-        """Return whether a text is read as IPv6; without a prefix it gets Weave Net's errors."""
+        """Return whether ``text`` is to be parsed as IPv6.
+
+        On a network without an IPv6 prefix, all text is parsed as IPv4, so that an IPv6 address
+        gets the same error as in Weave Net.
+        """
         return ":" in text and self._mapping.plan.prefix is not None
 
-    def _number(self, text: str) -> Cidr:
+    def _ring_cidr(self, text: str) -> Cidr:
         if not self._is_ipv6(text):
             return Cidr.parse(text)
         if (ring_address := self._mapping.ring_address(_parse_ipv6(text))) is None:
@@ -245,7 +255,7 @@ class _Handlers:
         return Cidr.parse_subnet(text)
 
     def _notation(self, request: Request, form: Mapping[str, str]) -> Callable[[Cidr], str]:
-        """Return the function that writes numbers in the family of the request."""
+        """Return a function that formats ring addresses in the IP family that the request uses."""
         usual = "ipv6" if self._is_ipv6(request.path_params.get("ip", "")) else "ipv4"
         if (family := form.get("family", usual)) == "ipv4":
             return str
@@ -285,7 +295,7 @@ def _parse_ipv6(text: str) -> IPv6Interface:
 
 
 async def _form(request: Request) -> Mapping[str, str]:
-    """Return the parameters of body and query; those of the body count first."""
+    """Return the parameters of body and query. If a name repeats, its first value counts."""
     body = b""
     if "content-length" in request.headers or "transfer-encoding" in request.headers:
         body = await read_body(request)
@@ -314,9 +324,9 @@ def _timeout_s(form: Mapping[str, str]) -> float | None:
 async def _owned_json(
     owned: list[tuple[str, tuple[Cidr, ...]]], mapping: AddressMapping
 ) -> AsyncIterator[str]:
-    """Yield the list in pieces, between which other requests are served.
+    """Yield the JSON list of allocated addresses in pieces, and let other tasks run in between.
 
-    A full range has a million addresses.
+    The list can be long: a full default range has a million addresses.
     """
     for start in range(0, len(owned), _CHUNK):
         records = ",".join(
@@ -333,8 +343,8 @@ def _owned_record(
 ) -> dict[str, object]:
     record: dict[str, object] = {"containerid": ident, "addrs": [str(cidr) for cidr in cidrs]}
     if mapping.plan.prefix is not None:
-        numbers = (IPv4Interface(tuple(cidr)) for cidr in cidrs)
+        ring_addresses = (IPv4Interface(tuple(cidr)) for cidr in cidrs)
         record["addrs6"] = [
-            str(mapping.plan.mapped(one)) for one in numbers if one in mapping.universe
+            str(mapping.plan.mapped(one)) for one in ring_addresses if one in mapping.universe
         ]
     return record

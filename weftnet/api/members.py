@@ -1,8 +1,9 @@
-"""The routes about host keys: the member list, tokens, revocations and admins.
+"""The HTTP routes under ``/members``: the member list, join tokens, revocations and admins.
 
-Changes are taken only over the Unix socket, since their requests and responses hold secrets.
+The POST routes are served only on the Unix socket, because their requests and responses contain
+secrets.
 
-Source of truth: docs/reference/http-api.md#members.
+Ref: docs/reference/http-api.md#members.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ class _Unlock(_Root):
 
 
 def routes(observe: Observe, commands: MemberCommands | None) -> list[Route]:
-    """Return the routes; without ``commands`` the changes respond with the reason."""
+    """Return the routes. Without ``commands``, each POST responds with an error that says why."""
 
     async def members(_: Request) -> Response:
         return _json((await observe(0)).members or _NO_LIST)

@@ -1,16 +1,17 @@
-"""Names of containers over HTTP: ``/name``, ``/domain`` and ``/dns-address``, as in Weave Net.
+"""The HTTP routes for DNS names: ``/name``, ``/domain`` and ``/dns-address``, as in Weave Net.
 
     PUT    /name/{container}/{ip}    fqdn=NAME check-alive=true   one name at one address; 204
     PUT    /name/{container}         fqdn=NAME…                   the names of an attached container
     DELETE /name[/{container}[/{ip}]]   fqdn=NAME                 all names that match; 204
-    GET    /name    family=ipv6|both              JSON list of entries, also deleted ones
+    GET    /name    family=ipv6|both              JSON list of entries, including deleted entries
     GET    /domain, /dns-address, /dns-address-port
     GET    /dns-args                 options for podman and Docker
 
-A name outside of the domain is ignored, and the status is 204 all the same. Weave Net does not have
-the second and the last request. 503: no address is served now, or the disk write failed.
+A name outside the node's domain is ignored, but the status is still 204. The status 503 means that
+the DNS server has no address that containers can use, or that a disk write failed.
+``PUT /name/{container}`` and ``GET /dns-args`` do not exist in Weave Net.
 
-Source of truth: docs/reference/http-api.md#dns, vectors ``http_api_samples.json``.
+Ref: docs/reference/http-api.md#dns, vectors ``http_api_samples.json``.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ _ID_SHOWN_LEN: Final = 12
 
 
 def routes(names: NameService | None) -> list[Route]:
-    """Return the routes; without ``names`` there are none, so that the paths are unknown."""
+    """Return the routes. Without ``names`` there are none, and the paths respond with 404."""
     if names is None:
         return []
     handlers = _Handlers(names)
@@ -79,7 +80,7 @@ class _Handlers:
         return Response(status_code=204)
 
     async def name_container(self, request: Request) -> Response:
-        """Give an attached container its names; without any it has none."""
+        """Replace the names of an attached container. A request without names removes them all."""
         fields = fields_of(await read_body(request), request.url.query)
         names = [value for key, value in fields if key == "fqdn" and value]
         container = request.path_params["container"]
@@ -99,7 +100,7 @@ class _Handlers:
         return Response(status_code=204)
 
     async def entries(self, request: Request) -> Response:
-        """Return the entries, by default those of IPv4; the request has to ask for JSON."""
+        """Return the DNS entries, by default only for IPv4. The request must accept JSON."""
         if request.headers.get("accept") != JSON:
             return Response(status_code=405)
         if (families := FAMILIES.get(request.query_params.get("family", "ipv4"))) is None:
@@ -122,12 +123,12 @@ class _Handlers:
         return PlainTextResponse(self._names.domain.text)
 
     async def address(self, _: Request) -> Response:
-        """Return the address that containers can query."""
+        """Return the address of the DNS server for containers."""
         found = self._names.resolvers(any_port=True)
         return PlainTextResponse(found[0]) if found else _error(self._names.no_address(), 503)
 
     async def address_port(self, _: Request) -> Response:
-        """Return the address that containers can query, with its port."""
+        """Return the address and port of the DNS server for containers."""
         found = self._names.view().addresses
         return PlainTextResponse(found[0]) if found else _error(self._names.no_address(), 503)
 
@@ -162,7 +163,7 @@ def _error(text: str, code: int) -> Response:
 
 
 def status(view: NodeView) -> str | None:
-    """Return ``GET /status/dns``: a line for each name; None if names are switched off."""
+    """Return the text of ``GET /status/dns``, a line for each name; None if DNS is off."""
     if view.names is None:
         return None
     domain = f".{view.names.domain}"
@@ -176,14 +177,14 @@ def status(view: NodeView) -> str | None:
 
 
 def records(view: NodeView) -> list[dict[str, Any]] | None:
-    """Return the records of ``GET /status/dns``; None if names are switched off."""
+    """Return the JSON records of ``GET /status/dns``; None if DNS is off."""
     if view.names is None:
         return None
     return [_record(name, state) for name, state in view.names.entries() if not state.tombstone]
 
 
 def summary(view: NamesView) -> dict[str, Any]:
-    """Return the part of ``GET /status`` about names as a record."""
+    """Return the DNS section of ``GET /status`` as a JSON record."""
     return {
         "Domain": view.domain,
         "Upstream": list(view.upstream),
@@ -194,7 +195,7 @@ def summary(view: NamesView) -> dict[str, Any]:
 
 
 def report(view: NamesView) -> dict[str, Any]:
-    """Return the part of the report about names, with Weave Net's keys, and ours for IPv6."""
+    """Return the DNS section of the report: Weave Net's keys, plus ``Entries6`` for IPv6."""
     entries = view.entries()
     ipv4, ipv6 = ([_record(*each) for each in _only([family], entries)] for family in Family)
     found = summary(view) | {"Upstream": list(view.upstream) or NIL, "Entries": ipv4 or NIL}

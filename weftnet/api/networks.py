@@ -1,6 +1,6 @@
-"""The routes about the networks and containers of all hosts.
+"""The HTTP routes ``/networks`` and ``/endpoints``: the networks and containers of all hosts.
 
-Source of truth: docs/reference/http-api.md#networks.
+Ref: docs/reference/http-api.md#networks.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ _ABSENT: Final = (
 
 
 class NetworkHost(msgspec.Struct, frozen=True):
-    """The networks of a node.
+    """The operations on a node's networks that the routes need.
 
-    ``remove`` takes a network from this host, or raises ConfigError. ``forget`` gives it up for the
-    hosts that are unreachable.
+    ``remove`` removes a network from this host, or raises ConfigError. ``forget`` also gives up the
+    network on behalf of the hosts that are unreachable.
     """
 
     view: Callable[[NodeView], NetworksView]
@@ -40,7 +40,7 @@ class NetworkHost(msgspec.Struct, frozen=True):
 
 
 def routes(observe: Observe, host: NetworkHost | None) -> list[Route]:
-    """Return the routes; without ``host`` they respond with the reason."""
+    """Return the routes. Without ``host``, each responds with an error that says why."""
 
     def required() -> NetworkHost:
         if host is None:

@@ -1,6 +1,7 @@
-"""The state of a node at one moment, gathered by the daemon for the API to render.
+"""Snapshots of a node's state, which the control process gathers and the HTTP API renders.
 
-:class:`Membership` has the same form for a node in the mesh and for one with a peers file.
+:class:`NodeView` is the whole snapshot. Its :class:`Membership` has the same form whether the node
+takes part in the mesh or reads its peers from a file (``--static``).
 """
 
 from __future__ import annotations
@@ -32,11 +33,13 @@ from weftnet.policy.status import PolicyView
 
 
 class FloodsView(msgspec.Struct, frozen=True):
-    """What this node floods; each reason is "" where it does not apply.
+    """Which broadcast and multicast frames this node floods to all peers, and why.
 
-    ``flooded`` says why every frame for a group is flooded, ``multicast_flooded`` why multicast is.
-    ``groups`` is the number of groups that peers send here, or None for all, for the reason
-    ``listens_to_all``.
+    ``flooded`` is the reason why all such frames are flooded, and ``multicast_flooded`` the reason
+    why all multicast is. Each is "" if those frames go only to the peers that need them.
+
+    ``groups`` is the number of multicast groups that this node asks its peers for. It is None if
+    the node asks for all groups; ``listens_to_all`` then gives the reason.
     """
 
     flooded: str = ""
@@ -57,11 +60,12 @@ class FloodsView(msgspec.Struct, frozen=True):
 class Membership(msgspec.Struct, frozen=True):
     """The peers of the network and the connections of this node.
 
-    ``protocol`` holds the lowest and highest version spoken, None with a peers file. ``targets``
-    are the user's peers as given. ``terminations`` counts connections that ended. ``remembered``
-    are the addresses at which peers were reached, also those that are unreachable now.
-    ``refused`` counts the connections from addresses that may not join. ``is_thin``: the node
-    connects only to a few peers. ``connections`` lack the router's measurements.
+    ``protocol`` has the lowest and the highest protocol version that the node supports; it is None
+    with a peers file. ``targets`` are the configured peers, as the user wrote them.
+    ``connections`` does not include the router's measurements. ``terminations`` counts the
+    connections that have ended. ``remembered`` has the address at which each peer was reached, even
+    if the peer is unreachable now. ``refused`` counts the connections from addresses that may not
+    join. ``is_thin`` means that the node connects to only a few of the peers.
     """
 
     protocol: tuple[int, int] | None
@@ -76,9 +80,9 @@ class Membership(msgspec.Struct, frozen=True):
     remembered: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
     refused: int = 0
     is_thin: bool = False
-    #: The neighbours that are Weave Net routers with its fast datapath, and their nicknames.
+    #: The nicknames of the neighbours that are Weave Net routers and use Weave Net's fast datapath.
     weave_fast: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
-    #: What the other peers run, in words, as far as that is known.
+    #: A description of the release that each other peer runs, if that is known.
     releases: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
     #: The number of mesh messages that were ignored because they were unknown or malformed.
     messages_ignored: int = 0
@@ -93,13 +97,15 @@ class KnownNetworks(msgspec.Struct, frozen=True):
     endpoints: Mapping[PeerName, Sequence[NetworkEndpoint]]
 
     def counts(self) -> dict[str, int]:
-        """Count the networks, with the default one, and the containers of all hosts."""
-        containers = (len({one.container for one in each}) for each in self.endpoints.values())
+        """Count the networks, including the default network, and the containers of all hosts."""
+        containers = (
+            len({endpoint.container for endpoint in of_host}) for of_host in self.endpoints.values()
+        )
         return {"Networks": len(self.named) + 1, "Containers": sum(containers)}
 
 
 class Remedies(msgspec.Struct, frozen=True):
-    """The advice in warnings, for a node that is configured by its command line."""
+    """The advice that warnings give. This class is for a node configured on the command line."""
 
     def adapt(self, warning: NodeWarning) -> NodeWarning:
         """Return a warning with a remedy that this node's operator can follow."""
@@ -110,7 +116,7 @@ class Remedies(msgspec.Struct, frozen=True):
         return (NodeWarning(WarningCode.ALLOCATION_BLOCKED, text) for text in status.stuck)
 
     def set_mtu(self, mtu: int) -> str:
-        """Return how to set the MTU."""
+        """Return the advice on how to set the MTU to ``mtu``."""
         return f"add the option --mtu {mtu}"
 
 
@@ -132,11 +138,15 @@ class SubsystemViews(NamedTuple):
 class NodeView(msgspec.Struct, frozen=True):
     """The state of a node at one moment.
 
-    ``ready`` and ``router_pid`` are None without a (ready) router; ``report`` is None when the
-    router did not respond. ``now_s`` is wall-clock time, seconds since 1970. ``ipam`` is None when
-    addresses are not allocated, ``host`` is None with a peers file, ``containers`` is None where no
-    container can be attached, ``names`` if DNS is disabled, and ``policy`` if the node
-    enforces no network policy.
+    ``now_s`` is the wall-clock time, in seconds since 1970. These fields can be None:
+
+    * ``router_pid`` if no router runs, and ``ready`` if no router is ready;
+    * ``report`` if the router did not respond;
+    * ``ipam`` if the node allocates no addresses;
+    * ``host`` if the node has a peers file;
+    * ``containers`` if the node cannot attach containers;
+    * ``names`` if DNS is disabled;
+    * ``policy`` if the node enforces no network policy.
     """
 
     version: str
@@ -156,13 +166,13 @@ class NodeView(msgspec.Struct, frozen=True):
     policy: PolicyView | None = None
     floods: FloodsView | None = None
     docker: DriverView | None = None
-    #: None where the node has no networks by name.
+    #: None if the node has no networks by name.
     networks: KnownNetworks | None = None
     #: None without host keys.
     members: MembersView | None = None
     plan: AddressPlan = IPV4_ONLY
     remedies: Remedies = Remedies()
-    #: The warnings of the HTTP servers, about the file of settings, and about restarts.
+    #: The warnings about the HTTP servers, the settings file and restarts.
     service_warnings: tuple[NodeWarning, ...] = ()
     #: The last error of each background task that has no warning of its own, by the task's name.
     failing_tasks: dict[str, str] = {}
@@ -173,8 +183,9 @@ class NodeView(msgspec.Struct, frozen=True):
     def is_ready(self) -> bool:
         """True when the router forwards and no request waits for the ring to be initialised.
 
-        A request that waits while the peers still vote may wait forever. A request that waits for
-        space later depends on other peers, which is no fault of this node.
+        A request that waits while the peers still vote on the ring may wait forever, so the node is
+        not ready. A later request that waits for free addresses depends on other peers, and does
+        not count against this node.
         """
         if self.ready is None:
             return False
@@ -183,6 +194,6 @@ class NodeView(msgspec.Struct, frozen=True):
         return not (self.ipam.status.pending_allocates or self.ipam.status.pending_claims)
 
 
-#: Returns the present state, with at most so many MAC addresses. Never fails: the view may lack a
-#: router.
+#: A function that returns the node's current state. Its argument is the maximum number of MAC
+#: addresses to include. It never fails: if the router is down, the view lacks the router's fields.
 Observe = Callable[[int], Awaitable[NodeView]]

@@ -1,7 +1,9 @@
-"""``POST /ping``, which responds with a line of JSON for each probe and each result.
+"""The route ``POST /ping``, which streams a line of JSON for each probe and each result.
 
-It is a POST, and so only for those who may change the node, since it sends frames and opens
-direct paths. Source of truth: docs/reference/scripting.md#weft-ping.
+A ping sends frames and opens direct paths. The method is therefore POST, which restricts the route
+to callers who may change the node.
+
+Ref: docs/reference/scripting.md#weft-ping.
 """
 
 from __future__ import annotations
@@ -24,7 +26,11 @@ RUNNING_MAX: Final = 8
 
 
 class PingRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The form. Without ``target`` all peers are pinged; ``count`` and ``version`` 0: automatic."""
+    """The parameters of a ping.
+
+    Without ``target``, all peers are pinged. If ``count`` or the IP ``version`` is 0, the node
+    chooses the value.
+    """
 
     target: Annotated[str, Meta(min_length=1, max_length=512)] | None = None
     count: Annotated[int, Meta(ge=0, le=10_000)] = 0
@@ -38,7 +44,7 @@ Ping = Callable[[PingRequest, Emit], Awaitable[None]]
 
 
 def routes(ping: Ping | None) -> list[Route]:
-    """Return the route; none without a service."""
+    """Return the route, or no route without ``ping``."""
     if ping is None:
         return []
     running: set[Response] = set()

@@ -1,20 +1,22 @@
-"""Network policy over HTTP: policies, queries, denied connections, and metrics.
+"""The HTTP routes under ``/policy``: network policies, queries about them, and denied connections.
 
-    GET  /policy                  the policies, with the connections that they decided here
+    GET  /policy                  the policies, with the connections that each decided on this node
     GET  /policy/explain          source=END destination=END port=PORT namespace=NAME
     GET  /policy/state            policies, pods, namespaces and Nodes, for ``weft policy matrix``
-    GET  /policy/denied           after=NUMBER   this node's denials; waits for one if needed
+    GET  /policy/denied           after=NUMBER   this node's denials; waits if none is newer
     GET  /policy/denied/cluster   after=CURSOR   all nodes' denials, and the nodes that are missing
-    POST /policy/denied/token     a token that stands for the Unix socket over TCP
+    POST /policy/denied/token     a token that lets a TCP client read the denials of all nodes
 
 For END and PORT see :mod:`weftnet.policy.queries.explain`. An explanation is text, or JSON for
-clients that accept it. 400: the query is invalid, or this node does not enforce policies.
+clients that accept it. The status is 400 if the query is invalid or this node enforces no policy.
 
-Denials show who talks to whom in every namespace. Over TCP, a pod on the host's network and a
-port-forward both look like root, so the cluster's denials need the Unix socket, which only this pod
-and the host have. Root may read this node's denials over TCP too, as it may change the node.
+A denial is the record of a denied connection. Denials reveal who talks to whom in every namespace,
+so access is restricted. Over TCP, a pod on the host's network and a port-forward both appear as
+root. Reading the whole cluster's denials therefore needs a token or the Unix socket, which only the
+node's pod and the host can open. Root may read this node's own denials over TCP, since root may
+also change the node over TCP.
 
-Source of truth: docs/reference/policy.md, docs/reference/http-api.md,
+Ref: docs/reference/policy.md, docs/reference/http-api.md,
 docs/operate/security.md#who-sees-denied-connections.
 """
 
@@ -51,7 +53,7 @@ _ABSENT: Final = (
 _FOR_ROOT: Final = "only root and the group of --http-group may read all pods and policies"
 
 TOKEN_S: Final = 8 * 3600
-#: How long a request for this node's denials waits for one.
+#: Maximum time for which a request for this node's denials waits for a new denial.
 _WAIT_S: Final = 25.0
 _AFTER_LEN_MAX: Final = 18
 _REFUSAL: Final = (
@@ -62,7 +64,7 @@ _REFUSAL: Final = (
 def routes(
     policy: PolicyService | None, denials: DenialAccess | None, queries: LiveQueries | None
 ) -> list[Route]:
-    """Return the routes; on a node that enforces no policy each responds with that reason."""
+    """Return the routes. On a node that enforces no policy, each responds with an error."""
 
     async def policies(_: Request) -> Response:
         view = await _enforcing(policy).view()
@@ -82,7 +84,7 @@ def routes(
 
 
 def _enforcing(policy: _Part | None) -> _Part:
-    """Return ``policy``. Raises ConfigError on a node that enforces none."""
+    """Return ``policy``. Raises ConfigError if it is None, since the node then enforces none."""
     if policy is None:
         raise ConfigError(_ABSENT)
     return policy
@@ -108,9 +110,10 @@ def _query_routes(queries: LiveQueries | None) -> list[Route]:
 
 
 class DenialAccess:
-    """This node's denials and the cluster's, with access tokens that end with the process.
+    """Access to this node's denials and to the cluster's, and the tokens that grant it.
 
-    A token is its expiry and a MAC of the expiry, so no token is stored.
+    A token consists of its expiry time and an HMAC of that time, so no token needs to be stored.
+    The HMAC key is kept only in memory, so all tokens become invalid when the process ends.
     """
 
     def __init__(self, own: Denials, cluster: ClusterWatch) -> None:
@@ -119,7 +122,7 @@ class DenialAccess:
         self._secret = secrets.token_bytes(32)
 
     def token(self) -> str:
-        """Make a token."""
+        """Return a new token that is valid for :data:`TOKEN_S` seconds."""
         return self._signed(str(int(time.time()) + TOKEN_S))
 
     def admits(self, request: Request) -> bool:
@@ -160,7 +163,7 @@ def _denial_routes(access: DenialAccess | None) -> list[Route]:
 
     async def token(request: Request) -> Response:
         found = _enforcing(access)
-        if not _is_on_socket(request):  # or a token could renew itself
+        if not _is_on_socket(request):  # Otherwise a client could use a token to renew that token.
             raise RefusedError(403, _REFUSAL)
         return _json({"Token": found.token()})
 

@@ -1,9 +1,9 @@
-"""What all endpoints share: forms, routes that accept one method each, and responses.
+"""Helpers that all HTTP endpoints share: form parsing, single-method routes, and error responses.
 
-Forms are as Weave Net's clients send them: ``peer=a&peer=b&replace=true`` as body or query.
+Forms are parsed as Weave Net's clients send them: ``peer=a&peer=b&replace=true`` in body or query.
 
-A handler raises its errors. :func:`error_response` turns each of them into one line of plain text,
-and :data:`_STATUSES` has the HTTP status.
+A handler reports an error by raising it. :func:`error_response` turns the error into one line of
+plain text, with the HTTP status from the table :data:`_STATUSES`.
 """
 
 from __future__ import annotations
@@ -40,19 +40,20 @@ FIELDS_MAX: Final = 1000
 
 Endpoint = Callable[[Request], Awaitable[Response]]
 
-#: The endpoints that have a column of their own in the table, by the first word of their path.
+#: The column of :data:`_STATUSES` for an endpoint, by the first segment of its path. The default
+#: is column 0.
 _COLUMNS: Final = {"attach": 1, "audit": 1, "expose": 2}
 
 
 class FormError(ValueError):
-    """The refusal of a form; one sentence."""
+    """An invalid form. The message is one sentence for the client."""
 
 
 class PeersForm(msgspec.Struct, frozen=True):
     """The form of ``/connect`` and ``/forget``.
 
-    ``peers`` are in the order given, each once; ``replace`` is True only for "true", as in Weave
-    Net.
+    ``peers`` keeps the given order and has no duplicates. As in Weave Net, ``replace`` is True only
+    if the field's value is exactly "true".
     """
 
     peers: list[str]
@@ -60,7 +61,7 @@ class PeersForm(msgspec.Struct, frozen=True):
 
 
 def parse_peers(body: bytes, query: str = "") -> PeersForm:
-    """Parse the form of ``/connect`` and ``/forget``: URL-encoded bytes, fields of the body first.
+    """Parse the URL-encoded form of ``/connect`` and ``/forget``: first the body, then the query.
 
     Raises:
         FormError: more than FIELDS_MAX fields, an unknown field, or a peer that is not plain text.
@@ -82,7 +83,7 @@ def parse_peers(body: bytes, query: str = "") -> PeersForm:
 
 
 def fields_of(body: bytes, query: str) -> list[tuple[str, str]]:
-    """Return names and values, those of the body first. Raises FormError for too many."""
+    """Return the fields of the body, then those of the query. Raises FormError for too many."""
     return _fields(body.decode("utf-8", "replace")) + _fields(query)
 
 
@@ -93,10 +94,10 @@ def _fields(text: str) -> list[tuple[str, str]]:
         raise FormError(f"more than {FIELDS_MAX} fields") from err
 
 
-#: Error → HTTP status. A class that is missing has the status of its base. With None the error is a
-#: bug: the server logs it and responds with 500.
+#: The HTTP status for each error class. A class that is not listed has the status of its base
+#: class. None means that the error is a bug: the server logs it and responds with 500.
 _STATUSES: Final[Mapping[type[Exception], tuple[int | None, int, int]]] = {
-    # others, /attach and /audit, /expose
+    # Columns: all other endpoints; /attach and /audit; /expose.
     FormError: (400, 400, 400),
     ConfigError: (400, 400, 400),
     TemplateError: (400, 400, 400),
@@ -113,7 +114,7 @@ _STATUSES: Final[Mapping[type[Exception], tuple[int | None, int, int]]] = {
 
 
 def route(path: str, endpoint: Endpoint, method: str = "GET") -> Route:
-    """Make a route that accepts ``method`` alone; GET does not bring HEAD with it."""
+    """Make a route that accepts only ``method``. Unlike in Starlette, GET does not imply HEAD."""
     made = Route(path, endpoint, methods=[method])
     made.methods = {method}
     return made
@@ -127,7 +128,7 @@ def text_response(text: str, code: int = 200) -> Response:
 async def error_response(request: Request, error: Exception) -> Response:
     """Return the response to a request whose handler has raised an error."""
     if isinstance(error, RefusedError):
-        # what is left of the body is not read
+        # Close the connection, because the rest of the request's body will not be read.
         return PlainTextResponse(f"{error}\n", error.status, headers={"Connection": "close"})
     statuses = next(_STATUSES[kind] for kind in type(error).__mro__ if kind in _STATUSES)
     status = statuses[_COLUMNS.get(request.scope["path"].split("/")[1], 0)]
@@ -138,5 +139,5 @@ async def error_response(request: Request, error: Exception) -> Response:
     return PlainTextResponse(f"{printable(str(error))}\n", status)
 
 
-#: The handlers of a Starlette application.
+#: The exception handlers for a Starlette application.
 ERROR_HANDLERS: Final = dict.fromkeys((RefusedError, *_STATUSES), error_response)

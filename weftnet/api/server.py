@@ -1,6 +1,7 @@
-"""The HTTP server: uvicorn without its signal handlers and its ten wake-ups a second.
+"""The node's HTTP server: uvicorn, without its signal handlers and its ten wake-ups a second.
 
-A connection counts against its client's share, and ends if no request comes.
+Each client may hold only a limited share of the connections (see :mod:`weftnet.api.shares`). The
+server closes a connection on which no request arrives in time.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from weftnet.api.shares import Shares, api_shares
 
 _GRACE_S: Final = 1
 
-#: Time for the head of a request. Without it, clients that vanish would use up their shares.
+#: Maximum time for a client to send the headers of a request. Without this limit, connections of
+#: clients that have vanished would use up those clients' shares.
 HEAD_TIMEOUT_S: Final = 30.0
 
 
@@ -54,7 +56,8 @@ def _reject_on_shutdown(app: ASGIApp) -> ASGIApp:
 
         try:
             await app(scope, receive, respond)
-        except anyio.get_cancelled_exc_class():  # the request's task ends here in any case
+        # The cancellation need not be re-raised, because the request's task ends here anyway.
+        except anyio.get_cancelled_exc_class():
             if responded:
                 raise
             refusal = PlainTextResponse("the node is shutting down; try again when it runs\n", 503)
@@ -64,9 +67,9 @@ def _reject_on_shutdown(app: ASGIApp) -> ASGIApp:
 
 
 class ApiServer:
-    """The server of an application on listening sockets; must run on asyncio.
+    """A server that runs an ASGI application on listening sockets. It must run on asyncio.
 
-    Its connections count against ``shares``, by default those of the API.
+    ``shares`` limits the connections of each client; the default is the API's limits.
     """
 
     def __init__(self, app: ASGIApp, shares: Shares | None = None) -> None:
@@ -83,7 +86,7 @@ class ApiServer:
             date_header=False,
             timeout_graceful_shutdown=_GRACE_S,
         )
-        config.load()  # now, since its imports can fail
+        config.load()  # Load now, because the imports that this triggers can fail.
         self._server = _QuietServer(config)
 
     async def serve(self, sockets: list[socket.socket]) -> None:
@@ -97,7 +100,7 @@ class ApiServer:
 
 
 class CountedProtocol(CallerProtocol):
-    """One HTTP connection; the other arguments are uvicorn's."""
+    """An HTTP connection that counts against ``shares``. The other arguments go to uvicorn."""
 
     def __init__(self, shares: Shares, **arguments: Any) -> None:
         super().__init__(**arguments)
@@ -118,13 +121,16 @@ class CountedProtocol(CallerProtocol):
             self._shares.refuse(transport)
 
     def data_received(self, data: bytes) -> None:
-        """Parse bytes, and time the request's head, since any byte stops uvicorn's idle timer."""
+        """Parse received bytes, and start the time-out for the headers of a new request.
+
+        uvicorn's own idle timer is not enough, because any received byte stops it.
+        """
         super().data_received(data)
         if self.cycle is None or self.cycle.response_complete:
             self._await_head()
 
     def on_headers_complete(self) -> None:
-        """Start a request, which may wait for any time."""
+        """Stop the time-out for the headers, and start the request, which has no time limit."""
         self._cancel_timer()
         super().on_headers_complete()
 

@@ -1,7 +1,7 @@
-"""Each client's share of the HTTP connections.
+"""Limits on the HTTP connections that each client may hold, called the client's *share*.
 
-A client is a user of this host, or else a source address. On the API, root has connections of its
-own, so the node can be operated however many the others hold.
+A client is a user of this host or, if the user is unknown, a source address. The API reserves
+connections for root, so that root can operate the node however many connections others hold.
 """
 
 from __future__ import annotations
@@ -21,10 +21,11 @@ from weftnet.linux import open_files
 
 log = logging.getLogger(__name__)
 
-#: Time for which a client that was refused is named in the status.
+#: Time for which the status warns of a client after its last refused connection.
 SHOWN_S: Final = 600.0
-#: Refused connections that stay open until the client has read the response, and for how long.
+#: Maximum number of refused connections that stay open so that their clients can read the response.
 _LINGERING_MAX: Final = 8
+#: Maximum time for which a refused connection stays open.
 _LINGER_S: Final = 1.0
 _ROOT: Final = "root"
 _REFUSAL: Final = b"too many connections of this client are open; close some, and try again\n"
@@ -35,7 +36,10 @@ _RESPONSE: Final = (
 
 
 class Shares:
-    """``total`` connections to ``what`` for all clients, and ``for_root`` more for root alone."""
+    """The connection limits of one server, which ``what`` names in messages.
+
+    All clients share ``total`` connections. ``for_root`` further connections are reserved for root.
+    """
 
     def __init__(self, what: str, total: int, for_root: int = 0) -> None:
         self._what = what
@@ -46,13 +50,13 @@ class Shares:
         self._lingering: set[asyncio.BaseTransport] = set()
 
     def client(self, user: int | None, address: str) -> str:
-        """Return the name of a client. A user counts once, whatever its source addresses."""
+        """Return the name of a client. A user is one client, whatever its source addresses."""
         if user in (0, os.geteuid()):
             return _ROOT if self._for_root else address or _ROOT
         return (address or "an unknown client") if user is None else f"user {user}"
 
     def take(self, client: str) -> bool:
-        """Count a connection; return False if the client has its share already."""
+        """Count a new connection; return False if the client has used up its share."""
         if client == _ROOT and self._of_root < self._for_root:
             self._of_root += 1
             return True
@@ -79,7 +83,7 @@ class Shares:
             transport.close()
 
     def warnings(self) -> Iterator[NodeWarning]:
-        """Name the last client that was limited."""
+        """Yield a warning that names the client that was refused last, if that was recent."""
         client, at = self._limited
         if at > time.monotonic() - SHOWN_S:
             yield NodeWarning(
@@ -94,18 +98,21 @@ class Shares:
 
 
 def api_shares() -> Shares:
-    """Make the shares of the API."""
+    """Return the connection limits for the API."""
     budget = open_files.budget()
     return Shares("the HTTP API", budget.api_others, budget.api_root)
 
 
 def monitoring_shares() -> Shares:
-    """Make the shares that ``--status-addr`` and ``--metrics-addr`` have together."""
+    """Return the connection limits that ``--status-addr`` and ``--metrics-addr`` share."""
     return Shares("the status and metrics ports", open_files.budget().monitoring)
 
 
 class _Refused(asyncio.Protocol):
-    """A connection whose request is discarded. Closed at once, it would be reset instead."""
+    """A refused connection that stays open briefly and discards the request.
+
+    Closing it at once with unread data would send a reset, and the client could miss the response.
+    """
 
     def __init__(self, transport: asyncio.Transport, lingering: set[asyncio.BaseTransport]) -> None:
         self._transport = transport

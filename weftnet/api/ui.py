@@ -1,8 +1,11 @@
-"""``GET /ui``, the web UI, and ``GET /ui/picture.svg``, its picture as a file.
+"""The handlers of the web UI (``GET /ui``) and of its network diagram (``GET /ui/picture.svg``).
 
-The browser polls while its tab is visible, and patches what differs. A node keeps the last reading
-of its counters between two requests, and does nothing without one. Names of other routers and of
-containers are only text: the content security policy forbids every script but the UI's own.
+The browser polls while its tab is visible, and updates the parts of the page that have changed.
+Between two requests, the node keeps the last reading of its traffic counters. It does no work for
+the UI unless a request arrives.
+
+The names of peers and containers cannot inject code: the content security policy forbids every
+script except the UI's own.
 """
 
 from __future__ import annotations
@@ -46,13 +49,13 @@ _PAGE_POLICY: Final = (
     "form-action 'self'; base-uri 'none'; frame-ancestors 'none'; "
     "require-trusted-types-for 'script'; trusted-types 'none'"
 )
-#: The file has its style in itself, and no script.
+#: The content security policy of the SVG file, which has inline styles and no script.
 _PICTURE_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'"
 _CHANGES_MAX: Final = 20
 
 
 class WebUi:
-    """The responses of the web UI, which changes nothing."""
+    """The request handlers of the web UI, which is read-only."""
 
     def __init__(
         self,
@@ -87,7 +90,7 @@ class WebUi:
         return Response(body, headers=headers, media_type="text/html")
 
     async def picture(self) -> Response:
-        """Return the picture; without a recent request, traffic takes a second to measure."""
+        """Return the diagram. Without a recent reading, measuring the traffic takes a second."""
         if not self._meter.is_fresh(time.monotonic()):
             self._sample(await self._observe(0))
             await anyio.sleep(LEAST_S)

@@ -1,1 +1,1 @@
-"""Types and helpers that every package shares. Imports nothing of ours from outside itself."""
+"""Types and helpers that all packages share. This package imports no other package of Weftnet."""

@@ -1,10 +1,13 @@
-"""The addresses that containers get for the numbers of the ring.
+"""The address plan, which derives a container's IPv4 and IPv6 addresses from its ring address.
 
-The ring allocates 32-bit numbers, which are written as IPv4 addresses. The *mapped address* of a
-number is the IPv6 address of the prefix's first 96 bits and that number, so IPv6 needs no second
-consensus. A network may have other subnets: see :mod:`weftnet.base.custom_subnets`.
+The IPAM ring is the table of which peer owns which part of the allocation range. It records only
+IPv4 addresses and subnets, the *ring addresses* and *ring subnets*. The *mapped address* of a ring
+address is an IPv6 address: the first 96 bits of the network's prefix, followed by the 32 bits of
+the ring address. IPv6 therefore needs no ring and no consensus of its own.
 
-Source of truth: docs/protocol/addresses.md#ipv6.
+A network may also have subnets outside the range or prefix: see :mod:`weftnet.base.custom_subnets`.
+
+Ref: docs/protocol/addresses.md#ipv6.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from weftnet.base.custom_subnets import CustomSubnets, ipv4_in, ipv6_in
 from weftnet.base.errors import OptionError
 from weftnet.base.ip import Address, Family, Interface, Network
 
-#: The bits of a mapped address that come from the prefix.
+#: The number of bits that a mapped address takes from the prefix.
 PREFIX_BITS: Final = 96
 #: The values of ``--ip-families``.
 FAMILIES: Final = {
@@ -36,7 +39,8 @@ FAMILIES: Final = {
 _RANGE6: Final = "--ipalloc-range6"
 _EXAMPLE: Final = "fd00:32::/56"
 _LOW_32_BITS: Final = 0xFFFFFFFF
-#: Special, link-local and multicast addresses. The first block has ::1 and the IPv4-mapped ones.
+#: Blocks that a prefix must not overlap: reserved, link-local and multicast addresses. The first
+#: block contains ::1 and the IPv4-mapped addresses.
 _UNUSABLE: Final = tuple(map(IPv6Network, ("::/8", "fe80::/10", "ff00::/8")))
 
 
@@ -48,21 +52,21 @@ class AddressPlan(msgspec.Struct, frozen=True):
     custom: CustomSubnets = msgspec.field(default_factory=CustomSubnets)
 
     def addresses(self, ring_address: IPv4Interface) -> tuple[Interface, ...]:
-        """Return the addresses that an interface gets for a number, IPv4 first."""
+        """Return the addresses that an interface gets for a ring address, IPv4 first."""
         return tuple(
             ring_address if each is Family.IPV4 else self.mapped(ring_address)
             for each in self.families
         )
 
     def networks(self, ring_subnet: IPv4Network) -> tuple[Network, ...]:
-        """Return the networks in which containers have addresses for a subnet of the ring."""
+        """Return the subnet of each IP family in which the containers of a ring subnet are."""
         return tuple(
             ring_subnet if each is Family.IPV4 else self.mapped(ring_subnet)
             for each in self.families
         )
 
     def ranges(self, ring_subnet: IPv4Network) -> tuple[Network, ...]:
-        """Return what no other network of a host may overlap: the range or the prefix, or both."""
+        """Return the range, the prefix or both, which no other network of a host may overlap."""
         found = {Family.IPV4: ring_subnet, Family.IPV6: self.prefix}
         return tuple(filter(None, map(found.get, self.families)))
 
@@ -73,7 +77,7 @@ class AddressPlan(msgspec.Struct, frozen=True):
     @overload
     def mapped(self, ring_address: IPv4Network) -> IPv6Network: ...
     def mapped(self, ring_address: IPv4Address | IPv4Network) -> IPv6Address | IPv6Network:
-        """Return the IPv6 form of an address or a subnet.
+        """Return the IPv6 address or subnet that corresponds to a ring address or ring subnet.
 
         Raises:
             ValueError: the network has no prefix.
@@ -113,10 +117,10 @@ class AddressPlan(msgspec.Struct, frozen=True):
     @overload
     def ring_address(self, address: Address) -> IPv4Address | None: ...
     def ring_address(self, address: Address) -> IPv4Address | None:
-        """Return the IPv4 address from which an IPv6 address is mapped; None if it is not mapped.
+        """Return the ring address of a mapped IPv6 address, or None for any other IPv6 address.
 
-        An IPv4 address is returned unchanged. If the subnet of an IPv6 address is wider than all
-        mapped addresses, as a /64 is, the result has the prefix length 0.
+        An IPv4 address is returned unchanged. If the IPv6 address has a prefix length below 96,
+        such as /64, the result has the prefix length 0.
         """
         if isinstance(address, IPv4Address):
             return address
@@ -134,7 +138,7 @@ class AddressPlan(msgspec.Struct, frozen=True):
         return IPv4Address(value & _LOW_32_BITS)
 
     def ring_subnet(self, subnet: Network) -> IPv4Network | None:
-        """Return the IPv4 subnet from which an IPv6 subnet is mapped, or None if it is not mapped.
+        """Return the ring subnet of a mapped IPv6 subnet, or None for any other IPv6 subnet.
 
         An IPv4 subnet is returned unchanged.
         """
@@ -161,7 +165,7 @@ def _first_and_length(given: Address | Network) -> tuple[Address, int]:
     return given, given.max_prefixlen
 
 
-#: The plan of a network without a prefix.
+#: The plan of a network without an IPv6 prefix.
 IPV4_ONLY: Final = AddressPlan()
 
 
@@ -169,7 +173,7 @@ def parse_plan(range6: str, families: str = "") -> AddressPlan:
     """Parse ``--ipalloc-range6`` and ``--ip-families``; either may be "".
 
     Raises:
-        OptionError: a value is invalid, or needs the other option.
+        OptionError: a value is invalid, or ``families`` includes IPv6 and ``range6`` is empty.
     """
     prefix = _parse_prefix(range6.strip()) if range6.strip() else None
     name = families.strip().lower() or ("ipv4" if prefix is None else "both")

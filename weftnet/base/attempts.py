@@ -1,4 +1,4 @@
-"""Independent steps of one round of work, of which a failing one must not hold up the others."""
+"""Functions that run independent steps, so that one failing step does not prevent the others."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ import anyio
 
 from weftnet.base.errors import WeftError
 
-#: The steps that run at once: enough to share a flush, few enough for their open files.
-_TOGETHER: Final = 64
+#: The number of steps that run concurrently. It is large enough for many steps to share one flush
+#: to disk, and small enough not to exhaust the file descriptors.
+_CONCURRENT_STEPS: Final = 64
 
 
 async def attempt_all(steps: Iterator[Awaitable[object]]) -> None:
-    """Await the steps in turn, and then raise the first WeftError that one of them has raised."""
+    """Await all steps one after the other; then raise the first WeftError that a step raised."""
     failures: list[WeftError] = []
     for step in steps:
         try:
@@ -26,7 +27,7 @@ async def attempt_all(steps: Iterator[Awaitable[object]]) -> None:
 
 
 async def attempt_together(steps: Iterator[Awaitable[object]]) -> None:
-    """Work as :func:`attempt_all`, but on many steps at once, so that they share their flushes."""
+    """Act like :func:`attempt_all`, but run steps concurrently, so that they share disk flushes."""
     failures: list[WeftError] = []
 
     async def work() -> None:
@@ -36,7 +37,7 @@ async def attempt_together(steps: Iterator[Awaitable[object]]) -> None:
             failures.append(err)
 
     async with anyio.create_task_group() as tasks:
-        for _ in range(_TOGETHER):
+        for _ in range(_CONCURRENT_STEPS):
             tasks.start_soon(work)
     if failures:
         raise failures[0]

@@ -1,10 +1,14 @@
-"""The subnets that networks have outside the address range, and outside the IPv6 prefix.
+"""The table of custom subnets: those that lie outside the allocation range or the IPv6 prefix.
 
-The ring allocates only numbers of the range. So such an IPv4 subnet has a *slot* there, whose
-numbers stand for the addresses of a *window* of the subnet. Only the allocator sees a slot.
-An IPv6 subnet needs none: an address there ends in the bits of the IPv4 address.
+The IPAM ring allocates only addresses of the allocation range (*ring addresses*). For a custom IPv4
+subnet, a block of the range is therefore reserved: its *slot*. The addresses of the slot correspond
+one to one to a part of the custom subnet, its *window*. Only the allocator sees the slot;
+containers get the addresses of the window.
 
-Source of truth: docs/protocol/networks.md#custom-subnets.
+A custom IPv6 subnet needs no slot, because a container's IPv6 address takes its host bits from the
+container's IPv4 address.
+
+Ref: docs/protocol/networks.md#custom-subnets.
 """
 
 from __future__ import annotations
@@ -41,14 +45,14 @@ _LOW_32_BITS: Final = 0xFFFFFFFF
 
 
 def may_be_custom(subnet: Network) -> bool:
-    """Return whether a subnet is of a block from which networks may have theirs."""
+    """Return whether a subnet lies in one of the address blocks that custom subnets may use."""
     if isinstance(subnet, IPv4Network):
         return any(map(subnet.subnet_of, _PRIVATE))
     return any(map(subnet.subnet_of, _USABLE6))
 
 
 class Slot(msgspec.Struct, frozen=True):
-    """The ``ring_subnet`` of the range that stands for the ``window`` of a custom ``subnet``."""
+    """A block of the range (``ring_subnet``) that maps to the ``window`` of a custom ``subnet``."""
 
     subnet: IPv4Network
     window: IPv4Network
@@ -56,12 +60,12 @@ class Slot(msgspec.Struct, frozen=True):
 
     @property
     def offset(self) -> int:
-        """The distance from a number to its address."""
+        """The value to add to a ring address to get the corresponding address of the window."""
         return int(self.window.network_address) - int(self.ring_subnet.network_address)
 
 
 class _Index(Generic[_Value]):
-    """Values by subnets of one family, found by an address."""
+    """A table for longest-prefix matches, whose keys are subnets of one IP family."""
 
     def __init__(self, values: Mapping[IPv4Network, _Value] | Mapping[IPv6Network, _Value]) -> None:
         self._values = {
@@ -70,16 +74,16 @@ class _Index(Generic[_Value]):
         self._masks = sorted({mask for mask, _ in self._values})
 
     def at(self, address: Address) -> _Value | None:
-        """Return the value of the smallest subnet that has an address."""
+        """Return the value of the smallest subnet that contains ``address``, or None."""
         keys = ((mask, int(address) & ~mask) for mask in self._masks)
         return next((self._values[key] for key in keys if key in self._values), None)
 
 
 class CustomSubnets:
-    """A node's table of custom subnets. The owner of the networks fills it; others only read.
+    """A node's table of custom subnets.
 
-    ``slots`` are those of this host's networks. ``ipv6`` has the custom IPv6 subnets by the IPv4
-    subnets of their networks.
+    Only the code that manages the node's networks writes the table. ``slots`` has the slots of this
+    host's networks. ``ipv6`` maps the IPv4 subnet of a network to its custom IPv6 subnet.
     """
 
     def __init__(self) -> None:
@@ -97,30 +101,33 @@ class CustomSubnets:
         """Replace the whole table."""
         self.slots, self.ipv6 = tuple(slots), dict(ipv6)
         self._by_address = _Index({each.subnet: each for each in self.slots})
-        self._by_number = _Index({each.ring_subnet: each for each in self.slots})
+        self._by_ring_address = _Index({each.ring_subnet: each for each in self.slots})
         self._pairs = _Index({ipv4: (ipv4, six) for ipv4, six in ipv6.items()})
         self._pairs6 = _Index({six: (ipv4, six) for ipv4, six in ipv6.items()})
 
     def slot_of(self, address: IPv4Address) -> Slot | None:
-        """Return the slot of the subnet that has an address."""
+        """Return the slot of the custom subnet that contains ``address``, or None."""
         return self._by_address.at(address)
 
     def slot_with(self, ring_address: IPv4Address) -> Slot | None:
-        """Return the slot that has a number of the ring."""
-        return self._by_number.at(ring_address)
+        """Return the slot that contains ``ring_address``, or None."""
+        return self._by_ring_address.at(ring_address)
 
     def pair_of(self, address: Address) -> tuple[IPv4Network, IPv6Network] | None:
-        """Return both subnets of the network with a custom IPv6 subnet that has an address."""
+        """Return the IPv4 and the IPv6 subnet of the network that contains ``address``.
+
+        The result is None unless that network has a custom IPv6 subnet.
+        """
         return (self._pairs if address.version == 4 else self._pairs6).at(address)
 
 
 def ipv6_in(subnet6: IPv6Network, address: IPv4Address) -> IPv6Address:
-    """Return the address of a custom IPv6 subnet that goes with an IPv4 address."""
+    """Return the address in a custom IPv6 subnet that corresponds to an IPv4 address."""
     return IPv6Address(int(subnet6.network_address) | int(address) & int(subnet6.hostmask))
 
 
 def ipv4_in(subnet: IPv4Network, subnet6: IPv6Network, address: IPv6Address) -> IPv4Address | None:
-    """Return the IPv4 address for which :func:`ipv6_in` returns an address, if there is one."""
+    """Invert :func:`ipv6_in`: return the address in ``subnet`` that maps to ``address``, if any."""
     mask = int(subnet6.hostmask)
     value = int(subnet.network_address) & ~mask | int(address) & mask
     return IPv4Address(value) if value <= _LOW_32_BITS and IPv4Address(value) in subnet else None

@@ -1,8 +1,8 @@
 """The error classes that packages raise to each other.
 
-The user can correct a ConfigError. The subclasses of ProtocolError say which end broke the
-protocol, those of CryptoError why a sealed message was not accepted. PathError and PlatformError
-carry the numbers that a caller needs to act.
+A ConfigError is an error that the user can correct. The subclasses of ProtocolError say which end
+broke the protocol. The subclasses of CryptoError say why an encrypted message was not accepted.
+UnderlayError and PlatformError have the ``errno``, so that a caller can decide what to do.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from errno import EACCES, EPERM
 
 
 def first_error(raised: BaseException) -> BaseException:
-    """Return the error itself, or the innermost first error of nested groups."""
+    """Return the first error inside an exception group, however nested, or else ``raised``."""
     while isinstance(raised, BaseExceptionGroup):
         raised = raised.exceptions[0]
     return raised
@@ -25,7 +25,8 @@ class WeftError(Exception):
 
     #: Whether the cause is a lack of privilege.
     denied = False
-    #: Whether the state store's own warning reports the cause, so that no other should.
+    #: Whether the state store already has a status warning for the cause. If so, the code that
+    #: catches the error should not add a second warning.
     has_warning = False
 
 
@@ -43,7 +44,11 @@ class ConfigError(WeftError):
 
 
 class OptionError(ConfigError):
-    """A ``problem`` with the value of one ``option``, which a pod reports by its variable."""
+    """A ``problem`` with the value of one ``option``.
+
+    The two are separate attributes, so that a node in a Kubernetes pod can name the environment
+    variable instead of the option.
+    """
 
     def __init__(self, option: str, problem: str) -> None:
         super().__init__(f"{option}: {problem}")
@@ -52,13 +57,16 @@ class OptionError(ConfigError):
 
 
 class StartRefusedError(ConfigError):
-    """A start that would lose a setting, or cannot work. The units do not retry after EX_CONFIG."""
+    """A refusal to start, because the node would lose a setting or could not work.
+
+    The exit code is EX_CONFIG, after which the systemd units do not restart the node.
+    """
 
     exit_code = 78
 
 
 class WriteError(ConfigError):
-    """A change that a file in the state directory did not take; a later attempt may succeed."""
+    """A failure to write a file in the state directory; a later attempt may succeed."""
 
 
 class AccessDeniedError(ConfigError):
@@ -76,14 +84,15 @@ class LocalProtocolError(ProtocolError):
 
 
 class RemoteProtocolError(ProtocolError):
-    """A breach of a wire protocol by the other end: closes one connection, never the process."""
+    """A breach of a wire protocol by the other end. It ends one connection, never the process."""
 
 
 class NotAMemberError(RemoteProtocolError):
-    """A host key that the member list lacks: the peer's, or with ``by_peer`` ours in its list.
+    """A host key that is not in the member list.
 
-    ``has_left``: the peer has given its key up, and is about to stop. ``revoked`` is the peer's
-    name if it is that of a revoked host.
+    Normally the peer's key is missing from our list. With ``by_peer``, our key is missing from the
+    peer's list. ``has_left`` means that the peer has given up its key and is about to stop. If the
+    peer is a revoked host, ``revoked`` is its name.
     """
 
     def __init__(
@@ -96,19 +105,19 @@ class NotAMemberError(RemoteProtocolError):
 
 
 class CryptoError(WeftError):
-    """An invalid key or sealed message; the text never holds key material."""
+    """An invalid key or encrypted message. The error's text never contains key material."""
 
 
 class DecryptError(CryptoError):
-    """A sealed message that does not open: altered in transit, or sealed with another key."""
+    """A message that fails to decrypt: it was altered in transit, or encrypted with another key."""
 
 
 class NonceExhaustedError(CryptoError):
-    """The end of a key's nonces: the connection needs a new key."""
+    """A key whose nonces are used up, so that the connection needs a new key."""
 
 
 class PasswordMismatchError(CryptoError):
-    """A first sealed message that does not open: the two ends have different passwords."""
+    """A connection whose first message fails to decrypt: the two ends have different passwords."""
 
 
 class PathError(WeftError):
@@ -124,7 +133,10 @@ class UnderlayError(PathError):
 
 
 class PlatformError(WeftError):
-    """A refusal by the kernel or a tool: ``operation`` on ``subject`` gave ``errno`` (0: none)."""
+    """A failure of the kernel or of an external tool to do ``operation`` on ``subject``.
+
+    ``errno`` is 0 if the failure has no error number.
+    """
 
     def __init__(self, operation: str, subject: str, reason: str, errno: int = 0) -> None:
         super().__init__(f"{operation} {subject}: {reason}")
@@ -182,11 +194,11 @@ class NotHeldError(AllocationError):
 
 
 class NoAddressError(AllocationError):
-    """The end of the caller's deadline without an address; the text names the missing event."""
+    """A request that got no address before its deadline; the text says what it was waiting for."""
 
 
 class PoolExhaustedError(NoAddressError):
-    """The same, while every address of the subnet is in use, so that waiting does not help."""
+    """A request that got no address because the whole subnet is in use, so waiting is useless."""
 
 
 class ShuttingDownError(NoAddressError):
@@ -194,7 +206,7 @@ class ShuttingDownError(NoAddressError):
 
 
 class TakeOverRefusedError(AllocationError):
-    """A refused take-over: the peer is alive, or its nickname is not unique."""
+    """A refusal to reclaim addresses: their peer is alive, or its nickname is not unique."""
 
 
 class NotStoredError(AllocationError):

@@ -1,4 +1,4 @@
-"""Files: atomic replacement that survives a power failure, and a strict test of existence."""
+"""Helpers for files: atomic replacement that survives a power failure, and a test of existence."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 
 def exists(path: Path) -> bool:
-    """Return whether a path exists. Unlike ``Path.exists``, always raise OSError in doubt."""
+    """Return whether a path exists. Unlike ``Path.exists``, raise OSError if that is unknown."""
     try:
         path.stat()
     except (FileNotFoundError, NotADirectoryError):
@@ -24,9 +24,10 @@ def replace_file(
     owner: tuple[int, int] | None = None,
     writer: object = "new",
 ) -> None:
-    """Create or replace a file; ``owner`` has user and group id. Blocks, and raises OSError.
+    """Create or replace a file atomically. The call blocks, and raises OSError if it fails.
 
-    The unfinished file is ``.NAME.WRITER``, so concurrent writers need different ``writer`` values.
+    ``owner`` is a user ID and a group ID. The content is first written to the temporary file
+    ``.NAME.WRITER``, so concurrent writers need different ``writer`` values.
     """
     fresh = path.with_name(f".{path.name}.{writer}")
     try:

@@ -1,7 +1,7 @@
 """A small, blocking HTTP/1.1 client, over TCP or a Unix socket.
 
-httpcore2 and http.client take longer to import than most commands run. This client talks only to a
-node's API and to container runtimes, so it has no TLS, no redirects and no proxies.
+Importing httpcore2 or http.client takes longer than most ``weft`` commands run. This client talks
+only to a node's API and to container runtimes, so it has no TLS, no redirects and no proxies.
 
 Ref: RFC 9112 §6.3 (message body length), §7.1 (chunked transfer coding).
 """
@@ -20,14 +20,14 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from weftnet.base.errors import WeftError
 
-#: The longest path and query that our own server, and most others, accept.
+#: Maximum length of path and query together that our own server, and most others, accept.
 TARGET_LEN_MAX: Final = 60_000
 _READ_LEN: Final = 1 << 16
 _WITHOUT_BODY: Final = (204, 304)
 _TIMEVAL: Final = struct.Struct("ll")
 _STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] ([0-9]{3})\b")
 
-#: Takes each chunk of a successful response as it arrives.
+#: A callback that receives each chunk of a chunked response with status 200 as the chunk arrives.
 OnChunk = Callable[[bytes], None] | None
 
 
@@ -40,11 +40,11 @@ class ServerDownError(RequestError):
 
 
 class ConnectionLostError(ServerDownError):
-    """A connection that was closed early, so that the request may have taken effect."""
+    """A connection that was closed before the response ended. The request may have taken effect."""
 
 
 class RequestTimeoutError(RequestError):
-    """A server that has accepted the connection, or let it wait, and has not responded in time."""
+    """A server that did not respond in time, or left the connection in its backlog for too long."""
 
 
 class Response(NamedTuple):
@@ -81,8 +81,8 @@ def request(
 ) -> Response:
     """Send a request to ``server``, a Unix socket or ``IP:PORT``, and return the response.
 
-    ``target`` is path and query, quoted. ``timeout_s`` limits each step: connecting, sending, and
-    every read; None sets no limit.
+    ``target`` is the path with its query, already percent-encoded. ``timeout_s`` limits each step
+    separately: connecting, sending, and every read. None sets no limit.
 
     Raises:
         ServerDownError: nothing listens, access is denied, or the connection was closed early.
@@ -109,7 +109,7 @@ class Connection:
         timeout_s: float | None,
         on_chunk: OnChunk = None,
     ) -> Response:
-        """Send a request and return the response, with the errors of :func:`request`."""
+        """Send a request and return the response. Raises the same errors as :func:`request`."""
         body = content.encode() if isinstance(content, str) else content
         host = "localhost" if isinstance(self._server, Path) else self._server
         fields = {"Host": host, **headers, "Content-Length": len(body)}
@@ -126,7 +126,7 @@ class Connection:
             raise
 
     def is_reusable(self) -> bool:
-        """Return whether it is open, and the server has neither closed it nor sent anything."""
+        """Return whether the connection is open, with no unread data or EOF from the server."""
         if self._socket is None:
             return False
         self._socket.setblocking(False)
@@ -162,7 +162,8 @@ def _connect(server: Path | str, timeout_s: float | None) -> socket.socket:
             host, _, port = server.rpartition(":")
             return socket.create_connection((host.strip("[]"), int(port)), timeout_s)
         with socket.socket(socket.AF_UNIX) as sock:
-            # only a blocking connect() waits while the backlog is full; 0 means no limit
+            # Only a blocking connect() waits while the backlog is full, so SO_SNDTIMEO sets the
+            # time limit. The value 0 means no limit.
             limit = _TIMEVAL.pack(math.ceil(timeout_s or 0), 0)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
             sock.connect(str(server))
@@ -212,7 +213,8 @@ def _read_exactly(stream: BinaryIO, length: int) -> bytes:
     if length < 0:
         raise ValueError("negative length")
     data = bytearray()
-    while len(data) < length:  # in pieces, since read() allocates whatever the server announces
+    # Read in pieces, because read() would allocate any length that the server announces.
+    while len(data) < length:
         if not (piece := stream.read(min(length - len(data), _READ_LEN))):
             raise ConnectionError("the server closed the connection")
         data += piece

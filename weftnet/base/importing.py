@@ -1,4 +1,4 @@
-"""Faster imports of large modules, which SIGINT cannot interrupt."""
+"""Helpers for imports: a context that speeds up large imports, and the import path of children."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from pathlib import Path
 
 @contextmanager
 def importing() -> Iterator[None]:
-    """Speed up and protect the imports of a whole program; use it on the main thread.
+    """Speed up the imports in the block and shield them from SIGINT. Use this on the main thread.
 
-    SIGINT is held back until the end of the block: a C module whose initialisation is interrupted
-    may hide the interrupt and crash when it is used. Imported objects stay for the life of the
-    process, so the garbage collector ignores them from here on.
+    SIGINT is blocked until the end of the block, because a C module whose initialisation is
+    interrupted may swallow the interrupt and crash later. The garbage collector is off during the
+    block. Afterwards it ignores the imported objects, since they live as long as the process.
     """
     collecting = gc.isenabled()
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
@@ -32,14 +32,15 @@ def importing() -> Iterator[None]:
 
 
 def code_directory() -> str:
-    """Return the directory that contains the package, for the import path of child processes."""
+    """Return the parent directory of ``weftnet``, for the import path of child processes."""
     return str(Path(__file__).absolute().parents[2])
 
 
 def with_our_code(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return an environment in which a new Python finds this program from any directory.
+    """Return a copy of ``environ`` with which a child Python can import Weftnet from any directory.
 
-    An installed package needs no PYTHONPATH, which would be stale after an upgrade of Python.
+    If Weftnet is installed in site-packages, PYTHONPATH is left alone. An entry is not needed then,
+    and would be stale after an upgrade of Python.
     """
     if (directory := code_directory()) in site.getsitepackages():
         return dict(environ)

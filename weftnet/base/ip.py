@@ -1,4 +1,4 @@
-"""The two families of IP, for code that is written once for both."""
+"""Types and helpers that let one piece of code handle both IPv4 and IPv6."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ Network = IPv4Network | IPv6Network
 
 #: Below this MTU the kernel removes IPv6 from an interface (RFC 8200, section 5).
 IPV6_MTU_MIN: Final = 1280
-#: The reason for which control and router refuse a peer's address.
+#: The message with which the control and router processes refuse a peer's address.
 RECURSIVE_ROUTE: Final = "the route to the peer's address leads into the overlay itself"
 
 
 class Family(enum.Enum):
-    """A version of IP, with its names and sizes. ``str`` gives "IPv4" or "IPv6"."""
+    """A version of IP, with its constants. ``str`` gives "IPv4" or "IPv6"."""
 
     IPV4 = (4, socket.AF_INET, 32, 20, 0x0800, "ip", IPv4Network("0.0.0.0/0"))
     IPV6 = (6, socket.AF_INET6, 128, 40, 0x86DD, "ip6", IPv6Network("::/0"))
@@ -51,7 +51,7 @@ class Family(enum.Enum):
 
     @staticmethod
     def of(address: str | bytes | Address | Network) -> Family:
-        """Return the family of a valid address or network: as an object, as text, or packed."""
+        """Return the family of a valid address or network, given as an object, text or bytes."""
         if isinstance(address, str):
             is_ipv6 = ":" in address
         elif isinstance(address, bytes):
@@ -68,16 +68,16 @@ def pack(address: str) -> bytes:
     """Return the 4 or 16 bytes of an address.
 
     Raises:
-        OSError: the text is no address.
+        OSError: the text is not an address.
     """
     return socket.inet_pton(Family.of(address).af, address)
 
 
 def unpack(packed: bytes) -> str:
-    """Return the text of 4 or 16 bytes, in the one spelling by which addresses are compared.
+    """Return a packed address as text, in the canonical form that is used to compare addresses.
 
     Raises:
-        ValueError: the length is another.
+        ValueError: ``packed`` has neither 4 nor 16 bytes.
     """
     return socket.inet_ntop(Family.of(packed).af, packed)
 

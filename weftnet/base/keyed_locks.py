@@ -1,4 +1,4 @@
-"""A separate lock for each key."""
+"""Locks by key, which serialise the asynchronous work on one object without blocking other work."""
 
 from __future__ import annotations
 

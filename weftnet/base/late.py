@@ -1,7 +1,8 @@
-"""A reference to an object that is made after the object that needs it.
+"""A reference to an object that is created later than the object that needs it.
 
-Pass a dependency to the constructor wherever it exists by then. ``Late`` is only for two objects
-that need each other. Unlike a placeholder callback, it cannot hide that the wiring was forgotten.
+If a dependency already exists, pass it to the constructor instead. ``Late`` is only for two objects
+that need each other. If the reference is never set, reading it raises an error, whereas a
+placeholder callback would hide the mistake.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ class Late(Generic[_T]):
     __slots__ = ("_name", "_value")
 
     def __init__(self, name: str) -> None:
-        """``name`` says in error messages what the value is."""
+        """Create an unset reference; ``name`` describes the value in error messages."""
         self._name = name
         self._value: tuple[_T] | None = None
 

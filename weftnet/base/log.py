@@ -1,15 +1,15 @@
-"""Logging of both processes: a constant message plus fields, on standard error.
+"""Logging for a node's processes. Each record is a constant message plus fields, on standard error.
 
 ``log.info("connection established", extra=kv(peer=name, pmtu_bytes=1500))`` prints
 
     2026-03-01T12:00:00.123Z INFO  mesh.node connection established peer=... pmtu_bytes=1500
 
 or the same as one JSON object per line. Repeats of one message are rate-limited and counted: the
-next line that is written carries ``suppressed=n``. Never pass secrets as fields: they are not
-filtered out.
+next line with that message has the field ``suppressed=n``. Never pass secrets as fields, because
+nothing filters them out.
 
-The formatters add the nickname to each peer name, also inside a text: ``name(nick)``. In JSON the
-field ``peer`` stays a bare name, and ``nick`` is next to it.
+The formatters append a peer's nickname to its name, as in ``name(nick)``, even in the middle of a
+text. In JSON, the field ``peer`` keeps the bare name, and the field ``nick`` has the nickname.
 """
 
 from __future__ import annotations
@@ -27,10 +27,11 @@ from weftnet.base.names import NICKNAME_LEN_MAX
 LEVELS: Final = ("debug", "info", "warning", "error")
 FORMATS: Final = ("kv", "json")
 #: Libraries whose debug records contain every message that they send or receive.
-_CHATTERING: Final = ("pyroute2", "asyncio", "httpcore2")
+_VERBOSE_LIBRARIES: Final = ("pyroute2", "asyncio", "httpcore2")
 
 _FIELDS: Final = "weft_fields"
-#: Fields with MAC addresses. That of a bridge may equal its peer's name.
+#: Fields that hold MAC addresses. They get no nickname, although the MAC address of a bridge may
+#: equal the name of its peer.
 _MAC_FIELDS: Final = ("mac", "src", "dst")
 _BARE_NAME: Final = re.compile(r"(?<![\w:])[0-9a-f]{2}(?::[0-9a-f]{2}){5}(?![\w(]|:\w)")
 _DEPARTED_MAX: Final = 1024
@@ -39,27 +40,31 @@ _DEPARTED_MAX: Final = 1024
 class Nicknames:
     """The nicknames of peers, by the octets of their names.
 
-    Those of departed peers stay for a while, since the last lines about a peer follow its removal.
+    The nicknames of departed peers are kept for a while, because the last log lines about a peer
+    are written after its removal.
     """
 
     def __init__(self) -> None:
         self._known: dict[bytes, str] = {}
 
     def update(self, current: Mapping[bytes, str]) -> None:
-        """Take the nicknames of all current peers."""
+        """Record the nicknames of all current peers."""
         if len(self._known) > len(current) + _DEPARTED_MAX:
             self._known = {}
         self._known.update(each for each in current.items() if each[1])
 
     def of(self, name: str) -> str:
-        """Return a peer's nickname, or "". The peer chose it, so all delimiters are replaced."""
+        """Return the nickname of the peer ``name``, or "" if it is unknown.
+
+        The peer chose its nickname, so characters that could break up a log line are replaced.
+        """
         if not _BARE_NAME.fullmatch(name):
             return ""
         nick = self._known.get(bytes.fromhex(name.replace(":", "")), "")[:NICKNAME_LEN_MAX]
         return "".join(char if char.isprintable() and char not in ' "=()' else "_" for char in nick)
 
     def add_to(self, text: str) -> str:
-        """Return the text with a nickname after each known peer name that lacks one."""
+        """Return the text with the nickname appended to each known peer name that has none yet."""
         return _BARE_NAME.sub(self._with_nickname, text)
 
     def _with_nickname(self, found: re.Match[str]) -> str:
@@ -67,7 +72,7 @@ class Nicknames:
         return f"{found[0]}({nick})" if nick else found[0]
 
 
-#: The nicknames in this process's log.
+#: The nicknames that this process's log formatters use.
 NICKNAMES: Final = Nicknames()
 
 
@@ -143,15 +148,15 @@ class JsonFormatter(logging.Formatter):
         return json.dumps(entry, ensure_ascii=False)
 
 
-#: The ``extra=`` of records that are never suppressed, since something else limits their number.
+#: The ``extra=`` that exempts a record from the rate limit, for callers with a limit of their own.
 UNLIMITED: Final = {"weft_unlimited": True}
 
 
 class RateLimiter(logging.Filter):
-    """A filter that lets ``burst`` records of one (logger, level, message) pass per ``interval_s``.
+    """A filter that passes ``burst`` records per ``interval_s`` for each logger, level and message.
 
-    It counts the others, and the next record that passes carries their number. Memory is bounded by
-    the number of distinct constant messages in the program.
+    The filter counts the records that it suppresses, and adds the count to the next record that it
+    passes. Its memory is bounded by the number of distinct constant messages in the program.
     """
 
     def __init__(
@@ -198,5 +203,5 @@ def setup(level: str = "info", style: str = "kv", stream: TextIO | None = None) 
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
-    for name in _CHATTERING:
+    for name in _VERBOSE_LIBRARIES:
         logging.getLogger(name).setLevel(max(root.level, logging.INFO))

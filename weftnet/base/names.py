@@ -1,12 +1,13 @@
-"""Peer names, Ethernet addresses and nicknames.
+"""Types and parsers for peer names, Ethernet addresses and nicknames.
 
 A peer name is six octets, written as ``ce:01:00:00:00:01``. Names are ordered as 48-bit numbers,
 first octet most significant. A name looks like a MAC address and often is one, but the two are
 separate types: a peer name may be abbreviated with ``::``, a MAC address may not.
 
-Parsing raises ValueError. The caller turns this into ConfigError for a user's text and into
-RemoteProtocolError for a peer's. Source of truth: docs/protocol/mesh.md#peer-names, vectors
-``peer_names.json``.
+The parsers raise ValueError. The caller turns it into ConfigError if the text came from the user,
+and into RemoteProtocolError if it came from a peer.
+
+Ref: docs/protocol/mesh.md#peer-names, vectors ``peer_names.json``.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ class PeerName(msgspec.Struct, frozen=True, order=True, cache_hash=True):
         return self.octets.hex(":")
 
 
-#: Weave Net's UnknownPeerName; never the name of a router.
+#: Weave Net's UnknownPeerName. No peer has this name.
 UNKNOWN_PEER: Final = PeerName(bytes(NAME_LEN))
 
 
@@ -96,7 +97,7 @@ class Mac(msgspec.Struct, frozen=True, order=True):
 
     @classmethod
     def of_bridge(cls, name: PeerName) -> Self:
-        """Return the bridge's MAC address on the peer ``name``: the name without multicast bit."""
+        """Return the MAC address of a peer's bridge: the peer's name with the multicast bit off."""
         return cls(bytes([name.octets[0] & 0xFE]) + name.octets[1:])
 
     @property
@@ -112,10 +113,10 @@ class Mac(msgspec.Struct, frozen=True, order=True):
 
 
 def parse_nickname(text: str) -> str:
-    """Check a nickname: 1 to 255 printable characters, no blanks, no brackets.
+    """Return ``text`` if it is a nickname: 1 to 255 printable characters, no blank, ( or ).
 
     Raises:
-        ValueError: the nickname breaks one of these rules; the message names it.
+        ValueError: the text breaks one of these rules; the message says which.
     """
     if not text:
         raise ValueError("a nickname must not be empty")

@@ -1,4 +1,8 @@
-"""Whether this process runs in the container of ``weft docker-node``, and remedies in its terms."""
+"""Support for a node that runs in the container of ``weft docker-node``.
+
+This module detects that container. It also rewords the advice in messages, since the operator of
+such a node starts and stops a container instead of running ``weft launch`` and ``weft stop``.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +11,10 @@ import re
 from pathlib import Path
 from typing import Final
 
-#: A file of the container. A variable would not reach the processes of ``docker exec``.
+#: The file that marks the container. An environment variable would not reach the processes that
+#: ``docker exec`` starts.
 MARK: Final = Path("/.weft-node")
-#: Where the container has the host's root.
+#: The path at which the host's root directory is mounted in the container.
 HOST_ROOT: Final = "/host"
 
 _TERMS: Final = (
@@ -32,7 +37,7 @@ def in_container(pid: int | None = None) -> bool:
 
 
 def in_local_terms(text: str) -> str:
-    """Reword the remedies in a message if this is a node's container."""
+    """Return ``text``, with its advice reworded if this process runs in a node's container."""
     if in_container():
         for pattern, replacement in _TERMS:
             text = re.sub(pattern, replacement, text)

@@ -1,16 +1,18 @@
-"""The files of the installation, pinned so that a running process outlives their replacement.
+"""Pinning of installed files, so that a running node can still import them after an upgrade.
 
-A node imports much at its first use, and an upgrade may have replaced or deleted the files by then.
-So each process maps every file that it may still need, without reading it. A mapping takes no
-descriptor and no resident memory, and the kernel keeps a deleted file for as long as it is mapped.
-Later imports read the file at its path while that is the same file, and the mapping otherwise.
+A node imports many modules only when it first needs them. An upgrade may have replaced or deleted
+their files in the meantime. Each process therefore *pins* every file that it may still need: it
+maps the file into memory without reading it. A mapping takes no descriptor and no resident memory,
+and the kernel keeps a deleted file for as long as it is mapped. A later import reads the file at
+its path if the inode is unchanged, and otherwise reads the mapping.
 
-Installers replace a file by a new one. A file that is overwritten in place is not protected.
+This works because installers replace a file by a new one. Pinning does not protect a file that is
+overwritten in place.
 
-Source of truth: docs/design/supervision.md#pinned-files.
+Ref: docs/design/supervision.md#pinned-files.
 """
 
-# os.path, because pathlib would take longer than the system calls
+# This file uses os.path, because pathlib would take longer than the system calls themselves.
 # ruff: noqa: PTH116, PTH118, PTH119, PTH120, PTH123, PTH207
 
 from __future__ import annotations
@@ -33,8 +35,8 @@ from importlib.util import source_hash, spec_from_file_location
 from types import ModuleType
 from typing import Final, NamedTuple
 
-#: What each process may import after its start, besides the standard library.
-#: tests/base/test_pinned_files.py compares these with the imports in the code.
+#: The packages that each process may import after its start, besides the standard library.
+#: tests/base/test_pinned_files.py compares these lists with the imports in the code.
 SUPERVISOR: Final = ("anyio", "weftnet/base", "weftnet/api", "weftnet/linux")
 ROUTER: Final = ("anyio", "uvloop", "pyroute2", "weftnet/base", "weftnet/capture", "weftnet/linux")
 CONTROL: Final = (
@@ -49,7 +51,7 @@ _UNUSED: Final = frozenset(
     | {"distutils", "ensurepip", "idlelib", "lib2to3", "pydoc_data", "tkinter", "turtledemo"}
 )
 _SUFFIXES: Final = ("/__init__.py", *EXTENSION_SUFFIXES, ".py")
-#: An installer is taken to be at work for this long after it has changed a file.
+#: Time after the last change of a file during which an installer is assumed to be still running.
 _SETTLE_S: Final = 1.0
 _PROT_READ: Final = 1
 _MAP_PRIVATE: Final = 2
@@ -70,14 +72,17 @@ class _Pin(NamedTuple):
 _pins: Final[dict[str, _Pin]] = {}
 #: The paths of the pinned shared libraries that may not be loaded yet, by file name.
 _libraries: Final[dict[str, str]] = {}
-#: Their replacement shows that Python or Weftnet was upgraded.
-_WITNESSES: Final = (os.__file__, __file__)
+#: If one of these files has been replaced, Python or Weftnet has been upgraded.
+_UPGRADE_MARKERS: Final = (os.__file__, __file__)
 
 
 class Start:
-    """The start of a process, noted before it imports the program or changes its environment."""
+    """The time and environment with which a process started.
 
-    #: None in a process that is no part of a node, such as a test that runs a command.
+    Create this object before the process imports the program or changes its environment.
+    """
+
+    #: This process's record. It is None outside a node, such as in a test that runs a command.
     noted: Start | None = None
 
     def __init__(self) -> None:
@@ -89,18 +94,19 @@ class Start:
 def pin(packages: Iterable[str]) -> None:
     """Pin the standard library and these packages, except for modules that are loaded already.
 
-    If an installer was at work during the :class:`Start`, the loaded modules may be of two
-    releases. The process then executes itself again, so call this before it does anything else.
+    If an installer changed files while the process was starting, the loaded modules may come from
+    two releases. The process then executes itself again, so call this before any other work.
     """
     if (start := Start.noted) is None:
         return
     Start.noted = None
-    # A library of cffi passes for a module, and would make all its functions for vars().
+    # Compare the exact type: a cffi library claims to be a module, and vars() would make it build
+    # all its functions.
     loaded = {
         vars(each).get("__file__") for each in sys.modules.values() if type(each) is ModuleType
     }
     paths = {*_files_of(packages)} - loaded
-    changes_s = [_pin(path) for path in paths.union(_WITNESSES)]
+    changes_s = [_pin(path) for path in paths.union(_UPGRADE_MARKERS)]
     now_s = time.time()
     if any(start.time_s - _SETTLE_S < each <= now_s for each in changes_s):
         time.sleep(_SETTLE_S)
@@ -129,7 +135,7 @@ def _files_of(packages: Iterable[str]) -> Iterator[str]:
         if os.path.basename(each) == "lib-dynload" and os.path.dirname(each) != standard:
             yield from _walk(each)
     if os.path.exists(f"{sys.prefix}/pyvenv.cfg"):  # noqa: PTH110
-        patterns.add(f"{glob.escape(sys.prefix)}/lib/*.so*")  # those of a bundled Python
+        patterns.add(f"{glob.escape(sys.prefix)}/lib/*.so*")  # libraries of a bundled Python
     for package in packages:
         name, _, part = package.partition("/")
         module = sys.modules.get(name)
@@ -141,7 +147,7 @@ def _files_of(packages: Iterable[str]) -> Iterator[str]:
             continue
         directory = os.path.dirname(spec.origin)
         yield from _walk(_followed(os.path.join(directory, part)) if part else directory)
-        patterns.add(f"{glob.escape(os.path.dirname(directory))}/*.libs/*")  # those of wheels
+        patterns.add(f"{glob.escape(os.path.dirname(directory))}/*.libs/*")  # libraries of wheels
     for pattern in patterns:
         for path in glob.glob(pattern):
             _libraries[os.path.basename(path)] = path
@@ -161,12 +167,12 @@ def _walk(directory: str) -> list[str]:
 
 
 def _followed(directory: str) -> str:
-    """Return the path by which a package is imported, which in a checkout is not its link."""
+    """Return the path by which a package is imported: in a checkout, the target of its link."""
     return os.path.realpath(directory) if os.path.islink(directory) else directory  # noqa: PTH114
 
 
 def _pin(path: str) -> float:
-    """Map a file, if that is possible; return the time of its last change."""
+    """Map a file into memory if possible. Return its ctime, or 0 if it cannot be opened."""
     try:
         fd = os.open(path, os.O_RDONLY)
     except OSError:
@@ -187,7 +193,7 @@ def _is_replaced(path: str) -> bool:
 
 
 class _Finder:
-    """Finds modules among the pinned files, and after an upgrade nowhere else."""
+    """An import finder for the pinned files. After an upgrade, it refuses all other modules."""
 
     @staticmethod
     def find_spec(
@@ -202,7 +208,7 @@ class _Finder:
                     return spec_from_file_location(name, file, loader=_Loader(name, file))
                 file = _restored(file) if _is_replaced(file) else file
                 return spec_from_file_location(name, file, loader=ExtensionFileLoader(name, file))
-        if any(map(_is_replaced, _WITNESSES)):
+        if any(map(_is_replaced, _UPGRADE_MARKERS)):
             raise ModuleNotFoundError(
                 f"No module named {name!r} in the release that runs; restart the node", name=name
             )
@@ -210,16 +216,17 @@ class _Finder:
 
 
 class _Loader(SourceFileLoader):
-    """Loads a pinned source file, and uses cached bytecode only if that was made from it."""
+    """A loader for a pinned source file. It ignores bytecode that was made from other source."""
 
     def path_stats(self, path: str) -> Mapping[str, float]:
-        if _is_replaced(path):  # the cache is then neither read nor written
+        if _is_replaced(path):  # The error makes Python neither read nor write cached bytecode.
             raise FileNotFoundError(path)
         return super().path_stats(path)
 
     def get_data(self, path: str) -> bytes:
         data = read(path)
-        # Ref: PEP 552. Python trusts an unchecked hash, though an installer may replace it first.
+        # Python does not compare an unchecked hash-based .pyc file with its source (PEP 552). An
+        # installer may replace the .pyc file before the source, so compare the hash here.
         is_unchecked = path.endswith(".pyc") and data[4:5] == b"\1"
         if is_unchecked and data[8:16] != source_hash(read(self.path)):
             raise FileNotFoundError(path)
@@ -227,7 +234,10 @@ class _Loader(SourceFileLoader):
 
 
 def _restored(path: str) -> str:
-    """Copy a pinned shared object into memory, and load its libraries; return the copy's path."""
+    """Copy a pinned shared object to a memfd, and return the path of the copy.
+
+    The pinned libraries that the object needs are loaded first.
+    """
     content = read(path)
     for name in [name for name in _libraries if os.fsencode(name) + b"\0" in content]:
         if (library := _libraries.pop(name, path)) != path:
@@ -235,7 +245,8 @@ def _restored(path: str) -> str:
                 ctypes.CDLL(name, os.RTLD_NOLOAD)
             except OSError:
                 ctypes.CDLL(_restored(library))
-    # The descriptor stays open, since the dynamic linker knows an object by its path.
+    # The descriptor stays open. The dynamic linker identifies an object by its path, so the number
+    # in that path must not be reused.
     if (fd := _libc.memfd_create(os.fsencode(os.path.basename(path)), _MFD_CLOEXEC)) < 0:
         raise ImportError(f"cannot restore {path}: {os.strerror(ctypes.get_errno())}")
     with open(fd, "wb", closefd=False) as file:

@@ -1,4 +1,4 @@
-"""A limited resource that several clients share, so that none can use it up. Sans-IO."""
+"""A quota that shares a limited resource among clients, so that none can use it up. Sans-IO."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections import Counter
 
 
 class Quota:
-    """``total`` units, of which a client may hold no more than stay free.
+    """A pool of ``total`` units. A client gets more only while it holds fewer units than are free.
 
-    One greedy client gets half, and n greedy ones leave 1/(n + 1) for all others. So the shares
-    need no number of clients, and an idle system still gives much to one.
+    One greedy client gets half of the pool, and n greedy clients leave 1/(n + 1) for all others.
+    The rule does not need to know the number of clients, and a lone client still gets a large part.
     """
 
     def __init__(self, total: int) -> None:

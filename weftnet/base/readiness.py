@@ -1,10 +1,11 @@
-"""Readiness of descriptors that may report errors.
+"""A way to wait until a file descriptor is readable that keeps working after an error.
 
-An event loop on libuv (uvloop) silently stops watching a descriptor when that descriptor
-reports an error: a socket whose interface was down for a moment, or that was aborted from outside,
-is then never read again. An epoll descriptor in between reports no errors of its own. It is
-readable when the watched one has data or an error, so that the reader fetches the error like any
-other result. The cost is one more descriptor for each.
+An event loop on libuv (uvloop) silently stops watching a descriptor that reports an error. A socket
+whose interface was down for a moment, or that another process aborted, would never be read again.
+
+The event loop therefore watches an epoll descriptor, which in turn watches the real descriptor. The
+epoll descriptor reports no errors of its own. It is readable when the real descriptor has data or
+an error, so the reader gets the error from its next read. This costs one more descriptor.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _POLL_S: Final = 0.05
 
 
 class Readiness:
-    """A descriptor to watch in place of ``fd``; level-triggered. The owner has to close it."""
+    """A level-triggered epoll descriptor to watch in place of ``fd``. The caller must close it."""
 
     def __init__(self, fd: int) -> None:
         self._epoll = select.epoll()
@@ -31,7 +32,7 @@ class Readiness:
         return self._epoll.fileno()
 
     def close(self) -> None:
-        """Close the descriptor; ``fd`` stays open."""
+        """Close the epoll descriptor; ``fd`` stays open."""
         self._epoll.close()
 
     def __enter__(self) -> Self:
@@ -44,14 +45,15 @@ class Readiness:
 
 
 async def wait_readable(fd: int) -> None:
-    """Wait until ``fd`` has data or an error, also while the process has no descriptor left."""
+    """Wait until ``fd`` has data or an error, even if the process has run out of descriptors."""
     while True:
         try:
             readiness = Readiness(fd)
         except OSError as err:
             if err.errno not in (errno.EMFILE, errno.ENFILE):
                 raise
-            # an error would end the tasks that watch the kernel, and the process with them
+            # Poll instead. An exception would end the tasks that read the kernel's events, and
+            # with them the process.
             await anyio.sleep(_POLL_S)
             if _is_readable(fd):
                 return
@@ -62,6 +64,6 @@ async def wait_readable(fd: int) -> None:
 
 
 def _is_readable(fd: int) -> bool:
-    poller = select.poll()  # unlike epoll, it takes no descriptor
+    poller = select.poll()  # Unlike epoll, poll needs no descriptor.
     poller.register(fd, select.POLLIN)
     return bool(poller.poll(0))

@@ -1,12 +1,13 @@
-"""Background tasks that outlast their errors: a failure is retried, and never ends the process.
+"""Background tasks that survive their errors: a failure is retried, and never ends the process.
 
 A :class:`Reconciler` runs rounds of work that compare a desired state with the real one.
 :func:`keep_running` restarts a task that runs until it is cancelled, such as a reader of events.
 Both log the first failure and the recovery, and back off in between.
 
-An owner that has a warning of its own for some errors names them as ``expected``, and reads
-``last_error``. The state store warns of its failed writes. All other errors are listed by
-:func:`failing_tasks`, for the warning ``task-failing``.
+:func:`failing_tasks` lists the failing tasks for the status warning ``task-failing``. It leaves out
+two kinds of errors, which have warnings of their own. The first kind are the errors that a
+reconciler's owner passes as ``expected``; the owner reads ``last_error`` and reports them itself.
+The second kind are failed writes of the state store.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ from weftnet.base.trigger import Trigger
 log = logging.getLogger(__name__)
 
 Work = Callable[[], Awaitable[object]]
-#: The first and the longest delay before a failed task is tried again.
+#: The initial and the maximum delay before a failed task is retried.
 RETRY_S: Final = (1.0, 30.0)
-#: A restarted task has recovered when it has run for this long.
+#: Time for which a restarted task must run without an error to count as recovered.
 _STEADY_S: Final = 10.0
 
 _unreported: Final[dict[_Failures, None]] = {}
@@ -39,7 +40,7 @@ def failing_tasks() -> dict[str, str]:
 
 
 class _Failures:
-    """The present run of failures of one task."""
+    """The record of one task's consecutive failures."""
 
     def __init__(
         self, name: str, retry_s: tuple[float, float], expected: tuple[type[Exception], ...]
@@ -80,10 +81,12 @@ class _Failures:
 class Reconciler:
     """A loop that calls ``work`` on request, at intervals, and again after each failure.
 
-    ``name`` says what the work does, as in "store the member list". ``interval_s`` is the longest
-    time between two rounds, or a function that returns it after each round; with None, only a
-    request starts a round. ``debounce_s`` is a pause after a request, in which further requests
-    join it, and ``pause_s`` the least time from the end of a round to the next one.
+    ``name`` says what the work does, as in "store the member list". Each call is a *round*.
+
+    ``interval_s`` is the maximum time between two rounds. If it is a function, it is called after
+    each round. If it is None, only a request starts a round. ``debounce_s`` delays a requested
+    round, so that further requests share that round. ``pause_s`` is the minimum time from the end
+    of a successful round to the start of the next.
     """
 
     def __init__(
@@ -111,11 +114,14 @@ class Reconciler:
         return self._failures.last_error
 
     def request(self) -> None:
-        """Request a round. A request during a round, or before :meth:`run`, is kept."""
+        """Request a round. A request made during a round or before :meth:`run` is not lost."""
         self._trigger.set()
 
     async def run(self, *, at_once: bool = False) -> None:
-        """Run rounds until cancelled; the first one waits like any other, unless ``at_once``."""
+        """Run rounds until cancelled.
+
+        The first round waits for a request or for the interval, unless ``at_once`` is set.
+        """
         try:
             if at_once:
                 self._trigger.clear()
@@ -139,7 +145,10 @@ class Reconciler:
         await self._trigger.wait(interval_s, debounce_s=self._debounce_s)
 
     async def _back_off(self, delay_s: float) -> None:
-        """Wait before a retry. A request may have removed the cause, so it shortens the delay."""
+        """Wait ``delay_s`` before a retry.
+
+        A request may mean that the cause is gone, so it cuts the wait to the initial retry delay.
+        """
         await anyio.sleep(self._first_retry_s)
         await self._trigger.wait(delay_s - self._first_retry_s)
 

@@ -1,4 +1,4 @@
-"""The content of a resolver's file such as ``/etc/resolv.conf``. Source of truth: resolver(5)."""
+"""A parser for resolver configuration files such as ``/etc/resolv.conf``. Ref: resolver(5)."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from typing import Any
 
 
 def parse_resolver(text: str) -> dict[str, Any]:
-    """Return the settings in the text of a resolver's file, under the keys of a CNI result.
+    """Return the settings of a resolv.conf file, under the keys that a CNI result uses.
 
-    These are ``nameservers``, ``domain``, ``search`` and ``options``, each if there are any.
+    The keys are ``nameservers``, ``domain``, ``search`` and ``options``. A key is absent if the
+    file has no such setting.
     """
     dns: dict[str, Any] = {}
     for line in text.splitlines():

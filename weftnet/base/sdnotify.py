@@ -1,8 +1,8 @@
-"""The sd_notify protocol, by which a process reports its state to the service manager: both ends.
+"""Sender and receiver of sd_notify, by which a process reports its state to its service manager.
 
 A process sends datagrams of ``KEY=value`` lines to the Unix socket named by NOTIFY_SOCKET; without
-that variable nothing is sent. The supervisor also *receives* such datagrams from its children
-(:class:`NotifyReceiver`), from an abstract socket so that no file can be left behind.
+that variable nothing is sent. A node's supervisor also *receives* such datagrams from its children
+(:class:`NotifyReceiver`). It uses an abstract socket, so that no file can be left behind.
 
 Ref: sd_notify(3), systemd.service(5) Type=notify and notify-reload, sd_watchdog_enabled(3).
 """
@@ -18,12 +18,13 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import Final, Self
 
-#: The number of keep-alives in one time-out of a watchdog.
+#: The number of keep-alives that a process sends within one watchdog time-out.
 BEATS: Final = 3
-#: Has the service manager's socket while NOTIFY_SOCKET still names that of the node's launcher.
+#: The variable that holds the service manager's socket while a new node starts. Until the node is
+#: ready, NOTIFY_SOCKET names the socket of the process that launched it.
 MANAGER: Final = "WEFT_MANAGER_SOCKET"
 _CRED: Final = struct.Struct("3i")  # struct ucred: pid, uid, gid
-#: Begins the address of a :class:`NotifyReceiver`.
+#: The prefix of the address of every :class:`NotifyReceiver`.
 RECEIVER_PREFIX: Final = "@weft-"
 _DATAGRAM_LEN_MAX: Final = 4096
 
@@ -35,7 +36,7 @@ def _socket_address(text: str) -> str:
 class Notifier:
     """The sender. It ignores errors, since the process can run without its service manager.
 
-    Each message takes a new socket, unless the caller lends one as ``sock``.
+    It opens a new socket for each message, unless the caller passes a socket as ``sock``.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class Notifier:
         return True
 
     def ready(self, status: str) -> bool:
-        """Report the end of the start, or of a reload."""
+        """Report that the start or a reload has finished."""
         return self.send(READY=1, STATUS=status)
 
     def reloading(self) -> bool:
@@ -109,7 +110,7 @@ def watchdog_interval_s(environ: Mapping[str, str] | None = None) -> float | Non
 
 
 class NotifyReceiver:
-    """The receiver for child processes; the kernel attests which of them sent a datagram."""
+    """The receiver of messages from child processes. The kernel supplies each sender's PID."""
 
     def __init__(self) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
@@ -138,7 +139,7 @@ class NotifyReceiver:
                 continue
             if kind == socket.SCM_CREDENTIALS and len(data) >= _CRED.size:
                 pid = _CRED.unpack_from(data)[0]
-            elif kind == socket.SCM_RIGHTS:  # descriptors that nothing here asks for would leak
+            elif kind == socket.SCM_RIGHTS:  # Close any passed descriptors, or they would leak.
                 passed = array.array("i")
                 passed.frombytes(data[: len(data) - len(data) % passed.itemsize])
                 for descriptor in passed:

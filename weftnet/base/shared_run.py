@@ -1,6 +1,6 @@
-"""One run of a job for all tasks that need it, as in a group commit.
+"""Batching of a job, so that one run serves all tasks that wait for it, as in a group commit.
 
-Behind a lock each task would run the job itself, and the last would wait for all those runs.
+With a plain lock, each task would run the job itself, and the last task would wait for all runs.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _T = TypeVar("_T")
 
 
 class SharedRun(Generic[_T]):
-    """A job that takes the items of all tasks that wait for it. One of these tasks runs it."""
+    """A job that processes the items of all waiting tasks at once. One of those tasks runs it."""
 
     def __init__(self, job: Callable[[list[_T]], Awaitable[object]]) -> None:
         self._job = job
@@ -23,9 +23,10 @@ class SharedRun(Generic[_T]):
         self._ended = Notification()
 
     async def join(self, item: _T) -> None:
-        """Return after a run with ``item`` that began after this call, so after two runs at most.
+        """Submit ``item``, and return when a run of the job has processed it.
 
-        If a run fails or is cancelled, that concerns only its own task; the others run again.
+        That run begins after this call, so the caller waits for at most two successful runs. If a
+        run fails or is cancelled, only the task that ran it is affected. The other tasks retry.
         """
         key = object()
         self._waiting[key] = item

@@ -1,7 +1,7 @@
-"""Typed signals, by which one part of a process notifies others that it does not know.
+"""Typed signals (the observer pattern), by which a component notifies receivers it does not know.
 
-A signal is made first and given to the sender's constructor, so the sender is complete before its
-receivers exist.
+Create the signal first and pass it to the sender's constructor. The sender can then be constructed
+before its receivers exist.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ _P = ParamSpec("_P")
 
 
 class Signal(Generic[_P]):
-    """A list of receivers, which are called synchronously in the order of their connection."""
+    """A list of receivers, which are called synchronously in the order in which they connected."""
 
     def __init__(self) -> None:
         self._receivers: list[Callable[_P, object]] = []
@@ -23,6 +23,6 @@ class Signal(Generic[_P]):
         self._receivers.append(receiver)
 
     def emit(self, *args: _P.args, **kwargs: _P.kwargs) -> None:
-        """Call all receivers; an exception of one reaches the sender."""
+        """Call all receivers. An exception in a receiver propagates to the sender."""
         for receiver in self._receivers:
             receiver(*args, **kwargs)

@@ -1,8 +1,8 @@
-"""Standby: a process that is started early, imports its modules, and waits until it is needed.
+"""Support for a standby process, which starts early, imports its modules, and waits until needed.
 
 The parent sets the variable :data:`STANDBY` and gives the process a pipe as standard input. When
-the parent closes the pipe, the process continues. This saves most of the start of control and
-router, which is the import of their modules.
+the parent closes the pipe, the process continues. A node's control and router processes spend most
+of their start-up time on imports, so a standby can take over much faster than a new process.
 """
 
 from __future__ import annotations
@@ -19,17 +19,19 @@ from weftnet.base.log import kv
 from weftnet.base.sdnotify import BEATS, Notifier, watchdog_interval_s
 
 STANDBY: Final = "WEFT_STANDBY"
-#: Its values: the process replaces that of another node, or only waits for its own node's control.
+#: The values of :data:`STANDBY`. A successor replaces the corresponding process of a running node.
+#: An early process replaces nothing; it waits until its own node's control process is ready.
 SUCCESSOR: Final = "1"
 EARLY: Final = "early"
 #: The variable that the process sends by sd_notify once its modules are imported.
 PREPARED: Final = "X_WEFT_PREPARED"
-#: The variable by which a child says why the node is not ready; empty if it is.
+#: The sd_notify variable by which a child says why the node is not ready. Empty means ready.
 UNREADY: Final = "X_WEFT_UNREADY"
-#: Set for a node that replaces the running one as planned, to the peers that were given to that
-#: one, as JSON. See :mod:`weftnet.cli.launch.launcher`.
+#: The environment variable that marks a node as the planned replacement of the running node. Its
+#: value is the running node's configured peers, as JSON. See :mod:`weftnet.cli.launch.launcher`.
 REPLACES: Final = "WEFT_REPLACES"
-#: The signal on which a node lets its standby take over, and stays in case that one fails.
+#: The signal that makes a node hand over to its standby. The node does not exit at once, in case
+#: the standby fails.
 STEP_ASIDE: Final = signal.SIGUSR1
 _REASON_LEN_MAX: Final = 1000
 _POLL_S: Final = 2.0
@@ -38,18 +40,21 @@ log = logging.getLogger(__name__)
 
 
 def is_standby() -> bool:
-    """Return whether this process is a successor that has not begun to wait."""
+    """Return whether this process is a successor that has not yet begun to wait for activation."""
     return os.environ.get(STANDBY) == SUCCESSOR
 
 
 def is_held_back(process: Path) -> bool:
-    """Return whether the process with this directory in /proc waits for its node's control."""
+    """Return whether a process started as :data:`EARLY` and still waits for its control process.
+
+    ``process`` is the process's directory in /proc.
+    """
     is_early = f"{STANDBY}={EARLY}".encode() in (process / "environ").read_bytes().split(b"\0")
     return is_early and (process / "fd/0").is_fifo()
 
 
 def report_unready(notifier: Notifier, reason: str) -> bool:
-    """Send the parent why the pod is not ready; return False if that has to be retried."""
+    """Report to the parent why the pod is not ready; return False if the caller should retry."""
     line = " ".join(reason.split())[:_REASON_LEN_MAX]
     return notifier.send(**{UNREADY: line}) or not notifier.enabled
 
@@ -57,8 +62,8 @@ def report_unready(notifier: Notifier, reason: str) -> bool:
 def wait_for_activation(blocker: Callable[[], str] = str) -> bool:
     """Wait until the parent closes standard input; return whether this process is a successor.
 
-    A process that was not started as a standby does not wait. While ``blocker`` returns a reason,
-    the process does not report that it is prepared.
+    A process that was not started as a standby does not wait. ``blocker`` returns the reason why a
+    successor cannot take over yet, or "". The successor reports :data:`PREPARED` only after "".
     """
     if (role := os.environ.pop(STANDBY, "")) == EARLY:
         _wait_until_closed()
@@ -87,7 +92,7 @@ def _wait_until_closed() -> None:
 
 
 def _is_closed(wait_s: float | None) -> bool:
-    """Send a keep-alive, and return whether the parent closes standard input in time."""
+    """Send a keep-alive, and return whether the parent closes standard input within ``wait_s``."""
     if watchdog_interval_s():
         Notifier().keep_alive()
     return bool(select.select([0], [], [], wait_s)[0])

@@ -1,11 +1,12 @@
-"""A standard error that cannot stall its writers, for the processes of a node.
+"""A replacement for standard error that keeps a node's processes from blocking on their log.
 
 The reader of a node's log may stop: a log driver whose server is down, a terminal after Ctrl-S, a
-hanging disk. So log lines, messages and tracebacks all go into one bounded queue, and a thread
-writes them. Lines that do not fit, or that the disk refuses, are dropped and counted.
+hanging disk. Log lines, messages and tracebacks therefore all go into one bounded queue, and a
+thread writes them. Lines that do not fit in the queue, or whose write fails, are dropped and
+counted.
 
-While the reader keeps up, a caller waits a moment for its line. So the log has the last lines of a
-process that is killed, and shows an event before the node reports that event to anybody.
+As long as the reader keeps up, a caller waits briefly until its line is written. The log therefore
+has the last lines of a killed process, and shows an event before the node reports it elsewhere.
 """
 
 from __future__ import annotations
@@ -30,17 +31,18 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 QUEUE_BYTES: Final = 1 << 20
-#: The name of the log among the tasks that a node reports as failing.
+#: The task name under which a node's status reports that the log cannot be written.
 LOG_TASK: Final = "write its log"
-#: A write that has taken this long has stalled. A process that exits does not wait for it.
+#: Duration after which a write counts as stalled. An exiting process does not wait for it.
 _STALL_S: Final = 2.0
-#: The longest wait for one line, and the share of the time that all these waits may take.
+#: Maximum time for which a caller waits until its line is written.
 _WAIT_MAX_S: Final = 0.2
+#: Maximum fraction of the elapsed time that all those waits together may take.
 _WAIT_SHARE: Final = 0.05
 
 
 class QueuedWriter(io.RawIOBase):
-    """A stream whose writes are queued, for the thread that runs :meth:`run`."""
+    """A stream that queues what is written to it. A thread in :meth:`run` empties the queue."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -84,14 +86,14 @@ class QueuedWriter(io.RawIOBase):
         self._may_wait_s = max(limit_s - (self._waited_at - begun_s), 0.0)
 
     def problem(self) -> str:
-        """Return why lines are not written; "" if they are."""
+        """Return why lines are not being written, or "" if there is no problem."""
         since_s = self._writing_since_s
         if since_s is not None and (waited_s := time.monotonic() - since_s) > _STALL_S:
             return f"standard error has taken nothing for {waited_s:.0f} s"
         return self._error
 
     def drain(self) -> None:
-        """Wait until the queue is written, but not for a reader that has stalled."""
+        """Wait a limited time until the queue is empty. Do not wait if writes stall or fail."""
         with self._changed:
             self._changed.wait_for(lambda: not self._texts, 0 if self.problem() else _STALL_S)
 
@@ -109,7 +111,11 @@ class QueuedWriter(io.RawIOBase):
                 self._changed.notify_all()
 
     def _take_losses(self, sent: bytes) -> int:
-        """Count a text that was refused; return the dropped lines once the writer has caught up."""
+        """Return the number of dropped lines to report now, and reset the count.
+
+        If the write of ``sent`` failed, its lines count as dropped. The result is 0 until writes
+        succeed again and the queue has been emptied.
+        """
         with self._changed:
             if self._error:
                 self._dropped_lines += sent.count(b"\n")
@@ -133,15 +139,15 @@ class QueuedWriter(io.RawIOBase):
 
 
 def queue_stderr() -> None:
-    """Replace ``sys.stderr`` by a queue for the life of the process, before the log is set up."""
-    if sys.__stderr__ is None:  # the descriptor was closed, so its number may be another file's
+    """Replace ``sys.stderr`` by a :class:`QueuedWriter`. Call this before logging is set up."""
+    if sys.__stderr__ is None:  # Descriptor 2 was closed, so it may now belong to another file.
         return
     writer = QueuedWriter(sys.stderr.fileno())
-    # the thread inherits the mask: it must not take signals that the main thread holds back
+    # The new thread inherits this mask, so it never receives a signal that the main thread blocks.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
         threading.Thread(target=writer.run, name="stderr", daemon=True).start()
-    except RuntimeError:  # the host can start no thread; a log that may block is better than none
+    except RuntimeError:  # No thread can be started. A log that may block is better than no log.
         return
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -151,6 +157,6 @@ def queue_stderr() -> None:
 
 
 def log_problem() -> str:
-    """Return why this process's log is not written; "" if it is."""
+    """Return why this process's log is not being written, or "" if there is no problem."""
     writer = getattr(sys.stderr, "buffer", None)
     return writer.problem() if isinstance(writer, QueuedWriter) else ""

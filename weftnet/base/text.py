@@ -1,7 +1,7 @@
-"""Text from and for users: decoding of their files, and lists in messages. Sans-IO.
+"""Helpers that decode users' text files and format values for messages. Sans-IO.
 
-Editors and shells of Windows put a byte order mark before the text, end lines with CR LF, or write
-UTF-16. The first two are accepted; the last gets an error that says what to do.
+Editors and shells on Windows may put a byte order mark (BOM) before the text, end lines with CR LF,
+or write UTF-16. A BOM and CR LF are accepted. UTF-16 gets an error that says what to do.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-#: UTF-32 comes first, since one of its marks begins with a mark of UTF-16.
+#: UTF-32 comes first, because its little-endian BOM begins with the little-endian BOM of UTF-16.
 _OTHER_MARKS: Final = (
     (codecs.BOM_UTF32_LE, "UTF-32"),
     (codecs.BOM_UTF32_BE, "UTF-32"),
@@ -34,14 +34,14 @@ def without_mark(content: bytes) -> bytes:
     for mark, name in _OTHER_MARKS:
         if content.startswith(mark):
             raise EncodingError(f"it is saved as {name}; save it as UTF-8")
-    # without a mark: of the first two bytes one is zero and the other a letter
+    # Detect UTF-16 without a BOM: a leading ASCII character then has exactly one zero byte.
     if len(content) > 1 and content[:2].count(0) == 1:
         raise EncodingError("it is saved as UTF-16; save it as UTF-8")
     return content.removeprefix(codecs.BOM_UTF8)
 
 
 def decode_text(content: bytes) -> str:
-    r"""Decode a file; its lines end with ``\n``.
+    r"""Return the text of a UTF-8 file, with all line ends converted to ``\n``.
 
     Raises:
         EncodingError: the file is not in UTF-8.
@@ -61,7 +61,7 @@ def is_quoted_number(value: object) -> bool:
 
 
 def list_some(texts: Sequence[str], most: int = 3, separator: str = ", ") -> str:
-    """List the first of ``texts`` and count the others: ``a, b, c and 2 more``."""
+    """List the first ``most`` of ``texts`` and count the remainder: ``a, b, c and 2 more``."""
     more = f" and {len(texts) - most} more" if len(texts) > most else ""
     return separator.join(texts[:most]) + more
 

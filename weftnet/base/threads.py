@@ -1,4 +1,4 @@
-"""Blocking calls on worker threads, also while the host can start no further thread."""
+"""Blocking calls on worker threads, which keep working when the host cannot start a new thread."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ log = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
 _Arguments = TypeVarTuple("_Arguments")
 
-#: CPython has no other sign of this error than its text.
+#: CPython raises a plain RuntimeError when it cannot start a thread; only this text identifies it.
 _NO_THREAD: Final = ("can't start new thread",)
 _RETRY_S: Final = 0.02
 
@@ -27,9 +27,9 @@ async def run_in_thread(
 ) -> _Result:
     """Call ``function`` as ``anyio.to_thread.run_sync`` does, but wait if no thread can be started.
 
-    anyio starts a thread whenever all its workers are busy, which fails on a host or in a cgroup
-    without a free process ID. It never ends its last worker, so the calls then take turns on the
-    workers that exist.
+    anyio starts a thread whenever all its workers are busy. That fails if the host or the cgroup
+    has no free process ID. anyio never ends its last worker, so the call can wait until an existing
+    worker is free.
     """
     has_begun = has_waited = False
 

@@ -1,4 +1,4 @@
-"""Deadlines by key, a task that waits for them, and ticks on which periodic work falls together."""
+"""Timers: a table of deadlines by key, a task that waits for them, and rounding to common ticks."""
 
 from __future__ import annotations
 
@@ -12,23 +12,25 @@ from typing import Final, Generic, TypeVar
 from weftnet.base.reconciler import keep_running
 from weftnet.base.trigger import Trigger
 
-#: The delays before a task that runs timers is started again. Longer ones would time peers out.
+#: The initial and the maximum delay before a failed timer task is restarted. With longer delays,
+#: connections to peers would time out.
 TIMERS_RETRY_S: Final = (0.1, 1.0)
 
 _Key = TypeVar("_Key", bound=Hashable)
 
 
 def last_tick(when: float, tick_s: float, origin: float = 0.0) -> float:
-    """Return the last tick that is not after ``when``; one of the ticks is at ``origin``.
+    """Round ``when`` down to a tick. Ticks are ``tick_s`` apart, and one is at ``origin``.
 
-    A wake-up costs more than a heartbeat, so the heartbeats of many connections share one.
+    Waking the process costs more than sending a heartbeat. Rounding lets the heartbeats of many
+    connections share one wake-up.
     """
-    # the margin keeps a time that is on a tick, but for rounding, from falling to the one before
+    # Without the margin, floating-point error could move a time on a tick to the previous tick.
     return origin + math.floor((when - origin) / tick_s + 1e-4) * tick_s
 
 
 def wall_clock_origin() -> float:
-    """Return the monotonic time at which the wall clock was 0: an origin that hosts share."""
+    """Return the monotonic time at which the wall clock was 0, as an origin that hosts share."""
     return time.monotonic() - time.time()
 
 
@@ -51,8 +53,8 @@ class Timers(Generic[_Key]):
     def set_by(self, key: _Key, when: float) -> None:
         """Set the deadline of ``key`` unless the key has an earlier one already.
 
-        Use this for deadlines that are often postponed: waking up too early costs less than a new
-        entry each time.
+        Use this for deadlines that are often postponed. Waking up too early costs less than adding
+        a heap entry for every postponement.
         """
         armed = self._when.get(key)
         if armed is None or armed > when:
@@ -77,11 +79,11 @@ class Timers(Generic[_Key]):
 
 
 class TimerTask(Generic[_Key]):
-    """Calls ``on_due`` with a key and the time when the key's deadline has passed.
+    """A task that calls ``on_due`` with a key and the current time when the key's deadline passes.
 
-    The task is woken only for a deadline that is earlier than all others. Postponed deadlines are
-    kept, so ``on_due`` may be called early, and has to set the next one. ``name`` is that of
-    the task, as for :func:`~weftnet.base.reconciler.keep_running`.
+    A new deadline wakes the task only if it is earlier than all others. A key's deadline is never
+    moved to a later time, so ``on_due`` may be called early, and must then set the deadline again.
+    ``name`` names the task for :func:`~weftnet.base.reconciler.keep_running`.
     """
 
     def __init__(self, on_due: Callable[[_Key, float], None], name: str) -> None:
@@ -92,13 +94,13 @@ class TimerTask(Generic[_Key]):
         self._wakes_at = math.inf
 
     def set_by(self, key: _Key, when: float) -> None:
-        """Have ``key`` called at the monotonic time ``when``, or earlier."""
+        """Schedule a call of ``on_due`` for ``key`` at the monotonic time ``when``, or earlier."""
         self._timers.set_by(key, when)
         if when < self._wakes_at:
             self._rearm.set()
 
     async def run(self) -> None:
-        """Make the calls until cancelled. A call that fails is repeated."""
+        """Call ``on_due`` for each due key until cancelled. A call that fails is repeated."""
         await keep_running(self._name, self._make_calls, retry_s=TIMERS_RETRY_S)
 
     async def _make_calls(self) -> None:
@@ -112,7 +114,7 @@ class TimerTask(Generic[_Key]):
             for key in list(self._timers.due(now)):
                 try:
                     self._on_due(key, now)
-                except Exception as err:  # noqa: BLE001  the other keys are due all the same
+                except Exception as err:  # noqa: BLE001  the other due keys still need their calls
                     self._timers.set_by(key, now)
                     errors.append(err)
             if errors:

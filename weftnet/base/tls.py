@@ -1,4 +1,4 @@
-"""The TLS context of a client that trusts what its host trusts."""
+"""The TLS context for clients, which by default trusts the host's certificate authorities (CAs)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import ssl
 from pathlib import Path
 from typing import Final
 
-#: The certificate authorities that a host trusts: on Debian, on RHEL and Fedora, and on SUSE.
+#: The host's bundle of trusted CAs: on Debian, on RHEL and Fedora, and on SUSE.
 _HOST_AUTHORITIES: Final = (
     Path("/etc/ssl/certs/ca-certificates.crt"),
     Path("/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"),
@@ -15,11 +15,11 @@ _HOST_AUTHORITIES: Final = (
 
 
 def client_context(*, file: Path | None = None, pem: str = "") -> ssl.SSLContext:
-    """Return a context that trusts the authorities in ``file`` or ``pem``, or else the host's.
+    """Return a context that trusts the CAs in ``file`` or ``pem``, or by default the host's CAs.
 
-    It trusts each of them, root or not, as Go and curl do. Python's default flags differ by
-    release: before 3.13 they want a self-signed root, and since then key identifiers, which the CAs
-    of older clusters lack.
+    The context trusts each of these CAs even if it is not a root, as Go and curl do. Python's
+    default flags are not used. Before 3.13 they require a self-signed root. Since 3.13 they require
+    key identifiers, which the CAs of older Kubernetes clusters lack.
 
     Raises:
         OSError: a file cannot be read, or a certificate is not valid.
@@ -30,7 +30,8 @@ def client_context(*, file: Path | None = None, pem: str = "") -> ssl.SSLContext
         context.load_verify_locations(file, cadata=pem or None)
         return context
     context.load_default_certs()
-    if ssl.get_default_verify_paths().cafile is None:  # as in the packages' own OpenSSL
+    # The OpenSSL that Weftnet's packages bundle has no default CA file.
+    if ssl.get_default_verify_paths().cafile is None:
         for path in filter(Path.exists, _HOST_AUTHORITIES):
             context.load_verify_locations(path)
     return context

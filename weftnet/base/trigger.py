@@ -1,7 +1,7 @@
 """Wake-ups between tasks, for loops that reconcile when something has changed.
 
-An :class:`anyio.Event` cannot be cleared, so a loop has to replace it, and loses a wake-up if it
-does so at the wrong moment. These two classes get the order right once.
+An :class:`anyio.Event` cannot be cleared. A loop must replace the event instead, and loses a
+wake-up if it does so at the wrong moment. The two classes here implement the correct order.
 """
 
 from __future__ import annotations
@@ -13,18 +13,19 @@ from typing import Final
 import anyio
 import anyio.lowlevel
 
-#: uvloop counts in milliseconds. A task that wakes before its deadline would spin until then.
+#: The resolution of uvloop's timers, which is added to each time-out. Otherwise a task could wake
+#: just before its deadline, and would spin until the deadline.
 _RESOLUTION_S: Final = 0.001
 
 
 class Trigger:
-    """A request for another round of one task's loop.
+    """A flag by which other code requests another round (iteration) of one task's loop.
 
-    A request is kept until the task waits, and many requests make one round. A request during a
-    round makes another, since the round may have read the state before it changed.
+    A request is kept until the task waits, and many requests result in one round. A request during
+    a round causes a further round, because the running round may have read the old state.
 
-    Nearly every message and timer passes a trigger, so it uses the event loop's futures: an event
-    and a cancel scope for each round cost more than most rounds.
+    Nearly every message and timer goes through a trigger, so the class uses asyncio's futures
+    directly. An anyio event and a cancel scope for each round would cost more than most rounds.
     """
 
     def __init__(self) -> None:
@@ -46,9 +47,9 @@ class Trigger:
         self._is_set = False
 
     async def wait(self, timeout_s: float | None = None, *, debounce_s: float = 0.0) -> bool:
-        """Wait for a request and take it; return False if none came within ``timeout_s``.
+        """Wait for a request and clear it; return False if none came within ``timeout_s``.
 
-        ``debounce_s`` is a pause after the request, in which further requests join it.
+        ``debounce_s`` delays the return after a request, so that further requests share the round.
         """
         if self._is_set or (timeout_s is not None and timeout_s <= 0):
             await anyio.lowlevel.checkpoint()
@@ -82,7 +83,7 @@ def _wake(waiter: asyncio.Future[None]) -> None:
 
 
 class Notification:
-    """Wakes all tasks that wait at the moment; nothing is kept for later ones.
+    """A broadcast that wakes all tasks that are waiting. It is not kept for tasks that wait later.
 
     Waiters test their condition in a loop, as with a condition variable.
     """

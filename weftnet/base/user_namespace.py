@@ -1,8 +1,9 @@
-"""Whether this process is in a user namespace, as in an unprivileged container of LXC or Incus.
+"""Detection of a user namespace, such as that of an unprivileged LXC or Incus container.
 
-Its root has every capability for its own networks, and none for the machine: it loads no BPF
-program and no module, and has no socket buffer beyond the machine's limits. Linux since "netfilter:
-disable payload mangling in userns" also lets neither nftables nor a packet queue write to a packet.
+Root in a user namespace has every capability for its own networks, but none for the machine. It
+cannot load a BPF program or a kernel module, or raise a socket buffer above the machine's limits.
+Since the Linux commit "netfilter: disable payload mangling in userns", it also cannot modify a
+packet through nftables or a netfilter queue.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-#: PROC_USER_INIT_INO of the kernel.
+#: The inode number of the initial user namespace (the kernel's PROC_USER_INIT_INO).
 _INITIAL: Final = 0xEFFFFFFD
 
 

@@ -1,10 +1,10 @@
-"""The program's version, and the commit that it was made from. The build reads both here.
+"""The program's version, and the commit that it was built from. The build also reads both here.
 
-``commit.txt`` has the commit in every archive and installation: ``git archive`` and setup.py fill
-it in. In a checkout it has git's placeholder, and the commit is read from the repository.
+In an archive or an installation, ``commit.txt`` contains the commit: ``git archive`` and setup.py
+fill it in. In a checkout, the file contains git's placeholder, and the commit is read from git.
 """
 
-# os.path, because pathlib would slow down `weft version`
+# This file uses os.path, because importing pathlib would slow down `weft version`.
 # ruff: noqa: PTH118, PTH120, PTH123
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def checked_out(tree: str) -> str:
 
 
 def _ask_git(tree: str) -> str:
-    """Return the commit of a repository that stores its references otherwise, as in reftables."""
+    """Return the commit by running git, for a repository with another ref format (reftable)."""
     import subprocess
 
     argv = ["git", "-C", tree, "rev-parse", "HEAD"]

@@ -1,9 +1,10 @@
-"""The watchdog: a process proves that its event loop turns, and is replaced if it does not.
+"""The watchdog, which has a process replaced if its event loop hangs.
 
-The loop sends ``WATCHDOG=1`` to the supervisor, or to systemd. Silence alone is no hang, since a
-restart would only add to the load of a starved host. :class:`Stall` decides which time counts.
+The event loop sends the keep-alive ``WATCHDOG=1`` to the node's supervisor, or to systemd. Missing
+keep-alives alone do not prove a hang: the host may be short of CPU, and a restart would only add to
+its load. :class:`Stall` decides how much of the time without keep-alives counts as a hang.
 
-Source of truth: docs/design/supervision.md#hangs.
+Ref: docs/design/supervision.md#hangs.
 """
 
 from __future__ import annotations
@@ -22,21 +23,24 @@ from typing import Final
 
 from weftnet.base.sdnotify import BEATS, MANAGER, Notifier, watchdog_interval_s
 
-#: Ends a process that hangs, as ``WatchdogSignal=`` in the units. SIGABRT would dump a core.
+#: The signal that ends a hung process; ``WatchdogSignal=`` in the systemd units names it too. The
+#: usual SIGABRT would dump a core.
 HANG_SIGNAL: Final = signal.SIGALRM
 _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 _STDERR: Final = 2
 
 
 class Stall:
-    """How long the main thread of a silent process has hung, from samples of its state.
+    """A measurement of how long the main thread of a process has hung since its last keep-alive.
 
-    * While the thread sleeps or is stopped, the observer's intervals count. The clock does not, so
-      a suspend, or a freeze of both, adds one interval at most.
-    * While the thread is runnable, only its CPU time counts. So an endless loop hangs, and a thread
-      that waits for a CPU does not.
-    * Uninterruptible sleep is counted apart, in ``blocked_s``. No signal would end it, and a new
-      process would wait for the same disk.
+    An observer samples the thread's state at intervals.
+
+    * If the thread sleeps or is stopped, the nominal length of the interval counts, not the elapsed
+      time. A suspend of the host, or a freeze of observer and thread, adds at most one interval.
+    * If the thread is runnable, only its CPU time counts. An endless loop is therefore a hang, but
+      waiting for a CPU is not.
+    * Uninterruptible sleep is counted separately, in ``blocked_s``. No signal would end that sleep,
+      and a new process would wait for the same disk.
 
     Ref: proc_pid_stat(5).
     """
@@ -47,10 +51,10 @@ class Stall:
         self.hung_s = self.blocked_s = 0.0
 
     def sample(self, interval_s: float) -> None:
-        """Count the interval that has just ended."""
+        """Read the thread's state, and account for the interval that has just ended."""
         try:
             fields = self._stat.read_bytes().rpartition(b")")[2].split()
-        except OSError:  # without evidence, the process is left alone
+        except OSError:  # The state is unknown, so the interval does not count as a hang.
             return
         cpu_s = (int(fields[11]) + int(fields[12])) / _TICKS_PER_S
         if fields[0] == b"D":
@@ -73,7 +77,7 @@ async def keeping_alive() -> AsyncIterator[None]:
     if (timeout_s := watchdog_interval_s()) is None:
         yield
         return
-    # The socket stays open, since a process that is out of descriptors does not hang.
+    # Keep one socket open, so that a process that runs out of descriptors still sends keep-alives.
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
         keeper = _Keeper(Notifier(sock=sock), timeout_s)
         try:
@@ -83,7 +87,11 @@ async def keeping_alive() -> AsyncIterator[None]:
 
 
 class _Keeper:
-    """The sender of one process's keep-alives. It is a timer, since a task would group errors."""
+    """The sender of one process's keep-alives.
+
+    It uses a timer of the event loop. A task would need a task group, which would wrap the errors
+    of the caller's block in an exception group.
+    """
 
     def __init__(self, notifier: Notifier, timeout_s: float) -> None:
         self._notifier = notifier
@@ -93,7 +101,7 @@ class _Keeper:
         self._beat()
         if "WATCHDOG_PID" in os.environ or MANAGER in os.environ:  # the watchdog is systemd's
             with suppress(RuntimeError):  # no thread can be started
-                threading.Thread(target=self._vouch, name="watchdog", daemon=True).start()
+                threading.Thread(target=self._report_late, name="watchdog", daemon=True).start()
 
     def stop(self) -> None:
         self._timer.cancel()
@@ -104,8 +112,12 @@ class _Keeper:
         self._sent_s, self._stall = time.monotonic(), Stall(os.getpid())
         self._timer = asyncio.get_running_loop().call_later(self._beat_s, self._beat)
 
-    def _vouch(self) -> None:
-        """Judge a late event loop in the place of systemd, which counts only elapsed time."""
+    def _report_late(self) -> None:
+        """Report to systemd from a thread while the event loop is late.
+
+        systemd counts only elapsed time. So this thread sends the keep-alives until :class:`Stall`
+        shows a real hang, and then triggers the watchdog.
+        """
         while not self._ended.wait(self._beat_s):
             if time.monotonic() - self._sent_s > self._beat_s:
                 (stall := self._stall).sample(self._beat_s)
