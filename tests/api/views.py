@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from tests.control.router_link.fake_router import READY
 from tests.control.router_link.fake_router import report as fake_report
-from weftnet.api.node_view import Membership, NodeView
+from weftnet.api.node_view import MembershipView, NodeView
 from weftnet.base.names import PeerName
 from weftnet.contract.ipc import (
     BroadcastRoute,
@@ -106,7 +106,7 @@ def pair(established: bool = True) -> tuple[PeerRecord, PeerRecord]:
     )
 
 
-def member(**changes: Any) -> Membership:
+def member(**changes: Any) -> MembershipView:
     """Two nodes in a mesh without a password, as in the vectors."""
     fields: dict[str, Any] = {
         "protocol": (1, 2),
@@ -116,11 +116,11 @@ def member(**changes: Any) -> Membership:
         "peers": pair(),
         "connections": (live(),),
     }
-    return Membership(**(fields | changes))
+    return MembershipView(**(fields | changes))
 
 
 def node(
-    membership: Membership | None = None,
+    membership: MembershipView | None = None,
     *,
     forwarders: tuple[ForwarderReport, ...] | None = None,
     up: bool = True,

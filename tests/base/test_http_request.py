@@ -10,9 +10,9 @@ import pytest
 
 from weftnet.base.http_request import (
     ConnectionLostError,
+    HttpResponse,
     RequestError,
     RequestTimeoutError,
-    Response,
     ServerDownError,
     request,
 )
@@ -21,7 +21,7 @@ OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
 
 
-def _exchange(directory: Path, reply: bytes) -> tuple[bytes, Response]:
+def _exchange(directory: Path, reply: bytes) -> tuple[bytes, HttpResponse]:
     """Send a request to a server that replies so; return what it received, and the response."""
 
     def serve() -> bytes:
@@ -49,7 +49,7 @@ def _exchange(directory: Path, reply: bytes) -> tuple[bytes, Response]:
 )
 def test_each_framing_of_a_body(reply: bytes, tmp_path: Path) -> None:
     received, response = _exchange(tmp_path, reply)
-    assert response == Response(200, b"hello", "/a")
+    assert response == HttpResponse(200, b"hello", "/a")
     assert received.startswith(b"POST /a?b=c HTTP/1.1\r\nHost: localhost\r\n")
     assert received.endswith("Content-Length: 2\r\n\r\nä".encode())
 

@@ -10,7 +10,7 @@ from hypothesis import given, seed
 from hypothesis import strategies as st
 
 from weftnet.base import http_request
-from weftnet.base.http_request import Response
+from weftnet.base.http_request import HttpResponse
 from weftnet.doctor import weave_docker
 from weftnet.doctor.weave_docker import dependents, examine_docker, examine_docker_host
 from weftnet.host.files import HostFiles
@@ -52,7 +52,7 @@ def test_a_host_without_docker_has_no_check(tmp_path: Path) -> None:
 def test_versions_that_map_a_containers_own_address(
     monkeypatch: pytest.MonkeyPatch, version: object, warned: bool
 ) -> None:
-    response = Response(200, json.dumps({"Version": version}).encode(), "/version")
+    response = HttpResponse(200, json.dumps({"Version": version}).encode(), "/version")
     monkeypatch.setattr(http_request, "request", lambda *_, **__: response)
     checks = weave_docker.examine_docker_version(NOWHERE)
     assert [(each.state, "29.1" in each.remedy) for each in checks] == [("warn", True)] * warned
@@ -64,14 +64,14 @@ def test_versions_that_map_a_containers_own_address(
 )
 def test_live_restore_is_noted_from_docker_29(monkeypatch, version, enabled, noted) -> None:
     body = json.dumps({"Version": version, "LiveRestoreEnabled": enabled}).encode()
-    monkeypatch.setattr(http_request, "request", lambda *_, **__: Response(200, body, "/"))
+    monkeypatch.setattr(http_request, "request", lambda *_, **__: HttpResponse(200, body, "/"))
     checks = weave_docker.examine_docker_version(NOWHERE)
     assert ["live-restore" in each.detail for each in checks] == [True] * noted
 
 
 def found_in(responses: dict[str, bytes]) -> list[str]:
-    def request(_socket: Path, _method: str, target: str, **_: object) -> Response:
-        return Response(200, responses.get(target, b"[]"), target)
+    def request(_socket: Path, _method: str, target: str, **_: object) -> HttpResponse:
+        return HttpResponse(200, responses.get(target, b"[]"), target)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(http_request, "request", request)

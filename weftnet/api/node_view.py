@@ -1,7 +1,7 @@
 """Snapshots of a node's state, which the control process gathers and the HTTP API renders.
 
-:class:`NodeView` is the whole snapshot. Its :class:`Membership` has the same form whether the node
-takes part in the mesh or reads its peers from a file (``--static``).
+:class:`NodeView` is the whole snapshot. Its :class:`MembershipView` has the same form whether the
+node takes part in the mesh or reads its peers from a file (``--static``).
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class FloodsView(msgspec.Struct, frozen=True):
         return f"limited{but}; groups with listeners here: {groups}"
 
 
-class Membership(msgspec.Struct, frozen=True):
+class MembershipView(msgspec.Struct, frozen=True):
     """The peers of the network and the connections of this node.
 
     ``protocol`` has the lowest and the highest protocol version that the node supports; it is None
@@ -153,7 +153,7 @@ class NodeView(msgspec.Struct, frozen=True):
     port: int
     control_pid: int
     router_pid: int | None
-    membership: Membership
+    membership: MembershipView
     snapshot: Snapshot
     ready: RouterReady | None
     path_mtus: dict[bytes, PathMtuChanged]

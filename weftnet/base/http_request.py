@@ -47,7 +47,7 @@ class RequestTimeoutError(RequestError):
     """A server that did not respond in time, or left the connection in its backlog for too long."""
 
 
-class Response(NamedTuple):
+class HttpResponse(NamedTuple):
     """The server's response to a request for ``path``."""
 
     status: int
@@ -78,7 +78,7 @@ def request(
     content: str | bytes = "",
     timeout_s: float | None,
     on_chunk: OnChunk = None,
-) -> Response:
+) -> HttpResponse:
     """Send a request to ``server``, a Unix socket or ``IP:PORT``, and return the response.
 
     ``target`` is the path with its query, already percent-encoded. ``timeout_s`` limits each step
@@ -88,12 +88,12 @@ def request(
         ServerDownError: nothing listens, access is denied, or the connection was closed early.
         RequestError: the target is invalid, a step timed out, or the response is not HTTP.
     """
-    with closing(Connection(server)) as connection:
+    with closing(HttpConnection(server)) as connection:
         fields = {"Connection": "close", **(headers or {})}
         return connection.request(method, target, fields, content, timeout_s, on_chunk)
 
 
-class Connection:
+class HttpConnection:
     """A persistent connection to ``server``. Its first request opens it, and an error closes it."""
 
     def __init__(self, server: Path | str) -> None:
@@ -108,7 +108,7 @@ class Connection:
         content: str | bytes,
         timeout_s: float | None,
         on_chunk: OnChunk = None,
-    ) -> Response:
+    ) -> HttpResponse:
         """Send a request and return the response. Raises the same errors as :func:`request`."""
         body = content.encode() if isinstance(content, str) else content
         host = "localhost" if isinstance(self._server, Path) else self._server
@@ -120,7 +120,9 @@ class Connection:
             self._socket = self._socket or _connect(self._server, timeout_s)
             self._socket.settimeout(timeout_s)
             message = f"{method} {target} HTTP/1.1\r\n{head}\r\n".encode() + body
-            return Response(*_exchange(self._socket, message, on_chunk), target.partition("?")[0])
+            return HttpResponse(
+                *_exchange(self._socket, message, on_chunk), target.partition("?")[0]
+            )
         except RequestError:
             self.close()
             raise

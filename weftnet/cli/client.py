@@ -22,10 +22,10 @@ from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.http_request import (
     TARGET_LEN_MAX,
     ConnectionLostError,
+    HttpResponse,
     OnChunk,
     RequestError,
     RequestTimeoutError,
-    Response,
     ServerDownError,
     request,
 )
@@ -74,7 +74,7 @@ def get(
     accept: str = "text/plain",
     query: Fields = (),
     timeout_s: float | None = None,
-) -> Response:
+) -> HttpResponse:
     """Send a GET request and return the response, whatever its status.
 
     Raises:
@@ -200,7 +200,7 @@ def refuse_other_api(command: str, http_addr: str) -> None:
         )
 
 
-def check(response: Response) -> Response:
+def check(response: HttpResponse) -> HttpResponse:
     """Return a successful response; raise ApiError with the node's message for any other."""
     if response.is_success:
         return response
@@ -210,7 +210,7 @@ def check(response: Response) -> Response:
     raise ApiError(message or f"the node returned HTTP status {response.status}", response.status)
 
 
-def _decode(response: Response) -> Any:
+def _decode(response: HttpResponse) -> Any:
     try:
         return check(response).json()
     except ValueError as err:
@@ -227,7 +227,7 @@ def _request(
     *,
     timeout_s: float | None,
     on_chunk: OnChunk = None,
-) -> Response:
+) -> HttpResponse:
     addresses = parse_http_addrs(http_addr)
     if not addresses:
         raise ConfigError(f"{OPTION}: no address; give that of the node's HTTP API")
@@ -282,7 +282,7 @@ def _request(
     raise _not_running(addresses)
 
 
-def _when_admitted(send: Callable[[], Response], wait_s: float | None) -> Response:
+def _when_admitted(send: Callable[[], HttpResponse], wait_s: float | None) -> HttpResponse:
     """Send a request; repeat it for a time while this user has too many connections to the node."""
     deadline = time.monotonic() + (math.inf if wait_s is None else wait_s)
     while (response := send()).status == HTTPStatus.TOO_MANY_REQUESTS:

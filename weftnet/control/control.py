@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from weftnet.api.node_view import (
-    Membership,
+    MembershipView,
     NodeView,
     Remedies,
     SubsystemViews,
@@ -83,7 +83,7 @@ class Control(abc.ABC):
         """
 
     @abc.abstractmethod
-    def membership(self, report: RouterReport | None) -> Membership:
+    def membership(self, report: RouterReport | None) -> MembershipView:
         """Return the peers and connections."""
 
     @abc.abstractmethod

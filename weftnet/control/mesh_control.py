@@ -29,7 +29,7 @@ from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
 from weftnet.api.http_addr import loopback_ports
-from weftnet.api.node_view import Membership, SubsystemViews
+from weftnet.api.node_view import MembershipView, SubsystemViews
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.base.reconciler import keep_running
@@ -445,7 +445,7 @@ class MeshControl(Control):
         """Return the state of all subsystems."""
         return await self._subsystems.views()
 
-    def membership(self, report: RouterReport | None) -> Membership:  # noqa: ARG002
+    def membership(self, report: RouterReport | None) -> MembershipView:  # noqa: ARG002
         """Return the state of the mesh."""
         return self._subsystems.membership()
 

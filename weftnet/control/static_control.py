@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from weftnet.api.node_view import Membership
+from weftnet.api.node_view import MembershipView
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import join_host_port
 from weftnet.base.log import kv
@@ -84,7 +84,7 @@ class StaticControl(Control):
         pings = PingService(self.observe)
         return Services(ping=pings.ping, prove=partial(prove, pings.look, None))
 
-    def membership(self, report: RouterReport | None) -> Membership:
+    def membership(self, report: RouterReport | None) -> MembershipView:
         """Return the peers and connections of the peers file."""
         return membership(self._table, self.link.core.snapshot, report)
 
@@ -108,7 +108,9 @@ class StaticControl(Control):
         """Do nothing, since this node has no state."""
 
 
-def membership(table: StaticPeers, snapshot: Snapshot, report: RouterReport | None) -> Membership:
+def membership(
+    table: StaticPeers, snapshot: Snapshot, report: RouterReport | None
+) -> MembershipView:
     """Convert the table for the API. A link counts as established once a datagram has arrived."""
     receiving = {each.peer for each in (report.forwarders if report else ()) if each.rx_datagrams}
     nicks = {peer.name.octets: peer.nick for peer in table.peers}
@@ -124,7 +126,7 @@ def membership(table: StaticPeers, snapshot: Snapshot, report: RouterReport | No
         for connection in snapshot.connections
         if connection.peer in by_octets
     )
-    return Membership(
+    return MembershipView(
         protocol=None,
         encryption=False,
         discovery=False,

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from weftnet.api.node_view import KnownNetworks, Membership, NodeView, Observe, SubsystemViews
+from weftnet.api.node_view import KnownNetworks, MembershipView, NodeView, Observe, SubsystemViews
 from weftnet.base.address_plan import AddressPlan
 from weftnet.containers.service import ContainerService
 from weftnet.contract.warnings import not_writable
@@ -92,7 +92,7 @@ class Subsystems:
             floods=self.floods.view(),
         )
 
-    def membership(self) -> Membership:
+    def membership(self) -> MembershipView:
         """Return the state of the mesh, with the warnings of the state file and the member list."""
         membership = self.mesh.membership()
         warnings = [not_writable(problem)] if (problem := self.store.problem()) else []

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import anyio
 from msgspec.structs import replace
 
-from weftnet.api.node_view import Membership, Remedies, SubsystemViews
+from weftnet.api.node_view import MembershipView, Remedies, SubsystemViews
 from weftnet.base.errors import CniError, ConfigError
 from weftnet.base.reconciler import keep_running
 from weftnet.base.sdnotify import Notifier
@@ -222,7 +222,7 @@ class KubeControl(MeshControl):
         views = await super().subsystem_views()
         return views if self._policy is None else views._replace(policy=await self._policy.view())
 
-    def membership(self, report: RouterReport | None) -> Membership:
+    def membership(self, report: RouterReport | None) -> MembershipView:
         """Return the state of the mesh, with the warnings about the cluster."""
         membership = super().membership(report)
         cluster = (*self._guard.warnings(), *self._kube.warnings(), *self._stored.warnings)

@@ -28,7 +28,7 @@ import anyio
 import msgspec
 from msgspec.structs import replace
 
-from weftnet.api.node_view import Membership
+from weftnet.api.node_view import MembershipView
 from weftnet.base.ip import Family, split_host_port
 from weftnet.base.log import kv
 from weftnet.base.reconciler import Reconciler
@@ -171,7 +171,7 @@ class NodeGate:
                 return own.address_in(family)
         return ""
 
-    def describe(self, membership: Membership) -> Membership:
+    def describe(self, membership: MembershipView) -> MembershipView:
         """Add the gate's warnings and its count to the state of the mesh."""
         found = [*membership.warnings, *self._warnings()]
         networks = self._rule.networks or ()

@@ -31,7 +31,7 @@ import msgspec
 
 from weftnet.base import http_request
 from weftnet.base.errors import WeftError
-from weftnet.base.http_request import Connection, RequestError, Response, ServerDownError
+from weftnet.base.http_request import HttpConnection, HttpResponse, RequestError, ServerDownError
 from weftnet.base.node_container import in_container
 
 _T = TypeVar("_T")
@@ -161,7 +161,7 @@ class Docker:
 
     def _request(
         self, method: str, path: str, headers: dict[str, str], content: str | bytes
-    ) -> Response:
+    ) -> HttpResponse:
         socket, timeout_s = self.socket, self._timeout_s
         activation = Activation(socket)
         try:
@@ -172,7 +172,7 @@ class Docker:
             idle = _idle_connections(socket)
             if (connection := _take(idle)) is None:
                 activation.require_running()
-                connection = Connection(socket)
+                connection = HttpConnection(socket)
             response = connection.request(method, path, headers, content, timeout_s)
         except ServerDownError as err:
             error = DownError("permission denied" if err.denied else "not responding")
@@ -187,7 +187,7 @@ class Docker:
         return response
 
 
-def _checked(response: Response) -> bytes:
+def _checked(response: HttpResponse) -> bytes:
     """Return the content of a successful response; otherwise raise the runtime's error."""
     # 304 means that the change was not needed, as for the start of a running container
     if response.is_success or response.status == HTTPStatus.NOT_MODIFIED:
@@ -204,12 +204,12 @@ def one_line(text: str) -> str:
 
 
 @functools.cache
-def _idle_connections(_socket: Path) -> deque[Connection]:
+def _idle_connections(_socket: Path) -> deque[HttpConnection]:
     """Return the pool of a socket, which all callers in this process share."""
     return deque()
 
 
-def _take(idle: deque[Connection]) -> Connection | None:
+def _take(idle: deque[HttpConnection]) -> HttpConnection | None:
     with suppress(IndexError):
         while not (connection := idle.pop()).is_reusable():
             connection.close()

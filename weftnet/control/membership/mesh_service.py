@@ -27,7 +27,7 @@ from typing import Final
 import anyio
 from anyio.abc import TaskStatus
 
-from weftnet.api.node_view import Membership
+from weftnet.api.node_view import MembershipView
 from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
@@ -153,7 +153,7 @@ class MeshService:
         """Return the numbers of peers and of connections."""
         return f"{len(self.node.peers)} peers, {self.node.connection_count} connections"
 
-    def membership(self) -> Membership:
+    def membership(self) -> MembershipView:
         """Return the state of the mesh for status and reports."""
         streams = self.data_plane.streams
         streaming = () if streams is None else streams.planner.streaming

@@ -6,7 +6,7 @@ import sys
 import time
 from collections.abc import Iterable
 
-from weftnet.api.node_view import Membership
+from weftnet.api.node_view import MembershipView
 from weftnet.base.names import PeerName
 from weftnet.contract.features import Feature
 from weftnet.contract.overlays import FAST
@@ -66,10 +66,10 @@ class PeerViews:
             self._links[peer.name] = known
 
 
-def membership(mesh: Mesh, warnings: Iterable[NodeWarning], peers: PeerViews) -> Membership:
+def membership(mesh: Mesh, warnings: Iterable[NodeWarning], peers: PeerViews) -> MembershipView:
     """Return the state of the mesh."""
     options, own = mesh.options, mesh.connections()
-    return Membership(
+    return MembershipView(
         protocol=mesh.versions,
         encryption=mesh.must_encrypt,
         discovery=options.discovery,
