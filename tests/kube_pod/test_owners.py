@@ -20,7 +20,7 @@ def make_owners(net: SimulatedMesh, number: int, *, owns: bool) -> Owners:
     host, ipam = net.add(number, families=[Family.IPV4]), Mock()
     host.connect(*({1} - {number}))
     ipam.allocator.owns.return_value = owns
-    ipam.allocator.address_state.return_value = Mock(is_held_down=False, used=[7], resting=[8])
+    ipam.allocator.address_state.return_value = Mock(is_held_down=False, used=[7], cooling_down=[8])
     return Owners(host.mesh, ipam, Mock(save=AsyncMock()))
 
 
