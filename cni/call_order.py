@@ -1,10 +1,11 @@
-"""The calls in progress in their order, and the time that counts against each call's timeout.
+"""This module keeps the CNI calls in progress in order of arrival, and times each call.
 
-A timeout tells a runtime that the node is stuck. In a burst the node is not stuck but busy with
-earlier calls, and some runtimes never try again. So a call's time begins anew whenever an earlier
-ADD or DEL succeeds. It has only so many calls before it, so it ends in any case.
+A runtime takes a timeout to mean that the node is stuck, and some runtimes never try again. During
+a burst of calls, however, the node is only busy with earlier calls. Therefore a call's timeout
+restarts whenever an earlier ADD or DEL succeeds. The number of earlier calls is finite, so every
+call still ends.
 
-Source of truth: docs/protocol/cni.md#bursts.
+Ref: docs/protocol/cni.md#bursts.
 """
 
 from __future__ import annotations
@@ -18,8 +19,11 @@ import anyio
 from weftnet.containers.delays import Delays
 
 
-class Place:
-    """The place of one call. Its time counts from ``since``; ``limit`` ends the work of a DEL."""
+class CallTimer:
+    """The timer of one call.
+
+    The call's timeout counts from ``since``. Cancelling ``limit`` aborts the work of a DEL.
+    """
 
     def __init__(self, delays: Delays) -> None:
         self._delays = delays
@@ -27,36 +31,36 @@ class Place:
         self.limit = anyio.CancelScope()
 
     async def await_timeout(self, timeout_s: float) -> None:
-        """Return when the call has been in progress for so long, and no earlier one succeeded."""
+        """Wait until ``timeout_s`` has passed since the call began or an earlier call succeeded."""
         while (left_s := self.since.at_s + timeout_s - time.monotonic()) > 0:  # noqa: ASYNC110
             await anyio.sleep(left_s)
 
     def cause(self, container: str) -> str:
-        """Name what the call has spent that time on; "" if it is not known."""
+        """Return what has delayed the call since its timeout last started, or "" if unknown."""
         return self._delays.cause(container, self.since)
 
 
 class CallOrder:
-    """The places of the calls in progress, the oldest first."""
+    """The timers of the calls in progress, the oldest first."""
 
     def __init__(self, delays: Delays) -> None:
         self._delays = delays
-        self._places: dict[Place, None] = {}
+        self._timers: dict[CallTimer, None] = {}
 
     @contextmanager
-    def entered(self) -> Iterator[Place]:
-        """Give a call the last place for the time of the block."""
-        place = Place(self._delays)
-        self._places[place] = None
+    def entered(self) -> Iterator[CallTimer]:
+        """Append a call to the order, and remove it when the ``with`` block ends."""
+        timer = CallTimer(self._delays)
+        self._timers[timer] = None
         try:
-            yield place
+            yield timer
         finally:
-            del self._places[place]
+            del self._timers[timer]
 
-    def succeeded(self, place: Place) -> None:
-        """Restart the time of all later calls."""
+    def succeeded(self, timer: CallTimer) -> None:
+        """Restart the timeouts of all calls that arrived after the call of ``timer``."""
         now = self._delays.usage()
-        for later in reversed(self._places):
-            if later is place:
+        for later in reversed(self._timers):
+            if later is timer:
                 return
             later.since = now

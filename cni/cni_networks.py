@@ -1,6 +1,10 @@
-"""The named networks of CNI configurations: the shell around :mod:`weftnet.cni.network_choice`.
+"""This module creates or joins the named network that a CNI configuration refers to.
 
-Source of truth: docs/protocol/cni.md#named-networks.
+:mod:`weftnet.cni.network_choice` makes the decisions, and this module does the I/O for them.
+A network is *inherited* if the host used its name before it first ran a release with isolated
+networks. An inherited network stays open (not isolated), so that an upgrade breaks no traffic.
+
+Ref: docs/protocol/cni.md#named-networks.
 """
 
 from __future__ import annotations
@@ -56,14 +60,15 @@ from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
 
-#: The setting with the names that were in use before this release, separated by spaces.
+#: The key of the stored setting that lists the names of inherited networks, separated by spaces.
 _INHERITED: Final = "cni-inherited-networks"
 
 
 class CniNetworks:
-    """The networks that this host has for CNI; ``directory`` has the runtime's configurations.
+    """The named networks that this host uses for CNI calls.
 
-    ``is_upgrade``: the state is that of an earlier run, or of Weave Net.
+    ``directory`` contains the runtime's configuration files. ``is_upgrade`` is true if the node's
+    state comes from an earlier run or from Weave Net.
     """
 
     def __init__(
@@ -82,7 +87,7 @@ class CniNetworks:
     # --- networks of earlier releases ------------------------------------------------------------
 
     def load(self, records: Iterable[Attachment]) -> None:
-        """Read the inherited names; at the first start, find and store them. Blocks."""
+        """Read the names of inherited networks; at the first start, find and store them. Blocks."""
         stored = self._state.setting(_INHERITED)
         if stored or (stored is None and self._is_upgrade):
             self._found = [(one, CNI) for one in self._configured()]
@@ -106,7 +111,8 @@ class CniNetworks:
             is_cni = record.network and not is_of_docker_driver(record)
             cni_record = CniRecord.of(record)
             is_built_in = cni_record.ipam_type in BUILT_IN_IPAM
-            # podman's networks end with their files, so its records count only while they last
+            # A podman network is dropped when podman deletes its file. A record of podman therefore
+            # refers to the network only as an attachment, which ends with the container.
             user = ATTACH if cni_record.pod.keys() == {"K8S_POD_NAME"} else CNI
             if is_cni and is_built_in and record.bridge == self.references.bridge:
                 for subnet in self.references.subnets_of(record.addresses[:1]):
@@ -173,7 +179,10 @@ class CniNetworks:
             yield ipam
 
     def is_harmless(self, overlap: Overlap) -> bool:
-        """Return whether the narrower of two subnets is isolated, so that the wider avoids it."""
+        """Return whether the narrower of two overlapping subnets is isolated.
+
+        Such an overlap is harmless: allocations from the wider subnet skip an isolated subnet.
+        """
         wide, narrow = sorted((overlap.subnet, overlap.other), key=lambda one: one.prefixlen)
         subnet = self._mapping.plan.ring_subnet(narrow)
         return (
@@ -183,7 +192,10 @@ class CniNetworks:
         )
 
     async def _acquire(self, call: Call, config: Configuration) -> NamedNetwork | None:
-        """Carry out the decision; return the network, unless the addresses do not come from one."""
+        """Create or join the network that :func:`decide` chooses, and return it.
+
+        Return None if the container's addresses do not come from a named network.
+        """
         mode = mode_of(config, self._known(config.name))
         action, request, warning = decide(mode, config, await self._prepare(mode, config))
         if action is Action.CREATE:
@@ -209,7 +221,7 @@ class CniNetworks:
         return None
 
     async def _prepare(self, mode: Mode, config: Configuration) -> Known:
-        """Drop unused outdated networks and catch up with the peers; return what is then known."""
+        """Drop unused outdated networks, and wait for the peers' networks; return the result."""
         name, ipam = config.name, config.ipam
         if mode in (Mode.PREFERRED, Mode.REQUIRED):
             for one in outdated(config, self._known(name)):
@@ -218,10 +230,10 @@ class CniNetworks:
                     one.name
                 ):
                     await self.references.drop(one.name, CNI)
-        is_in_doubt = mode is Mode.PREFERRED and await self._service.may_be_of_earlier_nodes(
+        is_uncertain = mode is Mode.PREFERRED and await self._service.may_be_of_earlier_nodes(
             name, allocation_timeout(ipam.timeout_s), needs_ring=not ipam.static
         )
-        return self._known(name)._replace(may_be_of_earlier_nodes=is_in_doubt)
+        return self._known(name)._replace(may_be_of_earlier_nodes=is_uncertain)
 
     def _known(self, name: str) -> Known:
         service = self._service

@@ -1,9 +1,10 @@
-"""The CNI record, stored as an attachment's ``memo``, and conversions to and from a result.
+"""This module defines what the plugin ``weave-net`` stores about an attachment.
 
-The result of an ADD is not stored. A repeated ADD gets the same one, composed again from the
-attachment and its :class:`CniRecord`.
+The :class:`CniRecord` is stored as JSON in the attachment's field ``memo``. The result of an ADD is
+not stored. For a repeated ADD, :func:`compose` builds the same result again from the attachment and
+its CNI record.
 
-Source of truth: docs/protocol/cni.md#results, #other-commands.
+Ref: docs/protocol/cni.md#results, #other-commands.
 """
 
 from __future__ import annotations
@@ -39,12 +40,17 @@ class PortMapping(msgspec.Struct, frozen=True):
 class CniRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The facts about an attachment that only weave-net needs.
 
-    ``sandbox`` is the network namespace as the runtime named it. ``gateway`` serves all addresses
-    that have none of their own in ``gateways``. ``pod`` holds the pod's values of CNI_ARGS,
-    ``names`` the container's DNS names. ``directory`` is that of host-local's addresses.
-    ``ports`` are published; ``routed_here`` is true if the default route leads through this host.
-    ``gateway6`` and ``ports6`` are for IPv6, which earlier releases do not expect in the others.
-    ``unique``: the container is podman's, and no replica.
+    Attributes:
+        sandbox: The network namespace as the runtime named it.
+        gateway: The gateway of all addresses that have no entry in ``gateways``.
+        gateway6: The IPv6 gateway. Earlier releases expect only IPv4 in ``gateway``.
+        pod: The pod's values from CNI_ARGS.
+        names: The container's DNS names.
+        directory: The directory in which host-local keeps the container's addresses.
+        ports: The ports that are published by IPv4.
+        ports6: The ports that are published by IPv6. Earlier releases expect none in ``ports``.
+        routed_here: Whether the container's default route leads through this host.
+        unique: Whether the container is podman's and is not a replica of a container elsewhere.
     """
 
     ipam_type: str = ""
@@ -73,11 +79,13 @@ class CniRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def published_ports(records: Iterable[Attachment]) -> list[Published]:
-    """List the published ports of attachments, which are given oldest first.
+    """List the published ports of ``records``, which must be ordered oldest first.
 
-    The newest comes first, since an older one with the same port is of a container that has ended.
-    Each network of a container has all its ports. They lead to the interface by which replies
-    leave: the oldest that has a default route.
+    The result has the newest container first. If an older container has the same port, that older
+    container has ended.
+
+    Each attachment of a container lists all the container's ports. The ports are forwarded to the
+    interface by which replies leave, which is the oldest interface with a default route.
     """
     chosen: dict[str, tuple[Attachment, CniRecord]] = {}
     for record in records:
@@ -91,15 +99,15 @@ def published_ports(records: Iterable[Attachment]) -> list[Published]:
         for version, ports in ((4, cni_record.ports), (6, cni_record.ports6)):
             found += [
                 Published(
-                    one.protocol,
-                    ip_address(one.host_ip) if one.host_ip else None,
-                    one.host_port,
+                    port.protocol,
+                    ip_address(port.host_ip) if port.host_ip else None,
+                    port.host_port,
                     address,
-                    one.container_port,
-                    one.range,
+                    port.container_port,
+                    port.range,
                     cni_record.routed_here,
                 )
-                for one in ports
+                for port in ports
                 for address in [each.ip for each in record.addresses if each.version == version][:1]
             ]
     return found
@@ -112,7 +120,7 @@ def _has_default(record: Attachment) -> bool:
 def compose(record: Attachment, bridge_mac: str, host_mac: str) -> Result:
     """Return the CNI result of an attachment.
 
-    ``bridge_mac`` and ``host_mac`` are those of the bridge and of the interface's end on the host.
+    ``bridge_mac`` is the MAC address of the bridge, ``host_mac`` that of the veth's host end.
     """
     cni_record = CniRecord.of(record)
     ips = []
@@ -135,9 +143,9 @@ def compose(record: Attachment, bridge_mac: str, host_mac: str) -> Result:
 
 
 def expected_state(known: Attachment, config: WeaveNetConfig, previous: Result) -> DesiredInterface:
-    """Return the expected state: the parts of our attachment that the runtime still lists.
+    """Return the state that CHECK expects: the parts of our attachment that ``previous`` lists.
 
-    The hairpin mode is the one configured now.
+    The hairpin mode comes from the current configuration, not from the attachment.
     """
     inside = {
         index

@@ -1,7 +1,9 @@
-"""Error codes of CNI, and the JSON form of an error. Source of truth: docs/protocol/cni.md#errors.
+"""This module defines CNI's error codes and the JSON form of an error.
 
-A plugin that fails prints one JSON object on standard output, which names the version of the
-configuration, and exits with a status that is not 0.
+A plugin that fails prints one JSON object on standard output and exits with a non-zero status.
+The object names the CNI version of the configuration.
+
+Ref: docs/protocol/cni.md#errors.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ EXIT_FAILED: Final = 1
 
 
 class Code(IntEnum):
-    """An error code: below 100 one of the specification, from 100 on one of ours."""
+    """An error code. The specification defines the codes below 100; the others are Weftnet's."""
 
     INCOMPATIBLE_VERSION = 1
     UNSUPPORTED_FIELD = 2

@@ -1,9 +1,10 @@
-"""The network configuration that a CNI plugin reads from standard input. Sans-IO.
+"""This module parses the network configuration that a CNI plugin reads from stdin. Sans-IO.
 
-:func:`parse_base` parses the part that every plugin and command needs, :func:`parse_weave_net` that
-of ``weave-net``, :func:`parse_weave_ipam` that of Weave's own IPAM. Unknown keys are ignored.
+:func:`parse_base` parses the part that every plugin and command needs. :func:`parse_weave_net`
+parses the keys of ``weave-net``, and :func:`parse_weave_ipam` the keys of Weave's own IPAM. Unknown
+keys are ignored.
 
-Source of truth: docs/reference/cni.md#configuration, docs/protocol/cni.md#weaves-ipam,
+Ref: docs/reference/cni.md#configuration, docs/protocol/cni.md#weaves-ipam,
 #other-commands.
 """
 
@@ -39,7 +40,8 @@ _MTU_MAX: Final = 65535
 #: Values of ``ipam.type`` that mean Weave's own IPAM.
 BUILT_IN_IPAM: Final = ("", "weave-ipam")
 _ATTACHMENTS_MAX: Final = 100_000
-#: The list for GC. An earlier text of the specification had the second name; libcni sends both.
+#: Keys of the list of attachments that GC must keep. The second key is from an earlier text of the
+#: specification. libcni sends both.
 _VALID_KEYS: Final = ("cni.dev/valid-attachments", "cni.dev/attachments")
 
 
@@ -60,7 +62,7 @@ class BaseConfig(msgspec.Struct, frozen=True):
 class WeaveIpamConfig(msgspec.Struct, frozen=True):
     """The configuration of Weave's own IPAM.
 
-    ``routes`` is None if the configuration has no ``routes``, and empty if it wants none.
+    ``routes`` is None if the key is absent, and empty if the configuration asks for no routes.
     """
 
     subnet: Network | None
@@ -73,7 +75,7 @@ class WeaveIpamConfig(msgspec.Struct, frozen=True):
 class WeaveNetConfig(msgspec.Struct, frozen=True):
     """The configuration of ``weave-net``.
 
-    An ``mtu`` of 0 means that of the bridge, an empty ``mac`` any address.
+    An ``mtu`` of 0 means the bridge's MTU. An empty ``mac`` means that any MAC address will do.
     """
 
     base: BaseConfig
@@ -90,7 +92,7 @@ class WeaveNetConfig(msgspec.Struct, frozen=True):
 
     @property
     def needs_network(self) -> bool:
-        """Whether a key asks for what only a named network gives."""
+        """Whether the configuration sets ``internal`` or names a network other than the default."""
         return bool(self.internal) or self.network not in ("", DEFAULT_NETWORK)
 
 
@@ -153,7 +155,7 @@ def timeout_of(raw: Mapping[str, Any]) -> float:
 
 
 def status_grace_of(raw: Mapping[str, Any]) -> float:
-    """Return the seconds for which STATUS still succeeds after the node last served containers."""
+    """Return the grace period in seconds for which STATUS succeeds after the node was ready."""
     found = fields.number(raw, "statusGrace", high=_GRACE_MAX_S)
     return DEFAULT_GRACE_S if found is None else found
 
@@ -169,9 +171,9 @@ def previous_result(base: BaseConfig) -> Result | None:
 
 
 def requested_ips(raw: Mapping[str, Any], args: Mapping[str, str]) -> list[Address | Interface]:
-    """Return the addresses requested by CNI_ARGS, args.cni.ips and runtimeConfig.ips, each once.
+    """Return the requested addresses without duplicates.
 
-    They keep that order.
+    The addresses come from CNI_ARGS, args.cni.ips and runtimeConfig.ips, in that order.
 
     Raises:
         CniError: code 4 (CNI_ARGS) or 7, a value is not a valid address.
@@ -202,7 +204,8 @@ def _loose(value: object, where: str, key: str) -> Address | Interface:
 def _requested_mac(raw: Mapping[str, Any], args: Mapping[str, str]) -> str:
     """Return the requested MAC address, "" for none.
 
-    runtimeConfig comes before args.cni, and that before CNI_ARGS, as for the plugin ``bridge``.
+    As in the reference plugin ``bridge``, runtimeConfig overrides args.cni, which overrides
+    CNI_ARGS.
 
     Raises:
         CniError: code 4 (CNI_ARGS) or 7, the value is not the MAC address of an interface.
@@ -225,11 +228,11 @@ def parse_weave_net(
 ) -> WeaveNetConfig:
     """Parse and validate the configuration of ``weave-net``.
 
-    ``args`` holds the pairs of CNI_ARGS. A network that names no bridge gets ``own_bridge``, that
-    of the node.
+    ``args`` holds the pairs of CNI_ARGS. A network that names no bridge gets ``own_bridge``, which
+    is the node's bridge.
 
     Raises:
-        CniError: code 7, a value is invalid; 4, CNI_ARGS are; 2, a setting is not supported.
+        CniError: code 7 for an invalid value, 4 for invalid CNI_ARGS, 2 for an unsupported setting.
     """
     raw = base.raw
     if fields.flag(raw, "isGateway", default=False):
@@ -273,7 +276,7 @@ def parse_weave_ipam(base: BaseConfig, args: Mapping[str, str]) -> WeaveIpamConf
     """Parse and validate the configuration of Weave's own IPAM.
 
     Raises:
-        CniError: code 7, a value is invalid; code 4, CNI_ARGS are.
+        CniError: code 7 for an invalid value, code 4 for invalid CNI_ARGS.
     """
     ipam = fields.table(base.raw, "ipam")
     subnet: Network | None = None
@@ -317,7 +320,7 @@ def valid_attachments(base: BaseConfig) -> frozenset[tuple[str, str]]:
 
 
 def subnet_of(config: WeaveIpamConfig, mapping: AddressMapping) -> IPv4Network:
-    """Return the subnet of the ring that a configuration allocates from.
+    """Return the ring subnet (IPv4) from which a configuration allocates addresses.
 
     Raises:
         CniError: code 7, it names an IPv6 subnet from which this node gives no addresses.
@@ -360,10 +363,11 @@ def parse_static(config: WeaveIpamConfig, mapping: AddressMapping) -> list[Inter
 
 
 def gateways_of(config: WeaveIpamConfig, mapping: AddressMapping) -> dict[int, Address | None]:
-    """Return the configured gateway by IP version; one in the range serves both families.
+    """Return the configured gateway by IP version.
 
-    Traffic must not bypass a chosen gateway, so one outside the range leaves the other family
-    without any.
+    A gateway in the allocation range serves both families, by its IPv4 and its mapped IPv6 address.
+    A gateway outside the range leaves the other family without a gateway, because traffic must not
+    bypass the gateway that the user chose.
     """
     if (gateway := config.gateway) is None:
         return {}
@@ -379,7 +383,7 @@ def gateways_of(config: WeaveIpamConfig, mapping: AddressMapping) -> dict[int, A
 
 
 def routes_of(config: WeaveIpamConfig, mapping: AddressMapping) -> tuple[Route, ...] | None:
-    """Return the configured routes, but those of IPv4 where containers get none."""
+    """Return the configured routes, without the IPv4 routes if the container gets no IPv4."""
     has_ipv4 = any(one.version == 4 for one in (*mapping.plan.families, *config.static))
     if config.routes is None or has_ipv4:
         return config.routes

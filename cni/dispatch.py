@@ -1,9 +1,10 @@
-"""Dispatch of CNI calls: validate the request, run the plugin, encode its result or error.
+"""This module serves a CNI call: it validates the request, runs the plugin and encodes the result.
 
-Calls for one container run one after the other. While an ADD waits for its address, it holds no
-lock or slot that another container's DEL would need. A DEL that fails becomes a pending release.
+Calls for one container run one after the other. While an ADD waits for its address, it holds
+nothing that another container's DEL would need. A DEL that fails becomes a *pending release*: the
+request is written to disk and retried later, and the runtime gets a success.
 
-Source of truth: docs/protocol/cni.md#stub-and-node, #errors, #pending-releases, #other-commands.
+Ref: docs/protocol/cni.md#stub-and-node, #errors, #pending-releases, #other-commands.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from weftnet.base.errors import (
 )
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
-from weftnet.cni.call_order import Place
+from weftnet.cni.call_order import CallTimer
 from weftnet.cni.codes import EXIT_FAILED, Code, error_object
 from weftnet.cni.config import (
     DEFAULT_TIMEOUT_S,
@@ -63,7 +64,8 @@ log = logging.getLogger(__name__)
 
 #: Commands that concern a single attachment.
 _PER_ATTACHMENT: Final = ("ADD", "DEL", "CHECK")
-#: The time in which a late DEL can be stored as pending. The stub waits three seconds in all.
+#: Time for a DEL that has timed out to be stored as a pending release. The stub waits three seconds
+#: beyond the call's timeout.
 _GRACE_S: Final = 1.0
 #: Errors that a retry of the same request cannot resolve.
 _PERMANENT: Final = (
@@ -84,9 +86,10 @@ class Dispatcher:
     """Runs CNI calls on their plugins.
 
     ``plugins`` maps the name by which a runtime calls the stub to the plugin. ``readiness`` returns
-    the node's problem, if it has one. ``locks`` has a container's lock during each call for it.
-    ``admission`` is awaited before the response to a successful ADD, after which the container's
-    programs start. ``precondition`` is awaited before an ADD changes anything.
+    the node's problem, if it has one. Each call holds its container's lock from ``locks``.
+
+    ``precondition`` is awaited before an ADD changes anything. ``admission`` is awaited before the
+    response to a successful ADD is sent, because the container's programs start on that response.
     """
 
     def __init__(
@@ -110,13 +113,16 @@ class Dispatcher:
         self._locks = locks
 
     async def handle(
-        self, request: Request, netns_fd: int | None, place: Place | None = None
+        self, request: Request, netns_fd: int | None, timer: CallTimer | None = None
     ) -> Response:
-        """Serve one call; an error becomes a response, too. :meth:`overdue` limits its time."""
+        """Serve one call, and return its result or error as a response.
+
+        This method has no timeout. The caller runs :meth:`overdue` next to it.
+        """
         begin = time.monotonic()
         command = request.variables.get("CNI_COMMAND", "")[:16]
         try:
-            response = await self._serve(request, netns_fd, place)
+            response = await self._serve(request, netns_fd, timer)
         except CniError as err:
             response = _failed(err, request)
             _log_failure(request, err)
@@ -131,25 +137,27 @@ class Dispatcher:
         )
         return response
 
-    async def overdue(self, request: Request, place: Place) -> Response:
+    async def overdue(self, request: Request, timer: CallTimer) -> Response:
         """Wait until the call times out; return an error response that names the cause."""
         command = request.variables.get("CNI_COMMAND", "")[:16]
         try:
             timeout_s = timeout_of(decode_object(request.config))
         except CniError:
             timeout_s = DEFAULT_TIMEOUT_S
-        await place.await_timeout(timeout_s)
+        await timer.await_timeout(timeout_s)
         problem = None if self._readiness is None else self._readiness()
         container = request.variables.get("CNI_CONTAINERID", "")
-        cause = place.cause(container) if problem is None else problem.reason
-        if command == "DEL":  # it gets time to be stored as pending, and so to succeed
-            place.limit.cancel()
+        cause = timer.cause(container) if problem is None else problem.reason
+        if command == "DEL":  # give the DEL time to be stored as pending, which counts as success
+            timer.limit.cancel()
             await anyio.sleep(_GRACE_S)
         error = _not_done(command, timeout_s, cause)
         _log_failure(request, error)
         return _failed(error, request)
 
-    async def _serve(self, request: Request, netns_fd: int | None, place: Place | None) -> Response:
+    async def _serve(
+        self, request: Request, netns_fd: int | None, timer: CallTimer | None
+    ) -> Response:
         environment = parse_environment(request.variables)
         if environment.command == "VERSION":
             given = decode_object(request.config).get("cniVersion") if request.config else None
@@ -167,12 +175,12 @@ class Dispatcher:
         except CniError as err:
             if environment.command != "DEL":
                 raise
-            # such a DEL names nothing to release, and after an error a runtime would repeat it
-            # for ever
+            # A DEL with an unreadable configuration identifies nothing to release. If we returned
+            # an error, the runtime would repeat the DEL for ever.
             log.warning("DEL ignored, its configuration cannot be read", extra=kv(err=err))
             return Response(0)
         call = Call(environment, base, netns_fd)
-        limit = anyio.CancelScope() if place is None else place.limit
+        limit = anyio.CancelScope() if timer is None else timer.limit
         result = await self._in_order(plugin, call, request, limit)
         if environment.command == "ADD":
             self._orphans.begin(request, netns_fd)
@@ -214,11 +222,11 @@ class Dispatcher:
         return None
 
     def _require_ready(self, call: Call) -> None:
-        """Fail STATUS while the node has a problem; :class:`LastReady` has the reasons.
+        """Fail STATUS while the node has a problem; :class:`LastReady` explains the grace period.
 
         Raises:
-            CniError: the node has a problem. With ``statusGrace`` above 0 this holds only for a
-                problem that harms running containers, and only after that time.
+            CniError: the node has a problem. If ``statusGrace`` is above 0, only a problem that
+                harms running containers counts, and only after the grace period.
         """
         problem = None if self._readiness is None else self._readiness()
         grace_s = status_grace_of(call.base.raw)
@@ -231,7 +239,7 @@ class Dispatcher:
         """Write a failed DEL to the disk, so that neither an address leaks nor a pod hangs.
 
         Raises:
-            CniError: the request is invalid, another plugin failed, or the disk write did.
+            CniError: the request is invalid, another plugin failed, or the write failed.
         """
         if isinstance(error, DelegateError) or error.code in (
             Code.BAD_ENVIRONMENT,
@@ -264,12 +272,12 @@ class Dispatcher:
                 raise CniError(Code.TRY_AGAIN, "an earlier DEL of this interface is still pending")
 
     async def drain(self) -> int:
-        """Run the pending releases; return the number of those that remain pending."""
+        """Run the pending releases, and return how many remain pending."""
         left: list[PendingRelease] = []
 
         async def run(entry: PendingRelease) -> None:
             async with self._locks.hold(entry.request.variables.get("CNI_CONTAINERID", "")):
-                # without the file, an ADD has run the release meanwhile
+                # if the file is gone, another call for the container has run the release
                 if entry.path.exists() and not await self._release(entry):
                     left.append(entry)
 

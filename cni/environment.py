@@ -1,6 +1,6 @@
-"""The environment variables of a CNI call, validated for each command. Sans-IO.
+"""This module validates the environment variables that each CNI command needs. Sans-IO.
 
-Source of truth: docs/protocol/cni.md#environment.
+Ref: docs/protocol/cni.md#environment.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ _REQUIRED: Final = {
     "GC": ("CNI_PATH",),
 }
 NAME_PATTERN: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.\-]*")
-#: Limited because the id becomes part of file names.
+#: Maximum length of a container's id, which becomes part of file names.
 CONTAINER_ID_LEN_MAX: Final = 200
 IFNAME_LEN_MAX: Final = 15
 _IFNAME_FORBIDDEN: Final = re.compile(r"[/:\s]")
 
 
 class Environment(msgspec.Struct, frozen=True):
-    """The variables of one call. Those that its command does not need may be empty.
+    """The variables of one call. A variable that the call's command does not need may be empty.
 
     ``args`` holds the pairs of CNI_ARGS, ``path`` the directories of CNI_PATH. ``variables`` holds
     all variables from the runtime, for plugins that we call in turn.

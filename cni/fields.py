@@ -1,6 +1,6 @@
-"""Functions that read values from decoded JSON, with errors that name the key.
+"""These functions read values from a decoded CNI configuration, with errors that name the key.
 
-``where`` is the place of the object in the configuration, such as "ipam."; only messages use it.
+``where`` is the path of the enclosing object, such as "ipam.". It is used only in error messages.
 Each function raises CniError with code 7 if a value is invalid.
 """
 
@@ -32,7 +32,7 @@ Network = IPv4Network | IPv6Network
 
 _T = TypeVar("_T", str, bool)
 _SHOWN_LEN = 64
-#: Pairs of CNI_ARGS with a container's name.
+#: The keys of CNI_ARGS that contain a container's name.
 _NAMES: Final = ("K8S_POD_NAME", "NERDCTL_CNI_DHCP_HOSTNAME")
 #: Six octets as Go's libraries read them: 02:00:5e:10:00:01, 02-00-5e-10-00-01, 0200.5e10.0001.
 _MAC: Final = re.compile(
@@ -51,7 +51,7 @@ def _quoted(where: str, key: str, what: str, value: object) -> CniError:
 
 
 def refuse_quoted_number(where: str, key: str, value: object) -> None:
-    """Refuse a number in quotes, which a template easily produces, with that remedy."""
+    """Refuse a number in quotes, which templates often produce, and advise removing the quotes."""
     if is_quoted_number(value):
         raise _quoted(where, key, "number", value)
 
@@ -150,7 +150,7 @@ def network(value: object, where: str, key: str, *, strict: bool = True) -> Netw
         raise wrong(where, key, "network address with prefix length", value) from err
 
 
-@lru_cache(maxsize=256)  # every plugin call has the same few
+@lru_cache(maxsize=256)  # the same few subnets occur in every plugin call
 def _parse_network(text: str, strict: bool) -> Network:
     return ip_network(text, strict=strict)
 

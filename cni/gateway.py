@@ -1,17 +1,18 @@
-"""Gateways and routes of attachments, and the addresses of bridges that serve as gateways.
+"""This module chooses the gateways and routes of CNI attachments.
 
-A bridge serves as gateway by an address whose subnet contains the network's: only then do the
-host's route and the rules of the packet filter cover the network, too. The result does not depend
-on which network had the host's first container.
+A container's gateway is usually an address of the host's bridge. The subnet of that address must
+contain the container's whole subnet, because only then do the host's route and the rules of the
+packet filter cover the container. The choice does not depend on which network had the host's first
+container.
 
 A network may name a bridge that the user created. The node gives that bridge an address, too, and
-masquerades packets that leave by it, so that a default route to the address works. Such a bridge is
-still not connected to other hosts.
+masquerades the containers' outbound packets, so that a default route to the address works. Such a
+bridge is still not connected to other hosts.
 
-:class:`Gateways` chooses, and :class:`Bridges` looks bridges up. Addresses and firewall rules are
-requested from :mod:`weftnet.host.addresses`.
+:class:`Gateways` makes the choice, and :class:`Bridges` caches the bridges' addresses.
+:mod:`weftnet.host.addresses` adds the addresses and firewall rules on request.
 
-Source of truth: docs/protocol/cni.md#gateway, #other-ipam-plugins.
+Ref: docs/protocol/cni.md#gateway, #other-ipam-plugins.
 """
 
 from __future__ import annotations
@@ -49,9 +50,10 @@ from weftnet.linux.rtnetlink import RouteSocket
 
 _T = TypeVar("_T")
 
-#: The container id of a bridge for other IPAMs; some refuse the colon of ``weave:expose``.
+#: The container id under which another IPAM allocates a bridge's address. Some IPAMs refuse the
+#: colon in ``weave:expose``.
 DELEGATED_EXPOSE_ID: Final = "weave-expose"
-#: A smaller subnet has no room for a container and a gateway.
+#: Longest prefix of a subnet that has room for both a container and a gateway.
 _PREFIX_LEN_MAX: Final = 30
 #: How long a bridge's addresses are cached.
 _CACHE_S: Final = 0.1
@@ -70,9 +72,9 @@ class RoutePlan(msgspec.Struct, frozen=True):
 class Gateways:
     """The choice of gateways and routes for attachments.
 
-    ``addresses`` is None on a node that allocates none. ``records`` holds the addresses that other
-    IPAMs allocated to bridges. ``dns`` returns the node's resolver settings, empty while it listens
-    on no address; it is None on a node without DNS.
+    ``addresses`` is None on a node that allocates no addresses. ``records`` holds the addresses
+    that other IPAMs allocated to bridges. ``dns`` returns the node's resolver settings, which are
+    empty while the DNS server listens on no address. On a node without DNS, ``dns`` is None.
     """
 
     def __init__(
@@ -125,9 +127,9 @@ class Gateways:
     ) -> None:
         """Give a bridge that the user created the gateway address that host-local names by default.
 
-        That is the first address of the subnet, which no container gets. The reference plugin
-        ``bridge`` does the same. The node's own bridge shares one Ethernet with those of other
-        hosts, so only one of them could have the address.
+        That gateway is the first address of the subnet, which no container gets. The reference
+        plugin ``bridge`` does the same. The node's own bridge is not treated this way: it shares
+        one Ethernet with the bridges of other hosts, and only one of them could have the address.
         """
         if not any(_lacks_gateway(one) for one in routes):
             return
@@ -149,8 +151,8 @@ class Gateways:
         """Return gateway and routes for addresses in ``networks``.
 
         Each network comes with the gateway that IPAM named for it. If ``routes`` is None, no routes
-        were configured, and there is a default route. ``chosen`` has the configured gateways by IP
-        version; for a version that it lacks, the bridge serves.
+        were configured, and the container gets a default route. ``chosen`` has the configured
+        gateways by IP version. For a version that ``chosen`` lacks, the bridge is the gateway.
 
         Raises:
             CniError, WeftError: as :meth:`plan_delegated`.
@@ -183,9 +185,9 @@ class Gateways:
         return RoutePlan(gateways, kept)
 
     async def take(self, ring_address: IPv4Interface) -> bool:
-        """Give the node's bridge a number, unless it is in use elsewhere in the network.
+        """Give the node's bridge a ring address, unless that address is in use elsewhere.
 
-        Return whether the bridge has it.
+        Return whether the bridge has the address afterwards.
 
         Raises:
             CniError, WeftError: as :meth:`plan_delegated`.
@@ -212,9 +214,10 @@ class Gateways:
         self._bridges.changed()
 
     async def open(self, bridge: str, routes: Iterable[Route]) -> None:
-        """Apply the rules for those addresses of the bridge that routes lead to.
+        """Apply the packet filter's rules for the bridge's IPv4 addresses that ``routes`` lead to.
 
-        An IPv6 address has its rules if the node has added it. Any other is of a routed network.
+        IPv6 needs nothing here. An IPv6 address that the node added already has its rules, and any
+        other IPv6 address belongs to a routed network.
         """
         wanted = {one.gateway for one in routes}
         for one in (await self._bridges.get(bridge)).addresses if wanted else ():
@@ -255,11 +258,11 @@ class Gateways:
         if (subnet := self._mapping.plan.ring_subnet(network)) is None:
             return None  # the ring has no addresses there
         if addresses.default_subnet.subnet_of(subnet) and not own:
-            return None  # that route appears as soon as a container is on the node's own bridge
+            return None  # the node's own bridge needs the route to this subnet for its containers
         if subnet.subnet_of(addresses.default_subnet) and own:
-            subnet = addresses.default_subnet  # one address serves all networks in it
+            subnet = addresses.default_subnet  # one gateway serves all networks in that subnet
         if subnet.prefixlen > _PREFIX_LEN_MAX or not subnet.overlaps(addresses.universe):
-            return None  # the subnet of a requested address has no second address
+            return None  # the requested address's subnet has no address to allocate to the bridge
         ipam = parse_weave_ipam(call.base, call.environment.args)
         found = await self._owner.allocate(bridge, subnet, allocation_timeout(ipam.timeout_s))
         return found if network.version == 4 else self._mapping.plan.mapped(found)
@@ -335,8 +338,9 @@ class Bridge(msgspec.Struct, frozen=True):
 class Bridges:
     """MAC and IP addresses of bridges, cached briefly for concurrent calls.
 
-    Otherwise two hundred pods that start at once would send the same netlink request two hundred
-    times, through the one socket that all of them are attached by. For the event loop's thread.
+    Without the cache, two hundred pods that start at once would send the same netlink request two
+    hundred times, through the one socket that also attaches all of them. Use this class only from
+    the event loop's thread.
     """
 
     def __init__(self, host: RouteSocket, work: Work) -> None:
@@ -357,7 +361,9 @@ class Bridges:
         return self._known[name][1]
 
     async def _read(self, names: list[str]) -> None:
-        known = self._known  # a change during the read discards the result with this dictionary
+        # If a bridge changes during the read, ``changed`` replaces the dictionary. The outdated
+        # result then goes into the old dictionary, and is discarded with it.
+        known = self._known
         for name in set(names):
             bridge = await self._work(partial(_read_bridge, self._host, name))
             known[name] = (time.monotonic(), bridge)

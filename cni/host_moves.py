@@ -1,9 +1,11 @@
-"""The containers of CNI, podman and ``weft attach`` when their host moves to another address.
+"""This module updates containers when their host's address in a subnet changes (a *move*).
 
-Their routes change at once. Their resolv.conf is the runtime's, and programs may have read it, so
-a table in the container leads the queries for the former address to the new one.
+It covers the containers of CNI, podman and ``weft attach``, which use the host's address as their
+gateway and DNS server. Their routes are changed at once. Their resolv.conf belongs to the runtime,
+and programs may already have read it. Therefore an nftables table in the container redirects DNS
+queries from the former address to the new address.
 
-Source of truth: docs/protocol/packet-filter.md#moves-of-the-hosts-address.
+Ref: docs/protocol/packet-filter.md#moves-of-the-hosts-address.
 """
 
 from __future__ import annotations
@@ -31,15 +33,16 @@ from weftnet.linux.packet_filter.conntrack import delete_flows
 from weftnet.linux.policy_routing import replace_next_hops
 
 _DNS_PORT: Final = 53
-#: After the node's DNS server in the container, and before the container's own translations.
+#: Priority of the NAT chain: after the redirection to the node's DNS server in the container, and
+#: before the container's own NAT rules.
 _PRIORITY: Final = -101
 
-#: The new address for the former one of each family.
+#: Maps the host's former address to its new address, for each family.
 _Hops = Mapping[Address | None, Address]
 
 
 class HostMoves:
-    """The follower of the host's moves, for all attachments but the endpoints of Docker."""
+    """Follows the host's moves for all attachments except the endpoints of Docker's driver."""
 
     def __init__(self, attachments: Attachments, on_bridge: BridgeAddresses) -> None:
         self._registry, self._host = attachments.registry, attachments.host
@@ -54,7 +57,7 @@ class HostMoves:
         await self._rounds.run()
 
     async def _follow(self, move: Move) -> None:
-        """Reroute the containers. This takes no lock, since an attach may wait for the move."""
+        """Reroute the containers. Take no lock, because an attach may be waiting for the move."""
         for record in self._members(move):
             await self._reroute(record, move)
         self._unrecorded.append(move)
@@ -90,9 +93,8 @@ class HostMoves:
         """Change a container's routes and resolver; return its record as it is to be stored."""
         if (joined := self._on_bridge.networks.joined.get(move.subnet)) is None:
             return record
-        hops = replace(move, new=joined.ring_address).hops(
-            self._plan
-        )  # the host may have moved again
+        # Use the current address, because the host may have moved again.
+        hops = replace(move, new=joined.ring_address).hops(self._plan)
         try:
             with self._host.files.netns(record.netns) as netns:
                 if netns.ident == record.netns_id:
@@ -120,9 +122,10 @@ def _moved(record: Attachment, hops: _Hops) -> Attachment:
 
 
 def _resolver_tables(record: Attachment, subnet: IPv4Network, hops: _Hops) -> Iterator[nft.Command]:
-    """Yield the commands that lead queries for the host's former addresses to its present one.
+    """Yield the commands that redirect queries for the host's former addresses to its current one.
 
-    Only the table remembers these, since ``podman network reload`` replaces the record.
+    The former addresses are kept only in the nftables table, because ``podman network reload``
+    replaces the attachment's record.
     """
     resolvers = CniRecord.of(record).dns.get("nameservers")
     if not isinstance(resolvers, list):

@@ -1,13 +1,17 @@
-"""Installation of a node's CNI files: executables, their names, the list of plugins. Blocking.
+"""This module installs and removes a node's CNI files. Its functions block.
 
-The files in these directories decide what root runs. So no file is written through a symbolic link,
-and each appears whole (temporary file, fsync, rename, fsync of the directory). The list of plugins
-comes last, since a kubelet calls the network ready as soon as the list is there.
+The files are the executable, the links that give it the plugins' names, and the network
+configuration list (conflist), here called the list of plugins. The list is written last, because
+a kubelet reports the network as ready as soon as the list exists.
 
-Installers give these directories to other users and groups, and the runtime runs what it finds
-there whether we install or not. So only a directory that every user can write to is refused.
+These files decide what root runs. Therefore no file is written through a symbolic link, and each
+file is replaced atomically (temporary file, fsync, rename, fsync of the directory).
 
-Source of truth: docs/reference/cni.md#installed-files.
+Only a directory that every user can write to is refused. Cluster installers often give these
+directories to other users and groups, and the runtime runs what it finds there whether or not we
+install anything.
+
+Ref: docs/reference/cni.md#installed-files.
 """
 
 from __future__ import annotations
@@ -44,16 +48,16 @@ PODMAN_DIRECTORIES: Final = tuple(
     for prefix in ("/usr/local/libexec", "/usr/libexec", "/usr/local/lib", "/usr/lib")
 )
 _PODMAN_NAME: Final = "weave"
-#: A text that the executable of every release has.
+#: A byte string that occurs in the executable of every release, and identifies it as ours.
 _SIGNATURE: Final = b"/run/weave/cni.sock"
 #: Paths that the executable uses when the configuration names none.
 _SOCKET: Final = Path("/run/weave/cni.sock")
 _PENDING: Final = Path("/var/lib/weave/pending-del")
 #: Reference plugins that a runtime of Kubernetes needs as well.
 OTHERS: Final = ("portmap", "loopback", "bandwidth")
-#: The suffix that tools/plugins.sh gives their version.
+#: The suffix that tools/plugins.sh adds to the version of the reference plugins that it builds.
 _OTHERS_SIGNATURE: Final = b"+weftnet"
-#: SHA-256 of Debian 12's portmap and loopback, for amd64 and arm64, which earlier images brought.
+#: SHA-256 of Debian 12's portmap and loopback (amd64 and arm64), which earlier images installed.
 _OTHERS_OF_DEBIAN: Final = frozenset(
     {
         "5e3e07155b27a33fb540faae871a9425676f701db3016baebf3072025c71c9de",
@@ -62,18 +66,19 @@ _OTHERS_OF_DEBIAN: Final = frozenset(
         "70417438373e364637afc8a8d9b25147f99c59daa4508eb7df7cedb3ecd3a689",
     }
 )
-#: Where the image has them.
+#: The directory of the reference plugins in our image.
 OTHERS_SOURCE: Final = Path("/usr/lib/cni")
 MARKER: Final = "weaveManaged"
-#: The key of our plugin that lists the extra ones, to distinguish them from those of others.
+#: The key in our plugin's entry that lists the extra plugins that we added at the user's request.
+#: It distinguishes them from plugins that other programs added to the list.
 _EXTRA: Final = "weaveExtraPlugins"
-#: Remedy where plugins cannot be installed.
+#: The advice in the error message if the plugin directory is read-only.
 WRITABLE: Final = (
     "let the runtime use a directory that can be written to, and name it: on Kubernetes as the "
     "path of the volume cni-bin (chart value cni.binDir), elsewhere in WEAVE_CNI_PLUGIN_DIR"
 )
 STUB: Final = Path(__file__).resolve().parent / "stub" / "weft-cni"
-#: How the names of our executables begin, and those of Weave Net.
+#: The file name prefixes of our executables and of Weave Net's.
 _OURS: Final = "weft-plugin-"
 _WEAVE_NETS: Final = "weave-plugin-"
 _OFFERED: Final = SUPPORTED[SUPPORTED.index("0.3.1") :]
@@ -104,9 +109,9 @@ class Installed(msgspec.Struct):
 
 
 def plugin_directory(given: Path | None) -> Path:
-    """Return the directory for executables: the given one, else the first usual one that exists.
+    """Return the directory for executables: ``given``, or else the first usual one that exists.
 
-    If none of them exists, return the first.
+    If no usual directory exists, return the first of ``PLUGIN_DIRECTORIES``.
     """
     if given is not None:
         return given
@@ -186,7 +191,7 @@ def install_others(directory: Path, source: Path, into: Installed) -> None:
     """
     for name in OTHERS:
         found, target = source / name, directory / name
-        exists = os.path.lexists(target)  # in a pod, a link to a file of the host leads nowhere
+        exists = os.path.lexists(target)  # in a pod, a link to a file of the host is dangling
         if not found.is_file():
             if not exists:
                 into.warnings.append(
@@ -209,7 +214,7 @@ def _is_our_copy(plugin: Path) -> bool:
         return False
     if _OTHERS_SIGNATURE in content:
         return True
-    # next to the rest of Debian's package, it is the operator's copy
+    # If Debian's other plugins, such as bridge, are there too, the operator installed this file.
     is_alone = not os.path.lexists(plugin.with_name("bridge"))
     return is_alone and hashlib.sha256(content).hexdigest() in _OTHERS_OF_DEBIAN
 
@@ -236,7 +241,7 @@ def portmap_versions(directory: Path, path: str = "") -> list[str] | None:
 
 
 def extra_versions(options: ConflistOptions, directory: Path, path: str = "") -> list[str]:
-    """Return the versions that all extra plugins support; ``path`` as for portmap.
+    """Return the CNI versions that all extra plugins support; ``path`` is in CNI_PATH's form.
 
     A runtime calls every plugin of a list with one version. A plugin that does not respond here
     may still run on the host, and is assumed to support the versions up to 1.0.0.
@@ -297,14 +302,15 @@ def conflist(
 ) -> dict[str, Any]:
     """Return the list of plugins.
 
-    ``portmap`` holds the versions that the portmap plugin supports; None: there is no such plugin.
-    ``extra`` holds those of :func:`extra_versions`.
+    ``portmap`` holds the CNI versions that the portmap plugin supports, or is None if that plugin
+    is missing. ``extra`` holds the versions that :func:`extra_versions` returned.
     """
     versions = list(portmap or _OFFERED)
     versions = [one for one in versions if one in extra] or versions
     newest = [one for one in versions if at_least(_COMMON, one)]
     ours: dict[str, Any] = {"type": "weave-net", "hairpinMode": options.hairpin, MARKER: True}
-    # so that a pod's fixed address is known while the API is unreachable
+    # The runtime then passes the pod's annotations, so that a pod's fixed address is known even
+    # while the Kubernetes API is unreachable.
     ours["capabilities"] = {"io.kubernetes.cri.pod-annotations": True}
     if options.bridge not in ("", DEFAULT_BRIDGE):
         ours["bridge"] = options.bridge
@@ -361,10 +367,10 @@ def _merge(found: Mapping[str, Any], shape: Mapping[str, Any]) -> dict[str, Any]
     """Return ``shape`` with the plugins and keys that others, such as service meshes, added."""
     plugins, wanted = list(shape["plugins"]), [one["type"] for one in shape["plugins"]]
     extra = next((one.get(_EXTRA) for one in found["plugins"] if one.get(MARKER)), None)
-    # without the key, an earlier release may have written the extra plugins
+    # An earlier release did not write the key _EXTRA, but may have added the same extra plugins.
     ours = ["weave-net", "portmap"]
     ours += extra if isinstance(extra, list) else plugins[0].get(_EXTRA, [])
-    merged, place = [], 0
+    merged, insert_at = [], 0
     for one in found["plugins"]:
         if (kind := one.get("type")) not in ours:
             merged.append(one)
@@ -372,11 +378,11 @@ def _merge(found: Mapping[str, Any], shape: Mapping[str, Any]) -> dict[str, Any]
         ours.remove(kind)
         if kind in wanted and plugins:
             merged.append(plugins.pop(0))
-            place = len(merged)
-    merged[place:place] = plugins
+            insert_at = len(merged)
+    merged[insert_at:insert_at] = plugins
     result = {**found, **shape, "plugins": merged}
     if len(merged) > len(wanted) and found.get("cniVersion") in shape["cniVersions"]:
-        # the plugins of others are known to work only with the versions that the list had
+        # Plugins that others added are only known to work with the versions that the list had.
         had = listed if isinstance(listed := found.get("cniVersions"), list) else []
         result["cniVersion"] = version = found["cniVersion"]
         result["cniVersions"] = [one for one in shape["cniVersions"] if one in (version, *had)]
@@ -386,7 +392,7 @@ def _merge(found: Mapping[str, Any], shape: Mapping[str, Any]) -> dict[str, Any]
 def is_managed(content: bytes) -> bool:
     """Return whether we may change a list of plugins.
 
-    It is ours by its marker, or is the one that Weave Net writes, unchanged.
+    We may if the list has our marker, or if it is exactly the list that Weave Net writes.
     """
     try:
         shape = json.loads(content)
@@ -450,7 +456,11 @@ def uninstall_others(plugins: Path, configs: Path, into: Installed) -> None:
 
 
 def uninstall_podman_plugin(directory: Path, into: Installed) -> None:
-    """Remove the file of :func:`install_podman_plugin`. Raises as :func:`uninstall`."""
+    """Remove the file that :func:`install_podman_plugin` installed.
+
+    Raises:
+        ConfigError: the file cannot be removed.
+    """
     path = directory / _PODMAN_NAME
     if path.is_file() and not path.is_symlink() and _SIGNATURE in path.read_bytes():
         _remove(path, into)
@@ -501,7 +511,10 @@ def _make_directory(directory: Path, option: str, into: Installed) -> None:
 
 
 def _read(path: Path) -> bytes | None:
-    """Read a list of plugins; None if it is missing. A link is the user's, and reads as empty."""
+    """Read a list of plugins; return None if it is missing.
+
+    A symbolic link was made by the user. It is reported as empty, so that it counts as not ours.
+    """
     if path.is_symlink():
         return b""
     try:

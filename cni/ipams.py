@@ -1,6 +1,9 @@
-"""The IPAMs that a configuration can name besides Weave's own, and the choice among all of them.
+"""This module selects the IPAM that a CNI configuration names, and runs external IPAM plugins.
 
-Source of truth: docs/protocol/cni.md#other-ipam-plugins, #host-local.
+It also claims another IPAM's addresses from the node's allocator if they lie in the allocation
+range, so that no address is given out twice.
+
+Ref: docs/protocol/cni.md#other-ipam-plugins, #host-local.
 """
 
 from __future__ import annotations
@@ -37,9 +40,9 @@ _DELEGATE_UNDO_S: Final = 5
 _OUTPUT_LEN_MAX: Final = 4 << 20
 _BUSY_TRIES: Final = 20
 _BUSY_PAUSE_S: Final = 0.02
-#: Types that mean our own host-local; the first is the reference plugin's, which it replaces.
+#: Values of ``ipam.type`` that select our own host-local, which replaces the reference plugin.
 HOST_LOCAL_TYPES: Final = ("host-local", "weft-host-local")
-#: The type that queries a DHCP server through the container's interface, which must exist before.
+#: The IPAM type that needs the container's interface to exist, to query a DHCP server through it.
 NEEDS_INTERFACE: Final = "dhcp"
 _UNDO_TIMEOUT_S: Final = 10
 _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
@@ -118,7 +121,7 @@ class DelegatedIpam:
                 without naming a reason.
         """
         path = self._find(call)
-        # the full path: the runtime's environment, which applies here, may have another PATH
+        # Use chroot's full path, because the runtime's environment may have a different PATH.
         chroot = shutil.which("chroot") or "/usr/sbin/chroot"
         argv = [chroot, self._files.root, path] if self._files.root else [path]
         environment = {**call.environment.variables, "CNI_COMMAND": command}
@@ -219,7 +222,7 @@ def _error_of(plugin: str, status: int, stdout: bytes, stderr: bytes) -> CniErro
 
 
 class Ipams:
-    """All IPAMs of a node. Without allocation ``weave`` is None."""
+    """All IPAMs of a node. ``weave`` is None on a node that allocates no addresses."""
 
     def __init__(self, weave: Plugin | None, local: Plugin, files: HostFiles) -> None:
         self._files = files
@@ -249,11 +252,13 @@ def no_allocation() -> CniError:
 class AddressClaims:
     """The claims that one ADD makes for ``ident`` on addresses from another IPAM.
 
-    An IPAM such as host-local knows nothing of the node's allocator. If it allocates from the
-    node's own range, both could allocate one address to two containers, on this host or on another.
-    So such an address is claimed. One that is in use is returned to its IPAM, which is asked for
-    another one until it offers the same one for the second time. A claim does not wait for
-    unreachable peers, since such an IPAM works without them, too.
+    An IPAM such as host-local knows nothing of the node's allocator. If that IPAM allocates from
+    the node's allocation range, two containers on any hosts could get the same address. Therefore
+    each such address is claimed from the allocator.
+
+    If the address is in use, it is returned to the IPAM, and the IPAM is asked again. The ADD fails
+    when the IPAM offers a refused address for the second time. A claim does not wait for
+    unreachable peers, because such an IPAM is expected to work without them.
 
     ``addresses`` is None on a node without an allocator, where nothing needs to be claimed.
     """

@@ -1,12 +1,14 @@
-"""The decision which named network a CNI configuration gets. Sans-IO.
+"""This module decides which named network a CNI configuration gets. Sans-IO.
 
-A configuration has no step of creation that could be refused, and earlier releases ignored its
-name. So one that cannot be isolated keeps working, with a warning, unless it has the keys
-``network`` or ``internal``, or would enter the isolated network of another name.
+CNI has no step that creates a network, so we cannot refuse a configuration before containers use
+it. Earlier releases also ignored the configuration's name. Therefore a configuration that cannot be
+isolated keeps working as an *open* (not isolated) network, with a warning. It fails only if it has
+the key ``network`` or ``internal``, or if it would enter the isolated network of another name.
 
-:mod:`weftnet.cni.cni_networks` carries the decision out.
+:mod:`weftnet.cni.cni_networks` carries out the decision. To *acquire* a network is to record in the
+replicated table of networks that this host uses it.
 
-Source of truth: docs/protocol/cni.md#named-networks.
+Ref: docs/protocol/cni.md#named-networks.
 """
 
 from __future__ import annotations
@@ -27,7 +29,8 @@ from weftnet.ipam.mapping import AddressMapping, ring_address_of, ring_addresses
 class Configuration(NamedTuple):
     """What an ADD says about its network.
 
-    ``needs_network``: it has the key ``network`` or ``internal``. ``is_pod``: it is of Kubernetes.
+    ``needs_network`` is true if the configuration requires a named network by the key ``network``
+    or ``internal``. ``is_pod`` is true if the ADD is for a Kubernetes pod.
     """
 
     name: str
@@ -39,7 +42,7 @@ class Configuration(NamedTuple):
 
     @property
     def subnet(self) -> IPv4Network:
-        """The subnet that the configuration allocates from by itself. Raises CniError."""
+        """The subnet that the configuration uses without a named network. Raises CniError."""
         return subnet_of(self.ipam, self.mapping)
 
     @property
@@ -79,13 +82,13 @@ class Known(NamedTuple):
 class Mode(enum.Enum):
     """What a configuration's name means."""
 
-    #: Nothing: it is the default network, or that of a pod.
+    #: The name has no effect, because it is the default network's name or the ADD is for a pod.
     IGNORED = enum.auto()
-    #: An open network, as before the upgrade.
+    #: The name means an open network, because it was in use before the upgrade.
     INHERITED = enum.auto()
-    #: An isolated network, if the configuration fits one.
+    #: The name means an isolated network, if the configuration fits one.
     PREFERRED = enum.auto()
-    #: The network of this name, or an error.
+    #: The container must get the network of this name, or the ADD fails.
     REQUIRED = enum.auto()
 
 
@@ -94,7 +97,7 @@ class Action(enum.Enum):
 
     #: Acquire nothing. The configuration alone decides the addresses.
     SKIP = enum.auto()
-    #: Acquire the network for other hosts to know. The configuration alone decides the addresses.
+    #: Acquire the network only to inform other hosts. The configuration decides the addresses.
     RECORD = enum.auto()
     #: Acquire the network, and take the addresses from it.
     JOIN = enum.auto()
@@ -103,7 +106,10 @@ class Action(enum.Enum):
 
 
 class Decision(NamedTuple):
-    """A decision. ``warning`` is why the container is not isolated, if the user expects it."""
+    """The chosen action and its request.
+
+    If the user expects isolation and the container gets none, ``warning`` has the reason.
+    """
 
     action: Action
     request: NetworkRequest
@@ -111,7 +117,7 @@ class Decision(NamedTuple):
 
 
 def mode_of(config: Configuration, known: Known) -> Mode:
-    """Decide what the name means. The mode stays while the node catches up with its peers."""
+    """Decide what the name means. The mode is not revised when the peers' networks arrive."""
     if config.needs_network:
         return Mode.REQUIRED
     if _is_in_own_subnet(config, known):
@@ -122,7 +128,11 @@ def mode_of(config: Configuration, known: Known) -> Mode:
 
 
 def decide(mode: Mode, config: Configuration, known: Known) -> Decision:
-    """Decide which network a configuration gets. Raises as :func:`without_isolation`."""
+    """Decide which network a configuration gets.
+
+    Raises:
+        CniError: the configuration's subnet lies in the isolated network of another name.
+    """
     if mode is Mode.IGNORED:
         return Decision(Action.SKIP, config.as_open)
     if mode is Mode.INHERITED:
@@ -141,18 +151,19 @@ def decide(mode: Mode, config: Configuration, known: Known) -> Decision:
         return Decision(Action.JOIN, config.as_open)
     reason = _misfit(config, network.subnet)
     if not reason or _is_in_own_subnet(config, known):
-        # each host may name a gateway of its own, which is then only a route
+        # Each host may name its own gateway. That gateway affects only the container's routes, and
+        # is not a setting of the network.
         return Decision(Action.JOIN, replace(request, gateway=None))
     return Decision(Action.SKIP, config.as_open, reason if network.isolated else "")
 
 
 def without_isolation(config: Configuration, known: Known, reason: str) -> Decision:
-    """Decide about a new name that cannot be isolated for ``reason``.
+    """Decide what to do with a new network that cannot be isolated because of ``reason``.
 
-    It is recorded as an open network, unless that record would contest an isolated subnet.
+    The network is recorded as open, unless that record would conflict with an isolated subnet.
 
     Raises:
-        CniError: its subnet lies in the isolated network of another name.
+        CniError: the configuration's subnet lies in the isolated network of another name.
     """
     subnet = config.subnet
     if subnet != config.mapping.default_subnet:
@@ -203,7 +214,7 @@ def check_outside(
 
 
 def with_gateway(ipam: WeaveIpamConfig, network: NamedNetwork, own: IPv4Address) -> WeaveIpamConfig:
-    """Return ``ipam`` with the gateway of an isolated network, in which the host has ``own``."""
+    """Return ``ipam`` with an isolated network's gateway; ``own`` is the host's address in it."""
     gateway = ipam.gateway or network.gateway or own
     if ring_address_of(gateway) in ring_addresses_of(ipam.static):  # this container is the gateway
         gateway = own
@@ -226,7 +237,7 @@ def _is_recorded_as_open(config: Configuration, known: Known) -> bool:
 
 
 def _misfit(config: Configuration, subnet: IPv4Network | None) -> str:
-    """Return which address of a configuration is outside of a network's subnet, or ""."""
+    """Describe the first address of a configuration that is outside ``subnet``; "" if all fit."""
     ipam, plan = config.ipam, config.mapping.plan
     if ipam.subnet is not None and config.subnet != subnet:
         return f"ipam.subnet is {ipam.subnet}, but the network has {subnet}"

@@ -1,4 +1,7 @@
-"""Which plugins a runtime calls, by the files in its directory of networks. Blocking."""
+"""This module reads a runtime's CNI configuration files to find out which plugins it calls.
+
+A *network list* is such a file (conflist). The functions block.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ def first_file(directory: Path) -> Path | None:
 
 
 def read_list(path: Path) -> NetworkList:
-    """Read a network's file; one that cannot be read names no plugin."""
+    """Read a network's file. If the file cannot be read, return a list without plugins."""
     try:
         with path.open("rb") as file:
             return msgspec.json.decode(file.read(_FILE_LEN_MAX), type=NetworkList)

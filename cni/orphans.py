@@ -1,15 +1,16 @@
-"""Release of the addresses of containers that end without a DEL.
+"""This module releases the addresses of containers that end without a DEL (orphans).
 
-Each ADD is stored as the DEL that undoes it. Once the container is gone, that file is moved to the
-pending releases (:mod:`weftnet.cni.pending_releases`).
+The ADD of a watched container is stored in a file as the DEL that undoes it. When the container is
+gone, that file is moved to the pending releases (:mod:`weftnet.cni.pending_releases`). The node
+watches containers in two cases:
 
 - ``weave-ipam`` and ``weft-host-local`` allocate addresses for interfaces that other plugins
-  create, so the node has no port of the container. It watches the network namespace.
-- containerd never calls GC, and a DEL can be lost: in a crash of the runtime, or with its state. If
-  something keeps the namespace alive then, such as its mount, the interface stays as well. So the
-  node watches the sandboxes of pods.
+  create. The node has no bridge port of such a container, so it watches the network namespace.
+- A pod's DEL can be lost when the runtime crashes or loses its state, and containerd never calls
+  GC. If something such as a mount keeps the namespace alive, the pod's interface stays as well.
+  Therefore the node watches the runtime's list of pod sandboxes.
 
-Source of truth: docs/protocol/cni.md#pending-releases, #records, #host-local.
+Ref: docs/protocol/cni.md#pending-releases, #records, #host-local.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ _BOOT_SETTING: Final = "boot"
 def _is_of_cri(request: Request) -> bool:
     """Return whether a call is for a sandbox that a CRI runtime lists.
 
-    cri-dockerd passes no UID. Neither does podman 3, whose namespace is the container's name.
+    Most runtimes pass the pod's UID, but cri-dockerd does not. Podman 3 passes similar arguments
+    to cri-dockerd's, and is recognised by using the container's name as the pod's namespace.
     """
     args = dict(
         each.partition("=")[::2] for each in request.variables.get("CNI_ARGS", "").split(";")
@@ -70,7 +72,9 @@ def _is_of_cri(request: Request) -> bool:
 
 
 class Orphans:
-    """The stored DELs below the directory ``state``, each with a watch under its file's name.
+    """The DELs that are stored below the directory ``state``, and the watches of their containers.
+
+    The key of each watch is the name of the DEL's file.
 
     ``is_busy`` returns whether a call for a container is in progress.
     """
@@ -175,7 +179,9 @@ class Orphans:
 
 
 class CniAddresses:
-    """The :class:`weftnet.containers.allocations.OtherIpams` of CNI, with their ``records``.
+    """The addresses that CNI calls got from other IPAMs or for other plugins, with their records.
+
+    This class implements :class:`weftnet.containers.allocations.OtherIpams`.
 
     ``directory`` is that of the node's state.
     """
@@ -193,7 +199,7 @@ class CniAddresses:
         return CniRecord.of(record).ipam_type not in BUILT_IN_IPAM
 
     def release(self, gone: Iterable[Attachment]) -> set[Key]:
-        """Release host-local addresses; return the keys of those that have to be tried again."""
+        """Release the host-local addresses of ``gone``; return the keys that need a retry."""
         directories: dict[Path, set[Key]] = {}
         for record in gone:
             cni_record = CniRecord.of(record)
@@ -206,7 +212,8 @@ class CniAddresses:
     async def release_earlier_boots(self, addresses: IpamService | None) -> None:
         """Release the addresses that other plugins' containers had before a reboot.
 
-        What the disk refuses is left to :class:`Orphans`, which watches the same containers.
+        If a disk error prevents a release, :class:`Orphans` does it later, because it watches the
+        same containers.
         """
         await run_in_thread(self._release_standalone)
         stored = await run_in_thread(self._state.setting, _BOOT_SETTING)
@@ -221,7 +228,8 @@ class CniAddresses:
                 except (OSError, WeftError) as err:
                     fields = kv(file=f"{record.key}.ipam", err=err)
                     log.warning("cannot release address", extra=fields)
-        # a deferred ID is stored with the first allocation, so no address of this boot seems older
+        # If the boot ID cannot be written now, it is stored together with the first allocation. An
+        # address of this boot is therefore never mistaken for an address of an earlier boot.
         await run_in_thread(self._state.set_or_defer, _BOOT_SETTING, boot_id())
 
     def _release_standalone(self) -> None:

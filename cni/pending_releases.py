@@ -1,11 +1,11 @@
-"""Pending releases: DELs that are stored on disk until they succeed.
+"""This module stores DELs on disk until they succeed. Such a DEL is a *pending release*.
 
-A release that could not be completed is *pending*: the stub writes its DEL into a directory if
-control does not respond, and control does so after a failure. Each container and interface has a
-file ``<container id>@<interface>.<hash of plugin and network>``; a file whose name begins with a
-dot is unfinished.
+The stub (the executable that the runtime calls) stores a DEL if the node's control process does not
+respond. Control stores a DEL that has failed. Each container and interface has one file, named
+``<container id>@<interface>.<hash of plugin and network>``. A file whose name begins with a dot is
+still being written.
 
-Source of truth: docs/protocol/cni.md#pending-releases.
+Ref: docs/protocol/cni.md#pending-releases.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def store_as_del(directory: Path, request: Request, **more: str) -> str:
 
 
 class PendingReleases:
-    """The directory of pending releases. Files that hold something else stay."""
+    """The directory of pending releases. Files with other content are ignored, and not deleted."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -81,7 +81,7 @@ class PendingReleases:
         return await run_in_thread(self._read, self._names())
 
     async def of_container(self, container_id: str) -> list[PendingRelease]:
-        """Return the pending releases of a container; if it has none, only list the directory."""
+        """Return the pending releases of a container, without reading other containers' files."""
         names = [name for name in self._names() if name.partition("@")[0] == container_id]
         return await run_in_thread(self._read, names) if names else []
 

@@ -1,4 +1,8 @@
-"""The interfaces of a CNI plugin and of a cluster's pod addressing, and the call they receive."""
+"""This module defines a CNI call, and the interfaces of the objects that serve one.
+
+:class:`Plugin` has the CNI commands. :class:`PodAddressing` lets a Kubernetes cluster choose a
+pod's address.
+"""
 
 from __future__ import annotations
 
@@ -58,13 +62,13 @@ class Plugin(Protocol):
         """Check that an attachment is still as ADD left it (CHECK)."""
 
     async def collect(self, call: Call) -> None:
-        """Undo every attachment of this network that is not among the valid ones (GC)."""
+        """Undo every attachment of this network that the runtime does not list as valid (GC)."""
 
     async def status(self, call: Call) -> None:
         """Check that an ADD could be served now (STATUS)."""
 
 
-#: Attaches the pod of a call with an address.
+#: Attaches the pod of the current call with the given address.
 Attach = Callable[[AddressSpec], Awaitable[Attachment]]
 
 

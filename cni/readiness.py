@@ -1,6 +1,6 @@
-"""Whether the node can serve containers, as STATUS reports it.
+"""This module has the state from which the CNI command STATUS reports whether the node is ready.
 
-Source of truth: docs/protocol/cni.md#other-commands.
+Ref: docs/protocol/cni.md#other-commands.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ Readiness = Callable[[], Problem | None]
 
 
 class LastReady:
-    """The time at which this node last served containers, kept by a file next to ``socket``.
+    """The time at which this node last served containers, as the mtime of a file by ``socket``.
 
-    The file outlives control. Some runtimes call STATUS every few seconds. At the first failure
-    they report that the host has no network, and the kubelet calls its node NotReady. Services then
-    leave out all pods of the host, and after some minutes the pods are evicted. So STATUS still
-    succeeds for a while when a node restarts or is updated. The stub reads the same file when
-    control does not respond.
+    Some runtimes call STATUS every few seconds. At the first failure they report that the host has
+    no network, and the kubelet marks its Node NotReady. Services then leave out all pods of the
+    host, and after some minutes the pods are evicted. Therefore STATUS keeps succeeding for a grace
+    period while a node restarts or is updated. The file outlives the control process, and the stub
+    reads it when control does not respond.
 
-    A second file has the time of control's last response. A stub waits beyond its timeout while
-    that time changes, since control then works through a burst, and keeps to the timeouts itself.
+    A second file has the time of control's last response. While that time keeps changing, a stub
+    waits beyond its own timeout: control is working through a burst, and enforces timeouts itself.
     """
 
     def __init__(self, socket: Path) -> None:
@@ -52,7 +52,7 @@ class LastReady:
         _touch(self._path)
 
     def note_response(self) -> None:
-        """Show stubs that wait that control has responded to a call."""
+        """Record that control has responded to a call, so that waiting stubs keep waiting."""
         _touch(self._responded)
 
     def forget(self) -> None:

@@ -1,14 +1,15 @@
-"""Records on disk of addresses that CNI allocated without an attachment, a file for each interface.
+"""This module records addresses that CNI calls allocated but that belong to no attachment of ours.
 
-IPAM decides which addresses are taken. A record adds what IPAM does not know: the network of an
-address, and the name under which IPAM has it. Files are replaced whole, but without fsync: a power
-failure that loses them ends their containers, too.
+IPAM remains the authority on which addresses are taken. A record adds what IPAM does not know: the
+network of an address, and the *ident* (owner's name) under which IPAM allocated it. Each interface
+has one file. Files are replaced atomically but without fsync, because a power failure that loses
+them also ends their containers.
 
     <container id>@<interface>.ipam              addresses of weave-ipam for another plugin
     <container id>@<interface>.lent              addresses of host-local for another plugin
     weave-expose@<interface>.<network>.expose    an address of a bridge from another IPAM
 
-Source of truth: docs/protocol/cni.md#records.
+Ref: docs/protocol/cni.md#records.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ log = logging.getLogger(__name__)
 
 
 class ExposeRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """An address of a network's bridge from another IPAM, which knows it as ``container``'s."""
+    """A bridge's address from another IPAM, which allocated it to the ID ``container``."""
 
     container: str
     ifname: str
@@ -182,14 +183,14 @@ class IpamRecords(Records[IpamRecord]):
 
     def ipv6_addresses(self) -> list[tuple[str, IPv6Interface]]:
         """List ident and address of each recorded IPv6 address."""
-        found = ((one.ident, each) for one in self.all() for each in one.addresses)
-        return [(ident, IPv6Interface(each)) for ident, each in found if ":" in each]
+        found = ((record.ident, text) for record in self.all() for text in record.addresses)
+        return [(ident, IPv6Interface(text)) for ident, text in found if ":" in text]
 
 
 class AddressRecords:
     """The records of all kinds: of bridges' addresses, of Weave's IPAM, and of host-local.
 
-    ``state`` is the directory of the node's state; they are in its directory ``cni``.
+    ``state`` is the directory of the node's state. The records are in its subdirectory ``cni``.
     """
 
     def __init__(self, state: Path) -> None:

@@ -1,9 +1,10 @@
-"""Requests and responses between the stub and control, and their encoding. Sans-IO.
+"""This module encodes the requests and responses between the CNI stub and control. Sans-IO.
 
-``cni/stub/weft_cni.c`` shows the layout. At most one descriptor comes with a request: the
-container's network namespace, opened with O_PATH.
+The stub is the executable that a runtime calls, and control is the node's process that serves the
+call. ``cni/stub/weft_cni.c`` shows the layout of the messages. At most one file descriptor comes
+with a request: the container's network namespace, opened with O_PATH.
 
-Source of truth: docs/protocol/cni.md#stub-and-node.
+Ref: docs/protocol/cni.md#stub-and-node.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def request_length(header: bytes) -> int:
     """Return the number of bytes that follow the 4-byte length.
 
     Raises:
-        RemoteProtocolError: no request has so many bytes, or so few.
+        RemoteProtocolError: the length is too large or too small for a request.
     """
     length = int.from_bytes(header[:LENGTH_LEN], "big")
     if not 3 <= length <= REQUEST_LEN_MAX:

@@ -1,7 +1,6 @@
-"""Results of CNI plugins in the format of every version, and the versions themselves. Sans-IO.
+"""This module reads and writes the results of CNI plugins in every CNI version. Sans-IO.
 
-:class:`Result` holds them in the newest format. Source of truth: docs/protocol/cni.md#results,
-#versions and the CNI documents 0.1.0 to 1.1.0:
+:class:`Result` holds a result in the newest format. The versions differ as follows:
 
     0.1.0, 0.2.0   ip4, ip6: {ip, gateway, routes}; no interfaces; one address of each family
     0.3.0–0.4.0    ips[] with "version" "4" or "6"
@@ -9,7 +8,9 @@
     1.1.0          interfaces with mtu, socketPath, pciID; routes with mtu, advmss, priority, table,
                    scope
 
-A result of a runtime or of another plugin that cannot be read raises CniError with code 7.
+If a result from a runtime or another plugin cannot be read, CniError with code 7 is raised.
+
+Ref: docs/protocol/cni.md#results, #versions; the CNI specifications 0.1.0 to 1.1.0.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from weftnet.cni import fields
 from weftnet.cni.codes import Code, invalid
 from weftnet.cni.fields import Address, Interface, Network
 
-#: Oldest first.
+#: The CNI versions that we support, oldest first.
 SUPPORTED: Final = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 NEWEST: Final = SUPPORTED[-1]
 #: The version of a configuration without ``cniVersion``.
@@ -105,7 +106,7 @@ class Ip(msgspec.Struct, frozen=True):
 
 
 class Route(msgspec.Struct, frozen=True):
-    """A route; without ``gateway`` that of the address applies.
+    """A route. If ``gateway`` is None, the gateway of the interface's address applies.
 
     ``numbers`` holds further properties, such as ``mtu``, by their names in version 1.1.0.
     """
@@ -276,8 +277,8 @@ def _encode_old(shape: dict[str, Any], result: Result) -> None:
 def merge(previous: Result, ours: Result) -> Result:
     """Add our result to that of the previous plugin.
 
-    An interface that both name (same name, same sandbox) keeps its place and gets our properties.
-    Our addresses and routes that are already there are not repeated.
+    An interface that is in both results (same name and sandbox) keeps its position and gets our
+    properties. Addresses and routes that are in both results are listed once.
     """
     links = list(previous.links)
     places: list[int] = []

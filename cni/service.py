@@ -1,13 +1,15 @@
-"""The CNI side of a node as one object, to start and stop with the daemon.
+"""This module assembles a node's CNI plugins, and serves their calls on a Unix socket.
 
-::
+The callers are stubs: the small executable in ``cni/stub`` that a container runtime runs for each
+call. The node's control process starts and stops the service::
 
     cni = CniService(settings, attachments, liveness, records, exposure)
     async with anyio.create_task_group() as tasks:
         await tasks.start(cni.run)     # pending releases have been tried, the socket is served
 
-The service for attachments has to run already. Source of truth:
-docs/protocol/cni.md#stub-and-node, #pending-releases.
+The service for attachments must already be running.
+
+Ref: docs/protocol/cni.md#stub-and-node, #pending-releases.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
 from weftnet.base.reconciler import keep_running
 from weftnet.base.threads import run_in_thread
-from weftnet.cni.call_order import CallOrder, Place
+from weftnet.cni.call_order import CallOrder, CallTimer
 from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.dispatch import Admission, Dispatcher, Precondition
 from weftnet.cni.gateway import Bridges, Gateways
@@ -74,9 +76,10 @@ log = logging.getLogger(__name__)
 
 #: The name of the socket, in the directory of the router's socket, by default /run/weave.
 CNI_SOCKET: Final = "cni.sock"
-#: The calls in progress; further ones wait in the socket's backlog, which costs nothing.
+#: Maximum number of calls in progress. Further calls wait in the socket's backlog, at no cost.
 _CALLS_MAX: Final = 1024
-#: A call holds its connection and two descriptors of the namespace, and gets half of the budget.
+#: A call holds three descriptors: its connection, and two for the namespace. They count twice, so
+#: that calls use at most half of the descriptors that are budgeted for attachments.
 _FILES_PER_CALL: Final = 2 * 3
 _ACCEPT_PAUSE_S: Final = 1.0
 _RETRY_FIRST_S: Final = 5.0
@@ -84,16 +87,16 @@ _RETRY_MAX_S: Final = 60.0
 #: The longest time for which pending releases delay the start of the node.
 _FIRST_DRAIN_S: Final = 5.0
 
-#: The time limit for a whole request, which a stub has ready when it connects.
+#: Time limit for receiving a whole request. A stub has its request ready when it connects.
 _REQUEST_TIMEOUT_S: Final = 10
 _CHUNK_LEN: Final = 1 << 16
 
 
 class CniSettings(msgspec.Struct, frozen=True):
-    """The paths of the CNI side.
+    """The paths that the CNI service uses.
 
-    ``socket`` is where stubs connect. ``state`` holds the directories ``pending-del``, where the
-    stub writes too, and ``cni``. ``networks`` has the runtime's network lists.
+    Stubs connect to ``socket``. ``state`` contains the directories ``cni`` and ``pending-del``; the
+    stub writes to the latter too. ``networks`` contains the runtime's CNI configuration files.
     """
 
     socket: Path
@@ -102,7 +105,10 @@ class CniSettings(msgspec.Struct, frozen=True):
 
 
 class NamedNetworks(msgspec.Struct, frozen=True):
-    """The networks by name of both front ends; ``stored`` are the records before recovery."""
+    """The named networks of CNI and of podman.
+
+    ``stored`` has the attachments' records as the node found them at its start, before recovery.
+    """
 
     cni: CniNetworks
     podman: PodmanNetworks
@@ -113,18 +119,19 @@ class NamedNetworks(msgspec.Struct, frozen=True):
         await run_in_thread(self.cni.load, self.stored)
         task_status.started()
         async with anyio.create_task_group() as tasks:
-            await tasks.start(self.podman.run)  # first, since its files have all settings
+            # Start with podman's networks, because podman's files have their complete settings.
+            await tasks.start(self.podman.run)
             await self.cni.announce_inherited()
 
 
 class CniService:
-    """The CNI side of a node; each object runs once.
+    """The CNI service of a node. Each instance can be run only once.
 
-    ``records`` are those of addresses without an attachment.
-    ``readiness`` returns the node's problem for STATUS,
-    ``mtu`` the MTU of containers whose configuration names none, 0 for the bridge's, and ``dns``
-    their resolver settings. For ``admission`` and ``precondition`` see :class:`Dispatcher`, for
-    ``naming`` and ``addressing`` :class:`WeaveNet`.
+    ``records`` has the addresses that belong to no attachment. ``readiness`` returns the node's
+    problem for STATUS. ``mtu`` returns the MTU of containers whose configuration names none, or 0
+    for the bridge's MTU. ``dns`` returns the containers' resolver settings. :class:`Dispatcher`
+    describes ``admission`` and ``precondition``, and :class:`WeaveNet` describes ``naming`` and
+    ``addressing``.
 
     While the socket cannot be created, the warning ``task-failing`` says why.
     """
@@ -243,8 +250,8 @@ class CniServer:
     async def serve(self, listener: socket.socket) -> None:
         """Serve until cancelled.
 
-        All waiting connections are accepted at once, as far as there is room. One at each turn of a
-        busy event loop would start a call's timeout seconds late.
+        All waiting connections are accepted at once, up to the limit on calls in progress. If each
+        turn of a busy event loop accepted only one, a call's timeout would start seconds late.
         """
         listener.setblocking(False)
         affordable = open_files.budget().attachments // _FILES_PER_CALL
@@ -267,8 +274,8 @@ class CniServer:
             async with await UNIXSocketStream.from_socket(connection) as stream:
                 with anyio.fail_after(_REQUEST_TIMEOUT_S):
                     request = await _receive(stream, fds)
-                with self._order.entered() as place:
-                    await self._respond(stream, request, fds[0] if fds else None, place)
+                with self._order.entered() as timer:
+                    await self._respond(stream, request, fds[0] if fds else None, timer)
         except RemoteProtocolError as err:
             log.warning("invalid request on the CNI socket", extra=kv(err=err))
         except (anyio.BrokenResourceError, anyio.EndOfStream, TimeoutError):
@@ -278,7 +285,7 @@ class CniServer:
                 os.close(fd)
 
     async def _respond(
-        self, stream: UNIXSocketStream, request: Request, netns_fd: int | None, place: Place
+        self, stream: UNIXSocketStream, request: Request, netns_fd: int | None, timer: CallTimer
     ) -> None:
         """Respond to a request, unless the caller disconnects before that."""
         response: Response | None = None
@@ -294,7 +301,7 @@ class CniServer:
 
             async def limit() -> None:
                 nonlocal responded
-                late = encode_response(await self._dispatcher.overdue(request, place))
+                late = encode_response(await self._dispatcher.overdue(request, timer))
                 self._served.note_response()
                 with suppress(anyio.BrokenResourceError):
                     await stream.send(late)
@@ -305,17 +312,17 @@ class CniServer:
             tasks.start_soon(limit)
             if not is_del:
                 tasks.start_soon(watch)
-            response = await self._dispatcher.handle(request, netns_fd, place)
+            response = await self._dispatcher.handle(request, netns_fd, timer)
             tasks.cancel_scope.cancel()
         if response is not None and not responded:
             if response.status == 0 and command in ("ADD", "DEL"):
-                self._order.succeeded(place)
+                self._order.succeeded(timer)
             self._served.note_response()
             await stream.send(encode_response(response))
 
 
 async def _accept(listener: socket.socket) -> socket.socket:
-    """Return the next connection; let no other task run if one waits already."""
+    """Return the next connection, without yielding to other tasks if one is already waiting."""
     while True:
         try:
             return listener.accept()[0]

@@ -1,7 +1,10 @@
-"""Weave's own IPAM as a CNI plugin, called by a runtime or by another plugin.
+"""This module offers Weave's own IPAM as the CNI plugin ``weave-ipam``.
 
-IPAM knows the first interface of a container by the container's id, as in Weave Net, and each
-further one by ``<id>:<interface>``. Source of truth: docs/protocol/cni.md#weaves-ipam, #add, #del.
+A runtime or another plugin calls it. IPAM allocates addresses to an *ident*, which is the name of
+their owner. The ident of a container's first interface is the container's id, as in Weave Net. The
+ident of each further interface is ``<id>:<interface>``.
+
+Ref: docs/protocol/cni.md#weaves-ipam, #add, #del.
 """
 
 from __future__ import annotations
@@ -66,7 +69,7 @@ class WeaveIpam:
         try:
             given = await self._obtain(ident, config)
             if known is not None and not any(":" in each for each in known.addresses):
-                # the runtime would not learn of a mapped address that comes later
+                # A repeated ADD adds no IPv6 address: the runtime would not learn of it.
                 given = [one for one in given if one.version == 4] or given
             self._record(call, ident, given)
         except BaseException:
@@ -99,7 +102,7 @@ class WeaveIpam:
         return given
 
     async def release_delegated(self, call: Call) -> None:
-        """Release the claims of :meth:`add_delegated`, if any. Raises as :meth:`release`."""
+        """Release the claims of :meth:`add_delegated`, if any, by calling :meth:`release`."""
         if self._records.get(record_key(call.container_id, call.ifname)) is not None:
             await self.release(call.container_id, call.ifname)
 
@@ -168,8 +171,8 @@ class WeaveIpam:
         elif not await self._delete_ident(f"{container}:{ifname}") and not self._is_ident_taken(
             container
         ):
-            # the record is lost, or an earlier release wrote none: try the container's id alone,
-            # unless another interface has its addresses under that
+            # The record is lost, or an earlier release wrote none. Try the container's id as the
+            # ident; the condition has checked that no other interface uses that ident.
             await self._delete_ident(container)
         try:
             self._records.remove(record_key(container, ifname))
@@ -200,7 +203,7 @@ class WeaveIpam:
             )
 
     async def collect(self, call: Call) -> None:
-        """Release the addresses of this network's attachments that are not valid."""
+        """Release the addresses of this network that the runtime does not list as valid (GC)."""
         valid = valid_attachments(call.base)
         failed: list[str] = []
         for record in self._records.of_network(call.base.name):

@@ -1,10 +1,10 @@
-"""The plugin ``weave-net``: a container's interface on the bridge, with addresses and routes.
+"""This module is the CNI plugin ``weave-net``, which connects a container to the bridge.
 
 :mod:`weftnet.containers.attachments` creates the attachment, gets its addresses from Weave's IPAM,
 keeps its record and cleans up after a crash. This module does the CNI part: it turns the
 configuration into a request, calls other IPAMs, and turns the record into a result.
 
-Source of truth: docs/reference/cni.md#configuration, docs/protocol/cni.md#add, #del,
+Ref: docs/reference/cni.md#configuration, docs/protocol/cni.md#add, #del,
 #other-commands.
 """
 
@@ -61,7 +61,7 @@ from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
 
-#: The part of an ADD's timeout for which it waits for the bridge of a node that is not ready.
+#: The fraction of its timeout for which an ADD waits for the bridge while the node is not ready.
 _BRIDGE_SHARE: Final = 0.5
 _BRIDGE_STEP_S: Final = 0.05
 #: CHECK waits this long for the expected state, since a change right after ADD may take a moment.
@@ -90,11 +90,12 @@ class Resolvers(Protocol):
 class WeaveNet:
     """The plugin ``weave-net``.
 
-    ``readiness`` returns the node's problem, if it has one. ``mtu`` and ``dns`` return the MTU and
-    the resolver settings of containers on the node's own bridge whose configuration names none.
-    ``naming`` is None on a node without DNS, ``addressing`` outside of a cluster. ``networks`` is
-    the directory of network lists; None for a runtime that chains no plugins. ``named`` is None on
-    a node without networks by name.
+    ``readiness`` returns the node's problem, if it has one. ``mtu`` and ``dns`` return the default
+    MTU and resolver settings of containers on the node's own bridge. ``networks`` is the directory
+    of the runtime's CNI configuration files, or None for a runtime that chains no plugins.
+
+    ``naming`` is None on a node without DNS. ``addressing`` is None outside a Kubernetes cluster.
+    ``named`` is None on a node without named networks.
     """
 
     def __init__(
@@ -221,7 +222,8 @@ class WeaveNet:
         subnet, static = subnet_of(ipam, mapping), parse_static(ipam, mapping)
         specs: list[AddressSpec] = [FixedAddress(one) for one in static]
         if static:
-            # a gateway needs an address of the ring, whatever IPv6 prefix length was requested
+            # Choose the gateway by the ring subnet, whatever IPv6 prefix length was requested,
+            # because the gateway's address is allocated from the ring.
             asked = mapping.of_all([mapping.ring_address(one) or one for one in static])
             networks = [one.network for one in asked]
         else:
@@ -273,7 +275,8 @@ class WeaveNet:
                 ipam_type,
                 "it needs the interface, which is created only once the address is known",
             )
-        # this only refuses annotations, which another IPAM would ignore
+        # Without a subnet, this call attaches nothing. It only refuses a pod whose annotations ask
+        # for an address, because another IPAM would silently ignore them.
         await self._attach_pod(call, config, netns, RoutePlan({}, ()), None)
         ipam = self._ipams.of_type(ipam_type)
         ident = self._attachments.ident_for(call.container_id, call.ifname)
@@ -345,11 +348,11 @@ class WeaveNet:
         )
 
     def _usual_mtu(self, config: WeaveNetConfig) -> int:
-        """Return the MTU where the configuration names none; 0 on bridges that are not ours."""
+        """Return the MTU for a configuration that names none; 0 on bridges that are not ours."""
         return self._mtu() if config.bridge == self._own_bridge else 0
 
     def _subnet_in(self, addresses: tuple[AddressSpec, ...]) -> IPv4Network | None:
-        """Return the subnet of the first address, in the ring's form."""
+        """Return the ring subnet of the first requested address, or None if there is none."""
         match addresses:
             case (FromSubnet(subnet), *_) if subnet is not None:
                 return self._allocations.mapping.plan.ring_subnet(subnet)
@@ -360,7 +363,7 @@ class WeaveNet:
     def _usual_dns(
         self, config: WeaveNetConfig, subnet: IPv4Network | None = None
     ) -> dict[str, Any]:
-        """Return the resolver settings where neither configuration nor IPAM has any."""
+        """Return the resolver settings to use if neither the configuration nor IPAM has any."""
         return self._dns(subnet) if self._dns and config.bridge == self._own_bridge else {}
 
     async def _result(self, config: WeaveNetConfig, record: Attachment) -> Result:
@@ -399,9 +402,10 @@ class WeaveNet:
             await self._ipams.of_type(ipam_type).delete(call)
 
     async def _hand_over_routes(self, call: Call, gone: Attachment) -> None:
-        """Give the container's other attachments the routes that ``gone`` had in their place.
+        """Add the routes of the container's other attachments that ``gone`` had displaced.
 
-        Of two routes to one destination only the first is added, as with two default routes.
+        If two attachments have a route to the same destination, such as a default route, only the
+        first route is installed. When its attachment goes, the other route must take over.
         """
         lost = {one.destination for one in gone.routes}
         heirs = [
@@ -447,7 +451,7 @@ class WeaveNet:
             )
 
     async def collect(self, call: Call) -> None:
-        """Detach every attachment of this network that is not valid, and release its addresses."""
+        """Detach this network's attachments that the runtime does not list as valid (GC)."""
         valid = set(valid_attachments(call.base)) | self._gateways.exposed(call.base.name)
         failed: list[str] = []
 
@@ -534,7 +538,7 @@ def _add_routes(netns: Netns, records: list[Attachment]) -> None:
 
 
 def _is_for(ip: Ip, given: Result, ifname: str) -> bool:
-    """Return whether IPAM allocated the address to this interface, so named no other one."""
+    """Return whether IPAM's result assigns the address to this interface or to no interface."""
     return ip.link is None or ip.link >= len(given.links) or given.links[ip.link].name == ifname
 
 
@@ -547,7 +551,7 @@ def _label(call: Call) -> str:
 def _with_valid(call: Call, valid: set[tuple[str, str]]) -> Call:
     """Return the call with ``valid`` as its valid attachments.
 
-    They include those of bridges, which other IPAMs know as containers.
+    ``valid`` includes the bridges' addresses, which other IPAMs have recorded as containers.
     """
     entries = [{"containerID": one, "ifname": ifname} for one, ifname in sorted(valid)]
     raw: dict[str, Any] = {**call.base.raw, "cni.dev/valid-attachments": entries}

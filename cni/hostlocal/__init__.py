@@ -1,1 +1,4 @@
-"""The host-local IPAM: the same files as the reference plugin's, and GC and STATUS as well."""
+"""This package implements the IPAM host-local with the reference plugin's files.
+
+Unlike the reference plugin, it also supports the commands GC and STATUS.
+"""

@@ -1,9 +1,10 @@
-"""The configuration of host-local. Sans-IO, except for the resolv.conf that it may name.
+"""This module parses the configuration of the IPAM host-local.
 
-A *range* is a part of a subnet with a gateway; a *set* is a list of ranges of one family, out of
-which a container gets one address.
+A *range* is a part of a subnet, with a gateway. A *set* is a list of ranges of one family.
+A container gets one address from each set. The module is Sans-IO, except that
+:func:`read_resolver` reads the resolv.conf that a configuration may name.
 
-Source of truth: docs/protocol/cni.md#host-local.
+Ref: docs/protocol/cni.md#host-local.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from weftnet.cni.config import BaseConfig, requested_ips
 from weftnet.cni.fields import Address, Network
 from weftnet.cni.result import Route, at_least, parse_routes
 
-#: A smaller subnet has no room for a gateway and a container.
+#: Minimum number of host bits of a subnet that has room for both a gateway and a container.
 _HOST_BITS_MIN = 2
 DEFAULT_DIRECTORY: Final = "/var/lib/cni/networks"
 _RESOLV_LEN_MAX: Final = 65536
@@ -88,7 +89,7 @@ def parse_range(found: Mapping[str, Any]) -> Range:
 class RangeSet(msgspec.Struct, frozen=True):
     """Ranges that together give a container one address.
 
-    ``index`` is the place of the set in the configuration.
+    ``index`` is the position of the set in the configuration.
     """
 
     index: int
@@ -150,8 +151,8 @@ def parse_set(index: int, found: object) -> RangeSet:
     ranges = tuple(parse_range(fields.entry(item, f"ipam range set {index} ")) for item in found)
     if len({one.subnet.version for one in ranges}) > 1:
         raise invalid(f"ipam range set {index} mixes IPv4 and IPv6")
-    for place, one in enumerate(ranges):
-        for other in ranges[:place]:
+    for position, one in enumerate(ranges):
+        for other in ranges[:position]:
             if one.overlaps(other):
                 raise invalid(f"ipam range set {index} has ranges that overlap", f"{other}, {one}")
     return RangeSet(index, ranges)
@@ -195,7 +196,7 @@ def parse_host_local(base: BaseConfig, args: Mapping[str, str]) -> HostLocalConf
     """Read and check the whole configuration.
 
     Raises:
-        CniError: code 7, the configuration is invalid; code 4, CNI_ARGS are.
+        CniError: code 7 for an invalid configuration, code 4 for invalid CNI_ARGS.
     """
     ipam = fields.table(base.raw, "ipam")
     runtime = fields.table(base.raw, "runtimeConfig")

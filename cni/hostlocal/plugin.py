@@ -1,6 +1,9 @@
-"""The IPAM host-local: its commands, then the blocking functions that implement them.
+"""This module implements the CNI commands of the IPAM host-local.
 
-Source of truth: docs/protocol/cni.md#host-local. The reference plugin has neither GC nor STATUS.
+:class:`HostLocal` serves ``weave-net`` and calls the blocking functions below it.
+:class:`StandaloneHostLocal` serves other plugins. The reference plugin has neither GC nor STATUS.
+
+Ref: docs/protocol/cni.md#host-local.
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ class HostLocal:
         self._files = files
         self._threads = anyio.CapacityLimiter(_THREADS)
 
-    def _seen(self, call: Call) -> Call:
+    def _with_local_paths(self, call: Call) -> Call:
         """Return the call with the paths of its configuration as this process sees them."""
         if self._files == HostFiles() or not isinstance(given := call.base.raw.get("ipam"), dict):
             return call
@@ -65,12 +68,12 @@ class HostLocal:
         return replace(call, base=replace(call.base, raw={**call.base.raw, "ipam": ipam}))
 
     async def _run(self, command: Callable[[Call], _T], call: Call) -> _T:
-        return await run_in_thread(command, self._seen(call), limiter=self._threads)
+        return await run_in_thread(command, self._with_local_paths(call), limiter=self._threads)
 
     async def add(self, call: Call) -> Result:
         """Allocate one address from each range set."""
         try:
-            return _add(self._seen(call), wait=False)
+            return _add(self._with_local_paths(call), wait=False)
         except WouldBlockError:
             pass
         try:
@@ -83,7 +86,7 @@ class HostLocal:
     async def delete(self, call: Call) -> None:
         """Release the addresses of the interface."""
         try:
-            _delete(self._seen(call), wait=False)
+            _delete(self._with_local_paths(call), wait=False)
         except WouldBlockError:
             await self._run(_delete, call)
 
@@ -92,7 +95,7 @@ class HostLocal:
         await self._run(_check, call)
 
     async def collect(self, call: Call) -> None:
-        """Release the addresses of attachments that are not valid."""
+        """Release the addresses of attachments that the runtime does not list as valid (GC)."""
         await self._run(_collect, call)
 
     async def status(self, call: Call) -> None:
@@ -108,9 +111,9 @@ def _add(call: Call, *, wait: bool = True) -> Result:
     """Allocate one address from each range set.
 
     Raises:
-        CniError: code 7, the configuration is invalid; 4, CNI_ARGS are; 5, a file cannot be used;
-            103, no address is free; 104, the requested one is taken; 100, the interface has an
-            address of the set already.
+        CniError: code 7 or 4, the configuration or CNI_ARGS is invalid; 5, a file cannot be used;
+            103, no address is free; 104, the requested address is taken; 100, the interface already
+            has an address from the set.
         WouldBlockError: ``wait`` is False, and the call could take long; nothing was done.
     """
     config = parse_host_local(call.base, call.environment.args)
@@ -132,14 +135,14 @@ def _allocate_all(
     wanted = list(config.requested)
     ips: list[Ip] = []
     try:
-        for one in config.sets:
-            requested = next((ip for ip in wanted if one.range_of(ip) is not None), None)
+        for range_set in config.sets:
+            requested = next((ip for ip in wanted if range_set.range_of(ip) is not None), None)
             if requested is not None:
                 wanted.remove(requested)
-                ips.append(_take(store, one, requested, container_id, ifname))
+                ips.append(_take(store, range_set, requested, container_id, ifname))
             else:
-                _refuse_second(one, mine, container_id)
-                ips.append(_search(store, one, container_id, ifname))
+                _refuse_second(range_set, mine, container_id)
+                ips.append(_search(store, range_set, container_id, ifname))
         if wanted:
             shown = ", ".join(str(ip) for ip in wanted)
             raise CniError(Code.INVALID_CONFIG, "requested addresses are in no range", shown)
@@ -149,10 +152,10 @@ def _allocate_all(
     return tuple(ips)
 
 
-def _refuse_second(one: RangeSet, mine: list[str], container_id: str) -> None:
+def _refuse_second(range_set: RangeSet, mine: list[str], container_id: str) -> None:
     for name in mine:
         address = parse_address(name)
-        if address is not None and one.range_of(address) is not None:
+        if address is not None and range_set.range_of(address) is not None:
             raise CniError(
                 Code.GENERAL,
                 f"{address} has been allocated to {container_id}, "
@@ -161,28 +164,28 @@ def _refuse_second(one: RangeSet, mine: list[str], container_id: str) -> None:
 
 
 def _take(
-    store: HostLocalStore, one: RangeSet, requested: Address, container_id: str, ifname: str
+    store: HostLocalStore, range_set: RangeSet, requested: Address, container_id: str, ifname: str
 ) -> Ip:
-    found = one.range_of(requested)
+    found = range_set.range_of(requested)
     if found is None:
         raise AssertionError("the caller has found the address in a range of this set")
-    if one.is_gateway(requested):
+    if range_set.is_gateway(requested):
         raise CniError(
             Code.ADDRESS_IN_USE, f"requested address {requested} is the subnet's gateway"
         )
-    if not store.reserve(container_id, ifname, requested, one.index):
+    if not store.reserve(container_id, ifname, requested, range_set.index):
         raise CniError(
             Code.ADDRESS_IN_USE,
-            f"requested IP address {requested} is not available in range set {one}",
+            f"requested IP address {requested} is not available in range set {range_set}",
         )
     return _ip(requested, found)
 
 
-def _search(store: HostLocalStore, one: RangeSet, container_id: str, ifname: str) -> Ip:
-    for address, found in one.candidates(store.last_reserved(one.index)):
-        if store.reserve(container_id, ifname, address, one.index):
+def _search(store: HostLocalStore, range_set: RangeSet, container_id: str, ifname: str) -> Ip:
+    for address, found in range_set.candidates(store.last_reserved(range_set.index)):
+        if store.reserve(container_id, ifname, address, range_set.index):
             return _ip(address, found)
-    raise CniError(Code.POOL_EXHAUSTED, f"no IP addresses available in range set: {one}")
+    raise CniError(Code.POOL_EXHAUSTED, f"no IP addresses available in range set: {range_set}")
 
 
 def _ip(address: Address, found: Range) -> Ip:
@@ -234,7 +237,7 @@ def _check(call: Call) -> None:
 
 
 def _collect(call: Call) -> None:
-    """Release the addresses of attachments that the runtime does not call valid (GC).
+    """Release the addresses of attachments that the runtime does not list as valid (GC).
 
     Raises:
         CniError: code 7, the configuration is invalid; code 5, a file cannot be used.
@@ -273,20 +276,21 @@ def _status(call: Call) -> None:
         if store is None:
             return
         with store:
-            for one in config.sets:
-                if not any(store.is_free(address) for address, _ in one.candidates(None)):
-                    raise CniError(Code.UNAVAILABLE, f"no free address in range set {one}")
+            for range_set in config.sets:
+                if not any(store.is_free(address) for address, _ in range_set.candidates(None)):
+                    raise CniError(Code.UNAVAILABLE, f"no free address in range set {range_set}")
     except OSError as err:
         raise _io_failure(config.directory, err) from err
 
 
 class StandaloneHostLocal:
-    """``weft-host-local``, the IPAM of other plugins. ``weave`` is None on a node without IPAM.
+    """The plugin ``weft-host-local``, which other CNI plugins call as their IPAM.
 
-    Each interface has a record on disk, which names the directory of its addresses. With that
-    record they are released after a reboot, which no container survives
-    (:mod:`weftnet.cni.orphans`). Addresses that host-local allocates from the node's own range are
-    claimed from the allocator, too.
+    Each interface has a record on disk, which names the directory of its addresses. No container
+    survives a reboot, so :mod:`weftnet.cni.orphans` then uses the records to release the addresses.
+
+    If host-local allocates an address from the node's allocation range, the address is also claimed
+    from the node's allocator through ``weave``. On a node without IPAM, ``weave`` is None.
     """
 
     def __init__(
@@ -330,7 +334,7 @@ class StandaloneHostLocal:
         await self._local.check(call)
 
     async def collect(self, call: Call) -> None:
-        """Release the addresses of attachments that are not valid."""
+        """Release the addresses of attachments that the runtime does not list as valid (GC)."""
         if self._weave is not None:
             await self._weave.collect(call)
         await self._local.collect(call)

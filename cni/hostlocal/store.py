@@ -1,4 +1,4 @@
-r"""The directory of a network's addresses, with the same files as the reference plugin's.
+r"""This module keeps host-local's addresses in a directory, in the reference plugin's format.
 
     <address>                 "<container id>\r\n<interface>", created exclusively, mode 0600
     last_reserved_ip.<set>    the last address allocated from that set
@@ -7,7 +7,9 @@ r"""The directory of a network's addresses, with the same files as the reference
 An empty address file comes from a plugin that died between creating the file and writing to it.
 After a minute no plugin writes to it any more, and the address counts as free.
 
-Blocking; every method is short. Source of truth: docs/protocol/cni.md#host-local.
+The methods block, but only briefly.
+
+Ref: docs/protocol/cni.md#host-local.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from weftnet.cni.hostlocal.config import parse_address
 _SEPARATOR: Final = "\r\n"
 _EMPTY_AGE_S: Final = 60
 _CONTENT_LEN_MAX: Final = 1024
-#: The most files in a directory that is read without a worker thread.
+#: Maximum number of files in a directory that is still read in the event loop's thread.
 _QUICK_FILES_MAX: Final = 64
 _LAST: Final = "last_reserved_ip."
 
@@ -156,8 +158,7 @@ class HostLocalStore:
     def names_of(self, container_id: str, ifname: str) -> list[str]:
         """Return the names of an interface's address files.
 
-        If there are none, return those of its container that are in the old form, without
-        interface.
+        If there are none, return the container's files in the old format, which names no interface.
         """
         found = list(self.records())
         exact = [name for name, owner, inner in found if (owner, inner) == (container_id, ifname)]

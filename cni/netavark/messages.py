@@ -1,8 +1,11 @@
-"""The messages of netavark's plugin API 1.0.0, and their validation. Sans-IO.
+"""This module parses and builds the messages of netavark's plugin API 1.0.0. Sans-IO.
 
-Every function raises CniError for invalid input; the text names podman's option and the remedy.
+Podman stores the network definition that :func:`create` returns, and passes it to later calls. We
+keep our own settings, called *marks*, in that definition's ``ipam_options``.
 
-Source of truth: docs/protocol/cni.md#netavark; netavark's plugin-API.md and src/network/types.rs.
+Every function raises CniError for invalid input. The message names podman's option and the remedy.
+
+Ref: docs/protocol/cni.md#netavark; netavark's plugin-API.md and src/network/types.rs.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ DRIVER: Final = "weave"
 _OPTIONS: Final = ("mtu", "isolate", "no_default_route", "timeout", "routerSocket", "pendingDir")
 _BOOLEANS: Final = {"1": True, "true": True, "0": False, "false": False}
 _ISOLATE: Final = _BOOLEANS | {"strict": True}
-#: It names a bridge of its own, which a network does not have here.
+#: This option asks for a separate bridge. It is ignored, since all our networks share one bridge.
 _BRIDGE_NAME: Final = "com.docker.network.bridge.name"
 _COMPOSE_LABEL: Final = "com.docker.compose.network"
 _PROTOCOLS: Final = ("tcp", "udp", "sctp")
@@ -101,12 +104,18 @@ class _Setup(msgspec.Struct):
 class Network(msgspec.Struct, frozen=True, kw_only=True):
     """A network of podman.
 
-    ``subnet`` None means the node's default subnet, ``gateway`` None the bridge of each host, and
-    ``mtu`` 0 that of the bridge. ``pool`` is the part of the subnet that ``--ip-range`` names.
-    Subnets and addresses are the ring's numbers, in whichever family they were given.
-    ``isolated`` is the mark of :func:`as_named`, which the networks of earlier releases lack; the
-    subnet is ``automatic`` if the nodes chose it. ``isolate`` is the option of that name.
-    ``subnet6`` is a custom IPv6 subnet. ``replicas``: other hosts may have the same containers.
+    Subnets and addresses are ring subnets and ring addresses (IPv4), even if given as IPv6.
+
+    Attributes:
+        subnet: None means the node's default subnet.
+        pool: The part of the subnet that ``--ip-range`` names.
+        gateway: None means that each host's bridge is the gateway of that host's containers.
+        mtu: 0 means the bridge's MTU.
+        isolated: Set by :func:`as_named`. Networks of earlier releases lack this mark.
+        automatic: Whether the nodes chose the subnet.
+        isolate: The value of ``--opt isolate``, or None if it was not given.
+        subnet6: A custom IPv6 subnet, which lies outside the nodes' prefix.
+        replicas: Whether other hosts may run containers with the same names.
     """
 
     name: str
@@ -128,7 +137,7 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Setup(msgspec.Struct, frozen=True, kw_only=True):
-    """A request to attach a container. ``warnings`` describe the parts that are left out.
+    """A request to attach a container. ``warnings`` describe the parts that are not carried out.
 
     ``ports`` are published by IPv4, ``ports6`` by IPv6. ``addresses6`` are in a custom subnet.
     """
@@ -159,10 +168,12 @@ def create(
         raise invalid("--ipam-driver: the node allocates the addresses", "leave it out")
     # podman fills in a missing gateway after this call, so the user's choice is kept separately
     shape.ipam_options = {"driver": DRIVER}
-    if is_replica(shape.labels or {}):  # netavark passes no labels to later calls
+    if is_replica(shape.labels or {}):  # store this now: netavark passes no labels to later calls
         shape.ipam_options["replicas"] = "true"
     mapped = (one for one in shape.subnets or () if not _custom6(one, mapping))
-    if chosen := {_number_of(one.gateway, "--gateway", mapping) for one in mapped if one.gateway}:
+    if chosen := {
+        _ring_address(one.gateway, "--gateway", mapping) for one in mapped if one.gateway
+    }:
         if len(chosen) > 1:
             raise invalid("--gateway: the two do not correspond", "give only one of them")
         shape.ipam_options["gateway"] = str(chosen.pop())
@@ -180,7 +191,8 @@ def create(
     return {
         **given,
         "network_interface": bridge,
-        # podman's Docker API, which has no such option, turns DNS off for all drivers but bridge
+        # Compose uses podman's Docker API, which has no option for DNS and turns DNS off for all
+        # drivers except bridge.
         "dns_enabled": shape.dns_enabled or _COMPOSE_LABEL in (shape.labels or {}),
         "options": options,
         "ipam_options": shape.ipam_options,
@@ -195,7 +207,7 @@ def as_named(
 ) -> dict[str, Any]:
     """Complete the result of :func:`create` with the settings that the network has on all hosts.
 
-    ``gateway`` is that of this host's containers, if it is known.
+    ``gateway`` is the gateway of this host's containers, if it is known.
     """
     plan, marks = mapping.plan, dict(created["ipam_options"])
     subnets = [dict(one) for one in created.get("subnets") or ()]
@@ -203,17 +215,17 @@ def as_named(
     if named.isolated:
         marks |= {"isolated": "true"} if is_given else {"isolated": "true", "subnet": "automatic"}
     elif not is_given and named.subnet == mapping.default_subnet:
-        marks["subnet"] = "default"  # it is only shown, and follows the node's options
+        marks["subnet"] = "default"  # the stored subnet is only for display; the node decides
     families = {Family.of(one["subnet"]) for one in subnets}
     shown = plan.networks(named.subnet)[: None if created.get("ipv6_enabled") else 1]
     subnets += ({"subnet": str(one)} for one in shown if Family.of(one) not in families)
     if named.gateway is not None:
         marks.setdefault("gateway", str(named.gateway))
     # podman's Docker API shows a missing gateway as "<nil>", which breaks every client's listing.
-    # The subnet's own address is no client's.
-    number = gateway or named.subnet[0]
+    # Show the subnet's network address instead, which no container can have.
+    ring_gateway = gateway or named.subnet[0]
     for one in subnets:
-        shown_gateway = plan.mapped(number) if ":" in one["subnet"] else number
+        shown_gateway = plan.mapped(ring_gateway) if ":" in one["subnet"] else ring_gateway
         one["gateway"] = one.get("gateway") or str(shown_gateway)
     return created | {"ipam_options": marks, "subnets": subnets}
 
@@ -247,7 +259,7 @@ def parse_setup(given: Mapping[str, Any], mapping: AddressMapping) -> Setup:
                 reason = f"this node gives containers no {family}"
                 warnings.append(f"port {one.host_port} is not published on {one.host_ip}: {reason}")
     static = (
-        _number_of(one, "--ip6" if ":" in one else "--ip", mapping)
+        _ring_address(one, "--ip6" if ":" in one else "--ip", mapping)
         for one in options.static_ips or ()
         if ":" not in one or IPv6Address(one) not in custom
     )
@@ -308,7 +320,7 @@ def _network(shape: _Network, mapping: AddressMapping) -> Network:
     subnet6 = next(filter(None, (_custom6(one, mapping) for one in subnets)), None)
     gateway = None
     if subnet is not None and (chosen := marks.get("gateway")):
-        gateway = _number_of(chosen, "--gateway", mapping)
+        gateway = _ring_address(chosen, "--gateway", mapping)
         if not subnet.network_address < gateway < subnet.broadcast_address:
             raise invalid(f"--gateway: {gateway} is not a host address of {subnet}")
     no_default_route = _BOOLEANS.get(options.get("no_default_route", "false").lower())
@@ -346,7 +358,7 @@ def _network(shape: _Network, mapping: AddressMapping) -> Network:
 
 
 def _custom6(shape: _Subnet, mapping: AddressMapping) -> IPv6Network | None:
-    """Return a subnet if it is of IPv6, and outside the nodes' prefix."""
+    """Return the subnet if it is an IPv6 subnet outside the nodes' prefix, and otherwise None."""
     subnet, prefix = fields.network(shape.subnet, "", "--subnet", strict=False), mapping.plan.prefix
     if not isinstance(subnet, IPv6Network) or prefix is None or subnet.overlaps(prefix):
         return None
@@ -379,7 +391,7 @@ def _number(options: Mapping[str, str], key: str) -> int:
 def _subnet_and_pool(
     subnets: list[_Subnet], mapping: AddressMapping
 ) -> tuple[IPv4Network | None, IPv4Network | None]:
-    """Return the one subnet of the ring that podman's subnets name, and its pool."""
+    """Return the single ring subnet that podman's subnets correspond to, and its pool."""
     given = [(fields.network(one.subnet, "", "--subnet", strict=False), one) for one in subnets]
     if len({network.version for network, _ in given}) < len(given):
         raise invalid("--subnet: a network has one subnet", "create a network for each")
@@ -416,9 +428,9 @@ def _is_mapped(network: fields.Network, subnet: IPv4Network, mapping: AddressMap
 
 
 def _pool(lease: _LeaseRange, subnet: IPv4Network, mapping: AddressMapping) -> IPv4Network:
-    """Return the subnet that a range stands for; podman leaves out its first address."""
-    first = _number_of(lease.start_ip or str(subnet.network_address), "--ip-range", mapping)
-    last = _number_of(lease.end_ip or str(subnet.broadcast_address), "--ip-range", mapping)
+    """Convert a lease range back to a subnet. Podman omits the subnet's first address from it."""
+    first = _ring_address(lease.start_ip or str(subnet.network_address), "--ip-range", mapping)
+    last = _ring_address(lease.end_ip or str(subnet.broadcast_address), "--ip-range", mapping)
     if first <= last and first in subnet and last in subnet:
         edges = IPv4Address(int(first) & ~1), IPv4Address(int(last) | 1)
         pool, *others = summarize_address_range(*edges)
@@ -441,7 +453,7 @@ def _route(shape: _Route) -> Route:
 
 
 def _ports(given: PortMapping) -> list[PortMapping]:
-    """Return a mapping for each protocol."""
+    """Validate a port mapping, and split it into one mapping for each protocol."""
     count = max(given.range, 1)
     for first in (given.host_port, given.container_port):
         if first not in _PORTS or first + count - 1 not in _PORTS:
@@ -454,8 +466,8 @@ def _ports(given: PortMapping) -> list[PortMapping]:
     return [replace(given, protocol=one, host_ip=text, range=count) for one in protocols]
 
 
-def _number_of(text: str, option: str, mapping: AddressMapping) -> IPv4Address:
-    """Return the ring's number for an address of either family."""
+def _ring_address(text: str, option: str, mapping: AddressMapping) -> IPv4Address:
+    """Parse an address of either family, and return its ring address."""
     found = fields.address(text, "", option)
     if found.version == 6 and Family.IPV6 not in mapping.plan.families:
         raise invalid(_NO_IPV6, f"leave out {found}")

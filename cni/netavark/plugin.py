@@ -1,9 +1,10 @@
-"""netavark's calls as CNI calls, and their ADD: ``weave-net`` with the rules of podman's networks.
+"""This module serves netavark, podman's network tool, by translating its calls into CNI calls.
 
-The ADD adds what netavark does for its own drivers and leaves to a plugin: the choice of routes, IP
-forwarding and published ports. The ports are part of the attachment's record, and end with it.
+The ADD is that of ``weave-net``, extended by the work that netavark does for its own drivers but
+leaves to a plugin: choosing routes, enabling IP forwarding and publishing ports. The ports are
+stored in the attachment's record, and are removed with the attachment.
 
-Source of truth: docs/protocol/cni.md#netavark, #published-ports.
+Ref: docs/protocol/cni.md#netavark, #published-ports.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from weftnet.base import ip
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import CniError, WeftError
 from weftnet.cni import fields
-from weftnet.cni.call_order import Place
+from weftnet.cni.call_order import CallTimer
 from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.codes import EXIT_FAILED, invalid
@@ -64,12 +65,12 @@ _VERSION: Final = "1.0.0"
 class NetavarkFront:
     """Serves netavark's calls, and passes all others to ``dispatcher`` unchanged.
 
-    ``setup`` becomes an ADD of :class:`weftnet.cni.netavark.plugin.PodmanNet`, so it has the order,
-    time limit and undo of every CNI call. The stub itself turns ``teardown`` into a DEL of
-    ``weave-net``, which can be stored while the node is down.
+    ``setup`` becomes an ADD of :class:`PodmanNet`, so it is ordered, timed and undone like every
+    CNI call. The stub itself turns ``teardown`` into a DEL of ``weave-net``, which the stub can
+    store while the node is down.
 
-    ``addresses`` is None on a node that allocates none. ``pending`` is the directory of pending
-    releases.
+    ``addresses`` is None on a node that allocates no addresses. ``pending`` is the directory of
+    pending releases.
     """
 
     def __init__(
@@ -88,11 +89,11 @@ class NetavarkFront:
         self._pending = pending
 
     async def handle(
-        self, request: Request, netns_fd: int | None, place: Place | None = None
+        self, request: Request, netns_fd: int | None, timer: CallTimer | None = None
     ) -> Response:
-        """Serve one call; an error becomes a response, too."""
+        """Serve one call, and return its result or error as a response."""
         if request.personality != DRIVER:
-            return await self._dispatcher.handle(request, netns_fd, place)
+            return await self._dispatcher.handle(request, netns_fd, timer)
         try:
             if self._addresses is None:
                 raise invalid(
@@ -101,7 +102,7 @@ class NetavarkFront:
             if request.variables.get("CNI_COMMAND") == _CREATE:
                 return await self._create(request)
             add = _as_add(request, self._mapping)
-            return _translated(await self._dispatcher.handle(add, netns_fd, place))
+            return _translated(await self._dispatcher.handle(add, netns_fd, timer))
         except WeftError as err:
             return _response(EXIT_FAILED, {"error": str(err)})
 
@@ -126,15 +127,15 @@ class NetavarkFront:
             )
         return _response(0, created)
 
-    async def overdue(self, request: Request, place: Place) -> Response:
+    async def overdue(self, request: Request, timer: CallTimer) -> Response:
         """Wait until the call times out; return an error response that names the cause."""
         if request.personality != DRIVER:
-            return await self._dispatcher.overdue(request, place)
+            return await self._dispatcher.overdue(request, timer)
         try:
             request = _as_add(request, self._mapping)
         except CniError:
             pass  # not a valid setup, so handle() responds at once
-        return _translated(await self._dispatcher.overdue(request, place))
+        return _translated(await self._dispatcher.overdue(request, timer))
 
 
 def _as_add(request: Request, mapping: AddressMapping) -> Request:
@@ -220,7 +221,7 @@ class PodmanNet(WeaveNet):
         if self._podman_networks is not None:
             named = await self._podman_networks.enter(network, call.environment.variables)
         subnet = (named or network).subnet or self._allocations.allocator.default_subnet
-        # a container that is recreated has another ID, but the same name
+        # a recreated container has a new ID, so look for its former address by name
         former = self._allocations.former(network.name, setup.name)
         specs = _specs(
             setup, FromSubnet(subnet, network.pool, former), subnet, self._allocations.mapping.plan
@@ -229,7 +230,8 @@ class PodmanNet(WeaveNet):
             fixed = (one.address for one in specs if isinstance(one, FixedAddress))
             self._podman_networks.references.service.custom.check_unused(fixed)
         if named is not None and named.isolated:
-            # a gateway's holder may come and go: see NetworkReferences.with_return_paths
+            # Record this host as the gateway. A container may take or release the gateway address
+            # later, and NetworkReferences.with_return_paths then adjusts the published ports.
             plan, is_here = await self._plan_isolated(call, config, netns, setup, named), True
         else:
             plan, is_here = await self._plan_open(call, config, netns, setup, subnet)
@@ -257,16 +259,20 @@ class PodmanNet(WeaveNet):
         hop = own if named.gateway is None or named.gateway in setup.addresses else named.gateway
         gateways: dict[int, Address | None] = {}
         routes = list(network.routes)
-        for each in self._served(call, netns, plan.networks(named.subnet)):
-            gateway, local = (one if each.version == 4 else plan.mapped(one) for one in (hop, own))
-            gateways[each.version] = gateway
-            routes += _routes(network, each, gateway, local, self._usual_dns(config, named.subnet))
+        for served in self._served(call, netns, plan.networks(named.subnet)):
+            gateway, local = (
+                one if served.version == 4 else plan.mapped(one) for one in (hop, own)
+            )
+            gateways[served.version] = gateway
+            routes += _routes(
+                network, served, gateway, local, self._usual_dns(config, named.subnet)
+            )
         return RoutePlan(gateways, tuple(routes))
 
     async def _plan_open(
         self, call: Call, config: WeaveNetConfig, netns: Netns, setup: Setup, subnet: IPv4Network
     ) -> tuple[RoutePlan, bool]:
-        """Expose the host in an open network; return the routes, and whether it is the gateway."""
+        """Expose the host in an open network; return the routes and whether the host is gateway."""
         network = setup.network
         chosen = network.gateway
         is_here = (
@@ -277,22 +283,25 @@ class PodmanNet(WeaveNet):
         mapping = self._allocations.mapping
         gateways: dict[int, Address | None] = {}
         routes = list(network.routes)
-        for each in self._served(call, netns, mapping.plan.networks(subnet)):
-            # also with a gateway elsewhere: DNS and published ports need this host on the network
-            gateway = local = await self._gateways.of_bridge(call, config.bridge, each)
+        for served in self._served(call, netns, mapping.plan.networks(subnet)):
+            # DNS and published ports need this host's address, even if the gateway is elsewhere
+            gateway = local = await self._gateways.of_bridge(call, config.bridge, served)
             if chosen is not None and chosen not in setup.addresses:
-                gateway = chosen if each.version == 4 else mapping.plan.mapped(chosen)
+                gateway = chosen if served.version == 4 else mapping.plan.mapped(chosen)
             is_here |= gateway == local
-            gateways[each.version] = gateway
-            routes += _routes(network, each, gateway, local, self._usual_dns(config))
+            gateways[served.version] = gateway
+            routes += _routes(network, served, gateway, local, self._usual_dns(config))
         await self._gateways.open(config.bridge, routes)
-        # forwarding of IPv6 is left to the user, since it ends the use of router advertisements
+        # IPv6 forwarding is left to the user: it makes the host ignore router advertisements
         if not network.internal and 4 in gateways:
             sysctl.ensure(sysctl.NET / "ipv4" / "ip_forward", "1")
         return RoutePlan(gateways, tuple(routes)), is_here
 
     async def _publish(self, record: Attachment) -> None:
-        """Apply the rules for the ports, or detach: netavark sends no teardown after a failure."""
+        """Apply the rules for the published ports. If that fails, detach the container.
+
+        netavark sends no teardown after a failed setup.
+        """
         try:
             await self._gateways.publish()
         except BaseException:
@@ -303,15 +312,22 @@ class PodmanNet(WeaveNet):
     def _usual_dns(
         self, config: WeaveNetConfig, subnet: IPv4Network | None = None
     ) -> dict[str, Any]:
-        """Name a resolver for one network only: podman removes it with each that has named it."""
+        """Return the resolver settings, without servers that the container's other networks name.
+
+        When a container leaves a network, podman removes that network's servers from resolv.conf,
+        even if another network names them too.
+        """
         setup = self._setup(config)
         if not setup.network.dns or not (usual := super()._usual_dns(config, subnet)):
             return {}
         others = [one for one in self._records_of(setup.container) if one.ifname != setup.ifname]
-        named = [each for one in others for each in CniRecord.of(one).dns.get("nameservers", ())]
+        named = [
+            server for other in others for server in CniRecord.of(other).dns.get("nameservers", ())
+        ]
         return {
             "nameservers": [each for each in usual["nameservers"] if each not in named],
-            # with the node's domain, the server could not tell a short name from a full one
+            # With the node's own domain here, the DNS server could not distinguish an expanded
+            # short name from a fully qualified name.
             "search": [PODMAN_DOMAIN],
             "upstream": list(setup.network.upstream),
         }
@@ -350,7 +366,8 @@ def _routes(
     if has_default:
         routes.append(Route(ip.Family.of(subnet).everywhere, gateway))
     if local is not None and not (has_default and gateway == local):
-        # the host replies from these addresses, which the default route does not lead to
+        # The host replies from these addresses. Add routes to them, because the default route does
+        # not lead to the host.
         own = dict.fromkeys((local, *map(ip_address, dns.get("nameservers", ()))))
         routes += [
             Route(host_network(one), None if one == local else local)

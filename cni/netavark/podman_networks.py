@@ -1,9 +1,9 @@
-"""podman's networks as named networks of this host.
+"""This module keeps the host's named networks in step with the networks that podman has.
 
-podman does not notify a plugin of ``network rm``. So the node watches the file that podman stores
-for each network, and drops a network only if that file is known to have existed.
+Podman does not notify a plugin of ``network rm``. Therefore the node watches the file that podman
+stores for each network. It drops a network only if that file is known to have existed and is gone.
 
-Source of truth: docs/protocol/cni.md#netavark. Ref: containers.conf(5).
+Ref: docs/protocol/cni.md#netavark; containers.conf(5).
 """
 
 from __future__ import annotations
@@ -47,21 +47,22 @@ _CONFIGURATIONS: Final = (
     "/etc/containers/containers.conf",
 )
 _VARIABLES: Final = ("CONTAINERS_CONF", "CONTAINERS_CONF_OVERRIDE")
-#: The setting with this prefix and a network's name is the directory in which its file was seen.
+#: Prefix of the stored settings that map a network's name to the directory that has its file.
 _SEEN: Final = "podman-network:"
-#: The name of the bridge network that has no file, and its subnet unless another is configured.
+#: The name and default subnet of podman's built-in bridge network, which has no file.
 _BUILT_IN, _BUILT_IN_SUBNET = "podman", "10.88.0.0/16"
 _JOIN_S: Final = 2.0
 
 
 class _Listing(msgspec.Struct):
-    """The networks of this node in a directory, and the names whose files cannot be read.
+    """The network files in one of podman's directories, by network name.
 
-    ``bridges`` has the subnets of podman's own bridges, by the names of their networks.
+    ``ours`` has the definitions of this node's networks, and ``unreadable`` the names whose files
+    cannot be read. ``bridges`` has the subnets of podman's own bridge networks.
     """
 
     ours: dict[str, dict[str, Any]] = {}
-    in_doubt: set[str] = set()
+    unreadable: set[str] = set()
     bridges: dict[str, list[str]] = {}
 
 
@@ -84,9 +85,9 @@ class PodmanNetworks:
         self._stored = Table(state, _SEEN, str, str)
         self._seen = self._stored.load()
         self._directories = {_DIRECTORY, *self._seen.values()}
-        #: The networks whose files are awaited.
+        #: The networks whose files podman is expected to write, but that we have not yet read.
         self._expected: set[str] = set()
-        #: Those whose files were deleted before the node could read them.
+        #: The expected networks whose files were deleted before the node could read them.
         self._missed: set[str] = set()
         self._watch = PathWatch()
         self._lock = anyio.Lock()
@@ -98,16 +99,16 @@ class PodmanNetworks:
     ) -> tuple[NamedNetwork, str]:
         """Acquire the network of ``podman network create``; return it, and a warning or "".
 
-        ``variables`` are podman's.
+        ``variables`` are podman's environment variables.
 
         Raises:
-            CniError, ConfigError: it contradicts a network of any host.
+            CniError, ConfigError: the network contradicts a network of this or another host.
         """
         await self._find_directories(variables)
         await run_in_thread(self._check_bridges, network, variables)
         async with self._lock:
             await self._reconcile()  # a network may have been removed a moment ago
-            # podman refuses a name that it has, so an earlier network of this name is gone
+            # podman refuses to create a name twice, so any earlier network of this name is gone
             await self._drop(network.name)
             await self.references.drop_unused()
             named = await self.references.acquire(_request(network), PODMAN)
@@ -130,12 +131,15 @@ class PodmanNetworks:
     async def gateway_of(self, named: NamedNetwork, pool: IPv4Network | None) -> IPv4Address | None:
         """Return the gateway that this host's containers will get; None if it is not known yet."""
         if named.isolated and named.gateway is None:
-            with suppress(WeftError):  # the first container tries again, and reports it
+            with suppress(WeftError):  # the first container tries again, and reports the error
                 return await self.references.join(named, pool, _JOIN_S)
         return named.gateway
 
     def _check_bridges(self, network: Network, variables: Mapping[str, str]) -> None:
-        """Refuse the subnet of a bridge of podman, which has no route while it is empty. Blocks."""
+        """Refuse a subnet that overlaps one of podman's bridge networks. Blocks.
+
+        The host's routes do not show such a network while it has no containers.
+        """
         universe = self.references.mapping.universe
         given = [each for each in (network.subnet, network.subnet6) if each is not None]
         for subnet in (each for each in given if not each.overlaps(universe)):
@@ -156,10 +160,12 @@ class PodmanNetworks:
                 yield from [(name, ip_network(text, strict=False)) for text in texts]
 
     async def enter(self, network: Network, variables: Mapping[str, str]) -> NamedNetwork | None:
-        """Acquire a stored network for a container; with None, its own settings apply.
+        """Acquire a network that podman has stored, in order to attach a container to it.
+
+        Return the named network, or None if the settings of ``network`` itself apply.
 
         Raises:
-            CniError, ConfigError: it contradicts an isolated network.
+            CniError, ConfigError: the network contradicts an isolated network.
         """
         if network.name not in self._seen and network.name not in self._expected:
             await self._find_directories(variables)
@@ -199,7 +205,7 @@ class PodmanNetworks:
         """Follow podman's files until cancelled; the task counts as started once they are read."""
         await self._find_directories({})
         with closing(self._watch):
-            with suppress(WeftError):  # the loop reports it
+            with suppress(WeftError):  # _follow repeats the work, and reports the error
                 async with self._lock:
                     await self._reconcile()
             task_status.started()
@@ -263,7 +269,7 @@ class PodmanNetworks:
             raise ConfigError(f"podman has the network \"{name}\"; run 'podman network rm {name}'")
 
     def _list(self, directories: Collection[str]) -> dict[str, _Listing]:
-        """Read the directories; leave out those that are missing, as an unmounted one is."""
+        """Read the directories. Skip a missing directory, which may only be unmounted."""
         found = {}
         for directory in directories:
             try:
@@ -275,8 +281,8 @@ class PodmanNetworks:
                 try:
                     content = self._files.read(f"{directory}/{path.name}", CONFIG_LEN_MAX)
                     shape = decode_object(content or b"")
-                except (OSError, WeftError):  # podman writes in place
-                    listing.in_doubt.add(path.stem)
+                except (OSError, WeftError):  # podman writes in place, so a file may be partial
+                    listing.unreadable.add(path.stem)
                     continue
                 keys = (shape.get(key) for key in ("name", "driver", "network_interface"))
                 if tuple(keys) == (path.stem, DRIVER, self.references.bridge):
@@ -288,7 +294,7 @@ class PodmanNetworks:
 
 
 def _may_have(listings: Iterable[_Listing], name: str) -> bool:
-    return any(name in one.ours or name in one.in_doubt for one in listings)
+    return any(name in one.ours or name in one.unreadable for one in listings)
 
 
 def _request(network: Network) -> NetworkRequest:
@@ -311,7 +317,7 @@ def configured_directories(files: HostFiles, variables: Mapping[str, str]) -> se
 
 
 def _configured(files: HostFiles, variables: Mapping[str, str], key: str) -> list[str]:
-    """List the values of a key of the table ``network``; the last one takes precedence. Blocks."""
+    """List the values of ``key`` in ``[network]`` of containers.conf; the last one wins. Blocks."""
     paths, found = [], []
     for main in _CONFIGURATIONS:
         paths.append(main)

@@ -1,10 +1,11 @@
-"""Compile the stub: ``python cni/stub/build.py [TARGET]``.
+"""This script compiles the CNI stub: ``python cni/stub/build.py [TARGET]``.
 
 The stub is linked statically, so that it runs on any host of this CPU family, whatever its libc.
-Where the compiler has no static libc, as on Fedora and RHEL, it is linked dynamically.
-``WEFT_SANITIZE``, with a value for ``-fsanitize``, builds one for tests instead, and
-``WEFT_WERROR=1`` turns warnings into errors. The build needs only a C compiler. setup.py runs it
-for a wheel, tools/setup.sh in the source tree.
+If the compiler has no static libc, as on Fedora and RHEL, the stub is linked dynamically. The build
+needs only a C compiler. setup.py runs it for a wheel, and tools/setup.sh for the source tree.
+
+``WEFT_SANITIZE`` takes a value for ``-fsanitize``, and builds a sanitised stub for tests.
+``WEFT_WERROR=1`` turns warnings into errors.
 """
 
 from __future__ import annotations

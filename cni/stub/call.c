@@ -1,4 +1,5 @@
-/* A call: its request, read from the environment and standard input, its settings, and its errors. */
+/* This file builds a call's request from the environment and standard input, reads the stub's own settings from the
+   configuration, and prints errors. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <stdarg.h>
@@ -82,8 +83,8 @@ static int put(struct call *call, const char *text, size_t limit)
     return 0;
 }
 
-/* Put name and CNI variables into the request; control needs no others but PATH, and podman's
-   CONTAINERS_CONF and CONTAINERS_CONF_OVERRIDE. Return 0 or -1. */
+/* Put the plugin's name and the variables that control needs into the request. These are CNI_*, PATH and, for podman,
+   CONTAINERS_CONF and CONTAINERS_CONF_OVERRIDE. Return 0, or -1 if they are too long. */
 int gather(struct call *call)
 {
     const size_t limit = HEADER_LEN + NAME_MAX_LEN + ENVIRONMENT_MAX;
@@ -102,8 +103,7 @@ int gather(struct call *call)
     return 0;
 }
 
-/* Append standard input to the request. Return 0 or an errno; EFBIG: the configuration is too
-   long. */
+/* Append standard input to the request. Return 0 or an errno; EFBIG means that the configuration is too long. */
 static int read_config(struct call *call)
 {
     for (;;) {
@@ -167,7 +167,7 @@ void scan_config(struct call *call, const uint8_t *text, size_t len)
         timeout_s = strtod(number, NULL);
     if (!(timeout_s > 0 && timeout_s <= 3600))
         timeout_s = 25;
-    /* a kubelet takes its runtime for dead if it has had no status for 30 s */
+    /* a kubelet considers its runtime dead after 30 s without a status */
     if (strcmp(call->command, "STATUS") == 0 && timeout_s > STATUS_TIMEOUT_S)
         timeout_s = STATUS_TIMEOUT_S;
     call->grace_s = STATUS_GRACE_S;

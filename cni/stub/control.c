@@ -1,4 +1,5 @@
-/* The exchange of a request and its response with control, for as long as control makes progress. */
+/* This file sends a request to the node's control process and prints the response. The stub keeps waiting as long as
+   control makes progress. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -18,11 +19,11 @@
 
 static uint8_t response[RESPONSE_MAX];
 
-/* The end of the wait for control, and the time of its last response when that was set. */
+/* When the wait for control ends, and the time of control's latest response that the stub has seen. */
 static int64_t deadline_ms;
 static struct timespec responded;
 
-/* Return the time of a file whose name is that of the socket and a suffix; zero if it is missing. */
+/* Return the mtime of the file whose name is the socket's path plus `suffix`, or zero if the file is missing. */
 static struct timespec time_of(const struct call *call, const char *suffix)
 {
     char path[2 * VALUE_MAX];
@@ -40,8 +41,8 @@ static int has_responded(const struct call *call)
 }
 
 /*
- * Return the time left to wait for control. The wait begins anew if control has responded to other
- * calls meanwhile: it works through a burst, and keeps to the timeout itself. STATUS cannot wait.
+ * Return the time left to wait for control. If control has responded to other calls meanwhile, the wait restarts:
+ * control is working through a burst, and enforces the timeout itself. The wait of STATUS is never extended.
  */
 static int64_t time_left_ms(const struct call *call)
 {
@@ -67,8 +68,7 @@ static int await(const struct call *call, int fd, short events)
     }
 }
 
-/* Send the request; the descriptor netns, unless it is -1, goes with the first byte. Return 0 or an
-   errno. */
+/* Send the request, with the descriptor `netns` attached to its first byte unless that is -1. Return 0 or an errno. */
 static int send_request(const struct call *call, int fd, int netns)
 {
     char space[CMSG_SPACE(sizeof(int))] = {0};
@@ -100,7 +100,7 @@ static int send_request(const struct call *call, int fd, int netns)
     return 0;
 }
 
-/* Receive len bytes. Return 0 or an errno; EPIPE: control closed the connection before that. */
+/* Receive len bytes. Return 0 or an errno; EPIPE means that control closed the connection early. */
 static int receive(const struct call *call, int fd, uint8_t *into, size_t len)
 {
     while (len > 0) {
@@ -169,9 +169,9 @@ static int is_launched(const struct call *call)
 }
 
 /*
- * Return whether the node served containers within the grace period. It may just restart or be
- * updated, and after a failure a runtime reports that the whole host has no network. Control keeps
- * the time as that of a file next to its socket.
+ * Return whether the node served containers within the grace period. STATUS then succeeds, because the node may only
+ * be restarting or being updated, and one failed STATUS makes a runtime report that the whole host has no network.
+ * Control records the time as the mtime of a file next to its socket.
  */
 static int has_served_lately(const struct call *call)
 {
@@ -207,9 +207,8 @@ static int connect_with_retries(const struct call *call)
     }
 }
 
-/* Send the request to control and receive the response. Return 0 or an errno. After 0 the response
-has
-   *response_len bytes, at least a whole header. */
+/* Send the request to control and receive the response. Return 0 or an errno. On success, the response has
+ *response_len bytes, which include at least a whole header. */
 static int call_control(const struct call *call, size_t *response_len)
 {
     deadline_ms = call->deadline_ms;
@@ -280,7 +279,7 @@ int forward(const struct call *call)
     write_all(STDERR_FILENO, response + RESPONSE_HEADER_LEN, errors_len);
     const uint8_t *output = response + RESPONSE_HEADER_LEN + errors_len;
     const size_t output_len = response_len - RESPONSE_HEADER_LEN - errors_len;
-    /* a DEL fails in the form of CNI, and so does any call to a node of an earlier release */
+    /* An error comes in CNI's format if the call was a DEL, or the node is of an earlier release. Convert it. */
     if (call->is_netavark && response[0] != 0 &&
         memmem(output, output_len, netavark_error, strlen(netavark_error)) != output)
         return fail(call, 0, "the node refused the call; is it older than this plugin?", "%.*s", (int)output_len,

@@ -1,4 +1,4 @@
-/* The little JSON that the stub needs: find a member of an object, and write one string. */
+/* This file has the little JSON support that the stub needs: finding a member of an object, and writing a string. */
 #include <stdio.h>
 #include <string.h>
 
@@ -53,8 +53,8 @@ static size_t find_member(const uint8_t *text, size_t len, const char *key)
     return found;
 }
 
-/* Return the text from the object at `key` of the outermost object on, and update *len. The text
-   is empty if there is no such object. */
+/* Find the object at `key` of the outermost object. Return a pointer to its start, and set *len to the length of the
+   text that remains from there. *len becomes 0 if there is no such object. */
 const uint8_t *find_object(const uint8_t *text, size_t *len, const char *key)
 {
     const size_t at = find_member(text, *len, key);

@@ -1,5 +1,5 @@
-/* Pending releases: DELs to which control does not respond, written to disk so that they survive
-   a power failure. */
+/* This file stores pending releases. If control does not respond to a DEL, the request is written to disk, with fsync
+   so that it survives a power failure. Control runs it later. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -10,7 +10,7 @@
 
 #include "stub.h"
 
-/* Create the directory and its parents. An error shows when a file is created in it. */
+/* Create the directory and its parents. Errors are ignored here; the caller notices when it opens the directory. */
 static void make_directories(const char *path)
 {
     char part[VALUE_MAX];
@@ -37,8 +37,8 @@ int is_name(const char *text, size_t max, int ifname)
     return strchr("_.-", text[0]) == NULL && strspn(text, allowed) == len;
 }
 
-/* Return the FNV-1a hash of plugin and network: a container may have an interface of the same name
-   in another network later. */
+/* Return the FNV-1a hash of the plugin's and the network's name. The hash is part of the file name, because a container
+   may later have an interface of the same name in another network. */
 static uint64_t hash(const struct call *call)
 {
     uint64_t sum = 0xcbf29ce484222325;

@@ -1,5 +1,5 @@
-/* Declarations that the files of the stub share. The program serves a single call, so its buffers
-   are global. Each file calls only those that are listed before it. */
+/* This header has the declarations that the files of the CNI stub share; weft_cni.c describes the stub. The program
+   serves a single call, so its buffers are global. Each file calls only the files that are listed before it below. */
 #ifndef WEFT_STUB_H
 #define WEFT_STUB_H
 
@@ -25,14 +25,14 @@ enum {
     IFNAME_MAX = 15,
     VALUE_MAX = 256,
     STATUS_TIMEOUT_S = 2,
-    MARGIN_MS = 3000, /* extra time for control, which keeps to the timeout itself */
-    /* An ADD waits for control for this fraction of the timeout: a half while `weft launch` runs,
-       else a twelfth. That is 2 s of 25: a launch that has just begun takes its lock only once the
-       interpreter runs. */
+    MARGIN_MS = 3000, /* how long the stub waits beyond the timeout, which control enforces itself */
+    /* An ADD tries to connect to control for the timeout divided by one of these: half of the timeout while
+       `weft launch` holds its lock, and otherwise a twelfth (2 s of 25 s). The short wait covers a launch that has
+       just begun, which takes its lock only once the Python interpreter has started. */
     LAUNCHED_SHARE = 2,
     NOT_LAUNCHED_SHARE = 12,
     RETRY_MS = 20,
-    STATUS_GRACE_S = 60, /* STATUS succeeds for so long after the node last served containers */
+    STATUS_GRACE_S = 60, /* default time for which STATUS succeeds after the node last served containers */
 };
 
 /* The request is filled once, from the environment and standard input. It is too large
@@ -44,14 +44,14 @@ struct call {
     const char *command;
     int is_netavark;  /* errors have netavark's form */
     size_t config_at; /* index in the request at which the configuration begins */
-    size_t len;       /* of the whole request */
-    char version[16]; /* of the configuration; empty if it cannot be read */
+    size_t len;       /* length of the whole request */
+    char version[16]; /* the configuration's cniVersion; empty if it cannot be read */
     char network[VALUE_MAX];
     char socket[VALUE_MAX];
     char pending[VALUE_MAX];
     int64_t timeout_ms; /* as configured */
     int64_t deadline_ms;
-    double grace_s; /* of STATUS, as configured */
+    double grace_s; /* the configured grace period of STATUS */
 };
 
 /* json.c */

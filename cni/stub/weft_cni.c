@@ -1,15 +1,14 @@
 /*
- * The executable that a container runtime calls as weave-net, weave-ipam or weft-host-local, and
- * podman as weave.
+ * This is the CNI stub: the executable that a container runtime calls as weave-net, weave-ipam or weft-host-local, and
+ * that podman calls as weave.
  *
- * It knows nothing of networks: it sends its name, the CNI variables, standard input and the opened
- * network namespace to control over a Unix socket, and prints the response. It is linked statically
- * and uses only libc and no heap, since it may be our only file on the host, and a pod's start
- * waits for it.
+ * The stub knows nothing of networks. It sends its name, the CNI variables, standard input and the opened network
+ * namespace over a Unix socket to control, the node's managing process, and prints the response. It is linked
+ * statically and uses only libc and no heap. It may be our only file on the host, and a pod's start waits for it.
  *
- * It does two things without control. It handles VERSION itself. A DEL to which control does not respond is written to
- * disk, one file per container and interface, and counts as done. Control runs the DELs in that directory at its start
- * and whenever a file appears.
+ * The stub does two things without control. It handles VERSION itself. If control does not respond to a DEL, the stub
+ * writes the DEL to disk, one file per container and interface, and reports success. Control runs the DELs in that
+ * directory at its start and whenever a file appears.
  *
  * The request, with at most one descriptor attached to its first byte, and the response; numbers are
  * big endian:
@@ -23,7 +22,7 @@
  *   +----------------+-------------+----------+----------------+-----------------+
  *
  * A file in the directory of pending DELs holds a request from its second field on.
- * Source of truth: docs/protocol/cni.md#stub-and-node, #pending-releases, #errors.
+ * Ref: docs/protocol/cni.md#stub-and-node, #pending-releases, #errors.
  */
 #define _GNU_SOURCE
 #include <stdio.h>
@@ -50,15 +49,16 @@ static int print_version(const struct call *call)
  * create and setup go to control with their input unchanged. teardown becomes a DEL of weave-net,
  * so it is stored while the node is down, and a node of an earlier release completes it, too.
  *
- * Source of truth: docs/protocol/cni.md#netavark.
+ * Ref: docs/protocol/cni.md#netavark.
  */
 
-/* podman holds the lock of all its networks meanwhile, and a late DEL is completed anyway. */
+/* A teardown has a short timeout, because podman holds the lock of all its networks during the call. A DEL that times
+   out is still completed later. */
 enum { TEARDOWN_TIMEOUT_S = 5 };
 
 static int print_info(void)
 {
-    /* the version is that of the stub's protocol: the node does the work, and has its own */
+    /* report the version of the stub's protocol, because the node, which does the work, has a version of its own */
     static const char info[] = "{\"version\":\"1\",\"api_version\":\"1.0.0\"}\n";
     return write_all(STDOUT_FILENO, info, strlen(info)) == 0 ? 0 : 1;
 }
@@ -109,7 +109,8 @@ static int serve_netavark(struct call *call, int argc, char **argv)
     if (setenv("CNI_COMMAND", call->command, 1) != 0 || unsetenv("CNI_ARGS") != 0 ||
         setenv("CNI_NETNS", creates ? "" : argv[2], 1) != 0)
         return fail(call, CODE_BAD_ENVIRONMENT, "cannot set the environment", "out of memory");
-    const int failed = read_input(call); /* first, or netavark would report a broken pipe */
+    /* Read the input before refusing a rootless call, or netavark would report a broken pipe instead of our error. */
+    const int failed = read_input(call);
     if (failed != 0)
         return failed;
     if (is_rootless())

@@ -1,11 +1,13 @@
-"""A client of the cluster's API server that uses this pod's service account, or a kubeconfig.
+"""This module is the HTTP client for the Kubernetes API server.
 
-The pod's environment holds the server's address. The token and the server's certificate authority
-are files that the kubelet renews, so each request reads them again. The client uses httpcore2
-directly. A client library for Kubernetes would keep every object whole, and
-1,000 nodes have 15 MB of JSON.
+It authenticates with the pod's service account or with a kubeconfig. In a pod, the environment has
+the server's address. The token and the server's certificate authority are files that the kubelet
+renews, so the client reads the token for each request and the authority for each connection.
 
-Source of truth: Kubernetes, "Accessing the Kubernetes API from a Pod".
+The client uses httpcore2 directly. A Kubernetes client library would keep every object whole in
+memory, and 1,000 Nodes are 15 MB of JSON.
+
+Ref: Kubernetes, "Accessing the Kubernetes API from a Pod".
 """
 
 from __future__ import annotations
@@ -39,8 +41,8 @@ from weftnet.linux.syscalls import memfd_create
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _NAMESPACE: Final = "kube-system"
 TIMEOUT_S: Final = 15.0
-#: A server sends a bookmark each minute. Keep-alives prove nothing, since a load balancer's kernel
-#: answers them.
+#: Maximum silence on a watch. The server sends a bookmark event each minute. TCP keep-alives do not
+#: prove that the server is alive, because a load balancer's kernel responds to them.
 SILENCE_S: Final = 75.0
 _CONNECT_S: Final = 5.0
 #: A connection that was idle for longer is not reused, as in client-go.
@@ -70,9 +72,10 @@ _FAILURES: Final = (
 
 
 class Credentials(msgspec.Struct, frozen=True):
-    """Those of a kubeconfig, in PEM. ``client`` has a certificate and its key.
+    """The credentials of a kubeconfig. Certificates and keys are in PEM.
 
-    Without ``authorities`` the system's are trusted. ``token_file`` goes before ``token``.
+    ``client`` has the client's certificate and its key. If ``authorities`` is empty, the system's
+    authorities are trusted. ``token_file`` takes precedence over ``token``.
     """
 
     authorities: str
@@ -88,7 +91,8 @@ class Credentials(msgspec.Struct, frozen=True):
 class Server(msgspec.Struct, frozen=True):
     """The API server's address, with the ``prefix`` of its paths.
 
-    ``account`` is the directory of the pod's service account; ``given`` takes its place.
+    ``account`` is the directory of the pod's service account. If the credentials ``given`` are set,
+    they are used instead of that account.
     """
 
     host: str
@@ -113,7 +117,7 @@ class Server(msgspec.Struct, frozen=True):
         if (given := self.given) is None:
             return client_context(file=self.account / "ca.crt")
         context = client_context(pem=given.authorities)
-        if given.client:  # the module reads a key only from a file
+        if given.client:  # the ssl module can read a key only from a file
             with os.fdopen(memfd_create("client"), "wb", buffering=0) as file:
                 file.write(given.client)
                 context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")
@@ -172,9 +176,9 @@ class _Connection:
     ) -> AsyncIterator[httpcore2.Response]:
         """Send a request and yield its response.
 
-        A server or a load balancer may have ended an idle connection; a new one is opened then.
-        If it does so at the moment of the reuse, only a GET is sent once more (RFC 9112, section
-        9.3.1).
+        If the server or a load balancer has closed the idle connection, a new one is opened. If the
+        connection closes at the moment of its reuse, only a GET is sent again, because only a GET
+        is safe to repeat (RFC 9112, section 9.3.1).
         """
         async with AsyncExitStack() as stack:
 
@@ -213,13 +217,16 @@ class _Connection:
 
 
 class SharedWatch:
-    """A reflector with its subscribers, of which one at a time sends the requests for all."""
+    """One reflector, shared by the subscribers of its source.
+
+    The subscriber that holds the lock ``turn`` sends the requests for all subscribers.
+    """
 
     def __init__(self, reflector: Reflector) -> None:
         self.reflector = reflector
         self.subscribers: dict[Store[Any], Callable[[], object]] = {}
         self.turn = anyio.Lock()
-        #: The scope of the request that is under way.
+        #: The cancel scope of the request in progress.
         self.request = anyio.CancelScope()
         self.is_listing = False
         #: True if a subscriber has asked for a new list.
@@ -260,7 +267,7 @@ class Api:
 
     @asynccontextmanager
     async def deadline(self, timeout_s: float) -> AsyncIterator[anyio.CancelScope]:
-        """Limit the time of requests. Raises ApiError when it is over."""
+        """Limit the time of the requests in the block. Raises ApiError when the time is over."""
         with anyio.move_on_after(timeout_s) as scope:
             yield scope
         if scope.cancelled_caught:
@@ -293,7 +300,7 @@ class Api:
     async def stream(
         self, path: str, query: Mapping[str, str]
     ) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Yield a response of any length piece by piece. Raises as :meth:`request`."""
+        """Send a GET, and yield its body piece by piece. Raises ApiError like :meth:`request`."""
         async with self._send("GET", path, query, b"", "") as response:
             yield _body(response)
 
@@ -305,7 +312,7 @@ class Api:
 
         Raises:
             ApiError: as :meth:`request`.
-            SilentWatchError: the watch has been silent for longer than between two bookmarks.
+            SilentWatchError: nothing has arrived for longer than the interval between bookmarks.
         """
         query = {**query, "watch": "true", "allowWatchBookmarks": "true"}
         async with (
@@ -317,7 +324,7 @@ class Api:
 
     async def _lines(self, response: httpcore2.Response) -> AsyncIterator[bytes]:
         """Split a stream into lines; drop an unfinished last line."""
-        rest, parts = b"", _body(response)
+        pending, parts = b"", _body(response)
         while True:
             with anyio.move_on_after(SILENCE_S) as silence:
                 part = await anext(parts, None)
@@ -330,14 +337,14 @@ class Api:
                 return
             *lines, last = part.split(b"\n")
             if lines:
-                lines[0] = rest + lines[0]
-                rest = last
+                lines[0] = pending + lines[0]
+                pending = last
             else:
-                rest += last
+                pending += last
             for line in lines:
                 if line.strip():
                     yield line
-            if len(rest) > _BODY_LEN_MAX:
+            if len(pending) > _BODY_LEN_MAX:
                 raise ApiError(f"a watch event from the API server exceeds {_BODY_LEN_MAX} bytes")
 
     @asynccontextmanager
@@ -420,12 +427,12 @@ async def _body(response: httpcore2.Response) -> AsyncIterator[bytes]:
         if not is_gzip:
             yield part
             continue
-        rest, is_full = part, False
-        while rest or is_full:
+        pending, is_full = part, False
+        while pending or is_full:
             if gzip is None or gzip.eof:  # a stream may have several members (RFC 1952)
                 gzip = zlib.decompressobj(16 + zlib.MAX_WBITS)
-            piece = gzip.decompress(rest, _PIECE_LEN)
-            rest = gzip.unused_data if gzip.eof else gzip.unconsumed_tail
+            piece = gzip.decompress(pending, _PIECE_LEN)
+            pending = gzip.unused_data if gzip.eof else gzip.unconsumed_tail
             yield piece
             if is_full := len(piece) == _PIECE_LEN:
                 await anyio.lowlevel.checkpoint()

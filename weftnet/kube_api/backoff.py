@@ -1,4 +1,7 @@
-"""The back-off of a client whose API server is unreachable, fails or throttles."""
+"""This module paces a client's retries while the API server is unreachable, fails or throttles.
+
+All requests of a process share one back-off, so that an outage does not multiply the retries.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +14,9 @@ from weftnet.base.backoff import Backoff
 from weftnet.base.trigger import Notification
 from weftnet.kube_api.errors import BACKOFF_S
 
-#: The longest delay in a small cluster, and the attempts a second of all nodes of a large one.
+#: Maximum delay between two attempts in a small cluster.
 _SMALL_MAX_S: Final = 3.0
+#: In a large cluster, the maximum delay is the number of nodes divided by this rate of attempts.
 _ATTEMPTS_PER_S: Final = 200
 
 
@@ -40,15 +44,16 @@ class ClientBackoff:
                     await self._succeeded.wait()
 
     async def sleep(self, seconds: float) -> None:
-        """Pause before a task of several requests is repeated, but not beyond the end of an outage.
+        """Pause before retrying a task of several requests; return early when an outage ends.
 
-        Such a task does not queue, since its own first request would end the back-off each time.
+        Such a task must not use :meth:`wait`. Its first request may succeed at each attempt, and
+        that success would reset the back-off although a later request keeps failing.
         """
         with anyio.move_on_after(seconds):
             await self._recovered.wait()
 
     def end(self) -> None:
-        """Release all who wait, since the server has served a request."""
+        """End the back-off and wake all waiting tasks, because the server has served a request."""
         self._successes += 1
         self._delays.reset()
         self._succeeded.notify_all()

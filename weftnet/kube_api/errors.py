@@ -1,4 +1,4 @@
-"""Errors of the Kubernetes API, and the back-off after them."""
+"""This module defines the errors of the Kubernetes API client, and classifies HTTP statuses."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NOT_FOUND: Final = 404
 CONFLICT: Final = 409
 _THROTTLED: Final = 429
 _SERVER_ERROR: Final = 500
-#: What the decoding of malformed JSON raises.
+#: The exceptions that decoding malformed JSON can raise.
 MALFORMED: Final = (msgspec.DecodeError, RecursionError, UnicodeDecodeError)
 #: The statuses by which the server refuses the pod's account.
 DENIED: Final = (401, 403)

@@ -1,4 +1,4 @@
-"""Kubernetes events about a node or a pod, which ``kubectl describe`` and ``kubectl events`` show.
+"""This module sends Kubernetes Events about a Node or a pod, which ``kubectl describe`` shows.
 
 Events are rate-limited, and the same text is sent at most once an hour. An event that cannot be
 sent is dropped: the log and ``weft status`` have the same information.
@@ -23,13 +23,13 @@ REPEAT_S: Final = 3600.0
 #: Maximum number of events within ``REPEAT_S``.
 _EVENTS_MAX: Final = 32
 _POD_EVENTS_MAX: Final = 1024
-#: A pod's start waits for its event.
+#: Time limit for sending an event about a pod. It is short, because the pod's start waits for it.
 _POD_TIMEOUT_S: Final = 2.0
 _MESSAGE_LEN_MAX: Final = 1000
 
 
 class _Events:
-    """A sender of events on the Node called ``node``, at most ``limit`` in an hour."""
+    """A sender of events from the Node called ``node``, at most ``limit`` per hour."""
 
     def __init__(self, api: Api, node: str, limit: int) -> None:
         self._api = api
@@ -81,7 +81,8 @@ class NodeEvents(_Events):
     async def record(self, reason: str, message: str, uid: str, *, warning: bool = False) -> bool:
         """Send an event, unless the same message was sent within the last hour.
 
-        ``reason`` is a single word, ``uid`` that of the Node. Returns False during an outage.
+        ``reason`` is a single word, and ``uid`` is the Node's UID. Return False if an outage of the
+        API server prevented the event.
         """
         about = {"kind": "Node", "name": self._node, "uid": uid}
         return await self._send(about, reason, message, warning)

@@ -1,9 +1,9 @@
-"""The API server and the credentials of a kubeconfig's current context.
+"""This module reads the API server's address and credentials from a kubeconfig's current context.
 
-Tokens and client certificates work. Plugins (``exec``, ``auth-provider``) do not: the node runs no
-program that a file names.
+Tokens and client certificates are supported. Credential plugins (``exec``, ``auth-provider``) are
+not, because the node never runs a program that a file names.
 
-Source of truth: Kubernetes, "kubeconfig (v1)".
+Ref: Kubernetes, "kubeconfig (v1)".
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def _server(config: _Config, directory: Path) -> Server:
 
 
 def _named(items: list[dict[str, Any]] | None, kind: str, name: str) -> Any:
-    """Return the entry with a name; without a name, the only one."""
+    """Return the entry called ``name``. If ``name`` is empty, return the list's only entry."""
     found = [each.get(kind) for each in items or () if name in ("", each.get("name"))]
     if len(found) != 1:
         raise ValueError(f'it has no {kind} "{name}"' if name else f"it names no current {kind}")

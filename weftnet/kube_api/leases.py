@@ -1,13 +1,17 @@
-"""A client for the Leases by which the nodes agree on who holds something.
+"""This module reads and writes the Kubernetes Leases that the nodes use as cluster-wide locks.
 
-Each write names the version that it is based on, so of two nodes only one succeeds.
+Each write names the resourceVersion that it is based on, so only one of two competing writes
+succeeds.
 
-RBAC cannot limit a right to names with a prefix, and ``kube-system`` has the Leases of the control
-plane. A namespace of our own could not finish terminating while the pod network is down, and would
-block the next installation. So the Leases are in ``kube-public``, which every cluster has, which
-cannot be deleted, and in which Kubernetes keeps none.
+The Leases are in the namespace ``kube-public``. Every cluster has that namespace, it cannot be
+deleted, and Kubernetes keeps no Leases in it. The alternatives are worse:
 
-Source of truth: Kubernetes API reference, "Lease" (coordination.k8s.io/v1).
+- ``kube-system`` has the Leases of the control plane, and RBAC cannot limit our rights to names
+  with a prefix.
+- A namespace of our own could not finish terminating while the pod network is down, and would
+  block the next installation.
+
+Ref: Kubernetes API reference, "Lease" (coordination.k8s.io/v1).
 """
 
 from __future__ import annotations
@@ -112,7 +116,10 @@ def _preconditions(lease: Lease) -> dict[str, str]:
 
 
 class Leases:
-    """The requests for Leases. Each raises ApiError; a write may have succeeded all the same."""
+    """The API requests for Leases.
+
+    Each method may raise ApiError. A write that raises may nevertheless have succeeded.
+    """
 
     def __init__(self, api: Api) -> None:
         self._api = api
@@ -134,7 +141,7 @@ class Leases:
             query["continue"] = page.metadata.token
 
     async def write(self, lease: Lease) -> Lease | None:
-        """Create a Lease that has no version, or update that version; return what is stored.
+        """Create the Lease if it has no version, or else update it; return the stored Lease.
 
         The result is None if another client has created, changed or deleted the Lease meanwhile.
         """

@@ -1,9 +1,13 @@
-"""The cluster's routers, from the Nodes' annotations and from the ConfigMap. Sans-IO.
+"""This module tracks which peer runs on which Node of the cluster. Sans-IO.
 
-A peer is *gone* if a Node or the ConfigMap has named it, and no Node does now. An owner in the ring
-that was never named is an outside peer, or a node of an earlier release, and is never gone.
+The sources are the Nodes' annotations and the ConfigMap (:mod:`weftnet.kube_api.peer_list`).
+A *legacy* Node runs Weave Net or Weftnet up to 0.3, which describe themselves in the ConfigMap.
 
-The cost of a Node's change does not depend on the number of Nodes.
+A peer is *gone* if a Node or the ConfigMap once named it, and it belongs to no Node now. An owner
+in the IPAM ring that was never named is a host outside the cluster or a node of an earlier release.
+Such a peer never counts as gone.
+
+The cost of processing one Node's change does not depend on the number of Nodes.
 """
 
 from __future__ import annotations
@@ -16,10 +20,10 @@ from weftnet.kube_api.peer_list import Member, PeerList
 
 
 class Members:
-    """What the router ``peer`` on the Node ``node`` knows of the others.
+    """The cluster's peers, as the peer ``peer`` on the Node ``node`` knows them.
 
-    Report each change of ``nodes`` by :meth:`node_changed`. ``stored`` is :attr:`seen` of the last
-    run, since Nodes may be deleted while no node runs.
+    The caller reports each change of ``nodes`` by :meth:`node_changed`. ``stored`` has the entries
+    of :attr:`seen` from the last run, because Nodes may be deleted while no Weftnet node runs.
     """
 
     def __init__(
@@ -29,7 +33,7 @@ class Members:
         self.node = node
         self.nodes = nodes
         self.listed = PeerList()
-        #: The peers that annotations have named, until they are gone and own no addresses.
+        #: The peers that annotations have named. A peer stays until it is gone and owns no address.
         self.seen: dict[str, Member] = {}
         self.gone: dict[str, Member] = {}
         self._seen_on: Groups[str] = Groups()
@@ -110,12 +114,13 @@ class Members:
         for name in self._by_peer[peer]:
             if name != self.node:
                 return self.nodes[name]
-        # The list outranks the annotation, which a rollback may have left. Only the Node's own
-        # router knows for certain that a listed peer was its predecessor.
+        # The ConfigMap outranks the annotation, which may be stale after a rollback. If the two
+        # differ, only the peer on that Node knows whether the listed peer was its predecessor.
         if node := self._other_node(self.listed.entries.get(peer)):
             return node
         node = self._other_node(self.seen.get(peer))
-        return None if node is None or node.peer else node  # its annotation was removed
+        # A Node without the annotation has merely lost it, and still counts as the peer's Node.
+        return None if node is None or node.peer else node
 
     def _other_node(self, member: Member | None) -> ClusterNode | None:
         if member is None or member.node == self.node:
@@ -124,7 +129,7 @@ class Members:
         return node if node is not None and member.uid in ("", node.uid) else None
 
     def is_annotated(self, entry: Member) -> bool:
-        """Return whether a listed peer describes itself on its Node, and so needs no entry."""
+        """Return whether a listed peer has annotated its Node, and so needs no ConfigMap entry."""
         node = self.nodes.get(entry.node)
         return node is not None and node.peer == entry.peer and not node.is_legacy
 

@@ -1,4 +1,4 @@
-"""A cache of the cluster's Nodes, which stays usable while the API server is unreachable."""
+"""This module caches the cluster's Nodes, and keeps them while the API server is unreachable."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from weftnet.kube_api.store import Store
 from weftnet.kube_api.watching import reflect
 
 _STORED_PER_S: Final = 50
-#: Takes a Node before and after a change; None stands for one that does not exist.
+#: A callback that takes a Node before and after a change. None means that the Node does not exist.
 Follower = Callable[[ClusterNode | None, ClusterNode | None], None]
 
 
@@ -33,7 +33,10 @@ async def request_node(api: Api, name: str) -> ClusterNode | None:
 
 
 class NodeCache:
-    """The cluster's nodes by name. ``name`` is that of this node, "" on a host that is no Node."""
+    """The cluster's Nodes by name.
+
+    ``name`` is the name of this host's Node, or "" if this host is not a Node of the cluster.
+    """
 
     def __init__(self, api: Api, name: str) -> None:
         self._api = api
@@ -46,7 +49,7 @@ class NodeCache:
     def follow(self, follower: Follower) -> None:
         """Call ``follower`` for each known Node now, and for each change from now on.
 
-        A kubelet's heartbeat is no change.
+        A kubelet's heartbeat does not count as a change.
         """
         self._followers.append(follower)
         for node in self._nodes.values():
@@ -64,7 +67,7 @@ class NodeCache:
         self._followers.append(compare)
 
     def subscribe(self, part: Callable[[ClusterNode], object] = lambda node: node) -> Trigger:
-        """Return a trigger that is set as :meth:`on_change` says."""
+        """Return a trigger that is set when ``part`` of a Node changes, appears or disappears."""
         trigger = Trigger()
         self.on_change(trigger.set, part)
         return trigger
@@ -95,7 +98,7 @@ class NodeCache:
 
     @property
     def store_interval_s(self) -> float:
-        """The pause between two writes of a record of all Nodes; it grows with that record."""
+        """The minimum interval between writes of a file of all Nodes; it grows with the cluster."""
         return len(self._nodes) / _STORED_PER_S
 
     def problem(self) -> str:
@@ -120,7 +123,7 @@ class NodeCache:
 
     def _changed(self) -> None:
         changes, error = self._store.take_changes(), None
-        # this Node first, since followers do not trust a list that lacks it
+        # process our own Node first, because followers do not trust a list that lacks it
         for name, new in sorted(changes.items(), key=lambda each: each[0] != self.name):
             old = self._nodes.pop(name, None)
             if new is not None:

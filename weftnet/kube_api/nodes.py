@@ -1,4 +1,8 @@
-"""The fields of a Node that a peer needs, and the choice of targets. Without I/O."""
+"""This module parses Kubernetes Nodes, and chooses the Nodes that a peer dials. Sans-IO.
+
+In a full mesh, a peer dials up to 64 other Nodes. In a *thin mesh*, each peer connects to only a
+few others, and joins by dialling a few Nodes that are called its *contacts*.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,8 @@ PATH: Final = "/api/v1/nodes"
 UNAVAILABLE: Final = "NetworkUnavailable"
 #: The annotation with the public key by which nodes exchange denied connections.
 DENIALS_KEY: Final = "weft/denials-key"
-#: The annotation with the peer name, and the public host key with the lock or else NO_KEY.
+#: The annotation with the peer's name and its public host key, followed by whether the network is
+#: locked. A peer without a key writes NO_KEY after its name.
 HOST_KEY: Final = "weft/host-key"
 NO_KEY: Final = "none"
 PEER: Final = "weft/peer"
@@ -32,8 +37,8 @@ RING: Final = "weft/ring"
 REVISION: Final = "weft/revision"
 #: All annotations that a node writes on its Node.
 ANNOTATIONS: Final = (DENIALS_KEY, HOST_KEY, PEER, MTU, BRIDGE_ADDRESSES, HAS_RING, RING, REVISION)
-#: The message of our condition. Weave Net and Weftnet 0.3 write their own at each start, which
-#: shows that a Node was rolled back, and that its annotations are stale.
+#: The message of our NetworkUnavailable condition. Weave Net and Weftnet 0.3 write another text at
+#: each start. Their text shows that a Node was rolled back, and that our annotations are stale.
 MESSAGE: Final = "Weftnet provides the pod network of this node"
 _LEGACY_MESSAGE: Final = "Weftnet serves the pods of this node"
 _LEGACY_REASON: Final = "WeaveIsUp"
@@ -52,17 +57,21 @@ _TYPES: Final = ("InternalIP", "ExternalIP")
 
 
 class ClusterNode(msgspec.Struct, frozen=True):
-    """A Node object. ``address`` is the first of ``addresses``, "" if the Node has none.
+    """The fields of a Kubernetes Node that we use.
 
-    ``has_network`` is True if the Node's condition NetworkUnavailable is False, and None if the
-    Node lacks this condition. ``pod_cidrs`` are the ranges that the cluster has assigned to the
-    Node's pods. ``is_down`` is True if its kubelet has stopped reporting. ``addresses`` are all its
-    IP addresses, IPv4 before IPv6, and in each family the one that peers dial first.
+    The fields from ``denials_key`` to ``revision`` come from annotations, and are empty if the
+    annotation is missing or malformed.
 
-    The fields from ``denials_key`` to ``revision`` are annotations, and empty if those are missing
-    or malformed. ``bridge_addresses`` are the host's in the pod network. ``revision`` is that of
-    the DaemonSet's pod, once the pod has served. ``is_legacy`` if Weave Net or Weftnet up to 0.3
-    was the last to serve the Node; ``peer`` and ``mtu`` may then be stale.
+    Attributes:
+        address: The first of ``addresses``, or "" if the Node has none.
+        has_network: True if the condition NetworkUnavailable is False; None if it is absent.
+        pod_cidrs: The ranges that the cluster has assigned to the Node's pods.
+        is_down: Whether the Node's kubelet has stopped reporting.
+        addresses: The Node's IP addresses, IPv4 before IPv6. Peers dial the first of each family.
+        bridge_addresses: The host's own addresses in the pod network.
+        revision: The revision of the DaemonSet's pod on this Node, once that pod has served.
+        is_legacy: Whether Weave Net or Weftnet up to 0.3 was the last to serve the Node. If so,
+            ``peer`` and ``mtu`` may be stale.
     """
 
     name: str
@@ -173,7 +182,7 @@ def _mtu(text: str) -> int:
 
 
 def bridge_addresses(texts: Sequence[str]) -> tuple[str, ...]:
-    """Return the valid ones of a bridge's first addresses, in one spelling and order."""
+    """Return the valid addresses among the first 64 of ``texts``, normalised and sorted."""
     return tuple(sorted(host_addresses(filter(None, texts[:_BRIDGE_ADDRESSES_MAX]))))
 
 
@@ -189,7 +198,7 @@ def _addresses(given: Collection[_Address]) -> tuple[str, ...]:
 
 
 def host_addresses(texts: Iterable[str]) -> Iterator[str]:
-    """Yield those texts that are addresses at which a host can be dialled, in one spelling."""
+    """Yield the texts that are addresses at which a host can be dialled, in normalised form."""
     for text in texts:
         try:
             address = ip_address(text)
@@ -203,7 +212,7 @@ def host_addresses(texts: Iterable[str]) -> Iterator[str]:
 
 
 class Groups(Generic[K]):
-    """An index of names by one key each. Each group is sorted by ``order``."""
+    """An index that groups names by a key. A name has one key. Groups are sorted by ``order``."""
 
     def __init__(self, order: Callable[[str], Any] = str) -> None:
         self._order = order
@@ -211,7 +220,7 @@ class Groups(Generic[K]):
         self._groups: dict[K, list[str]] = {}
 
     def put(self, name: str, key: K | None) -> K | None:
-        """Move a name into a group, or with None out of all; return its earlier key."""
+        """Move a name to the group ``key``, or remove it if ``key`` is None; return its old key."""
         if (before := self._keys.get(name)) == key:
             return before
         if before is not None:
@@ -232,7 +241,11 @@ class Groups(Generic[K]):
 
 
 class Candidates:
-    """The few of ``nodes`` among which :func:`contacts_of` finds the same as among all."""
+    """An index of the few Nodes that can become contacts.
+
+    :func:`contacts_of` returns the same result for these candidates as for all ``nodes``, without
+    sorting the whole cluster.
+    """
 
     def __init__(self, nodes: Mapping[str, ClusterNode]) -> None:
         self._nodes = nodes
@@ -247,7 +260,7 @@ class Candidates:
             self._kinds.put(old.name, None)
 
     def of(self, own_name: str) -> list[ClusterNode]:
-        """List a Node and its candidates."""
+        """List the Node ``own_name`` and all candidates."""
         first = (name for kind in self._kinds for name in self._kinds[kind][: PEERS_MAX + 1])
         return [self._nodes[name] for name in {own_name, *first}]
 
@@ -280,9 +293,9 @@ def contacts_of(
 ) -> list[str]:
     """Return the few addresses by which a node joins a thin mesh.
 
-    All nodes take the first Nodes of the same order, so no islands form. Each address that is
-    ``failing`` adds the next Node. The order is by hash, since Nodes with similar names often fail
-    together, or have no router at all.
+    All nodes choose the first Nodes in the same order, so the mesh cannot split into islands. For
+    each chosen address that is in ``failing``, the next Node is added. The order is by a hash of
+    the name, because Nodes with similar names often fail together, or have no router at all.
     """
     targets = _targets(nodes, own_name)
     ordered = sorted(
@@ -310,8 +323,9 @@ def contacts_of(
 def _targets(nodes: Collection[ClusterNode], own_name: str) -> dict[str, str]:
     """Return the address to dial for each other Node, in the first family that both have.
 
-    A Node without such a family is reached through those with both. If there are none, it is
-    dialled anyway, since hosts may have more addresses than their Nodes show.
+    A Node that shares no family with ours is not dialled, because dual-stack Nodes relay to it. If
+    the cluster has no dual-stack Node, it is dialled anyway, because a host may have more addresses
+    than its Node shows.
     """
     own = next((one for one in nodes if one.name == own_name), None)
     ours = {each: own.address_in(each) for each in Family if own and own.address_in(each)}

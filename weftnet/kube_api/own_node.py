@@ -1,9 +1,11 @@
-"""What a node writes on its own Node, and writes again if it is changed or the Node is recreated.
+"""This module keeps our annotations and the NetworkUnavailable condition on this host's Node.
 
-These are the annotations of :mod:`weftnet.kube_api.nodes`, and the condition NetworkUnavailable.
-All nodes receive each write, so only differences are written, and an update removes nothing. A
-start writes once, when the pod is ready. Only a new host key cannot wait, since peers need it
-first.
+:mod:`weftnet.kube_api.nodes` lists the annotations. They are written again if someone changes them,
+or if the Node is recreated.
+
+Every node of the cluster receives each write, so writes are kept rare. The Node is written only if
+it differs, and an update of the pod does not remove annotations in between. A starting pod writes
+once, when it is ready. Only a new host key is written at once, because peers need it to connect.
 """
 
 from __future__ import annotations
@@ -32,15 +34,15 @@ log = logging.getLogger(__name__)
 _STARTING_S: Final = 0.1
 _SERVING_S: Final = 0.5
 _READY_S: Final = scaled(5.0)
-#: A pod that is not ready by then writes what it has.
+#: A pod that is not ready after this time writes the facts that it has.
 _START_S: Final = 10.0
 
 
 class Facts(msgspec.Struct, frozen=True):
-    """This node as it is now; see :class:`weftnet.kube_api.nodes.ClusterNode`.
+    """The current facts about this node; :class:`weftnet.kube_api.nodes.ClusterNode` explains most.
 
-    ``mtu`` is 0 without a router. ``serves`` and ``was_ready`` stay true once the node has served
-    pods, and once its pod has been Ready.
+    ``mtu`` is 0 without a router. ``serves`` stays true once the node has served pods.
+    ``was_ready`` stays true once its pod has been Ready.
     """
 
     peer: str
@@ -61,9 +63,12 @@ async def patch_node(
     annotations: Mapping[str, str | None],
     condition: Mapping[str, str] | None = None,
 ) -> None:
-    """Write annotations of a Node, of which None removes one, and a condition. Raises ApiError.
+    """Write a Node's annotations and a condition. A value of None removes an annotation.
 
-    The subresource ``status`` takes annotations too, so the pod needs no right to change the spec.
+    The subresource ``status`` accepts annotations too, so the pod needs no right to patch the spec.
+
+    Raises:
+        ApiError: the request failed.
     """
     body: dict[str, Any] = {"metadata": {"annotations": dict(annotations)}}
     if condition is not None:
@@ -88,7 +93,7 @@ def _annotations(of: Facts | nodes.ClusterNode) -> dict[str, str | None]:
 def _desired(facts: Facts, own: nodes.ClusterNode) -> dict[str, str | None]:
     has_served = facts.was_ready or own.revision == facts.revision
     revision = facts.revision if has_served else ""
-    # locked nodes accept a Node without a key only if it says that it has given its key up
+    # Peers with locked host keys accept a keyless Node only if it declares that it gave up its key.
     host_key = facts.host_key or (f"{facts.peer} {nodes.NO_KEY}" if own.host_key else "")
     return _annotations(
         replace(facts, mtu=facts.mtu or own.mtu, revision=revision, host_key=host_key)
@@ -122,7 +127,7 @@ class OwnNode:
         self.problem = ""
 
     async def run(self) -> None:
-        """Compare and repair until cancelled."""
+        """Compare the Node with the facts, and write the differences, until cancelled."""
         written: object = None
         repeat_at, started_at = 0.0, anyio.current_time()
         while True:
@@ -150,7 +155,7 @@ class OwnNode:
     async def _write(
         self, annotations: Mapping[str, str | None], condition: Mapping[str, str] | None
     ) -> bool:
-        """Return whether the write has succeeded; pause after a failure."""
+        """Patch the Node, and return whether that succeeded. Pause after a failure."""
         try:
             await patch_node(self._api, self._cache.name, annotations, condition)
         except ApiError as err:

@@ -1,9 +1,11 @@
-"""The cluster and the Node to which a node's state belongs.
+"""This module checks that a node's stored state belongs to this cluster and this Node.
 
-A state directory outlives ``kubeadm reset``, and is copied with a disk. A cluster is identified by
-the UID of its namespace kube-system, which stays when its CA is rotated or etcd is restored. Only
-the API server's response proves that a state is foreign. Without it, another Node name or a wholly
-new CA is just a reason for suspicion.
+The state may be *foreign*, because a state directory outlives ``kubeadm reset`` and is copied with
+a disk. A cluster is identified by the UID of its namespace kube-system, which does not change when
+the CA is rotated or etcd is restored.
+
+Only a response from the API server proves that a state is foreign. Without a response, a different
+Node name or a completely new CA is only a reason for suspicion.
 """
 
 from __future__ import annotations
@@ -39,10 +41,10 @@ class Owner(msgspec.Struct, frozen=True):
         return ""
 
 
-class Verdict(msgspec.Struct, frozen=True):
-    """The owner that this pod is, and its Node's UID.
+class OwnerCheck(msgspec.Struct, frozen=True):
+    """The result of :func:`check_owner`: this pod's identity, and its Node's UID.
 
-    ``foreign`` says why the stored state is not this pod's; "" if it is.
+    ``foreign`` says why the stored state does not belong to this pod, or is "" if it does.
     """
 
     owner: Owner
@@ -64,7 +66,7 @@ class _Namespaces(msgspec.Struct):
 
 
 def read_authorities(server: Server) -> frozenset[str]:
-    """Return a hash of each certificate in the account's ca.crt; none if it cannot be read."""
+    """Return a hash of each certificate in the account's ca.crt; empty if it cannot be read."""
     try:
         found = _CERTIFICATE.findall((server.account / "ca.crt").read_bytes())
     except OSError:
@@ -72,14 +74,15 @@ def read_authorities(server: Server) -> frozenset[str]:
     return frozenset(hashlib.sha256(b"".join(each.split())).hexdigest() for each in found)
 
 
-async def check_owner(api: Api, node: str, stored: Owner | None) -> Verdict:
-    """Ask the API server whether a state with the owner ``stored`` is that of the Node ``node``.
+async def check_owner(api: Api, node: str, stored: Owner | None) -> OwnerCheck:
+    """Ask the API server whether a state with the owner ``stored`` belongs to the Node ``node``.
 
-    A state without an owner counts as this Node's. So does that of a Node with this Node's address:
-    the host was renamed.
+    A state without an owner counts as this Node's. The state of another Node with this Node's
+    address counts as this Node's too, because that means that the host was renamed.
 
     Raises:
-        ApiError: there is no certain response, as when the cluster lacks this Node.
+        ApiError: the server's response is missing or inconclusive, for example because the cluster
+            lacks this Node.
     """
     authorities = read_authorities(api.server)
     async with api.session() as session:
@@ -96,7 +99,7 @@ async def check_owner(api: Api, node: str, stored: Owner | None) -> Verdict:
             other = await request_node(session, stored.node)
             if other is None or not own.address or other.address != own.address:
                 foreign = f"it belongs to the Node {stored.node}"
-        return Verdict(owner, own.uid, foreign)
+        return OwnerCheck(owner, own.uid, foreign)
 
 
 async def _cluster_uid(api: Api) -> str:

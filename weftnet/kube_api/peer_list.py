@@ -1,4 +1,7 @@
-"""The ConfigMap in which Weave Net and Weftnet up to 0.3 list their peers. Without I/O.
+"""This module reads and writes the ConfigMap ``weave-net``. Sans-IO.
+
+Weave Net and Weftnet up to 0.3 list all their peers in that ConfigMap. Later releases also use it
+to agree on one IPAM ring. All data is in the ConfigMap's annotations.
 
 These annotations are Weave Net's:
 
@@ -17,7 +20,7 @@ list:
 Each patch carries the resourceVersion that it is based on. If another node has written since, the
 server rejects it (409); the node then reads the ConfigMap and decides again.
 
-Source of truth: Weave Net 2.8 prog/kube-utils, annotations.go and peerlist.go.
+Ref: Weave Net 2.8 prog/kube-utils, annotations.go and peerlist.go.
 """
 
 from __future__ import annotations
@@ -71,7 +74,10 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RingRecord(msgspec.Struct, frozen=True):
-    """The cluster's ring. ``nodes`` had it when it was recorded; 0 if that was its seeding."""
+    """The name of the cluster's IPAM ring, and how many nodes had the ring when it was recorded.
+
+    ``nodes`` is 0 if the ring was recorded when it was seeded.
+    """
 
     name: str = ""
     nodes: int = 0
@@ -80,8 +86,8 @@ class RingRecord(msgspec.Struct, frozen=True):
 class PeerList(msgspec.Struct, frozen=True):
     """The content of the ConfigMap; ``version`` is "" if there is none.
 
-    ``locks`` maps a peer that is being removed to the peer that removes it. ``lowest_mtu`` is
-    that of the entries as they were read.
+    ``locks`` maps a peer that is being removed to the peer that removes it. ``lowest_mtu`` is the
+    smallest MTU among the entries at the time when they were read.
     """
 
     version: str = ""

@@ -1,9 +1,10 @@
-"""The decisions that seed the IPAM ring and take over removed peers' addresses. Sans-IO.
+"""This module decides when a peer seeds the IPAM ring or takes over removed peers' addresses.
 
-:meth:`Planner.next_step` returns the next step. The shell executes it, reads the ConfigMap again,
-and repeats until no step is left. So a missed event or a half-finished step does no harm.
+It is Sans-IO. :meth:`Planner.next_step` returns the next step. :mod:`weftnet.kube_api.reconciler`
+executes the step, reads the ConfigMap again, and repeats until no step is left. Therefore a missed
+event or a half-finished step does no harm. :mod:`weftnet.kube_api.members` defines *gone* peers.
 
-Source of truth: docs/design/cluster.md#seeding-the-ring, #removed-nodes.
+Ref: docs/design/cluster.md#seeding-the-ring, #removed-nodes.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from weftnet.kube_api.ring_choice import LocalRing, RingChoice
 GONE_S: Final = scaled(30.0)
 #: How long to wait for a ring that a node of an earlier release may have.
 UNKNOWN_S: Final = 180.0
-#: In a cluster of up to so many Nodes all routers stay in the ConfigMap, for a rollback.
+#: Maximum number of Nodes for which all peers stay listed in the ConfigMap, to allow a rollback.
 LISTED_MAX: Final = 100
 
 
@@ -48,7 +49,7 @@ class SeedRing(msgspec.Struct, frozen=True):
 
 
 class TakeOver(msgspec.Struct, frozen=True):
-    """The step to take over a removed peer's addresses; :meth:`Planner.taken` follows it."""
+    """The step to take over a removed peer's addresses. Call :meth:`Planner.taken` afterwards."""
 
     member: Member
 
@@ -68,7 +69,7 @@ class Planner:
         self._local = local
         self._may_seed = may_seed
         self.rings = RingChoice(members, local)
-        #: Peer that is gone → time from which on its addresses may be taken over.
+        #: Maps each gone peer to the earliest time at which its addresses may be taken over.
         self._due: dict[str, float] = {}
         self._unknown_since: float | None = None
         #: True once this process has proposed itself as the seed.
@@ -78,15 +79,16 @@ class Planner:
         """Return the next step; None if nothing is to be done now."""
         members, listed = self._members, self._members.listed
         if members.node not in members.nodes:
-            return None  # such a list of Nodes is not to be trusted
+            return None  # a list that lacks our own Node cannot be trusted
         self._due = {peer: self._due.get(peer, now + GONE_S) for peer in members.gone}
         if not self._local.has_ring():
             return self._seeding(now)
         if self.rings.is_foreign():
-            return None  # what it does to that ring would be lost
+            return None  # this peer must give up its ring, so changes to that ring would be lost
         if (record := self.rings.new_record()) is not None:
             return self._write(replace(listed, seed=self._peer, ring=record))
-        if members.seed is None:  # or an earlier release without the ring would seed another
+        # Name a seed, or a node of an earlier release that lacks the ring would seed a second one.
+        if members.seed is None:
             return self._write(replace(listed, seed=self._peer))
         own = self._own_entry()
         is_needed = (
@@ -131,7 +133,7 @@ class Planner:
             return False
         if self._unknown_since is None:
             self._unknown_since = now
-        # Weave Net's entries have no UID; it holds an election of its own
+        # An entry without a UID is Weave Net's, which elects a ring by itself; keep waiting for it.
         return now - self._unknown_since < UNKNOWN_S or any(
             not each.uid or not self._local.reaches(each.peer) for each in legacy
         )
@@ -143,7 +145,7 @@ class Planner:
         kept = {
             peer: by for peer, by in listed.locks.items() if by != self._peer or peer in self._due
         }
-        if kept != listed.locks:  # the peer has returned
+        if kept != listed.locks:  # a peer that we were removing has returned
             return self._write(replace(listed, locks=kept))
         owners = self._local.owners() if due else frozenset()
         has_majority = self._reaches_most(owners)
@@ -163,9 +165,10 @@ class Planner:
         return None
 
     def _reaches_most(self, owners: frozenset[str]) -> bool:
-        """Return whether most owners whose Nodes are up are on this side of any partition.
+        """Return whether this peer reaches a majority of the ring's owners whose Nodes are up.
 
-        Otherwise each side would take over the same addresses, one after the other.
+        Without this condition, both sides of a partition would take over the same addresses, one
+        after the other.
         """
         up = [peer for peer in owners if (node := self._members.node_of(peer)) and not node.is_down]
         own = self._peer in owners
@@ -188,7 +191,10 @@ class Planner:
         return Member(self._peer, members.node, members.nodes[members.node].uid, mtu)
 
     def _write(self, content: PeerList) -> Write:
-        """Add this peer's entry. In a large cluster, drop those that no earlier release needs."""
+        """Return the step that writes ``content`` with this peer's entry added.
+
+        In a large cluster, also drop the entries that no earlier release needs.
+        """
         entries: Mapping[str, Member] = {**content.entries, self._peer: self._own_entry()}
         if len(self._members.nodes) > LISTED_MAX:
             narrowest = min(entries.values(), key=lambda each: (not each.mtu, each.mtu))

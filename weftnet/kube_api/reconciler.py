@@ -1,8 +1,11 @@
-"""The I/O shell of the planner.
+"""This module executes the steps of :mod:`weftnet.kube_api.planner` against the API server.
 
-A write of the ConfigMap decides who seeds, and who takes over a peer that it lists. Only the
-take-over of other peers needs a Lease, which exists during that work. All nodes see the same work
-at once. Each waits a random time that grows with the mesh, and most then find that it is done.
+The steps seed the IPAM ring, and take over the addresses of removed peers. A successful write of
+the ConfigMap decides which node seeds, and which node takes over a peer that the ConfigMap lists.
+Taking over an unlisted peer needs a Lease, which exists only during that work.
+
+All nodes notice the same work at the same time. Each node first waits for a random time that grows
+with the size of the mesh, and most nodes then find that the work is done.
 """
 
 from __future__ import annotations
@@ -35,18 +38,18 @@ from weftnet.kube_api.planner import LISTED_MAX, LocalPeer, Planner, SeedRing, S
 log = logging.getLogger(__name__)
 
 LEASE: Final = "weft-ring"
-#: A Lease that has not changed for so long is free. Its holder renews it before each step.
+#: A Lease counts as free after this time without a change. Its holder renews it before each step.
 LEASE_S: Final = scaled(30.0)
 #: The mean time between two nodes' attempts at the same work.
 _TURN_S: Final = 0.2
 #: Interval at which the ConfigMap is read while others may change it; longer in a large cluster.
 _RESYNC_S: Final = scaled(60.0)
-#: The same while two rings exist.
+#: The same interval while the cluster has two different rings.
 _SPLIT_RESYNC_S: Final = scaled(5.0)
 _NODES_PER_RESYNC: Final = 200
-#: Interval of the checks, without any request, while the node has no ring or a peer is gone.
+#: Interval of the local checks (no API request) while the node has no ring or a peer is gone.
 _WAITING_S: Final = 1.0
-#: How long a node with pods holds new ones back for the first response.
+#: How long a node that already has pods delays new pods to wait for the API's first response.
 _HANG_S: Final = 2.0
 #: Maximum number of consecutive steps; more would mean that another program reverts them.
 _STEPS_MAX: Final = 100
@@ -72,10 +75,10 @@ class LocalNode(LocalPeer, Protocol):
         """Initialise the ring with this peer as the owner of the whole range."""
 
     def prescribe_ring(self, name: str) -> None:
-        """Give up any other ring for the one with this name; "" prescribes none."""
+        """Make this peer give up any ring other than the one called ``name``; "" lifts the rule."""
 
     def is_thin_with(self, nodes: int) -> bool:
-        """Return whether the mesh is thin, or will be with so many nodes."""
+        """Return whether the mesh is thin, or would be thin with this number of nodes."""
 
     def failing_peers(self) -> frozenset[str]:
         """Return the IP addresses whose last connection attempt has failed."""
@@ -128,7 +131,7 @@ class RingKeeper:
         self.members = Members(local.peer, node_cache.name, node_cache.nodes, local.load_members())
         self._planner = Planner(self.members, local, may_seed=may_seed)
         self._leases = Leases(api)
-        #: The Lease as it was last seen, and since when it has been so.
+        #: The Lease as we last saw it, and the time since which we have seen it unchanged.
         self._lease, self._lease_since = Lease(LEASE), 0.0
         #: When the ConfigMap was read; None before the first time.
         self.read_at: float | None = None
@@ -143,14 +146,16 @@ class RingKeeper:
         members, node = self.members, new or old
         assert node is not None
         members.node_changed(node.name)
-        # those that have to be listed also notice if the ConfigMap was emptied
+        # Peers that must be listed reread the ConfigMap when a Node is added or deleted. That way
+        # they also notice if someone has emptied the ConfigMap.
         is_listed = len(members.nodes) <= LISTED_MAX or members.listed.seed == members.peer
         self._is_stale |= node.is_legacy or (is_listed and not (old and new))
 
     def ring_problem(self) -> str:
-        """Return why this peer's ring is, or may be, another than the cluster's; else "".
+        """Return why this peer's ring differs, or may differ, from the cluster's; else "".
 
-        A node that starts next to pods has served since the boot, and goes on while the API fails.
+        A node that finds pods at its start has already served since the host's boot. It keeps
+        serving with an unconfirmed ring while the API fails.
         """
         ours, cache = self._local.ring(), self._node_cache
         if ours in ("", self.members.listed.ring.name):
@@ -195,7 +200,7 @@ class RingKeeper:
                 await self._wait_for_turn(self.read_at)
 
     async def _wait_for_turn(self, read_at: float) -> None:
-        """Wait until there is work, and no other node has done it during this node's delay."""
+        """Wait until there is work that no other node has done during this node's random delay."""
         members, has_waited = self.members, False
         factor = max(1.0, len(members.nodes) / _NODES_PER_RESYNC)
         while True:
@@ -256,7 +261,7 @@ class RingKeeper:
                 return True
 
     async def _acquire(self) -> bool:
-        """Take or renew the Lease. Expiry is judged by this host's clock alone."""
+        """Take or renew the Lease; return whether we hold it. Only our clock judges its expiry."""
         lease, now = await self._leases.get(LEASE) or Lease(LEASE), anyio.current_time()
         if lease != self._lease:
             self._lease, self._lease_since = lease, now

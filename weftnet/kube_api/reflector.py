@@ -1,25 +1,29 @@
-"""The list and watch that keep all stores of one source up to date. Sans-IO.
+"""This module is the state machine that lists and then watches a collection of the Kubernetes API.
 
-A list is paginated and has a resourceVersion; a watch from that version delivers events, each with
-its own version. The shell calls :meth:`Reflector.next_request`, sends the request, and passes the
-response back:
+As in client-go it is called a *reflector*. It keeps all stores of one source up to date (see
+:mod:`weftnet.kube_api.store`). It is Sans-IO: the shell, :mod:`weftnet.kube_api.watching`, calls
+:meth:`Reflector.next_request`, sends the request, and passes the response back.
+
+A list is paginated and has a resourceVersion. A watch from that version delivers events, each with
+its own version:
 
     list ──last page──▶ watch ──ends──▶ version check ──▶ watch again from there
       ▲                   │                  │
       └──── any failure ◀─┘     the server is behind
 
-- Only a complete list replaces the records, which thus stay usable while the server is down.
+- Only a complete list replaces the records, so they stay usable while the server is down.
 - A server whose etcd was restored accepts a watch from a version that it has not reached, and later
-  continues with events of another history. So a list follows each failure, and a watch that has
-  merely ended is resumed only if the server has reached its version.
-- A watch that a load balancer has closed for being idle is resumed at once. It then asks the server
-  to end it before the balancer does, since the server sends a bookmark before that end.
+  sends events of a different history. Therefore every failure is followed by a new list. A watch
+  that has merely ended is resumed only after a check that the server has reached its version.
+- If a load balancer closes an idle watch, the watch is resumed at once. The new watch asks the
+  server to end it before the balancer would, because the server then sends a final bookmark.
 - If the continue token expires or is refused, the list restarts, again in pages.
 - A later list comes from the server's cache, but is not older than the last version.
-- While the server cannot serve, the shell waits for the back-off of the whole client. The reflector
-  pauses by itself only after a refusal or a useless response, which no other success repairs.
+- During an outage of the server, the shell waits for the back-off that the whole client shares. The
+  reflector has its own pause only after a refusal or an unusable response, because the success of
+  another request does not show that such a problem is over.
 
-Source of truth: Kubernetes API concepts, "Efficient detection of changes"; KEP-956 (bookmarks).
+Ref: Kubernetes API concepts, "Efficient detection of changes"; KEP-956 (bookmarks).
 """
 
 from __future__ import annotations
@@ -43,8 +47,9 @@ PAGE_ITEMS: Final = 500
 _LIST_S: Final = 60.0
 #: A watch that ends sooner, and without any event, has failed.
 _SHORT_S: Final = 1.0
-#: The shortest idle time-out of a load balancer, and the margin by which a watch stays below one.
+#: The shortest idle time-out that we expect of a load balancer.
 _IDLE_MIN_S: Final = 10.0
+#: The margin by which a watch asks to end before the balancer's idle time-out.
 _IDLE_MARGIN_S: Final = 2
 #: Time that the API server needs to serve a collection after its definition has changed.
 _SERVED_S: Final = 0.3
@@ -78,54 +83,54 @@ _list: Final = msgspec.json.Decoder(_List)
 
 
 class ListParser:
-    """The parser of one response.
+    """The incremental parser of one list response.
 
     The API server ignores ``limit`` when it responds from its cache, and 5,000 Nodes are over 50 MB
-    of JSON. So items are taken out as they arrive. A tokeniser in Python would be too slow. Instead
-    the parser looks for the key with which all items begin, and lets the decoder confirm that the
-    bytes before it are whole items.
+    of JSON. Therefore items are decoded as they arrive. A tokeniser in Python would be too slow.
+    Instead the parser searches for the key with which every item begins, and lets the JSON decoder
+    confirm that the bytes before that key are whole items.
     """
 
     def __init__(self) -> None:
         self._head = b""
         self._boundary = b""
-        self._rest = bytearray()
-        #: The length from which to try again; it doubles, so that the work stays linear.
+        self._buffer = bytearray()
+        #: The buffer length at which to try decoding again. It doubles, to keep the work linear.
         self._wanted = 0
 
     def feed(self, data: bytes) -> list[msgspec.Raw]:
-        """Return some of the items that are complete with these bytes.
+        """Add bytes, and return complete items. Some complete items may be left for a later call.
 
         Raises:
             msgspec.DecodeError: an item is too long.
         """
-        rest = self._rest
-        rest += data
-        if len(rest) > OBJECT_LEN_MAX:
+        buffer = self._buffer
+        buffer += data
+        if len(buffer) > OBJECT_LEN_MAX:
             raise msgspec.DecodeError(f"an object exceeds {OBJECT_LEN_MAX} bytes")
-        if not self._head and (first := _FIRST_ITEM.search(bytes(rest[:_HEAD_LEN_MAX]))):
-            self._head, self._boundary = bytes(rest[: first.start(1)]), b"," + first[1]
-            del rest[: first.start(1)]
-        if not self._head or len(rest) < self._wanted:
+        if not self._head and (first := _FIRST_ITEM.search(bytes(buffer[:_HEAD_LEN_MAX]))):
+            self._head, self._boundary = bytes(buffer[: first.start(1)]), b"," + first[1]
+            del buffer[: first.start(1)]
+        if not self._head or len(buffer) < self._wanted:
             return []
-        self._wanted = 2 * len(rest)
-        if (end := rest.rfind(self._boundary)) < 0:
+        self._wanted = 2 * len(buffer)
+        if (end := buffer.rfind(self._boundary)) < 0:
             return []
         try:
-            items = _items.decode(b"[" + rest[:end] + b"]")
+            items = _items.decode(b"[" + buffer[:end] + b"]")
         except msgspec.DecodeError:  # the key was within an item
             return []
-        del rest[: end + 1]
+        del buffer[: end + 1]
         self._wanted = 0
         return items
 
     def finish(self) -> tuple[list[msgspec.Raw], ListMeta]:
-        """Return the other items, and the metadata.
+        """Return the remaining items, and the list's metadata.
 
         Raises:
             msgspec.DecodeError: the response is not a whole list.
         """
-        found = _list.decode(self._head + self._rest)
+        found = _list.decode(self._head + self._buffer)
         return found.items or [], found.metadata
 
 
@@ -165,14 +170,14 @@ class Reflector:
         selectors = {"fieldSelector": source.fields, "labelSelector": source.labels}
         self._selectors = {key: text for key, text in selectors.items() if text}
         self._pauses = Backoff(*BACKOFF_S, rng)
-        #: The stores, each with its records of the list that is being read.
+        #: Maps each store to its records from the list that is being read.
         self._stores: dict[Store[Any], dict[str, Any]] = {}
         #: The last failure; "" while the stores are kept up to date.
         self.problem = ""
         self._status = 0
-        #: When the watch was last heard from, and since when the stores are, or last were, stale.
+        #: When the watch last delivered a line, and when the latest stale period began.
         self._line_at = self._stale_at = 0.0
-        #: The first failure of that period; later ones may be those of a server that is starting.
+        #: The first failure of that period. Later failures may only show that the server restarts.
         self._cause = ""
         #: True if the next request has to wait for the client's back-off.
         self.is_unavailable = False
@@ -182,19 +187,19 @@ class Reflector:
         self.has_gone_back = False
         #: The revision that the stores have reached; 0 if it is not known.
         self.revision = 0
-        #: Version to watch from; "": list first.
+        #: The version to watch from; "" if a list is needed first.
         self._version = ""
         #: True if the version is to be checked before the next watch.
         self._needs_check = False
-        #: False from an unchecked resumption until the server has sent something.
+        #: False after the watch was resumed without a version check, until the server sends data.
         self._is_confirmed = True
-        #: True if another request has got no response since this watch was last heard from.
+        #: True if another request has got no response since this watch last delivered data.
         self.has_missed_outage = False
         #: True once a watch has been accepted since the last list.
         self._has_watched = False
-        #: The ``timeoutSeconds`` of the watch; 0 leaves them to the server.
+        #: The ``timeoutSeconds`` of the watch; with 0 the server chooses.
         self._timeout_s = 0
-        #: The oldest version that the next list may have; "0": any, "": the current one.
+        #: The oldest version that the next list may have: "0" for any, "" for the current version.
         self._oldest = "0" if source.cached else ""
         self._token = ""
         self._parser = ListParser()
@@ -205,7 +210,7 @@ class Reflector:
         self._lines = self._bookmarks = 0
 
     def add(self, store: Store[Any]) -> None:
-        """Update a store from now on. A new one needs a list, so no request may be under way."""
+        """Start updating a store. A new store needs a list, so no request may be in progress."""
         if store in self._stores:
             return
         self._stores[store] = {}
@@ -214,13 +219,16 @@ class Reflector:
         self.refresh()
 
     def refresh(self) -> None:
-        """List next; no request may be under way. Only a Retry-After still delays that."""
+        """Make the next request a list, which only a Retry-After can delay.
+
+        No request may be in progress.
+        """
         self._relist(self._version or self._oldest)
         self._watch_began, self.is_unavailable, self.is_missing = None, False, False
         self._not_before = self._retry_at
 
     def reset(self) -> None:
-        """List next as at the start, since the versions so far are those of a lost history."""
+        """Forget all versions and list again, because the server has lost the history we saw."""
         self._version, self._oldest = "", "0" if self.source.cached else ""
         self.revision, self.has_gone_back = 0, False
         self.refresh()
@@ -263,9 +271,10 @@ class Reflector:
         return _not_older_than(self._oldest)  # with a limit, older servers would read etcd
 
     def _check_query(self) -> dict[str, str]:
-        """Return the query of a list of one object, which has the server's version.
+        """Return the query for a list of one object, whose metadata shows the server's version.
 
-        A selector would make the server search, but an account may be limited to one name.
+        The query normally has no selector, because that would make the server search. A selector by
+        name is kept, because the account's rights may be limited to that name.
         """
         query = {"limit": "1"}
         if self.source.fields.startswith("metadata.name="):
@@ -281,14 +290,14 @@ class Reflector:
             ApiError: they cannot be parsed.
         """
         self._has_response = True
-        self._oldest = ""  # if the response is too long to arrive whole, pages are next
+        self._oldest = ""  # if this response breaks off, the next list is requested in pages
         try:
             self._collect(self._parser.feed(part))
         except MALFORMED as err:
             raise _malformed_list(err) from err
 
     def page_ended(self, now: float) -> Changed:
-        """Process the end of a page. Raises as :meth:`data`."""
+        """Process the end of a page; return the changed stores. Raises ApiError if malformed."""
         parser, self._parser = self._parser, ListParser()
         try:
             items, meta = parser.finish()
@@ -317,7 +326,7 @@ class Reflector:
             key = _key(msgspec.json.decode(raw, type=_Object).metadata)
             for store, listed in self._stores.items():
                 if (record := store.read(raw)) is not None:
-                    known = store.items.get(key)  # so that a new list does not double the memory
+                    known = store.items.get(key)  # reuse equal records, to save memory
                     listed[key] = known if known == record else record
 
     def _complete(self, now: float, *, is_unserved: bool) -> Changed:
@@ -366,7 +375,7 @@ class Reflector:
         return [each for each, record in records.items() if each.put(_key(meta), record)]
 
     def ended(self, now: float, error: str = "") -> None:
-        """Record that the watch has ended, in order or with an ``error`` of its connection."""
+        """Record that the watch has ended, either normally or with a connection ``error``."""
         assert self._watch_began is not None
         lasted_s, idle_s = now - self._watch_began, now - self._line_at
         if not self._lines and lasted_s < _SHORT_S:
@@ -380,12 +389,12 @@ class Reflector:
         self._is_confirmed &= is_as_asked
 
     def fell_silent(self, reason: str) -> None:
-        """Record that the watch was closed for its silence; the next request follows at once.
+        """Record that we closed the watch because it was silent; the next request follows at once.
 
-        A server sends no bookmarks while its cache of a quiet collection stays at one version, so
-        only a watch that has had some has failed.
+        A server sends no bookmarks while its cache of a quiet collection stays at one version.
+        Therefore silence counts as a failure only if this watch has received bookmarks before.
         """
-        if self.is_missing:  # it was the watch of the definition
+        if self.is_missing:  # the silent watch was that of the CustomResourceDefinition
             return
         self._resume(needs_check=True)
         if self._bookmarks:
@@ -401,14 +410,15 @@ class Reflector:
     def failed(self, reason: str, status: int, now: float, retry_after_s: float = 0.0) -> None:
         """Record a failed request or watch. ``status`` is the HTTP status, 0 without a response."""
         self._watch_began, self.is_missing = None, False
-        # a server that serves lists but no watches must not get a list for each attempt
+        # if the server serves lists but refuses watches, do not repeat the list for each attempt
         follows_list = bool(self._version) and not self._has_watched
         is_refused_again = follows_list and status in _REFUSALS
         if status in _OF_VERSION and status != _GONE:
             self._relist()  # the server may not have reached the version
         elif status == _GONE or (self._version and not is_refused_again):
             self._relist(self._version)
-        # neither is a failure at first: versions expire, and a cache may stay behind etcd
+        # The first 504 or 410 is no failure: the server's cache may lag behind etcd (504), and
+        # versions expire (410).
         if status == _TOO_LARGE and self._asks_version:
             return
         if status == _GONE and not self._relisted:
@@ -424,7 +434,7 @@ class Reflector:
     def missing(self, now: float, *, is_defined: bool) -> Changed:
         """Record that an optional collection is not served.
 
-        If it ``is_defined`` all the same, its objects exist in another API version, and stay.
+        If ``is_defined`` is true, the objects exist in another API version, and their records stay.
         """
         self.is_missing, self.revision = True, 0
         self._not_before = now + self._pauses.next_delay()

@@ -1,13 +1,15 @@
-"""The choice of the cluster's one IPAM ring, when a node has another. Sans-IO.
+"""This module decides which IPAM ring is the cluster's when nodes have different rings. Sans-IO.
 
-The ConfigMap records the ring, and each Node shows the one that its router has. A record counts
-only while a Node that is up has its ring, so a lost ring holds nobody up.
+The ConfigMap records the name of the cluster's ring, and each Node's annotation shows the ring that
+its peer has. The record counts only while a Node that is up has that ring, so a lost ring blocks
+nobody.
 
-A node that returns with another ring gives it up. But where two rings have both served pods, the
-side with fewer nodes does, since its pods may have to be restarted. The other side replaces the
-record, and writes its size into it. Only a larger side can replace it again, so the contest ends.
+A node that returns with a different ring gives up its ring. The exception is when both rings have
+served pods. Then the side with fewer nodes gives up its ring, because the pods of the losing side
+may have to be restarted. The larger side replaces the record, and writes its number of nodes into
+it. Only a still larger side can replace the record again, so the contest ends.
 
-Source of truth: docs/design/cluster.md#one-ring.
+Ref: docs/design/cluster.md#one-ring.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ class RingChoice:
     def __init__(self, members: Members, local: LocalRing) -> None:
         self._members = members
         self._local = local
-        #: The ring that this process has had while it was the recorded one.
+        #: The name of our ring, once this process has seen it as the recorded ring.
         self._agreed = ""
 
     def cluster_ring(self) -> str:
@@ -74,21 +76,25 @@ class RingChoice:
     def new_record(self) -> RingRecord | None:
         """Return the record that this peer has to write; None if there is none.
 
-        Its Node has to show the ring first, or others would take the record for that of a lost one.
+        Our Node must show the ring first. Otherwise other peers would think that the recorded ring
+        is lost.
         """
         ours, own = self._local.ring(), self._members.nodes[self._members.node]
         is_due = ours and own.ring == ours and not self.cluster_ring()
         return RingRecord(ours, self._count_side()) if is_due else None
 
     def _outweighs(self, record: RingRecord) -> bool:
-        """Return whether our ring has served pods next to the recorded one, and on more nodes."""
+        """Return whether our ring has served pods alongside the recorded ring, on more nodes."""
         ours = self._local.ring()
         has_served = ours and (self._agreed == ours or record.nodes) and self._local.has_pods()
         others = max(record.nodes, len(self._members.by_ring[record.name]), 1)
         return bool(has_served) and self._count_side() > others
 
     def _count_side(self) -> int:
-        """Count the running nodes that have this peer's ring; earlier releases show no ring."""
+        """Count the running nodes that have our ring.
+
+        An earlier release shows no ring on its Node. Such a node counts if it owns a part of ours.
+        """
         ours = self._local.ring()
 
         def has_ours(peer: str) -> bool:

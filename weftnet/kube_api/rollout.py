@@ -1,16 +1,16 @@
-"""The gate of a rolling update: the first pod of a revision goes alone.
+"""This module gates a rolling update, so that one pod of a new revision must succeed first.
 
-With maxSurge, the DaemonSet controller stops an old pod as soon as the new one is ready. But a pod
-is ready while it stands by, and may still fail when it takes over. Without this gate one wrong
-setting would reach every node.
+With maxSurge, the DaemonSet controller stops an old pod as soon as the new pod is ready. But a new
+pod is already ready while it stands by, and may still fail when it takes over. Without this gate,
+one wrong setting would reach every node.
 
-The first pod that passes all other checks writes its Node into a Lease. The others wait until that
-Node shows the revision, which the pod writes once it serves.
+The first pod that passes all other checks writes its Node's name into a Lease. That Node is called
+the *first Node*. The other new pods wait until the first Node shows the new revision in an
+annotation, which its pod writes once it serves.
 
 A new pod also checks that its account has the rights that a node needs.
 
-Source of truth: Kubernetes, pkg/controller/daemon/update.go, Kubernetes, "Authorization",
-SelfSubjectAccessReview.
+Ref: Kubernetes, pkg/controller/daemon/update.go; "Authorization" (SelfSubjectAccessReview).
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from weftnet.kube_api.nodes import REVISION, ClusterNode
 from weftnet.kube_api.peer_list import NAME
 
 LEASE: Final = "weft-update"
-#: The Lease's annotation with an earlier first Node of the revision, which was given up.
+#: The Lease's annotation that names an earlier first Node of this revision, which never succeeded.
 _GIVEN_UP: Final = "weft/given-up"
-#: How long the others wait for a first Node that is down, or whose pod does not get to take over.
+#: How long other pods wait for a first Node that is down, or whose new pod never takes over.
 PATIENCE_S: Final = 120.0
 #: Hundreds of pods may wait for hours, so they check less often the longer they have waited.
 _PAUSE_SHARE: Final = 0.2
@@ -52,7 +52,7 @@ _POLICY: Final = (
 
 
 class Hold(NamedTuple):
-    """The reason why a new pod waits. ``is_fault`` if the wait may not end by itself."""
+    """The reason why a new pod waits. ``is_fault`` is true if the wait may need an operator."""
 
     reason: str
     is_fault: bool = True
@@ -84,7 +84,10 @@ class _Pod(msgspec.Struct):
 
     @property
     def is_ready(self) -> bool:
-        """By the containers: the pod's own condition also turns false when its host is down."""
+        """Whether all containers are ready.
+
+        The pod's own Ready condition is not used, because it also turns false if the host is down.
+        """
         containers = self.status.container_statuses
         return bool(containers) and all(each.ready for each in containers)
 
@@ -117,7 +120,7 @@ class Gate:
         """Return why the pod has to wait; None if it need not. Call this after all other checks.
 
         Raises:
-            ApiError: a request has failed; the pod has to wait then, too.
+            ApiError: a request has failed. The pod has to wait in that case too.
         """
         if self._hold is None or now >= self._check_at:
             self._hold = await self._check(now)
@@ -173,14 +176,14 @@ class Gate:
 def _wait_for(
     first: ClusterNode, pod: _Pod, given_up: str, has_taken_over: bool, is_overdue: bool
 ) -> Hold | None:
-    """Return why to wait for a first Node that does not serve; None if another may go first."""
+    """Return why to keep waiting for the first Node; None if this Node may go first instead."""
     is_tried = has_taken_over and not first.is_down
     if is_tried and not pod.is_ready:
         text = f"the updated pod {pod.metadata.name} on {first.name} is not ready"
         return Hold(f"{text}; see 'kubectl describe' for it, and {_UNDO}")
     if is_tried or not is_overdue:
         return Hold(f"the updated pod on {first.name} does not serve pods yet", is_fault=is_overdue)
-    if given_up:  # it may be the revision that takes hosts down
+    if given_up:  # two Nodes have failed, so the new revision itself may be taking hosts down
         return Hold(
             f"the update has not succeeded on {given_up} and {first.name}; {_UNDO}, or try a third "
             f"node with 'kubectl -n {leases.NAMESPACE} delete lease {LEASE}'"

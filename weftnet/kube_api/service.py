@@ -1,12 +1,12 @@
-"""The node's Kubernetes task, which watches the API but does not depend on it.
+"""This module runs the node's tasks that use the Kubernetes API.
 
-If the API server is unreachable, slow or wrong, each part retries, and the node keeps its current
-peers, addresses and pods.
+The node does not depend on the API. If the server is unreachable, slow or wrong, each task retries,
+and the node keeps its current peers, addresses and pods. The tasks are:
 
-- Peers: the addresses of all other nodes, or of a few in a thin mesh; replaced when they change.
-- The ring, removed nodes and the ConfigMap: see :mod:`weftnet.kube_api.planner`.
-- The annotations and the condition of its Node: see :mod:`weftnet.kube_api.own_node`.
-- Events with warnings for the operator.
+- Dial the other Nodes (only a few in a thin mesh), and update the targets when the Nodes change.
+- Seed the IPAM ring, handle removed Nodes and keep the ConfigMap (:mod:`weftnet.kube_api.planner`).
+- Write the annotations and the condition of this host's Node (:mod:`weftnet.kube_api.own_node`).
+- Report the node's warnings as Events.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ def _as_peer(node: ClusterNode) -> object:
 class ClusterService:
     """The task of one node in its cluster.
 
-    ``sync_targets`` is false if the user has configured the peers, and ``may_seed`` if the user has
-    configured how the ring is initialised.
+    ``sync_targets`` is false if the user has configured the peers. ``may_seed`` is false if the
+    user has configured how the ring is initialised.
     """
 
     def __init__(
@@ -76,11 +76,11 @@ class ClusterService:
         self._members = self._reconciler.members
         self._candidates = Candidates(self.nodes)
         self._node_cache.follow(self._candidates.node_changed)
-        #: The addresses to dial, and those that are dialled; None before the first time.
+        #: The addresses that should be dialled, and those that are; None until they are first set.
         self._wanted: list[str] | None = None
         self._peers: list[str] | None = None
         self._connected = anyio.Event()
-        #: The failing contacts for which they were chosen; None in a full mesh.
+        #: The contacts that were failing when ``_wanted`` was chosen; None in a full mesh.
         self._failing: frozenset[str] | None = None
         self._nodes_changed = self._node_cache.subscribe(_as_peer)
         self._stored = local.load_members()
@@ -98,7 +98,7 @@ class ClusterService:
         return ""
 
     def ring_problem(self) -> str:
-        """Return why this peer's ring is, or may be, another than the cluster's; else ""."""
+        """Return why this peer's ring differs, or may differ, from the cluster's; else ""."""
         return self._reconciler.ring_problem()
 
     def other_routers(self) -> Sequence[str] | None:
@@ -112,7 +112,7 @@ class ClusterService:
 
     @property
     def node_cache(self) -> NodeCache:
-        """The cache of the Nodes, for those that follow its changes."""
+        """The cache of the Nodes, for other parts of the node that follow its changes."""
         return self._node_cache
 
     @property
@@ -186,8 +186,8 @@ class ClusterService:
             self._connected.set()
 
     def _failing_contacts(self) -> frozenset[str] | None:
-        """Return the addresses that fail, if a few contacts suffice; None if they do not."""
-        # the quorum of an election for the ring may be counted from the peers that are dialled
+        """Return the failing addresses in a thin mesh; None if the node dials as in a full mesh."""
+        # An election for the ring may derive its quorum from the number of dialled peers.
         may_elect = not self._may_seed and not self._local.has_ring()
         if may_elect or not self._local.is_thin_with(len(self._node_cache.nodes)):
             return None

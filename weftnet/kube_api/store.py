@@ -1,4 +1,8 @@
-"""The records that one part of the node keeps of a collection of API objects. Without I/O."""
+"""This module defines local caches of Kubernetes objects. Sans-IO.
+
+A :class:`Source` names a collection of objects. A :class:`Store` keeps a *record* of each object,
+with only the fields that one part of the node needs. :mod:`weftnet.kube_api.watching` fills it.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +18,13 @@ T = TypeVar("T")
 class Source(msgspec.Struct, frozen=True):
     """A collection, or the part of it that a field selector and a label selector choose.
 
-    An ``optional`` collection is one that the cluster may lack; it is empty then. The first list of
-    a ``cached`` one comes from the API server's memory, which spares etcd but may lag like a watch.
-    Later lists come from there too, unless the collection is so large that it is always ``paged``.
-    While events that change nothing arrive often, they are read only every ``batch_s`` seconds.
+    Attributes:
+        optional: The cluster may lack the collection, which then counts as empty.
+        cached: The first list comes from the API server's cache. That spares etcd, but may lag as
+            a watch does.
+        paged: The collection is so large that every list is read in pages. Otherwise all lists
+            after the first come from the server's cache.
+        batch_s: While many events arrive that change no record, they are read at this interval.
     """
 
     path: str
@@ -30,14 +37,15 @@ class Source(msgspec.Struct, frozen=True):
 
 
 NAMESPACES: Final = Source("/api/v1/namespaces")
-#: Waking up for each report of 5,000 kubelets would cost more than reading the reports.
+#: Events are batched: waking up for each report of 5,000 kubelets costs more than parsing them.
 NODES: Final = Source("/api/v1/nodes", cached=True, batch_s=1.0)
 
 
 def pods(namespace: str = "", *, fields: str = "", labels: str = "") -> Source:
-    """Return the source of some pods.
+    """Return the source of the pods in a namespace, or that match the selectors.
 
-    A cached list has no pages, and older servers build it in memory. So that of all pods is not.
+    The source of all pods is paged instead of cached. A cached list has no pages, and older servers
+    build the whole response in memory.
     """
     within = f"/namespaces/{quote(namespace, safe='')}" if namespace else ""
     is_part = any((namespace, fields, labels))
@@ -76,7 +84,7 @@ class Store(Generic[T]):
         self.problem = ""
         #: With a ``problem``, the time since which the records may be stale.
         self.stale_at = 0.0
-        #: The seconds and the first failure of the last stale period. The owner may reset it.
+        #: The duration and first failure of the last stale period. The store's owner may reset it.
         self.past_problem = 0.0, ""
         #: The HTTP status of the last failure.
         self.failure_status = 0
@@ -90,7 +98,7 @@ class Store(Generic[T]):
         return changes
 
     def replace_items(self, items: Mapping[str, T]) -> bool:
-        """Replace all records; return whether one has changed. The others keep their identity."""
+        """Replace all records, and return whether any has changed. Equal records are kept."""
         gone = [self.put(key, None) for key in self.items.keys() - items.keys()]
         return any([*gone, *(self.put(key, record) for key, record in items.items())])
 

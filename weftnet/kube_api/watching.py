@@ -1,12 +1,16 @@
-"""The I/O shell of reflectors: one list and watch for each source, shared by all of its stores.
+"""This module sends the list and watch requests that keep stores of Kubernetes objects up to date.
 
-A collection that is not found may be of a custom resource that the cluster does not define. The
-server responds with 404 both if there is no such resource and if it is not served in the requested
-version. Discovery, which every account may read, lists the versions that are served. The definition
-itself (CRD) may only be watched, and a watch proves its absence only by timing out. While it is
-absent, that watch is the only request.
+It is the I/O shell of :mod:`weftnet.kube_api.reflector`. All stores of one source share one list
+and one watch.
 
-Source of truth: Kubernetes, "The Kubernetes API" (Discovery API) and "Versions in
+A collection may be missing because the cluster does not define its custom resource. The server
+responds with 404 both if there is no such resource and if the resource is not served in the
+requested version. The Discovery API, which every account may read, lists the versions that are
+served. Our account may only watch the CustomResourceDefinition (the *definition*), and a watch
+proves its absence only by timing out. While the definition is absent, that watch is the only
+request for the source.
+
+Ref: Kubernetes, "The Kubernetes API" (Discovery API) and "Versions in
 CustomResourceDefinitions".
 """
 
@@ -33,15 +37,16 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-#: So many quick events without a change make a watch pause, once it has read all that has arrived.
+#: A watch pauses for ``batch_s`` after this many events in quick succession that changed nothing,
+#: once it has read all events that have already arrived.
 _NEEDLESS_MIN: Final = 10
-#: An event that is read within this time had arrived already.
+#: An event that is read within this time counts as having been buffered already.
 _BUFFERED_S: Final = 0.01
 
 _WITHIN_NAMESPACE: Final = re.compile(r"/namespaces/[^/]+(?=/)")
 _DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 _WATCH_S: Final = 2
-#: Statuses that another attempt would get too, so they must not keep a node from starting.
+#: Statuses that a retry would get too. They count as "not defined", so that the node can start.
 _NO_EVIDENCE: Final = (403, NOT_FOUND)
 
 
@@ -64,7 +69,7 @@ async def reflect(api: Api, store: Store[Any], on_change: Callable[[], object]) 
         nonlocal has_failed
         try:
             for each in list(shared.subscribers.values()) if has_failed else ():
-                each()  # it may have missed a change
+                each()  # the subscriber may have missed a change during the failure
             await _reflect(api, shared)
         except Exception as err:  # the stores count as stale until they are listed again
             shared.reflector.failed(f"{type(err).__name__}: {err}", 0, anyio.current_time())
@@ -98,7 +103,7 @@ def refresh_all(api: Api, sign: str) -> None:
 
 
 def watched_revision(api: Api, source: Source) -> int:
-    """Return the highest revision that a watch of a source's resource has reached; 0 without."""
+    """Return the highest revision that any watch of the source's resource has reached, or 0."""
     path = _WITHIN_NAMESPACE.sub("", source.path)
     watches = (shared for each, shared in api.watches.items() if each.path in (path, source.path))
     return max((each.reflector.revision for each in watches), default=0)
@@ -174,7 +179,11 @@ async def _reflect(api: Api, shared: SharedWatch) -> None:
 
 
 def _record_failure(api: Api, reflector: Reflector, err: ApiError) -> None:
-    """Record a failed request. A load balancer may hide the same outage from open watches."""
+    """Record a failed request.
+
+    If there was no response, also inform the other watches, because a load balancer may keep their
+    connections open during the same outage.
+    """
     reflector.failed(str(err), err.status, anyio.current_time(), err.retry_after_s)
     if reflector.is_unavailable and not err.status:
         for each in api.watches.values():
@@ -269,8 +278,9 @@ async def is_defined(api: Api, path: str, *, thorough: bool) -> bool:
 async def _await_definition(api: Api, reflector: Reflector, known: bytes) -> bytes:
     """Wait until a missing collection is worth another request; return its definition's last event.
 
-    Without a definition, only an event ends the wait. A ``known`` one may be about to be served,
-    so the end of the reflector's pause does too. An account that may not watch does not wait.
+    If there is no definition, only an event ends the wait. If the definition is the ``known`` one,
+    the collection may be about to be served, so the wait also ends with the reflector's pause. If
+    the account may not watch definitions, return at once.
 
     Raises:
         ApiError: the watch fails.

@@ -1,1 +1,4 @@
-"""What a node adds in a Kubernetes pod. It imports :mod:`weftnet.control`, never the reverse."""
+"""This package has the parts that a node needs only when it runs in a Kubernetes pod.
+
+It imports :mod:`weftnet.control`, and that package never imports this one.
+"""

@@ -1,11 +1,12 @@
-"""The addresses that may join a cluster's network without a password. Sans-IO.
+"""This module decides which IP addresses may join a cluster's network without a password. Sans-IO.
 
-These are the addresses of the Nodes, and those of ``ALLOWED_PEERS``. A network that was open to
-everybody may have outside peers, which an update must not lose. So unless ``ALLOWED_PEERS`` is set,
-a node with an earlier state admits some more addresses for a while, and *keeps* those that connect:
+The addresses of the Nodes may join, and so may those in ``ALLOWED_PEERS``. Earlier releases
+admitted everybody, so the network may have *outside peers* (hosts that are not Nodes), which an
+update must not disconnect. Unless ``ALLOWED_PEERS`` is set, an updated node therefore admits
+further addresses for a limited time, and permanently *keeps* those that connect:
 
-- the peers that the earlier release has stored, for a week;
-- if there is no such record, as in Weave Net's state, everybody for ten minutes.
+- It admits the peers that the earlier release has stored, for a week.
+- If there is no such record, as in Weave Net's state, it admits everybody for ten minutes.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ VARIABLE: Final = ALLOWED_PEERS.pod
 #: Longer than the longest pause between two dials of Weave Net, which is nine minutes.
 OPEN_S: Final = 600.0
 FORMER_S: Final = 7 * 24 * 3600.0
-#: Limit of kept peers, since others decide how many connect.
+#: Maximum number of kept peers. A limit is needed because other hosts decide how many connect.
 KEPT_MAX: Final = 1024
 _WORDS: Final = {"all": tuple(each.everywhere for each in Family), "none": ()}
 
@@ -56,8 +57,8 @@ def parse_allowed(text: str) -> tuple[Network, ...] | None:
 class Known(msgspec.Struct, frozen=True):
     """The addresses that a node stores, so that it needs no API server to start.
 
-    ``former`` are the peers of the earlier release, and ``was_open`` says that they are unknown.
-    ``since`` is the time of the update, in seconds since 1970.
+    ``former`` has the peers that the earlier release stored. ``was_open`` is true if those peers
+    are unknown. ``since`` is the Unix time of the update.
     """
 
     nodes: frozenset[str] = frozenset()
@@ -79,7 +80,7 @@ class AllowedPeers:
         self._known = known
         #: The addresses of the Nodes, and how many Nodes have each.
         self.nodes = Counter(known.nodes)
-        #: The addresses of this run's Nodes, also of deleted ones; None until they are listed.
+        #: The addresses of all Nodes of this run, even deleted ones; None until Nodes are listed.
         self._ever_nodes: set[str] | None = None
 
     @property

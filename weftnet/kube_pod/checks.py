@@ -1,12 +1,14 @@
-"""Checks of this host's Node, and of the pods' ranges against routes and the Nodes' addresses.
+"""This module checks this host's Node, and checks the pods' address ranges for overlaps.
 
-Each node reports only its own Node, so that a fault is one Event and not one for each node.
+A range may overlap the host's routes or the addresses of Nodes. Each node reports only on its own
+Node, so that one fault causes one Event instead of one per node.
 
-An overlap keeps a cluster from starting to use a range. It never stops one that uses the range
-already: its nodes, new ones too, serve pods and warn. Only what another pod network has left on a
-host also holds back a new node of such a cluster, since that node's pods would be unreachable.
+An overlap prevents a cluster from starting to use a range. It never stops a cluster that already
+uses the range: its nodes, including new ones, serve pods and warn. The exception is a route that
+another pod network has left on a host (a *leftover*). A leftover also holds back a new node of such
+a cluster, because that node's pods would be unreachable.
 
-Source of truth: docs/operate/kubernetes.md#overlapping-ranges.
+Ref: docs/operate/kubernetes.md#overlapping-ranges.
 """
 
 from __future__ import annotations
@@ -36,20 +38,20 @@ from weftnet.options.variables import RANGES
 
 log = logging.getLogger(__name__)
 
-#: Cheap to read, so routes are listed only when one has changed, or after ``_RELIST_S``.
+#: These files are cheap to read. Routes are listed only if a file changes, or after ``_RELIST_S``.
 _TABLES: Final = {
     Family.IPV4: Path("/proc/thread-self/net/route"),
     Family.IPV6: Path("/proc/thread-self/net/ipv6_route"),
 }
 _RELIST_S: Final = 600.0
-#: Most warnings about routes; another pod network may have left one for each node.
+#: Maximum number of warnings about routes. Another pod network may have left a route per node.
 _ROUTES_MAX: Final = 3
 #: Devices of flannel, Calico, Cilium and kube-router.
 _LEFTOVERS: Final = ("cni0", "flannel", "vxlan.calico", "cali", "tunl0", "cilium_", "kube-bridge")
 
 
 def unusable_address(own: ClusterNode, alike: Sequence[str], nodes: int) -> NodeWarning | None:
-    """Return a warning if others cannot dial this one. The Nodes ``alike`` have its address."""
+    """Return a warning if peers cannot dial our Node. ``alike`` has the Nodes with its address."""
     remedy = "give each kubelet its host's own address with '--node-ip'"
     if not own.address and nodes > 1:
         text = f"Nodes without an IP address cannot be dialled: {list_some(alike)}"
@@ -93,7 +95,7 @@ def other_pod_ranges(
 
 
 class Overlap(msgspec.Struct, frozen=True):
-    """A use of the pods' range by something else; ``is_leftover`` if by another pod network."""
+    """An overlap of the pods' range. ``is_leftover`` is true if another pod network caused it."""
 
     warning: NodeWarning
     is_leftover: bool = False
@@ -127,7 +129,7 @@ class RangeCheck:
                         self._nodes_inside.put(f"{node.name} ({address})", key)
 
     async def refresh(self) -> None:
-        """Read the host's routes again. If that fails, the last ones stay."""
+        """Read the host's routes again. If that fails, keep the routes that were read last."""
         if not self._ranges:
             return
         now = anyio.current_time()

@@ -1,4 +1,4 @@
-"""This node's mesh, ring and warnings, as the cluster's task needs them."""
+"""This module gives :mod:`weftnet.kube_api` access to this node's mesh, IPAM ring and warnings."""
 
 from __future__ import annotations
 
@@ -27,15 +27,16 @@ _RING_POLL_S: Final = 0.02
 
 _MEMBERS: Final = "kube_members"
 
-#: No Events: the cluster knows of a dead Node, which all others would report, or cannot be reached.
-#: A stale view has an Event of its own, which is sent when that is possible.
+#: Warnings that cause no Event. The cluster already knows of a dead Node, which every other node
+#: would report. An unreachable API cannot receive an Event. Stale policies have their own Event,
+#: which is sent once the API is reachable.
 _NO_EVENT: Final = (
     WarningCode.OWNER_UNREACHABLE,
     WarningCode.API_UNREACHABLE,
     WarningCode.POLICY_STALE,
 )
-#: These also appear for a moment while a peer's pod starts or is replaced, or while the bridge of
-#: a returning node still has its former address.
+#: Warnings that cause an Event only if they last. They appear briefly while a peer's pod starts or
+#: is replaced, or while the bridge of a returning node still has its former address.
 _TRANSIENT: Final = (
     WarningCode.UDP_BLOCKED,
     WarningCode.PEER_UNREACHABLE,
@@ -90,10 +91,10 @@ class ClusterMember:
         return bool(self._attachments.registry.records)
 
     def prescribe_ring(self, name: str) -> None:
-        """Give up any other ring for the one with this name; "" prescribes none."""
+        """Make this peer give up any ring other than the one called ``name``; "" lifts the rule."""
         if self._ipam is not None:
             self._ipam.allocator.prescribe_ring(name)
-        if name and self.ring() not in ("", name):  # the peers with that ring were refused so far
+        if name and self.ring() not in ("", name):  # redial peers that we refused for their ring
             for each in self._mesh.node.targets():
                 if each.last_error:
                     self._mesh.node.retry(each.addr)
@@ -129,7 +130,7 @@ class ClusterMember:
             self._ipam.seed_ring()
 
     def is_thin_with(self, nodes: int) -> bool:
-        """Return whether the mesh is thin, or will be with so many nodes."""
+        """Return whether the mesh is thin, or would be thin with this number of nodes."""
         mesh = self._mesh.node
         return mesh.is_thin or (mesh.options.may_be_thin and nodes > mesh.options.full_mesh_limit)
 
@@ -165,7 +166,7 @@ class EventFilter:
         self._previous: set[tuple[WarningCode, str]] = set()
 
     def select(self, found: Sequence[NodeWarning]) -> list[NodeWarning]:
-        """Return the warnings that are worth an Event; transient ones from their second poll on."""
+        """Return the warnings that deserve an Event. A transient one must last for two polls."""
         previous, self._previous = self._previous, {(each.code, each.subject) for each in found}
         return [
             each

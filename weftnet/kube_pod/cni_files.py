@@ -1,6 +1,7 @@
-"""The node's CNI files on the host: written once, and restored when they are deleted. Blocking.
+"""This module writes the node's CNI files on the host, and restores them if they are deleted.
 
-Service meshes add their plugins to the list, so a start replaces only our own entries.
+The files are the plugins and the network list (conflist). Service meshes add their plugins to that
+list, so a start replaces only our own entries. The methods block.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from weftnet.options.variables import in_pod_terms
 
 log = logging.getLogger(__name__)
 
-#: The name that Cilium gives our list, again and again while it runs.
+#: The name to which Cilium renames our list, repeatedly for as long as Cilium runs.
 _RENAMED: Final = f"{install.CONFLIST}.cilium_bak"
 
 
@@ -81,14 +82,14 @@ class CniFiles:
         self._watched = [self._list, *filter(_exists, (self._plugins / name for name in names))]
 
     def repair(self) -> None:
-        """Restore the files that were missing at the last call too.
+        """Restore the files that are missing now and were also missing at the previous call.
 
-        The delay lets ``weft reset`` stop the node, and another installer replace a file.
+        The delay gives ``weft reset`` time to stop the node, or an installer to replace a file.
         """
         before, self._missing = self._missing, {one for one in self._watched if not _exists(one)}
         if not (missing := before & self._missing):
             self.warning = None
-            # it may have failed only for lack of threads or memory
+            # retry portmap, which may have failed only for lack of threads or memory
             if self._lacks_portmap and install.portmap_versions(self._plugins, _cni_path()):
                 self.write()
             return
@@ -120,7 +121,7 @@ class CniFiles:
     def _provide_plugins(self) -> None:
         """Install the plugins that the init container could not, or that were deleted since.
 
-        Then check the extra ones.
+        Then check that the user's extra plugins exist.
         """
         if self._plugins.is_dir():  # always so in a pod, where it is a volume
             paths = (self._plugins / name for name in (*install.NAMES, *install.OTHERS))
@@ -156,7 +157,7 @@ def _cni_path() -> str:
 
 
 def _exists(path: Path) -> bool:
-    """Return whether a file is there. A link of the user's may lead out of the pod's view."""
+    """Return whether a file exists. A user's link counts even if the pod cannot see its target."""
     return os.path.exists(path) if path.name in install.NAMES else os.path.lexists(path)  # noqa: PTH110
 
 

@@ -1,6 +1,6 @@
-"""Errors that keep a pod of ours from starting, also reported as an Event of its Node.
+"""This module reports the errors that keep our pod from starting as Events of its Node.
 
-The supervisor runs this module as a program, with the error of a router that has ended.
+The supervisor also runs this module as a program, with the error of a router that has exited.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
-"""The shell of :mod:`weftnet.kube_pod.node_roster`: its watches, its stored copy, and its status.
+"""This module keeps a cluster's list of members and their host keys up to date.
 
-The key belongs to the state. A node whose state is new, or was set aside as that of a clone, makes
-a new key. So does one whose key is damaged. While the disk refuses a new key, the node keeps it in
-memory: its Node lists whichever key it has.
+It is the I/O shell of :mod:`weftnet.kube_pod.node_roster`, which explains the list and its lock. It
+watches the API, stores a copy of the list, and reports the status.
+
+A node's own key belongs to its state. The node makes a new key if its state is new, if the state
+was set aside as a clone's, or if the key is damaged. While a new key cannot be written to disk, the
+node keeps it in memory. That is enough, because its Node lists whichever key the node has.
 """
 
 from __future__ import annotations
@@ -45,11 +48,12 @@ from weftnet.state.key_files import KeyFiles
 from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import StateStore
 
-#: The ConfigMap with the keys of hosts that are no Nodes. The pods may only read it.
+#: The ConfigMap with the keys of hosts that are not Nodes. The pods may only read it.
 OUTSIDE_HOSTS: Final = "weave-net-host-keys"
 SETTING: Final = "kube_host_keys"
 _POLL_S: Final = 1.0
-#: The pauses between two tests of the admission policy: if it is missing, and if it is there.
+#: Intervals between tests of the admission policy that confines a pod to its own Node's key: while
+#: the policy is missing, and while it is in place.
 _CONFINEMENT_S: Final = scaled(60.0), 6 * 3600.0
 _NO_TOKENS: Final = "the members of this network are the Nodes of a cluster; it takes no tokens"
 
@@ -111,12 +115,12 @@ class ClusterKeys:
 
     def annotation(self) -> str:
         """Return the text by which this host's Node lists its key and its lock."""
-        if not self._is_following and self._advance():  # the lock is known only after that
+        if not self._is_following and self._advance():  # the lock depends on the first Node list
             self._request_update()
         return f"{self.own} {self.roster.lock}"
 
     def follow(self, api: Api, nodes: NodeCache, namespace: str) -> None:
-        """Take the list from this cluster. A host that is no Node has a cache without a name."""
+        """Follow this cluster's list. On a host that is not a Node, ``nodes.name`` is empty."""
         self._api, self._nodes, self._namespace = api, nodes, namespace
         path = f"/api/v1/namespaces/{namespace}/configmaps"
         self._outside = Store(Source(path, f"metadata.name={OUTSIDE_HOSTS}"), _read_hosts)
@@ -154,7 +158,7 @@ class ClusterKeys:
 
     @property
     def _is_trusted(self) -> bool:
-        """False while the list lacks this host's own Node, as that of another cluster does."""
+        """False while the Node list lacks this host's Node, as another cluster's list would."""
         return self._nodes.own is not None if self._nodes.name else self._nodes.is_synced
 
     def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
@@ -225,7 +229,7 @@ class ClusterKeys:
         return roster.lock is not before or not was_following
 
     def _keyless_peers(self) -> set[PeerName]:
-        # an owner that was gone before this node came does not count in a locked cluster
+        # In a locked cluster, ignore ring owners that left before this node joined.
         owners = () if self.roster.has_locked_node else self._owners()
         names = {*self._mesh.peers.names(), *owners} - {self._mesh.options.name}
         return set(self.roster.without_keys(names))
@@ -237,7 +241,7 @@ class ClusterKeys:
         await self._urgent.wait(self._nodes.store_interval_s)
 
     def _write(self, cached: Cached) -> None:
-        """Store a new key, and only then the list, which says that the key is this node's."""
+        """Store a new key, and then the list. A stored list marks the key file as this node's."""
         if not self._is_key_stored:
             key_files.write(self._key_file, self.roster.key.to_pem())
             self._is_key_stored = True
@@ -260,7 +264,7 @@ class ClusterKeys:
             pause_s = _CONFINEMENT_S[0]
             if others:
                 node = random.choice(others)
-                # with the same key, in case a server should take no dry runs
+                # use the Node's real key, in case a server ignores dryRun
                 body = {"metadata": {"annotations": {HOST_KEY: f"{listed[node]} test"}}}
                 try:
                     await self._api.request(
@@ -319,7 +323,7 @@ class ClusterKeys:
                     f"-p '{entry}'",
                 )
             )
-        # a pod reports the watch of the Nodes with its other problems
+        # in a pod, KubeService reports problems of the Node watch; an outside host does it here
         problem = self._outside and self._outside.problem
         if problem := problem or ("" if self._nodes.name else self._nodes.problem()):
             text = (

@@ -1,16 +1,18 @@
-"""The members of a cluster with host keys: its Nodes, and the hosts of a ConfigMap. Sans-IO.
+"""This module holds the member list (roster) of a cluster that uses host keys. Sans-IO.
 
-The API server vouches for both, so nothing is signed. Each lists a host as ``PEER-NAME KEY``, with
-the public key in hex.
+The members are the Nodes, and the outside hosts that a ConfigMap lists. The API server vouches for
+both, so nothing is signed. A Node's annotation or a ConfigMap's entry, called a *source*, lists a
+host as ``PEER-NAME KEY``, with the public key in hex.
 
-A node locks itself, for good, once no router has been without a key for a while. Only a Node that
-says ``PEER-NAME none`` unlocks it: its pod was told to give up its key. A Node that merely lacks a
-key, as when a setting was forgotten, unlocks nothing and cannot join.
+A *locked* node accepts no peer without a listed key. A node locks itself permanently once every
+router has had a key for ``SETTLE_S``. Only a Node that lists ``PEER-NAME none`` unlocks it, which
+means that the Node's pod was configured to give up its key. A Node that merely lacks a key, for
+example because a setting was forgotten, unlocks nothing and cannot join.
 
-Each Node also says whether its node is locked. A new node begins locked, and takes the cluster's
-state from its first list of Nodes.
+Each Node's annotation also says whether its node is locked. A new node begins locked, and adopts
+the cluster's state from its first list of Nodes.
 
-Source of truth: docs/protocol/members.md#kubernetes.
+Ref: docs/protocol/members.md#kubernetes.
 """
 
 from __future__ import annotations
@@ -28,10 +30,10 @@ from weftnet.crypto.host_key import KEY_LEN, PrivateKey, fingerprint
 from weftnet.kube_api.nodes import NO_KEY
 from weftnet.mesh.connection.key_handshake import Keyless
 
-#: The time for which all routers must have had keys. Peers that are no Nodes show up within it.
+#: How long all routers must have had keys before a node locks. Outside peers show up in this time.
 SETTLE_S: Final = 10.0
 REVOKED_MAX: Final = 1024
-#: Begins the sources that are keys of the ConfigMap. No Node's name has a slash.
+#: The prefix of the sources that are entries of the ConfigMap. No Node's name has a slash.
 OUTSIDE: Final = "outside/"
 
 
@@ -65,8 +67,8 @@ class Listed(NamedTuple):
 class Cached(msgspec.Struct, frozen=True):
     """What a node stores, so that it needs no API server to start.
 
-    ``listed`` and ``revoked`` are texts by their source: a Node's name, or OUTSIDE and a key of the
-    ConfigMap. ``was_open``: the node had no password when it got its key.
+    ``listed`` and ``revoked`` have each host's text by its source: a Node's name, or OUTSIDE plus
+    a key of the ConfigMap. ``was_open`` is true if the node had no password when it got its key.
     """
 
     lock: Lock
@@ -148,19 +150,19 @@ class NodeRoster:
     def adopt(self, *, keyless_nodes: bool) -> None:
         """Take the cluster's lock, if this node has just read the Nodes for the first time.
 
-        ``keyless_nodes``: some have a router without a key.
+        ``keyless_nodes`` is true if some Nodes have a router without a key.
         """
         is_first, self._is_first_list = self._is_first_list, False
         if not is_first or self.given_up:
             return
         if self.has_locked_node:
             self.lock = Lock.LOCKED
-        # next to Nodes of release 0.4, which may be locked, a new node stays so
+        # Nodes of release 0.4 do not show their lock. If only they have keys, we stay as we are.
         elif self._locks or (keyless_nodes and not self.sources(outside=False)):
             self.lock = Lock.UNLOCKED
 
     def advance(self, keyless_routers: bool, now: float) -> None:
-        """Lock once no router has been without a key for SETTLE_S."""
+        """Lock once every router has had a key for SETTLE_S."""
         if keyless_routers or self.given_up:
             self._complete_since = None
         elif self._complete_since is None:

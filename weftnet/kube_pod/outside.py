@@ -1,4 +1,7 @@
-"""The control plane of a host that is no Node, in the network of a cluster with host keys."""
+"""This module assembles the control process of a host that joins a cluster from outside.
+
+The host is not a Node. It reads the cluster's host keys from the API server, with a kubeconfig.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
-"""The addresses of the pods that a node does not watch: its own record, and those of the others.
+"""This module works out which addresses belong to pods, for network policy.
 
-Source of truth: docs/design/cluster.md#all-pods.
+A node does not watch every pod of the cluster. Instead each node publishes a *record* in the mesh
+that describes its own addresses (:mod:`weftnet.policy.knowledge.node_records`). This module
+publishes this node's record, and combines all records with the IPAM ring for the enforcement.
+
+Ref: docs/design/cluster.md#all-pods.
 """
 
 from __future__ import annotations
@@ -42,8 +46,8 @@ from weftnet.policy.rules.addresses import Range, range_of
 from weftnet.policy.rules.fields import subtract
 from weftnet.policy.service import PolicyService
 
-#: The pause after peers and ring were examined, in multiples of the time for that. It ends in time
-#: for a confirmation.
+#: After an update, pause for this multiple of the CPU time that the update took. The pause is
+#: capped, so that a peer that waits for our confirmation gets it in time.
 _PAUSE_FACTOR: Final = 100
 _PUBLISH_PAUSE_S: Final = 0.05
 #: The interval of attempts until the first record is published.
@@ -51,14 +55,14 @@ _FIRST_RECORD_S: Final = 0.5
 
 
 class PeerKinds:
-    """The kinds of the peers at one moment; each is computed when it is first needed."""
+    """A snapshot of the peers, grouped by what they support. Groups are computed on first use."""
 
     def __init__(self, mesh: Mesh) -> None:
         self._mesh = mesh
 
     @cached_property
     def old(self) -> frozenset[PeerName]:
-        """The reachable Nodes that lack withdrawals, and peers that have not said what they are."""
+        """The reachable Nodes without the feature WITHDRAWALS, and peers without a description."""
         peers, infos = self._mesh.peers, self._mesh.peer_infos().items()
         others = (
             name for name, each in infos if Feature.WITHDRAWALS in each.features or not each.node
@@ -72,9 +76,10 @@ class PeerKinds:
         return self._mesh.peers.reachable().intersection(name for name, each in infos if each.pods)
 
     def outside(self, before: Iterable[int], nodes: Collection[str]) -> frozenset[int]:
-        """Return the peers that are no Nodes; one that is unreachable stays what it was.
+        """Return the peers that are not Nodes. A peer without a description keeps its last kind.
 
-        A legacy peer does not say what it is, but in a cluster has its Node's name as nickname.
+        A legacy peer (Weave Net, or a release before 0.3.0) does not describe itself. It counts as
+        a Node if its nickname is a Node's name.
         """
         infos = self._mesh.peer_infos()
         found = {name for name, each in infos.items() if not each.node}
@@ -112,10 +117,10 @@ class RangeTracker:
         self._peer = int(mesh.node.options.name)
         self.peers = PeerKinds(mesh.node)
         self._owned: list[Range] = []
-        #: The owner of each token of the ring, at the last update.
+        #: The owner of each token (first address of a part) of the ring, at the last update.
         self._tokens: dict[int, int] = {}
         self._own: NodeRecord | None = None
-        #: The addresses of no pods that need no confirmation any more.
+        #: This host's addresses that are not pods', and that need no further confirmation by peers.
         self._confirmed: set[int] | None = None
         self._is_settled = False
         self._publishing = Reconciler(
@@ -164,7 +169,7 @@ class RangeTracker:
     # --- this Node's record ----------------------------------------------------------------------
 
     async def announce(self) -> None:
-        """Wait until no node takes a new address of the host or of a container for a pod's."""
+        """Wait until all nodes know that this host's new non-pod addresses are not pods'."""
         self._publish()
         if (own := self._own) is None or self._confirmed is None:
             return
@@ -182,7 +187,7 @@ class RangeTracker:
         self._publish()
 
     def _publish(self, request: int = 0) -> None:
-        """Describe this host, once its pods are known and it has its address."""
+        """Publish this host's record, once its pods are known and the host has its address."""
         exposed = [str(each.address.ip) for each in self._host.exposed]
         if self._ipam is None or not (exposed or self._kube.serves):
             return
@@ -194,8 +199,8 @@ class RangeTracker:
         others = (*exposed, *own.others)
         record = NodeRecord.of(others, own.pods, own.ports, self._owned, self._plan, allocated)
         record = replace(record, request=request or (self._own.request if self._own else 0))
-        numbers = set(record.other_ring_addresses())
-        self._confirmed = numbers if self._confirmed is None else self._confirmed & numbers
+        non_pods = set(record.other_ring_addresses())
+        self._confirmed = non_pods if self._confirmed is None else self._confirmed & non_pods
         if record != self._own:
             self._own = record
             self._mesh.describe(pods=msgspec.msgpack.encode(record))
@@ -203,7 +208,7 @@ class RangeTracker:
     # --- all records -----------------------------------------------------------------------------
 
     def update(self) -> None:
-        """Give the enforcement what ring, peers and Nodes say now."""
+        """Pass the current state of the ring, the peers and the Nodes to the enforcement."""
         before, nodes = self._policy.ranges, self._kube.node_cache.nodes
         pieces = self._pieces()
         owners = {peer for peer, _ in pieces}

@@ -1,4 +1,7 @@
-"""Network policy as a part of the node: its inputs, and the steps that wait for it."""
+"""This module connects network policy (:mod:`weftnet.policy`) to the other parts of the node.
+
+It feeds the pods, Nodes and peers to the enforcement, and makes new pods wait for their rules.
+"""
 
 from __future__ import annotations
 
@@ -142,7 +145,7 @@ class PolicyPart:
         """Let the pod with these CNI_ARGS get its interface once its policies are verified.
 
         Raises:
-            CniError: they cannot be; the runtime retries.
+            CniError: the policies cannot be verified; the runtime retries.
         """
         if (pod := _pod_of(args)).pod:
             try:
@@ -151,7 +154,9 @@ class PolicyPart:
                 raise CniError(Code.TRY_AGAIN, str(err)) from err
 
     async def admit(self, request: Request) -> None:
-        """Let a new pod start once its rules are enforced; wait briefly for earlier releases.
+        """Let a new pod start once its rules are enforced.
+
+        Also wait, with a timeout, until nodes of earlier releases have confirmed the pod.
 
         Raises:
             CniError: the rules are not enforced on this node; the runtime retries.
@@ -171,7 +176,7 @@ class PolicyPart:
         """Delete the conntrack entries of new pods' addresses, and apply their ports' rules."""
         addresses = [address for pod in pods for each in pod for address in each.addresses]
         await self.service.delete_stale_flows(addresses)
-        # last, since the attachment has already started to apply these rules
+        # Wait for the ports' rules last, because the attach has already begun to apply them.
         await self._host.apply_ports(self._attachments.registry.ports())
 
     async def _end_connections(self) -> None:
@@ -212,7 +217,7 @@ class PolicyPart:
         return () if own is None else _host_of(own)[0], exposed
 
     async def _follow_nodes(self) -> None:
-        """Pass on the addresses of changed Nodes, those of a whole list at once."""
+        """Pass the addresses of changed Nodes to the enforcement, a whole list in one batch."""
         changes: dict[str, Host | None] = {}
 
         async def apply() -> None:

@@ -1,9 +1,10 @@
-"""The checks of a new pod before it stands by, which makes Kubernetes stop the old pod.
+"""This module checks a new pod during an update, before the pod goes on standby.
 
-Whatever fails here costs no node its network. An invalid setting ends the container; all other
-checks are repeated until they pass.
+A pod on standby counts as ready, which makes Kubernetes stop the old pod. A failure before that
+point therefore costs no node its network. An invalid setting ends the container. All other checks
+are repeated until they pass.
 
-Source of truth: docs/design/cluster.md#readiness.
+Ref: docs/design/cluster.md#readiness.
 """
 
 from __future__ import annotations
@@ -139,7 +140,10 @@ class Preflight:
         return ""
 
     async def _overlap_of_new_prefix(self, running: Report) -> str:
-        """Return how an added prefix overlaps the host's routes, of which a node only warns."""
+        """Describe an overlap of a newly added IPv6 prefix with the host's routes; "" if none.
+
+        A running node would only warn of such an overlap, so the update has to stop here.
+        """
         prefix = self._plan.prefix
         if prefix is None or running.ipam is None or running.ipam.prefix == str(prefix):
             return ""
@@ -166,7 +170,10 @@ class Preflight:
 
 
 def _missing_privilege() -> str:
-    """Return what the pod lacks to set up a host, which the running pod has done for now."""
+    """Return which privilege this pod lacks to set up a host; "" if it lacks none.
+
+    The lack would otherwise show only later, because the running pod has already set up this host.
+    """
     if missing := capabilities.lacking("NET_ADMIN", "NET_RAW", "SYS_ADMIN"):
         return (
             f"the container lacks the capabilities {', '.join(missing)}; add them to its "

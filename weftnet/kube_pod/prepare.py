@@ -1,8 +1,9 @@
-"""Preparation of a host for a node that runs in a container, by ``weft kube-init``.
+"""This module prepares a host for a node that runs in a container. ``weft kube-init`` calls it.
 
-It loads a kernel module, switches forwarding on, enlarges the neighbour tables, and installs files
-that keep other programs from changing the node's links. For a node outside of containers the
-operator does the same by hand (docs/reference/host.md). Blocking.
+It loads a kernel module, switches forwarding on, and enlarges the neighbour tables. It also
+installs configuration files (drop-ins) that keep other programs from changing the node's links.
+For a node outside a container, the operator does the same by hand (docs/reference/host.md). The
+functions block.
 """
 
 from __future__ import annotations
@@ -30,10 +31,10 @@ _DESTINATIONS: Final = {
         "nmcli general reload",
     ),
 }
-#: An installation by ``make install``, which owns the same file for NetworkManager.
+#: The directory of an installation by ``make install``, which owns the NetworkManager drop-in too.
 _INSTALLED: Final = "/usr/local/lib/weftnet"
-#: Limit of a neighbour table → the kernel's default, and ours. All pods are on one link, so a
-#: DNS server needs an entry for each of up to 150,000. Only entries in use take memory.
+#: Maps each limit of a neighbour table to the kernel's default and our value. All pods are on one
+#: link, so a DNS server needs an entry for each of up to 150,000 pods. Only used entries take RAM.
 _NEIGHBOUR_LIMITS: Final = {"gc_thresh3": ("1024", "262144"), "gc_thresh2": ("512", "131072")}
 
 
@@ -102,11 +103,13 @@ def module_risk(modules: Path = Path("/sys/module")) -> str:
 def install_drop_ins(files: HostFiles, into: Report) -> None:
     """Install drop-ins for those programs whose configuration directory exists on the host."""
     for name, (directory, target, reload) in _DESTINATIONS.items():
-        place = Path(files.path(directory))
-        source, path = DROP_INS / name, place / target
+        local_directory = Path(files.path(directory))
+        source, path = DROP_INS / name, local_directory / target
         shown = f"{directory}/{target}"
         try:
-            if not place.is_dir() or (path.is_file() and path.read_bytes() == source.read_bytes()):
+            if not local_directory.is_dir() or (
+                path.is_file() and path.read_bytes() == source.read_bytes()
+            ):
                 continue
             replace_file(path, source.read_bytes(), 0o644, writer="weft")
         except OSError as err:

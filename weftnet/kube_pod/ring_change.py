@@ -1,11 +1,12 @@
-"""What remains on a host after its ring has changed under it: addresses that others own by now.
+"""This module handles a host's addresses that belong to other peers after the IPAM ring changed.
 
 That happens when a node gives up its ring for the cluster's, or returns after its ranges were taken
-over. The allocator claims each address in use from its new owner, which refuses those that it has
-allocated too. The bridge then gets another address, but a pod keeps its own until it is restarted.
-Meanwhile its port is down, or it would have the other pod's traffic and rights under the policies.
+over. The allocator claims each address in use from its new owner. The owner refuses an address that
+it has also allocated. The bridge then gets another address, but a pod keeps its address until it is
+restarted. Meanwhile the pod's bridge port is kept down. Otherwise the pod would receive the other
+pod's traffic, and have its rights under the network policies.
 
-Source of truth: docs/design/cluster.md#one-ring.
+Ref: docs/design/cluster.md#one-ring.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from weftnet.ipam.service import IpamService
 from weftnet.kube_pod.addressing.keeper import IFNAME
 from weftnet.mesh.interface import Mesh
 
-#: The length of the pods' names in one warning, which has to fit into an Event.
+#: Maximum total length of the pods' names in one warning, which has to fit into an Event.
 _NAMES_LEN: Final = 700
 
 
@@ -100,8 +101,8 @@ class RingChange:
             and self._ipam.allocator.holder(int(ring_address)) != EXPOSE_IDENT
         )
 
-    def _is_of_peer(self, number: int) -> bool:
-        return IPv4Address(number) in self._ipam.universe and not self._ipam.allocator.owns(number)
+    def _is_of_peer(self, addr: int) -> bool:
+        return IPv4Address(addr) in self._ipam.universe and not self._ipam.allocator.owns(addr)
 
 
 def _is_pod(record: Attachment) -> bool:

@@ -1,7 +1,7 @@
-"""The comparison of a new pod's settings with the router that it is to replace.
+"""This module compares a new pod's settings with those of the running node that it will replace.
 
-Some settings have to be the same on all nodes, and cannot change node by node. Weave Net's router
-has the same report as ours, so this also covers a migration.
+Some settings must be the same on all nodes, so a rolling update cannot change them. Weave Net's
+router serves the same report as ours, so the comparison also covers a migration.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ class _Ipam(msgspec.Struct):
     def change(self, range_: str, plan: AddressPlan) -> str:
         """Return which setting would take the running pods' addresses from them; "" for none.
 
-        A prefix may be added, and one from which no pod gets an address may go. A family may go
-        while the other stays, since running pods keep their addresses.
+        An IPv6 prefix may be added. It may be removed if no pod gets an address from it. One family
+        may be removed while the other stays, because running pods keep their addresses.
         """
         if range_ != self.range:
             return f"IPALLOC_RANGE is {range_ or 'empty'}, but pods have addresses of {self.range}"
@@ -67,7 +67,7 @@ class Report(msgspec.Struct, rename={"router": "Router", "ipam": "IPAM", "member
     ) -> str:
         """Return why a node with these settings must not replace the router; "" if it may.
 
-        ``encrypts``: the node has a password. Nodes that are locked to host keys use none.
+        ``encrypts`` is true if the new node has a password. A node locked to host keys needs none.
         """
         is_locked = self.members is not None and self.members.locked
         if self.router.encryption and not encrypts and not is_locked:

@@ -1,9 +1,11 @@
-"""The Secret weave-passwd, which a pod has as a directory with a file for each key.
+"""This module reads the network's password from the Secret weave-passwd.
 
-A directory shows what a reference to one key cannot: a Secret that exists but lacks that key. Its
-bytes count unchanged, as in the variable by which Weave Net gets the same Secret. The container's
-start decides whether the node encrypts; :mod:`weftnet.kube_pod.stored_settings` follows later
-changes.
+The pod mounts the Secret as a directory with a file for each key. Unlike a reference to one key, a
+directory lets us notice a Secret that exists but lacks that key. The password's bytes are used
+unchanged, as Weave Net uses them from its variable.
+
+Whether the node encrypts is decided when the container starts.
+:mod:`weftnet.kube_pod.stored_settings` follows later changes of the password.
 """
 
 from __future__ import annotations
@@ -18,7 +20,8 @@ from weftnet.control.password import OLD_VARIABLE, VARIABLE
 from weftnet.options.variables import PASSWORD_DIR
 
 DIRECTORY_VARIABLE: Final = PASSWORD_DIR.pod
-#: Set if the node follows the Secret: the key of control's copy, which ends with the container.
+#: This variable is set if the node follows the Secret. It has the key that encrypts control's copy
+#: of the passwords. The key is lost when the container ends.
 COPY_KEY_VARIABLE: Final = "WEFT_SECRET_COPY_KEY"
 _KEY: Final = "weave-passwd"
 _OLD_KEY: Final = "weave-passwd-old"
@@ -30,17 +33,17 @@ _LEN_MAX: Final = 100_000
 def password_variables(environ: Mapping[str, str], *, has_file: bool = False) -> dict[str, str]:
     """Return the variables that pass the Secret's passwords on to control.
 
-    A password in WEAVE_PASSWORD, or in a file (``has_file``), counts before that of the Secret.
+    A password in WEAVE_PASSWORD, or in a file (``has_file``), takes precedence over the Secret.
 
     Raises:
         ConfigError: the Secret has keys but no usable password, or cannot be read.
     """
-    # the spare has the variables of the container for which it stands in
-    if not (place := environ.get(DIRECTORY_VARIABLE, "")) or COPY_KEY_VARIABLE in environ:
+    # a node that the spare container starts has inherited these variables already
+    if not (directory := environ.get(DIRECTORY_VARIABLE, "")) or COPY_KEY_VARIABLE in environ:
         return {}
     if has_file or environ.get(VARIABLE):
-        return read_secret(Path(place), only_old=True)
-    return read_secret(Path(place)) | {COPY_KEY_VARIABLE: os.urandom(32).hex()}
+        return read_secret(Path(directory), only_old=True)
+    return read_secret(Path(directory)) | {COPY_KEY_VARIABLE: os.urandom(32).hex()}
 
 
 def read_secret(directory: Path, *, only_old: bool = False) -> dict[str, str]:

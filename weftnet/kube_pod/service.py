@@ -1,9 +1,10 @@
-"""The tasks that a node has only in a pod of Kubernetes, with the pod's readiness and Events.
+"""This module runs the tasks that a node has only in a Kubernetes pod, and reports its readiness.
 
-Control reports the readiness to the supervisor. Once, the node has to serve pods and reach the API
-server and a peer, which proves the pod's settings. No later fault counts while the router forwards.
+Control reports the pod's readiness to the supervisor. To become ready, the node must serve pods,
+and reach the API server and a peer. That proves that the pod's settings work. After that, no fault
+makes the pod unready as long as the router forwards.
 
-Source of truth: docs/design/cluster.md#readiness.
+Ref: docs/design/cluster.md#readiness.
 """
 
 from __future__ import annotations
@@ -107,7 +108,8 @@ class KubeService:
         self._peer = str(mesh.node.options.name)
         self._problem = problem
         self._dials_nodes = not options.peers
-        #: False if the request for the bridge's address starts an election, or may need no ring.
+        #: Whether to wait for the ring before requesting the bridge's address. False if that
+        #: request itself starts the election of a ring, or may not need a ring.
         self._awaits_ring = not options.ipalloc_init and list(settings.expose) == parse_specs([])
         self._range = None if ipam is None else ipam.universe
         self._plan = plan
@@ -149,10 +151,12 @@ class KubeService:
         await self._range_check.refresh()
 
     async def admit(self) -> None:
-        """Hold back a pod that a runtime adds, maybe by the network list of an earlier run.
+        """Delay a CNI ADD until the node serves pods.
+
+        A runtime may send an ADD early, because an earlier run has left its network list.
 
         Raises:
-            CniError: the node does not serve pods, nor does it in a moment; the runtime retries.
+            CniError: the node has not begun to serve pods in time; the runtime retries.
         """
         with anyio.move_on_after(_ADMIT_S):
             await self._setup.has_gateway.wait()
@@ -167,7 +171,7 @@ class KubeService:
         return reason and f"pods are not served yet: {reason}"
 
     def _ring_problem(self, *, or_refused: bool) -> str:
-        """Return why the addresses of this node may be another's; "" if they are its own."""
+        """Return why this node's addresses may belong to another node; "" if they are its own."""
         if problem := self._cluster.ring_problem():
             return problem
         if self._change is not None and self._change.awaits_gateway(or_refused=or_refused):
@@ -254,7 +258,7 @@ class KubeService:
         return self._cluster.lowest_mtu is not None
 
     def pod_mtu(self) -> int:
-        """Return the MTU for new pods, the smallest of the cluster; 0 stands for the bridge's."""
+        """Return the cluster's smallest MTU, for new pods; 0 means that the bridge's applies."""
         narrowest, ours = self._cluster.lowest_mtu, self._mtu()
         return 0 if narrowest is None or narrowest[0] >= ours else narrowest[0]
 
@@ -295,14 +299,15 @@ class KubeService:
 
 
 class PodNetworkSetup:
-    """The steps until a node serves pods: the bridge's address and the network list.
+    """The steps that make a node serve pods: give the bridge an address, write the network list.
 
-    A kubelet calls the network ready once the list is there. So the list is written only after the
-    bridge has got an address, and if nothing else is wrong. It is never removed: without it no pod
-    could be torn down. Each step is retried until it succeeds.
+    A kubelet reports the network as ready once the CNI network list exists. Therefore the list is
+    written only after the bridge has an address, and only if nothing else is wrong. The list is
+    never removed, because no pod could be torn down without it. Each step is retried until it
+    succeeds.
 
-    ``ring_wait`` returns why the node has no IPAM ring yet, and ``problem`` what is wrong with the
-    node; both return "" for nothing.
+    ``ring_wait`` returns why the node has no IPAM ring yet, and ``problem`` returns what is wrong
+    with the node. Both return "" if all is well.
     """
 
     def __init__(
@@ -326,7 +331,7 @@ class PodNetworkSetup:
     async def run(self) -> None:
         """Run all steps, however long they take."""
         await self._retry(self._await_ring, _NO_RING_POLL_S)
-        # only the ring says whether the cluster uses the range already
+        # The checks come after the ring, which shows whether the cluster already uses the range.
         for step in (self._problem, self._expose_bridge, self._problem):
             await self._retry(step)
         self.has_gateway.set()
@@ -401,13 +406,14 @@ class PodReadiness:
             await anyio.sleep(backoff.next_delay())
 
     def _isolation(self) -> str:
-        """Return which nodes should have been reached, if none has been since the start."""
+        """Return a message that names the other nodes, if none has been reached since the start."""
         if self._has_joined:
             return ""
         mesh = self._mesh
-        # our own dials count too: in a thin mesh nobody dials a node that has never joined
+        # Mismatches of our own dials count too: in a thin mesh, nobody dials a node that is new.
         is_refused = mesh.password_mismatches > 0
-        # a first or a new password splits the network until the update has reached all nodes
+        # A refusal counts as contact if we have a password, because a first or changed password
+        # splits the network until the update has reached all nodes.
         self._has_joined = (is_refused and mesh.options.password is not None) or any(
             each.state == "established" for each in mesh.connections()
         )

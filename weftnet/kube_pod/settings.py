@@ -1,7 +1,7 @@
-"""Settings that control reads from a pod's environment, with the names of Weave Net's manifests.
+"""This module reads the Kubernetes settings of the control process from the pod's environment.
 
-The options of the node itself are not among them: ``weft kube-node`` makes those from other
-variables.
+The variables have the same names as in Weave Net's manifests. The node's ordinary options are not
+read here: ``weft kube-node`` builds them from other variables.
 """
 
 from __future__ import annotations
@@ -34,12 +34,18 @@ def node_name(environ: Mapping[str, str]) -> str:
 class KubeSettings(msgspec.Struct, frozen=True):
     """The settings of a node in a pod of Kubernetes.
 
-    ``server`` is the API, ``namespace`` that of the pod, ``node`` the name of this host's Node
-    object. ``expose`` lists the addresses that the bridge is to have. ``plugins`` is the directory
-    of the CNI plugins, None for the default. ``networks`` is the directory of the network list,
-    ``conflist`` the list's desired content. ``checks_pod_cidr`` is false if kube-proxy is known to
-    have the pods' range, whatever the Node's podCIDR is. ``allowed_peers`` may join besides the
-    Nodes; None if the variable is not set. ``revision`` is that of the pod's template.
+    Attributes:
+        server: The API server.
+        namespace: The pod's namespace.
+        node: The name of this host's Node object.
+        expose: The addresses that the bridge should have.
+        plugins: The directory of the CNI plugins, or None for the default.
+        networks: The directory of the CNI network list.
+        conflist: The desired content of that list.
+        checks_pod_cidr: False if kube-proxy is known to have the pods' range, whatever the Node's
+            podCIDR is.
+        allowed_peers: The networks that may join besides the Nodes; None if the variable is unset.
+        revision: The revision of the pod's template.
     """
 
     server: Server

@@ -1,13 +1,13 @@
-"""``weft kube-spare``: a small sidecar that runs the node if the node's container is killed.
+"""This module is ``weft kube-spare``, a sidecar that runs the node if its container is killed.
 
-A kubelet takes seconds to restart a container, and up to five minutes in CrashLoopBackOff.
-So the node's supervisor connects to the spare once it is ready, and sends its command line and
-environment. If the connection ends without :data:`GOODBYE`, the spare runs that command. When the
-node's own container is on standby again, the spare stops its node, which hands over as in an
-update.
+A kubelet takes seconds to restart a container, and up to five minutes in CrashLoopBackOff. The
+sidecar, called the *spare*, bridges that time. Once the node is ready, its supervisor connects to
+the spare and sends its command line and environment. If the connection ends without
+:data:`GOODBYE`, the spare runs that command. When the node's own container is on standby again, the
+spare stops its node, which hands over as in an update.
 
-The spare has no settings of its own, so it cannot differ from the node. The imports are few on
-purpose: it waits on every node, for months.
+The spare has no settings of its own, so its node cannot differ from the original. It imports few
+modules to save memory, because it waits on every host for months.
 """
 
 from __future__ import annotations
@@ -24,8 +24,7 @@ from typing import Final
 
 from weftnet.linux.syscalls import pidfd_open
 
-#: Variable with the path of the spare's socket, in a directory that only the pod's containers
-#: share.
+#: Variable with the path of the spare's socket, in a directory shared only within the pod.
 VARIABLE: Final = "WEFT_SPARE_SOCKET"
 #: Variable that is set for a node which the spare starts.
 STANDS_IN: Final = "WEFT_STANDS_IN"
@@ -79,15 +78,15 @@ def main() -> int:
             with listener.accept()[0] as link, link.makefile("rb") as lines:
                 first = lines.readline()
                 _log("the node is ready in its own container")
-                rest = lines.read()
-            if first.endswith(b"\n") and rest != GOODBYE:
+                remainder = lines.read()
+            if first.endswith(b"\n") and remainder != GOODBYE:
                 with suppress(OSError):
                     os.close(os.open(path + _BEGUN, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600))
                 _stand_in(listener, *json.loads(first))
 
 
 def _stand_in(listener: socket.socket, argv: list[str], environment: dict[str, str]) -> None:
-    """Keep a node running until another one connects."""
+    """Keep a node running here until the supervisor in the node's own container connects."""
     _log("the node's container was killed; starting the node here")
     while True:
         try:

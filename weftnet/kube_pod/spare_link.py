@@ -1,4 +1,7 @@
-"""The supervisor's connection to the spare of its pod (:mod:`weftnet.kube_pod.spare`)."""
+"""This module keeps the supervisor connected to the spare container of its pod.
+
+The spare (:mod:`weftnet.kube_pod.spare`) starts the node if this connection breaks unexpectedly.
+"""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
-"""The guard that keeps a node from using the state of another cluster or Node.
+"""This module keeps a node from using a *foreign* state, which is that of another cluster or Node.
 
-Before the state is used, the API server is asked about its owner (:mod:`weftnet.kube_api.owner`). A
-foreign state is set aside. Without a response the node starts from its state, and keeps asking. If
-there is a reason for suspicion, it meanwhile connects to no peer and starts no pod. If the state
-then proves to be foreign, the guard stores that and stops the node, which the kubelet starts again.
+Before the state is used, the guard asks the API server whose state it is
+(:mod:`weftnet.kube_api.owner`). A foreign state is *set aside*: its files move into a new directory
+next to them. The state file moves last, so that the next start repeats an interrupted move.
 
-The files of a foreign state move into a new directory next to them. The state file goes last, so
-the next start repeats a run that was interrupted.
+If the server does not respond, the node starts from its state, and keeps asking. If there is a
+reason for suspicion, the node meanwhile connects to no peer and starts no pod. If the state then
+proves to be foreign, the guard records that and stops the node, which the kubelet starts again.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from weftnet.host.files import HostFiles
 from weftnet.kube_api.api import Api
 from weftnet.kube_api.errors import BACKOFF_S, ApiError
 from weftnet.kube_api.events import NodeEvents
-from weftnet.kube_api.owner import Owner, Verdict, check_owner, read_authorities
+from weftnet.kube_api.owner import Owner, OwnerCheck, check_owner, read_authorities
 from weftnet.kube_pod.addressing import cache as addressing
 from weftnet.kube_pod.settings import KubeSettings
 from weftnet.migration.weave_file import at_default_paths
@@ -58,7 +58,7 @@ log = logging.getLogger(__name__)
 
 #: The setting that names the cluster and the Node of a state file.
 OWNER_SETTING: Final = "kube_owner"
-#: Longest delay of the start by a silent API server, without and with a suspicion.
+#: Maximum wait for the API server at the start: normally, and if the state is under suspicion.
 _START_S: Final = 2.0
 _SUSPICIOUS_START_S: Final = 10.0
 #: Polling interval for changes of ca.crt, which has both CAs during a rotation.
@@ -121,9 +121,9 @@ class StateGuard:
     async def run(self, store: StateStore) -> None:
         """Confirm and store the state's owner, and again when the CAs change, until cancelled."""
         while True:
-            verdict = await self._store_verdict(store)
-            if verdict.foreign:
-                log.error("foreign state; stopping to set it aside", extra=kv(why=verdict.foreign))
+            result = await self._check_and_store(store)
+            if result.foreign:
+                log.error("foreign state; stopping to set it aside", extra=kv(why=result.foreign))
                 self._stop_node()
                 return
             self._suspicion = ""
@@ -131,8 +131,8 @@ class StateGuard:
             if message := self._event:
                 self._event = ""
                 events = NodeEvents(self._api, self._settings.node)
-                await events.record("StateSetAside", message, verdict.node_uid, warning=True)
-            known = verdict.owner.authorities
+                await events.record("StateSetAside", message, result.node_uid, warning=True)
+            known = result.owner.authorities
             while read_authorities(self._api.server) == known:  # noqa: ASYNC110  polls a file
                 await anyio.sleep(_POLL_S)
 
@@ -142,18 +142,18 @@ class StateGuard:
     def _check_at_start(self, record: _Record) -> None:
         suspicion = self._suspect(record)
         timeout_s = _SUSPICIOUS_START_S if suspicion else _START_S
-        verdict = None if record.foreign else anyio.run(self._ask, record.owner, timeout_s)
-        if foreign := record.foreign if verdict is None else verdict.foreign:
+        result = None if record.foreign else anyio.run(self._ask, record.owner, timeout_s)
+        if foreign := record.foreign if result is None else result.foreign:
             directory = set_aside(self._options, self._settings.networks)
             self._record = None
             self._event = f"the node starts afresh; its state was moved to {directory}: {foreign}"
             log.warning("state set aside", extra=kv(to=directory, reason=foreign))
-        elif verdict is None:
+        elif result is None:
             self._suspicion = suspicion
             for each in self.warnings():
                 log.warning(each.line)
 
-    async def _ask(self, stored: Owner, timeout_s: float) -> Verdict | None:
+    async def _ask(self, stored: Owner, timeout_s: float) -> OwnerCheck | None:
         self._problem = f"no response in {timeout_s:g} s"
         with anyio.move_on_after(timeout_s):
             try:
@@ -162,27 +162,27 @@ class StateGuard:
                 self._problem = str(err)
         return None
 
-    async def _store_verdict(self, store: StateStore) -> Verdict:
-        """Store and return the API server's verdict, however long it takes to arrive."""
+    async def _check_and_store(self, store: StateStore) -> OwnerCheck:
+        """Check the state's owner until the API server responds; store and return the result."""
         backoff = Backoff(*BACKOFF_S, random.SystemRandom())
         stored = None if self._record is None else self._record.owner
         while True:
             try:
-                verdict = await check_owner(self._api, self._settings.node, stored)
+                result = await check_owner(self._api, self._settings.node, stored)
             except ApiError as err:
                 self._problem = str(err)
                 await anyio.sleep(err.retry_after_s)
                 await self._api.backoff.sleep(backoff.next_delay())
                 continue
-            owner = stored if verdict.foreign and stored else verdict.owner
-            if (record := _Record(owner, verdict.foreign)) != self._record:
+            owner = stored if result.foreign and stored else result.owner
+            if (record := _Record(owner, result.foreign)) != self._record:
                 text = msgspec.json.encode(record).decode()
                 await run_in_thread(store.set_or_defer, OWNER_SETTING, text)
                 self._record = record
-            return verdict
+            return result
 
     def _stop_node(self) -> None:
-        """Stop the router too, which would restore the old bridge under a restarted control."""
+        """Stop the whole node. If only control restarted, the router would restore the bridge."""
         is_supervised = RunLock(self._options.control_socket).holder() == os.getppid() > 0
         os.kill(os.getppid() if is_supervised else os.getpid(), signal.SIGTERM)
 
@@ -211,12 +211,12 @@ def set_aside(options: ControlOptions, networks: Path) -> Path:
     directory = state.parent
     names = (*install.RECORDS, snapshot.FILE, journal.FILE, addressing.FILE)
     files = [directory / name for name in names] + [PasswordRecord(options.db_prefix).path]
-    # if Weave Net has run here since, bridge and list serve its pods
+    # If Weave Net has run here meanwhile, the bridge and the network list serve its pods, and stay.
     if not at_default_paths(HostFiles.of(options.host_root, options.proc_path)):
         _clear_host(options.bridge)
         with suppress(OSError):
             if install.is_managed((networks / install.CONFLIST).read_bytes()):
-                files.append(networks / install.CONFLIST)  # or the Node would be Ready
+                files.append(networks / install.CONFLIST)  # with the list, the Node would be Ready
     try:
         LastReady(options.control_socket.with_name(CNI_SOCKET)).forget()
         prefix = f"set-aside-{datetime.now(UTC):%Y%m%d}-"

@@ -1,9 +1,10 @@
-"""What the cluster has stored for the next pod, which the kubelet refreshes in this pod's volumes.
+"""This module compares the running node's settings with those that its next pod would get.
 
-The node follows the Secret's passwords. It warns of every other difference, which would otherwise
-show only when one node restarts.
+The cluster stores those settings in a Secret and in ConfigMaps, which the kubelet keeps up to date
+in this pod's volumes. The node applies changed passwords from the Secret. It warns of every other
+difference, which would otherwise show only when one node restarts.
 
-Source of truth: docs/design/cluster.md#stored-and-running-settings.
+Ref: docs/design/cluster.md#stored-and-running-settings.
 """
 
 from __future__ import annotations
@@ -32,13 +33,15 @@ from weftnet.control.password import OLD_VARIABLE, VARIABLE, Password, take_pass
 from weftnet.kube_pod.secret import COPY_KEY_VARIABLE, DIRECTORY_VARIABLE, read_secret, read_volume
 from weftnet.options.variables import SETTINGS
 
-#: How long a replaced password is accepted at least. Kubelets refresh a volume up to 90 s apart.
+#: Minimum time for which a replaced password is accepted. Kubelets refresh up to 90 s apart.
 GRACE_S: Final = scaled(180.0, power=2)
 _POLL_S: Final = scaled(5.0)
-#: The volume with the ConfigMaps, and the prefix of the variables that they had at the start.
+#: The variable with the path of the ConfigMaps' volume.
 _SETTINGS_DIR: Final = "WEFT_SETTINGS_DIR"
+#: The prefix of the variables that have the ConfigMaps' values at the pod's start.
 _AT_START: Final = "AT_START_"
-#: A file that vanishes with the Secret, if the Secret's own volume is one that keeps its files.
+#: The variable with the path of a file that vanishes when the Secret is deleted. It is needed if
+#: the Secret's own volume keeps its files in that case.
 _PROBE: Final = "WEFT_SECRET_PROBE"
 
 _GONE: Final = "the Secret with the password is gone, or has no keys"
@@ -87,11 +90,12 @@ class Passwords(msgspec.Struct, frozen=True):
 
 
 class StoredSettings:
-    """The comparison for one control process. It puts the current passwords into ``environ``.
+    """Follows the stored settings for one control process.
 
-    The file ``copy`` passes changed passwords on to a restarted control, which may find the Secret
-    gone. It is encrypted, and only this run of the container and its spare have the key. A node
-    that ``has_keys`` encrypts without the Secret.
+    The constructor puts the current passwords into ``environ``. The file ``copy`` passes changed
+    passwords on to a restarted control process, which may find the Secret gone. The file is
+    encrypted, and only this run of the container and its spare container have the key. If
+    ``has_keys`` is true, the node uses host keys, and encrypts without the Secret.
     """
 
     def __init__(

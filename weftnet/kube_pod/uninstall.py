@@ -1,4 +1,4 @@
-"""The requests by which ``weft kube-uninstall`` removes a node's traces from the API.
+"""This module removes a node's traces from the Kubernetes API, for ``weft kube-uninstall``.
 
 All requests raise ApiError if the server does not respond, or refuses.
 """
@@ -16,7 +16,7 @@ from weftnet.kube_api.nodes import ANNOTATIONS, PATH, UNAVAILABLE
 from weftnet.kube_api.own_node import patch_node
 from weftnet.kube_api.peer_list import NAME
 
-#: How the reasons of our condition begin, and of the one that Weave Net has left.
+#: The prefixes of the ``reason`` in our NetworkUnavailable condition, and in Weave Net's.
 _REASONS: Final = ("Weft", "Weave")
 
 
@@ -39,10 +39,10 @@ async def remove_condition(api: Api, node: str) -> bool:
     conditions = (await _get(api, path)).get("status", {}).get("conditions") or ()
     for index, each in enumerate(conditions):
         if each["type"] == UNAVAILABLE and each.get("reason", "").startswith(_REASONS):
-            place = f"/status/conditions/{index}"
-            patch = [  # the next network may set its own meanwhile
-                {"op": "test", "path": f"{place}/reason", "value": each["reason"]},
-                {"op": "remove", "path": place},
+            pointer = f"/status/conditions/{index}"
+            patch = [  # test first, because the next pod network may set its own condition
+                {"op": "test", "path": f"{pointer}/reason", "value": each["reason"]},
+                {"op": "remove", "path": pointer},
             ]
             await api.request("PATCH", path, body=patch, content_type="application/json-patch+json")
             return True

@@ -1,1 +1,4 @@
-"""Fixed addresses and subnets of pods, by annotations. Source of truth: docs/reference/cni.md."""
+"""This package gives pods the fixed addresses and subnets that their annotations ask for.
+
+Ref: docs/reference/cni.md.
+"""

@@ -1,9 +1,11 @@
-"""The annotations that choose pods' addresses: their values and their rules. Sans-IO.
+"""This module parses the annotations that choose pods' addresses, and applies their rules. Sans-IO.
 
-An address and its mapped IPv6 address are two spellings of one number of the ring.
+The annotations are ``weft/ips`` and ``weft/subnet``. An IPv4 address and its mapped IPv6 address
+mean the same *ring address*: the IPv4 address as the IPAM ring records it, here as an integer.
 
-A namespace's annotations are the administrator's: they confine its pods, and keep all others out. A
-pod's annotations are the tenant's: they only choose among what the namespace may use.
+The administrator sets a namespace's annotations. They confine the namespace's pods to some
+addresses, and keep all other pods out of those addresses. The tenant sets a pod's annotations,
+which can only choose among the addresses that the namespace may use.
 """
 
 from __future__ import annotations
@@ -28,9 +30,9 @@ STATEFUL_LABEL: Final = "statefulset.kubernetes.io/pod-name"
 ADDRESSES_MAX: Final = 256
 _VALUE_LEN_MAX: Final = 8192
 _ORDINAL_LEN_MAX: Final = 10
-#: The part of an invalid value that a message quotes: a range of IPv6 addresses.
+#: Maximum length of an invalid value that a message quotes. It fits a range of IPv6 addresses.
 _SHOWN_LEN: Final = 80
-#: The UID of a static pod for its kubelet; the object in the API has another one.
+#: The annotation with the UID by which the kubelet knows a static pod. The API has another UID.
 _STATIC_UID: Final = "kubernetes.io/config.hash"
 _ENDED: Final = ("Succeeded", "Failed")
 
@@ -38,7 +40,7 @@ _POD: Final = "the pod"
 
 
 class Annotations(msgspec.Struct, frozen=True):
-    """The values of one object as they were written; false if it has neither."""
+    """The unparsed values of one object's two annotations. The struct is false without either."""
 
     ips: str = ""
     subnet: str = ""
@@ -51,7 +53,10 @@ NONE: Final = Annotations()
 
 
 class Pod(msgspec.Struct, frozen=True):
-    """A Pod. ``ordinal`` is None outside of StatefulSets, ``address`` "" unless it holds one."""
+    """The fields of a Pod that we use.
+
+    ``ordinal`` is None outside a StatefulSet. ``address`` is "" unless the pod has an address now.
+    """
 
     uid: str
     annotations: Annotations = NONE
@@ -122,7 +127,9 @@ def _pod(found: _Object) -> Pod:
 
 @lru_cache(maxsize=256)
 def parse_ips(text: str, whose: str, plan: AddressPlan = IPV4_ONLY) -> tuple[Range, ...]:
-    """Parse a list of addresses and ranges, in its order; both forms of an entry count once.
+    """Parse a list of addresses and ranges, keeping its order.
+
+    An entry that is listed both as IPv4 and as mapped IPv6 counts once.
 
     Raises:
         CniError: the list is invalid; the message names the object by ``whose``.
@@ -141,7 +148,9 @@ def parse_ips(text: str, whose: str, plan: AddressPlan = IPV4_ONLY) -> tuple[Ran
     for word in map(str.strip, text.split(",")):
         first, dash, last = word.partition("-")
         try:
-            start, end = (_number(each.strip(), plan) for each in (first, last if dash else first))
+            start, end = (
+                _ring_address(each.strip(), plan) for each in (first, last if dash else first)
+            )
         except (AddressError, ValueError):
             raise bad(f"{word[:_SHOWN_LEN]!r} is neither an address nor a range") from None
         if start is None or end is None:
@@ -161,7 +170,7 @@ def parse_ips(text: str, whose: str, plan: AddressPlan = IPV4_ONLY) -> tuple[Ran
 
 
 def parse_subnet(text: str, whose: str, plan: AddressPlan = IPV4_ONLY) -> Cidr:
-    """Parse a subnet. Raises as :func:`parse_ips`."""
+    """Parse a subnet. Raises CniError, whose message names the object by ``whose``."""
     try:
         if Family.of(text) is Family.IPV4:
             return Cidr.parse_subnet(text)
@@ -176,8 +185,12 @@ def parse_subnet(text: str, whose: str, plan: AddressPlan = IPV4_ONLY) -> Cidr:
         ) from None
 
 
-def _number(text: str, plan: AddressPlan) -> int | None:
-    """Return an address's number; None for IPv6 that is not mapped. Raises as the parsers do."""
+def _ring_address(text: str, plan: AddressPlan) -> int | None:
+    """Parse an address, and return its ring address; None for an IPv6 address that is not mapped.
+
+    Raises:
+        AddressError, ValueError: the text is not an address.
+    """
     if Family.of(text) is Family.IPV4:
         return parse_address(text)
     ring_address = plan.ring_address(IPv6Address(text))
@@ -194,9 +207,9 @@ def _not_mapped(text: str, key: str, whose: str, plan: AddressPlan) -> CniError:
     )
 
 
-def spellings(number: int, plan: AddressPlan) -> list[str]:
-    """Return the addresses that a pod has for a number."""
-    address = IPv4Address(number)
+def spellings(ring_address: int, plan: AddressPlan) -> list[str]:
+    """Return the address in each of the pods' families that corresponds to a ring address."""
+    address = IPv4Address(ring_address)
     return [str(address if each is Family.IPV4 else plan.mapped(address)) for each in plan.families]
 
 
@@ -217,7 +230,7 @@ def reserved_by(
             if values.ips:
                 found += [(one, name) for one in parse_ips(values.ips, name, plan)]
         except CniError:
-            continue  # its pods get the Event
+            continue  # the error is reported as an Event when a pod of that namespace starts
     return found
 
 
@@ -238,7 +251,7 @@ class Rules(msgspec.Struct, frozen=True):
     def choose(self, pod: Pod) -> Cidr | list[int]:
         """Return the subnet to allocate from, or the addresses to try in order.
 
-        Either the pod or its namespace has an annotation.
+        Call this only if the pod or its namespace has an annotation.
 
         Raises:
             CniError: an annotation is invalid, or asks for what the pod may not have.
@@ -292,7 +305,10 @@ class Rules(msgspec.Struct, frozen=True):
         return subnet, ips
 
     def _refuse_foreign(self, asked: Range, own: list[Range]) -> None:
-        """Refuse what lies in another namespace's range, unless one of its own is as narrow."""
+        """Refuse addresses that lie in a range of another namespace.
+
+        They are allowed if they also lie in one of our ``own`` ranges that is inside that range.
+        """
         ours = [one for one in own if one.covers(asked)]
         for theirs, name in self.reserved:
             if (
@@ -307,7 +323,7 @@ class Rules(msgspec.Struct, frozen=True):
                 )
 
     def _text(self, one: Range) -> str:
-        """Return an address, a subnet or a range in the first family that pods get."""
+        """Format a range as an address, a subnet or first-last, in the pods' first family."""
         first, last = (spellings(each, self.plan)[0] for each in (one.start, one.end - 1))
         if one.size == 1:
             return first
@@ -338,6 +354,6 @@ def fixed_address(pod: Pod, plan: AddressPlan = IPV4_ONLY) -> int | None:
 
 
 def asks_for(pod: Pod, addr: int, network: Range, plan: AddressPlan) -> bool:
-    """Return whether a pod's own annotations name an address, other than as all of ``network``."""
+    """Return whether a pod's annotations include ``addr``, ignoring any that cover ``network``."""
     ranges = reserved_by({"": pod.annotations}, plan)
     return any(one.contains(addr) and not one.covers(network) for one, _ in ranges)

@@ -1,8 +1,10 @@
-"""What a node knows of the annotations in its cluster, and which addresses its allocator skips.
+"""This module caches the cluster's address annotations, and lists what the allocator must skip.
 
-It watches the namespaces, its own pods, and the Leases of addresses that no namespace reserves. An
-object that a watch has not delivered yet is requested. What is annotated is also saved, for a start
-while the API server is unreachable.
+The allocator skips the ranges that namespaces reserve, and the addresses that have a Lease
+(:mod:`weftnet.kube_pod.addressing.claims`). The cache watches the namespaces, this node's pods, and
+the Leases of addresses that no namespace reserves. If a watch has not delivered an object yet, the
+cache requests the object. The annotations are also saved to disk, so that the node can start while
+the API server is unreachable.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ FILE: Final = "annotations.state"
 BRIEF_S: Final = 3.0
 #: After a failed request, pods do not wait for the API server for this long, unless a watch works.
 _RETRY_S: Final = 30.0
-#: The pause in which further changes are collected, and what each reserved range adds to it.
+#: The pause after an update, in which further changes collect. Each skipped range lengthens it.
 _PAUSE_S: Final = 0.2
 _PAUSE_PER_RANGE_S: Final = 0.0005
 #: The time within which a watch delivers a Lease, or is found to be broken.
@@ -63,14 +65,17 @@ _INTERIM_MAX: Final = 4096
 
 
 class KeptAddress(msgspec.Struct, frozen=True):
-    """An address that is kept for ``pod``; Weftnet 0.3 reads it after a rollback."""
+    """An address that is reserved for ``pod``. Weftnet 0.3 reads this record after a rollback."""
 
     pod: str
     vacant_since: float | None = None
 
 
 class Holding(msgspec.Struct, frozen=True):
-    """A leased address on this node. ``is_confirmed``: its owner in the ring knows of it."""
+    """A leased address that a pod of this node uses (a *holding*).
+
+    ``is_confirmed`` is true once the address's owner in the IPAM ring knows of the Lease.
+    """
 
     ident: str
     pod: str
@@ -123,10 +128,10 @@ class AnnotationCache:
         self._unreserved = Store(Source(leases.PATH, labels=UNRESERVED), _read_kept, journal=True)
         #: Set once ``skipped`` comes from the API server.
         self.synced = anyio.Event()
-        #: The pods of this node, or ``reserved``, have changed.
+        #: Emitted when the pods of this node, or ``reserved``, have changed.
         self.pods_changed = Signal[[]]()
         self.skipped_changed = Signal[[]]()
-        #: No namespace reserves this range any longer.
+        #: Emitted with a range that no namespace reserves any longer.
         self.range_released = Signal[[Range]]()
         #: The ranges of namespaces, each with its namespace.
         self.reserved: list[tuple[Range, str]] = []
@@ -136,7 +141,7 @@ class AnnotationCache:
         self._annotated: dict[str, Annotations] = {}
         self._in_namespaces = RangeSet()
         self._kept: dict[int, KeptAddress] = {}
-        #: Ranges with Leases that the watch may not show yet, each with the end of that time.
+        #: Ranges that are skipped because the watch may not show their Leases yet, and until when.
         self._interim: dict[Range, float] = {}
         #: The file's content, in parts that are encoded when they change.
         self._parts = dict.fromkeys(_Saved.__struct_fields__, _encoded({}))
@@ -177,7 +182,7 @@ class AnnotationCache:
         return addr in self._in_namespaces
 
     def withhold(self, addr: int) -> bool:
-        """Skip an address that has just been leased; return False if there are too many."""
+        """Skip a newly leased address until the watch shows it; return False if too many wait."""
         if not self.is_reserved(addr):
             if len(self._interim) >= _INTERIM_MAX:
                 return False
@@ -236,7 +241,7 @@ class AnnotationCache:
         self.skipped_changed.emit()
 
     def save_soon(self) -> None:
-        """Have the file written."""
+        """Request that the file be written in the background."""
         self._updates.request()
 
     async def save(self) -> None:
@@ -254,7 +259,8 @@ class AnnotationCache:
         """Return the annotations of a namespace.
 
         Raises:
-            ApiError: the request for an unknown namespace failed, and other ones have annotations.
+            ApiError: the namespace is not cached, the request failed, and other namespaces have
+                annotations.
         """
         if (known := self._namespaces.items.get(name)) is not None:
             return known
@@ -268,7 +274,7 @@ class AnnotationCache:
         return found.get(name, NONE)
 
     def watched_pod(self, key: str, uid: str) -> Pod | None:
-        """Return a pod of this node, if the watch has the one with this UID; "" stands for any."""
+        """Return a pod of this node from the watch, if it has this UID. An empty UID fits any."""
         pod = self._own.items.get(key)
         return pod if pod is not None and uid in ("", pod.uid, pod.static_uid) else None
 
@@ -290,7 +296,7 @@ class AnnotationCache:
     async def _list(
         self, source: Source, read: Callable[[msgspec.Raw], T | None], *, is_needed: bool = True
     ) -> dict[str, T]:
-        """Request objects as they are now, which needs no right to ``get``."""
+        """Request the current objects by a list, so that the account needs no right to ``get``."""
         if self._failure is not None and (self._own.problem or not self._own.synced):
             failed_at, error = self._failure
             if anyio.current_time() - failed_at < _RETRY_S:

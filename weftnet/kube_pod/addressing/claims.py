@@ -1,9 +1,13 @@
-"""The Lease of an annotated address, and the rules for who may have it next. Sans-IO.
+"""This module defines the Lease of an annotated address, and who may take it next. Sans-IO.
 
-A Lease is *vacant* after its pod has released the address. It stays for the address's cooldown,
-or for the next pod of that name if the address is the *fixed* one of a StatefulSet's pod.
+An address that an annotation chooses is made unique by a Kubernetes Lease that is named after the
+address. :class:`Claim` is the content of such a Lease.
 
-Source of truth: docs/design/cluster.md#leases-of-addresses.
+A Lease is *vacant* after its pod has released the address. A vacant Lease stays for the address's
+cooldown. If the address is the *fixed* address of a StatefulSet's pod, the Lease stays longer, for
+the next pod of that name.
+
+Ref: docs/design/cluster.md#leases-of-addresses.
 """
 
 from __future__ import annotations
@@ -33,15 +37,16 @@ _BLOCKS_MAX: Final = 64
 EXCLUSIVE_S: Final = 60.0
 #: For this long after its pod has gone, no other pod gets a fixed address without asking for it.
 RESERVED_S: Final = 3600
-#: The limit of vacant fixed addresses in one namespace, since no quota counts them.
+#: Maximum number of vacant fixed addresses in one namespace, because no Kubernetes quota applies.
 VACANT_MAX: Final = 256
 
 
 class Claim(msgspec.Struct, frozen=True):
-    """The content of an address's Lease. ``pod`` is namespace/name, and ``uid`` that pod's.
+    """The content of an address's Lease.
 
-    ``node`` is the name of the holder's Node, and "" if the Lease is vacant. ``since`` is the Unix
-    time at which it was taken or vacated. ``version`` is the UID and version of the stored Lease.
+    ``pod`` is the pod's namespace/name, and ``uid`` its UID. ``node`` is the name of the holder's
+    Node, or "" if the Lease is vacant. ``since`` is the Unix time at which the Lease was taken or
+    vacated. ``version`` has the UID and resourceVersion of the stored Lease.
     """
 
     addr: int
@@ -101,7 +106,7 @@ class Claim(msgspec.Struct, frozen=True):
         return replace(self, node="", since=now)
 
     def excludes(self, pod: str, now: float, *, is_asked_for: bool) -> bool:
-        """Return whether the time since it became vacant is too short for ``pod`` to have it."""
+        """Return whether this vacant fixed address is still kept for a pod other than ``pod``."""
         hold_s = EXCLUSIVE_S if is_asked_for else RESERVED_S
         return self.is_fixed and pod != self.pod and now - self.since < hold_s
 
@@ -129,10 +134,10 @@ def around(addresses: Iterable[int]) -> str:
 
 
 def batches(pool: Sequence[int], rng: random.Random) -> Iterator[list[int]]:
-    """Yield a list's addresses in order, or a range's at random, so that nodes seldom collide.
+    """Yield a pool's addresses in batches: a list in order, a range at random to avoid collisions.
 
-    The first batch is one address, which is free as a rule. Each later one takes one list of
-    Leases, and they grow, so a full pool needs few requests.
+    The first batch is a single address, which is usually free. Each later batch costs one list
+    request for Leases. The batches of a range grow, so that even a full pool needs few requests.
     """
     if not isinstance(pool, range):
         yield [pool[0]]
@@ -149,7 +154,7 @@ def batches(pool: Sequence[int], rng: random.Random) -> Iterator[list[int]]:
 
 
 def surplus(claims: Iterable[Claim]) -> Iterator[Claim]:
-    """Yield the vacant fixed addresses beyond the newest ones of each namespace."""
+    """Yield the vacant fixed addresses that exceed the newest VACANT_MAX of their namespace."""
     counts: Counter[str] = Counter()
     for claim in sorted(claims, key=lambda each: -each.since):
         if claim.is_fixed and not claim.node:

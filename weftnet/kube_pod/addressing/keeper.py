@@ -1,9 +1,13 @@
-"""The upkeep of addresses' Leases: this node's follow its pods, and abandoned ones are vacated.
+"""This module keeps the Leases of pods' addresses in step with the pods that use them.
 
-CNI DEL, garbage collection and recovery only free the allocation. The keeper compares allocations
-and Leases, so a crash or an outage of the API server only delays a release.
+It updates this node's Leases, and vacates the Leases that other nodes have abandoned.
+:mod:`weftnet.kube_pod.addressing.claims` explains the Leases. A *holding* is a leased address that
+a pod of this node uses.
 
-Source of truth: docs/design/cluster.md#release.
+CNI DEL, garbage collection and recovery free only the allocation, not the Lease. The keeper
+compares allocations and Leases, so a crash or an outage of the API server only delays a release.
+
+Ref: docs/design/cluster.md#release.
 """
 
 from __future__ import annotations
@@ -46,7 +50,7 @@ log = logging.getLogger(__name__)
 
 #: The interface of the pod network; those that Multus adds have other names.
 IFNAME: Final = "eth0"
-#: The interval at which a conflict, or an owner that is not certain, is checked again.
+#: Interval between checks of a conflict, or of a holding that its ring owner has not confirmed.
 _RECHECK_S: Final = 5.0
 #: The interval at which one node of the cluster reads all Leases.
 _SWEEP_S: Final = 900.0
@@ -71,12 +75,13 @@ class LeaseKeeper:
         self._holdings = cache.holdings
         own = Source(PATH, labels=claims.of_peer(owners.peer), cached=True)
         self._own = Store(own, claims.read_claim)
-        #: The addresses that a CNI ADD is taking; True once it needs no claim through the ring.
+        #: The addresses that CNI ADDs are taking. True means that no claim in the ring is needed.
         self.taking: dict[int, bool] = {}
-        #: Holdings whose Lease another pod has, and those that their owners in the ring use too.
+        #: The holdings whose Lease another pod has.
         self._rivalled: set[int] = set()
+        #: The holdings whose address its owner in the ring has also allocated.
         self._denied: set[int] = set()
-        #: The selectors of the Leases that are to be swept.
+        #: The label selectors of other nodes' Leases that are to be checked for abandonment.
         self._to_sweep: set[str] = set()
         self._unconfirmed = Trigger()
         self._wait_s: float | None = None
@@ -156,20 +161,24 @@ class LeaseKeeper:
         return node is None or node.is_down or node.is_legacy or node.peer != str(claim.peer)
 
     async def why_held(self, claim: Claim) -> str | None:
-        """Return why a pod may still use a Lease's address ("": it exists); None if none can."""
+        """Return None if no pod can still be using a Lease's address, and otherwise a reason.
+
+        The reason is "" if the Lease's pod simply still exists.
+        """
         if self.is_ours(claim):
             return None if self._ipam.allocator.holder(claim.addr) is None else ""
         is_up = self._owners.is_reachable(claim.peer)
-        # after an outage of this host, its watch and its ring both lack the nodes that have joined
+        # Request the Node: after an outage of this host, its watch and its ring may both lack nodes
+        # that have joined meanwhile.
         node = await self._cache.request_node(claim.node)
         if node is None and self._nodes.own is not None and not is_up:
             peer = int(claim.peer)
             if all(entry.peer != peer for entry in self._ipam.allocator.durable_ring):
-                return None  # it has been taken over
+                return None  # the holder's ranges have been taken over
         if await self._cache.request_pod(claim.pod, claim.uid) is not None:
             return ""
         if node is not None and node.peer not in ("", str(claim.peer)) and not is_up:
-            return None  # the host was installed anew
+            return None  # the host was reinstalled, and has a new peer name
         if is_up:
             # after a rollback the holder releases nothing, but the ring protects its addresses
             is_old = node is not None and node.is_legacy and not self._owners.has_leases(claim.peer)
@@ -177,7 +186,7 @@ class LeaseKeeper:
         return f"{claim.node} is unreachable, but still Ready" if node and node.is_ready else None
 
     async def is_awaited(self, claim: Claim) -> bool:
-        """Request whether the next pod of a vacant Lease's name waits for the address."""
+        """Ask the API whether a new pod with the name in the Lease waits for this fixed address."""
         pod = await self._cache.request_pod(claim.pod) if claim.is_fixed else None
         return pod is not None and fixed_address(pod, self._plan) == claim.addr
 
@@ -203,20 +212,24 @@ class LeaseKeeper:
         self._unconfirmed.set()
 
     def _set_leased(self) -> None:
-        """Keep holdings out of the ring, unless it has to protect them or to report a conflict."""
+        """Pass the leased addresses to IPAM, and say which of them must be claimed in the ring.
+
+        A claim is needed only to protect the address from peers that ignore Leases, or to report a
+        conflict.
+        """
         leased = [*self._holdings, *(addr for addr, is_free in self.taking.items() if is_free)]
         contested = self._rivalled | self._denied
         self._ipam.set_leased({addr: self._owners.is_mixed or addr in contested for addr in leased})
 
     async def _reconcile(self) -> float:
-        """Bring this node's Leases in line with its pods; return the seconds to the next time."""
+        """Update this node's Leases to match its pods; return the seconds until the next round."""
         if not self._own.synced:
             return math.inf
         self._adopt()
         await self._inherit()
         watched = {each.addr: each for each in self._own.items.values()}
         addresses = [*watched.keys() | self._holdings.keys()]
-        random.shuffle(addresses)  # a Lease that keeps failing must not always stop the same others
+        random.shuffle(addresses)  # a Lease that keeps failing must not always block the same ones
         for addr in addresses:
             claim = watched.get(addr)
             if addr in self.taking:
@@ -232,7 +245,7 @@ class LeaseKeeper:
         return max(1.0, min([_RECHECK_S if self._rivalled else math.inf, *due]))
 
     def _adopt(self) -> None:
-        """Make holdings of the annotated addresses that came from the ring, as before an update."""
+        """Turn annotated addresses without a Lease into holdings; an earlier release left them."""
         allocator, network = self._ipam.allocator, cidr_of(self._ipam.default_subnet).range
         for record in self._attachments.registry.records:
             named = self._cache.watched_pod(record.label, "")
@@ -304,7 +317,7 @@ class LeaseKeeper:
             and (self.is_ours(claim) or self.may_be_abandoned(claim))
             and await self.why_held(claim) is None
         ):
-            # as its last holder this node watches the Lease, and deletes it in time
+            # become the Lease's peer, so that this node watches it and deletes it when it expires
             await self.write(replace(claim.vacated(now), peer=self._owners.peer), claim)
         elif claim.is_reserved and not self._cache.is_reserved(claim.addr):
             await self.write(claim, claim)

@@ -1,9 +1,11 @@
-"""The check that the ring has not given a leased address to anybody else, and never will.
+"""This module checks that IPAM has not allocated a leased address, and will not allocate it later.
 
-The node that has taken the Lease queries the address's owner in the ring. The owner withholds the
-address before it responds, so no allocation falls between its response and its watch of Leases.
+The node that has taken an address's Lease queries the peer that owns the address in the IPAM ring.
+That owner excludes the address from allocation (*withholds* it) before it responds. Therefore the
+address cannot be allocated between the response and the moment when the owner's watch shows the
+Lease.
 
-Source of truth: docs/design/cluster.md#leases-and-the-ring.
+Ref: docs/design/cluster.md#leases-and-the-ring.
 """
 
 from __future__ import annotations
@@ -36,16 +38,18 @@ _Addresses = Annotated[tuple[_Number, ...], msgspec.Meta(max_length=256)]
 
 
 class Query(msgspec.Struct, frozen=True, tag=1):
-    """A notice that the sender has the Lease of ``addr``."""
+    """A notice that the sender has the Lease of ``addr``. ``number`` identifies the request."""
 
     number: _Number
     addr: _Number
 
 
 class Response(msgspec.Struct, frozen=True, tag=2):
-    """The addresses in the /24 of a query that the sender uses, and those in their cooldown.
+    """An owner's response, with the state of the /24 around the queried address.
 
-    ``is_certain``: the sender owns the address, not in hold-down, and withholds it from now on.
+    ``used`` has the addresses that the owner uses, and ``resting`` those in their cooldown.
+    ``is_certain`` is true if the sender owns the address, the address is not in hold-down, and the
+    sender withholds it from now on.
     """
 
     number: _Number
@@ -75,9 +79,9 @@ class Owners(UnicastOnly):
         self._ipam = ipam
         self._cache = cache
         self.peer = mesh.options.name
-        #: True while the mesh has a peer that knows only the ring.
+        #: True while the mesh has a peer that ignores Leases, and respects only the ring.
         self.is_mixed = False
-        #: Set it when the peers' records have changed; ``peers_changed`` follows.
+        #: Runs after the peers' records have changed, and then emits ``peers_changed``.
         self._following = Reconciler("follow which peers have Leases", self._follow_peers)
         self.peers_changed = Signal[[]]()
         self._unsent: list[tuple[PeerName, Response]] = []
@@ -124,7 +128,7 @@ class Owners(UnicastOnly):
         return peer == self.peer or (info is not None and Feature.LEASES in info.features)
 
     def is_first(self) -> bool:
-        """Return whether this peer has the lowest name of the reachable ones with Leases."""
+        """Return whether this peer has the lowest name among reachable peers that use Leases."""
         lower = (peer for peer in self._mesh.peers.reachable() if peer < self.peer)
         return not any(map(self.has_leases, lower))
 

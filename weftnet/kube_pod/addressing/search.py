@@ -1,6 +1,10 @@
-"""The search for an annotated pod's address: take a Lease, check the ring, attach.
+"""This module finds an address for an annotated pod, and attaches the pod with it.
 
-Source of truth: docs/design/cluster.md#taking-an-address.
+For each candidate address, the search takes the address's Lease, checks that the IPAM ring has not
+allocated the address, and attaches the pod. :mod:`weftnet.kube_pod.addressing.claims` explains the
+Leases.
+
+Ref: docs/design/cluster.md#taking-an-address.
 """
 
 from __future__ import annotations
@@ -34,11 +38,12 @@ from weftnet.kube_pod.addressing.claims import Claim
 from weftnet.kube_pod.addressing.keeper import LeaseKeeper
 from weftnet.kube_pod.addressing.owners import Owners
 
-#: The number of addresses for which one CNI ADD sends requests.
+#: Maximum number of addresses that one CNI ADD tries to lease.
 _TRIES_MAX: Final = 16
-#: After so many, a list is no longer tried in its order, in which all nodes collide.
+#: Number of attempts in the list's order. Later ones are random, or all nodes would keep colliding.
 _ORDERED_TRIES: Final = 3
-#: A node allocates its lowest free address, so its pods are this close to the start of a piece.
+#: A node allocates its lowest free address, so its pods are expected among this many addresses at
+#: the start of each part of the ring that it owns.
 _LOWEST: Final = 256
 _POLL_S: Final = 0.25
 _HOLD_DOWN_MAX_S: Final = 10.0
@@ -82,7 +87,7 @@ class Search:
         self._used: dict[int, str] = {}
         #: Addresses in their cooldown at their owners in the ring; None once they are acceptable.
         self._cooling_down: set[int] | None = set() if len(pool) > 1 else None
-        #: The pods of owners that do not respond.
+        #: Maps each ring owner that has not responded to the pods that the API shows on its Node.
         self._pods_of: dict[int, dict[str, Pod]] = {}
 
     async def run(self, foreign: RangeSet) -> Attachment:
@@ -105,10 +110,13 @@ class Search:
         raise ClaimConflictError(self._cause)
 
     async def _candidates(self, foreign: RangeSet) -> AsyncGenerator[tuple[int, Claim | None]]:
-        """Yield addresses with their Leases: free, then in their cooldown, then abandoned."""
+        """Yield candidate addresses with their Leases.
+
+        Free addresses come first, then those in their cooldown, then possibly abandoned ones.
+        """
         later: dict[int, Claim | None] = {}
-        for number, whole in enumerate(claims.batches(self._pool, self._rng)):
-            if number == 1 and self._owners.is_mixed:
+        for batch_index, whole in enumerate(claims.batches(self._pool, self._rng)):
+            if batch_index == 1 and self._owners.is_mixed:
                 self._note(await self._cache.request_pods(store.pods(self._key.partition("/")[0])))
             batch = [addr for addr in reversed(whole) if addr not in foreign]
             leased = await self._leases_of(batch)
@@ -123,7 +131,7 @@ class Search:
                 else:
                     if addr not in (self._cooling_down or ()):
                         yield addr, claim
-                    if addr in (self._cooling_down or ()):  # the attempt may have shown that
+                    if addr in (self._cooling_down or ()):  # the attempt may have revealed this
                         later[addr] = claim
             await anyio.lowlevel.checkpoint()
         self._cooling_down = None
@@ -131,7 +139,7 @@ class Search:
             yield each
 
     def _rank(self, claim: Claim | None) -> tuple[bool, float]:
-        """Put vacant Leases in the order of age, and held ones in another order each time."""
+        """Return a sort key: vacant Leases oldest first, then held Leases in random order."""
         if claim is not None and claim.node:
             return True, self._rng.random()
         return False, 0.0 if claim is None else claim.since
@@ -195,7 +203,7 @@ class Search:
             keeper.update()
 
     async def _vacant(self, claim: Claim) -> Claim | None:
-        """Return a Lease as a vacant one that the pod may take, or refuse it."""
+        """Return the Lease in its vacant form. Raises ClaimConflictError if it is unavailable."""
         keeper = self._keeper
         if claim.node and (reason := await keeper.why_held(claim)) is not None:
             if len(self._pool) == 1:  # its holder may be releasing it at this moment
@@ -208,14 +216,14 @@ class Search:
             claim.pod != self._key and await keeper.is_awaited(claim)
         ):
             if claim.node:
-                await keeper.write(vacant, claim)  # the time of the hold begins
+                await keeper.write(vacant, claim)  # start the time for which the address is kept
             raise ClaimConflictError(self._belongs(claim))
         return vacant
 
     async def _check_ring(self, addr: int, *, was_leased: bool) -> bool:
-        """Refuse an address that the ring has allocated; return whether its owner is informed.
+        """Refuse an address that the ring has allocated; return whether its owner needs no notice.
 
-        Where the check is left to a claim through the ring, ``taking`` stays False.
+        If the address must still be claimed through the ring, its entry in ``taking`` stays False.
         """
         owners = self._owners
         with anyio.move_on_after(_HOLD_DOWN_MAX_S):
@@ -246,7 +254,10 @@ class Search:
     async def _check_absent_owner(
         self, addr: int, state: AddressState, *, was_leased: bool
     ) -> None:
-        """Note the addresses that the API shows in use, or cannot vouch for, at a silent owner."""
+        """Use the API to find the addresses in use at a ring owner that does not respond.
+
+        Also mark as used the owner's first addresses that the API cannot show to be free.
+        """
         cache, nodes, peer = self._cache, self._nodes.nodes, str(PeerName.from_int(state.owner))
         node = next((each for each in nodes.values() if each.peer == peer), nodes.get(state.nick))
         node = node and await cache.request_node(node.name)  # the watch may lack its last changes
@@ -265,7 +276,7 @@ class Search:
             count = _LOWEST if is_unreported and not (was_leased or cache.is_reserved(addr)) else 0
         elif (is_unreported and state.piece.size > 1) or node.is_ready:
             count = _LOWEST
-        else:  # its Node does not show the bridge's address, which it has allocated first
+        else:  # the Node does not show its bridge's address, which is the first that it allocated
             count = 2 if state.piece.size > 1 and not was_leased else 0
         cause = (
             f"may be in use on {state.nick or peer}, which is unreachable; check that its pod of "

@@ -1,9 +1,10 @@
-"""The attachment of pods whose address or subnet an annotation chooses.
+"""This module attaches pods whose address or subnet is chosen by an annotation.
 
-A Lease, named by the address, makes it unique, so such a pod depends on no other node.
+A Kubernetes Lease that is named after the address makes the address unique. Such a pod can
+therefore start even while the address's owner in the IPAM ring is down.
 
-A pod gets the prefix length and the gateway of all pods, whatever its subnet. So the pod network
-stays one link, and routes, Services and masquerading need nothing for a subnet.
+Whatever its subnet, a pod gets the prefix length and the gateway that all pods have. The pod
+network thus stays one link, and routes, Services and masquerading need no change for a subnet.
 """
 
 from __future__ import annotations
@@ -54,9 +55,9 @@ _CAPABILITY: Final = "io.kubernetes.cri.pod-annotations"
 
 
 class AnnotatedPods:
-    """A :class:`weftnet.cni.plugin.PodAddressing`.
+    """The :class:`weftnet.cni.plugin.PodAddressing` that follows annotations.
 
-    ``directory`` is that of the node's state. The constructor blocks.
+    ``directory`` is the directory of the node's state. The constructor blocks.
     """
 
     def __init__(
@@ -101,14 +102,14 @@ class AnnotatedPods:
                 self._node_addresses.setdefault(each, []).append(new.name)
 
     async def _await_watches(self) -> None:
-        """Give the API server, or the holders, time to name what was leased before this start."""
+        """After the start, wait briefly to learn which addresses are already leased."""
         if not self._has_waited:
             with anyio.move_on_after(BRIEF_S):
                 await self._cache.synced.wait()
             self._has_waited = True
 
     async def guard(self, addr: int | None) -> None:
-        """Keep the ring from giving away a leased address, as to a runtime that requests it."""
+        """Refuse a leased address that IPAM is about to give out, such as a requested one."""
         await self._await_watches()
         if addr is None or addr in self._keeper.taking:
             return
@@ -124,7 +125,7 @@ class AnnotatedPods:
                 raise ClaimConflictError(f"address {address} belongs to the pod {claim.pod}")
 
     def _is_rolled_back(self, err: ApiError) -> bool:
-        """Return whether a rollback has taken the right to Leases, and the ring decides again."""
+        """Return whether a rollback has removed our right to Leases, so that the ring decides."""
         return err.status in DENIED and self._owners.is_mixed
 
     async def __call__(
