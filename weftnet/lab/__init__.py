@@ -1,5 +1,5 @@
-"""Hosts in network namespaces, for the demo, the benchmarks and tests on the real kernel.
+"""The lab: simulated hosts in network namespaces, for the demo, benchmarks and kernel-level tests.
 
-The lab starts ``weft`` as a user would, and imports only ``weftnet.base``. Begin with
-:mod:`weftnet.lab.lab`.
+The lab starts ``weft`` as a separate process, as a user would. From the product it imports only
+shared helpers and constants. Start reading at :mod:`weftnet.lab.lab`.
 """

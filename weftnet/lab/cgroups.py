@@ -1,10 +1,12 @@
-"""The cgroups of hosts that run containers: those of a lab, booted ones, and this machine itself.
+"""Set-up of cgroups for test hosts that run containers: lab hosts, booted hosts, and this machine.
 
 With cgroup v2, a group has only the controllers that its parent enables, and a parent cannot enable
-them while it has processes. The machine's root is exempt from that rule; a container's root is not.
+them while it has processes. The machine's root group is exempt from that rule; the root group of a
+container is not.
 
-Scripts run ``python3 -m weftnet.lab.cgroups`` for :func:`delegate`, and add the arguments of
-:func:`mount` for that. They and the guardian have only the standard library.
+Shell scripts run this module as ``python3 -m weftnet.lab.cgroups``. Without arguments it calls
+:func:`delegate`; with NAME and DISK it calls :func:`mount`. These scripts and the lab's init
+process (guardian.py) have no third-party packages, so this module must not import any.
 
 Ref: Documentation/admin-guide/cgroup-v2.rst, "No Internal Process Constraint" and "Namespace".
 """
@@ -23,33 +25,34 @@ from typing import Final
 from weftnet.lab import syscalls
 
 ROOT: Final = Path("/sys/fs/cgroup")
-#: The child that takes the processes of a group with controllers.
+#: The child group into which a group's processes are moved, so that it can enable controllers.
 LEAF: Final = "init"
 _NAMESPACE: Final = "cgroup.ns"
 _MOVE_TIMEOUT_S: Final = 10.0
 
 
 def is_v2() -> bool:
-    """Return whether this machine has cgroup v2 alone."""
+    """Return whether this machine uses only cgroup v2 (the unified hierarchy)."""
     return (ROOT / "cgroup.controllers").exists()
 
 
 def delegate(group: Path = ROOT) -> None:
     """Enable all controllers for the children of a group; with cgroup v1, do nothing.
 
-    The group's processes move to its leaf only if the kernel refuses otherwise, so never on the
-    machine's root. Call it for the root outside the lab, whose PID namespace hides those processes.
+    If the kernel refuses because the group has processes, they are moved to its child :data:`LEAF`.
+    That never happens on the machine's root group. For the root group, call this function from
+    outside the lab, because the lab's PID namespace hides the processes that must be moved.
 
     Raises:
         OSError: the hierarchy is read-only, or processes stay in the group.
     """
     if not is_v2():
         return
-    # In one write: cpu or pids alone would succeed, and turn a group with processes into a threaded
-    # domain.
+    # Enable all controllers in one write. Enabling only cpu or pids would succeed even while the
+    # group has processes, and would turn the group into a threaded domain.
     wanted = " ".join(f"+{each}" for each in (group / "cgroup.controllers").read_text().split())
     limit = time.monotonic() + _MOVE_TIMEOUT_S
-    while True:  # processes may fork while others are moved
+    while True:  # Repeat, because a process may fork while the others are being moved.
         try:
             (group / "cgroup.subtree_control").write_text(wanted)
         except OSError as err:
@@ -65,7 +68,7 @@ def delegate(group: Path = ROOT) -> None:
 
 
 def confine(name: str, controller: str, pids: Iterable[int]) -> Path:
-    """Move processes into the group ``name``; return its directory, with a controller's files.
+    """Move processes into the group ``name``; return the directory with ``controller``'s files.
 
     Raises:
         OSError: the hierarchy is read-only, or a process has ended.
@@ -80,13 +83,14 @@ def confine(name: str, controller: str, pids: Iterable[int]) -> Path:
 
 
 def mount(name: str, disk: Path) -> None:
-    """Mount the cgroups of a lab host, from a process of its own in the host's mount namespace.
+    """Mount the cgroups of a lab host. Call this in a new process in the host's mount namespace.
 
-    With v1 the host sees the machine's hierarchies. With v2 it sees the new group ``name`` as the
-    root, and a file in the directory ``disk`` holds the cgroup namespace for :func:`entering`. A
-    mount further down would not do: runc opens the files of v2 with RESOLVE_NO_XDEV.
+    With cgroup v1, the host sees the machine's hierarchies. With v2, it sees the new group ``name``
+    as its root. The cgroup namespace is bind-mounted on a file in the directory ``disk``, where
+    :func:`entering` finds it. Mounting the group somewhere below /sys/fs/cgroup would not work,
+    because runc opens the files of cgroup v2 with RESOLVE_NO_XDEV.
     """
-    syscalls.unmount("/sys")  # the lab's covers this machine's, which has the cgroups
+    syscalls.unmount("/sys")  # The lab's /sys hides the machine's /sys, which has the cgroups.
     group = ROOT
     if is_v2():
         for part in Path(name).parts:
@@ -110,22 +114,22 @@ def _bind(source: Path, target: Path) -> None:
 
 
 def joining(name: str) -> list[str]:
-    """Return the beginning of a command line that runs in a group of v2; with v1, nothing."""
+    """Return a command prefix that runs a command in the v2 group ``name``; empty with v1."""
     script = 'echo 0 >"$0/cgroup.procs" && exec "$@"'
     return ["/bin/sh", "-c", script, str(ROOT / name)] if is_v2() else []
 
 
 def entering(disk: Path) -> list[str]:
-    """Return the beginning of a command line on a lab host, after :func:`mount`.
+    """Return a command prefix that enters the cgroup namespace which :func:`mount` created.
 
-    The command's /proc/self/cgroup then agrees with the mount: kubelet, containerd and runc append
-    the one to the other.
+    The path in the command's /proc/self/cgroup is then relative to the mounted root. kubelet,
+    containerd and runc need that, because they append this path to the mount point.
     """
     return [*joining(LEAF), "nsenter", f"--cgroup={disk / _NAMESPACE}", "--"] if is_v2() else []
 
 
 def remove(name: str) -> None:
-    """Remove a group and those below it in every hierarchy, as far as they are empty."""
+    """Remove a group and its descendants from every hierarchy. Groups with processes stay."""
     for top in [ROOT / name] if is_v2() else ROOT.glob(f"*/{name}"):
         for directory, _, _ in os.walk(top, topdown=False):
             with suppress(OSError):

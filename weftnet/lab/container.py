@@ -1,4 +1,4 @@
-"""A container of the lab: a namespace with one veth to its host's bridge, and measurements."""
+"""A lab container: a namespace with a veth to its host's bridge, which can run ping and iperf3."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ _PING_START_TIMEOUT_S = 30.0
 
 
 class Container(Node):
-    """A container whose ``interface`` is connected to ``port`` on its host.
+    """A container whose ``interface`` is connected to the veth end ``port`` on its host.
 
-    Addresses are without prefix length.
+    ``ipv4`` and ``ipv6`` are addresses without a prefix length.
     """
 
     interface = "eth0"
@@ -53,7 +53,7 @@ class Container(Node):
 
     @property
     def address(self) -> str:
-        """The IPv4 address, or the IPv6 address if it has no other."""
+        """The container's IPv4 address, or its IPv6 address if it has no IPv4 address."""
         return self.ipv4 or self.ipv6
 
     def set_mtu(self, mtu: int) -> None:
@@ -62,7 +62,7 @@ class Container(Node):
         self.ip(f"link set {self.interface} mtu {mtu}")
 
     async def offloads(self, *, on: bool) -> None:
-        """Switch the offloads of the container's end on or off."""
+        """Switch the offloads of the container's interface on or off."""
         await self.set_offloads(self.interface, on=on)
 
     def add_vlan(self, vid: int, *addresses: str) -> str:
@@ -84,10 +84,10 @@ class Container(Node):
         dont_fragment: bool | None = None,
         wait_s: float = 1.0,
     ) -> PingResult:
-        """Ping ``target``. Lost replies are counted, and are no error.
+        """Ping ``target``. Lost replies are counted in the result, and raise no error.
 
-        ``size`` is the ICMP payload in bytes. ``dont_fragment`` True sets DF and respects the path
-        MTU, False clears DF, None is the kernel's default.
+        ``size`` is the ICMP payload in bytes. If ``dont_fragment`` is True, ping sets DF and obeys
+        the path MTU. False clears DF, and None leaves the kernel's default.
 
         Raises:
             CommandError: ping cannot run at all (bad address, no route).
@@ -122,9 +122,9 @@ class Container(Node):
     ) -> IperfResult:
         """Measure the throughput to ``target`` with iperf3, whose server runs only for this test.
 
-        ``seconds`` is a whole number. ``length`` is the number of bytes per write, for UDP per
-        datagram. ``bitrate`` is iperf3's ``-b``; without it UDP is sent as fast as possible.
-        With ``megabytes`` the test ends after that amount instead.
+        The test lasts ``seconds``, or until it has sent ``megabytes`` if that is given. ``length``
+        is the number of bytes per TCP write or UDP datagram. ``bitrate`` is iperf3's ``-b``;
+        without it UDP is sent as fast as possible.
 
         Raises:
             CommandError: iperf3 fails or does not end in time.

@@ -1,7 +1,8 @@
-"""Whether the nodes of a lab have finished reacting to a change, judged by their reports.
+"""A check, based on their reports, of whether a lab's nodes have converged after a change.
 
-A ping passes long before that: routes follow the topology, a connection moves to the fast path, and
-the flow cache hooks a port. Each of these steps may reorder or drop a frame.
+A ping succeeds long before the nodes have converged. Afterwards, routes still adapt to the
+topology, connections move to the fast path (kernel VXLAN), and the BPF flow cache attaches to
+bridge ports. Each of these steps may reorder or drop a frame.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ _Links = set[tuple[str, str]]
 
 
 async def find_pending(hosts: Sequence[Host], overlay: str | None) -> str:
-    """Return the first step that a node of the mesh of ``hosts`` has yet to take; "" if none."""
+    """Return a description of the first step that one of ``hosts`` has yet to take; "" if none."""
     names = {host.peer_name for host in hosts}
     links: _Links | None = None
     for host in hosts:
@@ -27,7 +28,7 @@ async def find_pending(hosts: Sequence[Host], overlay: str | None) -> str:
         except CommandError as err:
             return str(err)
         router = report["Router"]
-        if links is None:  # without discovery, all have to agree with the first node
+        if links is None:  # Without discovery, the first node's topology is the expected one.
             links = _all_links(names) if router["PeerDiscovery"] else set(_known_links(router))
         neighbours = {other for one, other in links if one == host.peer_name}
         for pending in (

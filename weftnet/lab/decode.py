@@ -1,15 +1,18 @@
-"""A decoder of sleeve datagrams, written only from the wire specification.
+"""A decoder of the overlay's UDP datagrams (sleeve and VXLAN), written only from the specification.
 
-It shares no code with the router on purpose: tests use it as an independent reader. The demo shows
-with it what a frame looks like on the wire. Of an encrypted datagram only the outer part is
-readable, by :meth:`Datagram.describe_sealed`. Read as an unencrypted one it has an error or random
-records.
+The decoder deliberately shares no code with the router, so that tests can use it as an independent
+reader. The demo uses it to show what a frame looks like on the wire.
+
+For an encrypted datagram, :meth:`Datagram.describe_sealed` shows the unencrypted header. The
+records of such a datagram are meaningless, or decoding them fails. An unencrypted sleeve datagram
+has this layout:
 
     Ethernet | IP | UDP | sender (6) | records ...
     record:  source peer (6) | destination peer (6) | length L (2) | Ethernet frame (L)
 
-Any bytes decode or yield a :attr:`Datagram.error`; nothing raises. Source of truth:
-docs/protocol/sleeve.md#datagrams, docs/protocol/sleeve.md#special-frames; vectors
+No input raises an exception: malformed bytes result in a :attr:`Datagram.error`.
+
+Ref: docs/protocol/sleeve.md#datagrams, docs/protocol/sleeve.md#special-frames; vectors
 ``sleeve_udp.json`` and the session captures.
 """
 
@@ -27,7 +30,7 @@ SLEEVE_PORT = 6783
 VXLAN_PORT = 6784
 NAME_LEN = 6
 RECORD_HEADER_LEN = 14
-#: Sender, DF bit and sequence number (8), tag (16).
+#: The header of an encrypted datagram: sender (6), DF bit and sequence number (8), tag (16).
 SEALED_HEADER_LEN = NAME_LEN + 8 + 16
 _HEARTBEAT_LEN = 22
 _FRAGMENT_TEST_LEN = 60001
@@ -69,7 +72,7 @@ class Datagram:
     """One UDP datagram of the overlay.
 
     ``ip_len`` is the length of the IP packet on the wire, or of its largest fragment. ``error`` is
-    the reason if the records end too early, else None.
+    None unless the datagram is malformed, for example because a record is truncated.
     """
 
     source: str
@@ -85,7 +88,7 @@ class Datagram:
     payload: bytes
 
     def describe_sealed(self) -> list[str]:
-        """Return an encrypted datagram as readable lines: sender, number, tag, remaining length."""
+        """Describe an encrypted datagram in lines: sender, sequence number, tag and length."""
         field = int.from_bytes(self.payload[NAME_LEN : NAME_LEN + 8])
         channel = "DF" if field >> 63 else "non-DF"
         tag = self.payload[NAME_LEN + 8 : SEALED_HEADER_LEN]
@@ -112,7 +115,7 @@ class Datagram:
 
 @dataclass(slots=True, frozen=True)
 class VxlanDatagram:
-    """One datagram of the fast datapath: a frame between two short IDs.
+    """One VXLAN datagram of the fast path. Its VNI holds the 12-bit short IDs of the two peers.
 
     Ref: docs/protocol/sleeve.md#vxlan-datagrams.
     """
@@ -146,7 +149,7 @@ def _describe_df(source: str, dont_fragment: bool) -> str:
 
 @dataclass(slots=True, frozen=True)
 class _Packet:
-    """An IP packet with UDP, or a fragment of one. IPv6 has ``dont_fragment`` if it is whole."""
+    """An IP packet with UDP, or a fragment of it. Unfragmented IPv6 counts as ``dont_fragment``."""
 
     source: str
     destination: str
@@ -210,7 +213,7 @@ def name(octets: bytes) -> str:
 def decode_payload(payload: bytes) -> tuple[str, tuple[Record, ...], str | None]:
     """Split a UDP payload into sender, records and error.
 
-    Records before an error are kept, as a router does.
+    If a record is malformed, the records before it are still returned, as a router accepts them.
     """
     if len(payload) < NAME_LEN:
         return "", (), f"{len(payload)} bytes are too short for a sender name"
@@ -257,7 +260,7 @@ class Decoder:
 
     IP fragments are reassembled.
 
-    ``port`` is the UDP port that marks a datagram as sleeve, at either end.
+    A datagram counts as sleeve if its source or destination port is ``port``.
     """
 
     def __init__(self, port: int = SLEEVE_PORT) -> None:

@@ -1,6 +1,6 @@
-"""A description of Ethernet frames in one line, and a check of all their checksums.
+"""Functions that describe an Ethernet frame in one line, and verify all its checksums.
 
-The module is independent of the router's C code on purpose. It reads 802.1Q, ARP, IPv4, IPv6
+The module deliberately shares no code with the router's C code. It reads 802.1Q, ARP, IPv4, IPv6
 without extension headers, TCP, UDP, ICMP and ICMPv6, and describes any other frame by its type.
 """
 
@@ -26,9 +26,9 @@ _ICMPV6_NAMES = {
 
 
 def ethernet(frame: bytes) -> tuple[int, int, int | None]:
-    """Return type, offset of the payload, and VLAN id, None if untagged.
+    """Return a frame's EtherType, the offset of its payload, and its VLAN ID (None if untagged).
 
-    The type of a frame that is too short is 0.
+    The EtherType is 0 if the frame is too short to have one.
     """
     if len(frame) < 14:
         return 0, len(frame), None
@@ -104,7 +104,7 @@ def _describe_l4(protocol: int, body: bytes) -> str:
 
 
 def checksum(data: bytes) -> int:
-    """Return the Internet checksum of ``data``, which is 0 if ``data`` includes the right one.
+    """Return the Internet checksum of ``data``; it is 0 if ``data`` includes a correct checksum.
 
     Ref: RFC 1071.
     """
@@ -117,9 +117,9 @@ def checksum(data: bytes) -> int:
 
 
 def bad_checksums(frame: bytes) -> list[str]:
-    """Return the wrong checksums of a frame, as "IPv4", "TCP", "UDP", "ICMP" or "ICMPv6".
+    """Return the protocols with a wrong checksum: "IPv4", "TCP", "UDP", "ICMP" or "ICMPv6".
 
-    Fragments are checked up to the IP header. UDP over IPv4 with checksum 0 has none.
+    In a fragment, only the IP header is checked. In UDP over IPv4, 0 means "no checksum".
     """
     kind, at, _ = ethernet(frame)
     body = frame[at:]

@@ -1,21 +1,22 @@
-"""The init process of a lab, whose exit removes everything that the lab has created.
+"""The guardian: the init process of a lab, whose exit removes everything that the lab created.
 
-:class:`weftnet.lab.namespaces.Namespaces` starts it as ``python -I -S guardian.py FD``.
-FD is one end of a SOCK_SEQPACKET pair, and only the lab's process holds the other end. The guardian
-is the first process of a PID namespace, in which all processes of the lab run.
+:class:`weftnet.lab.namespaces.Namespaces` starts it as ``python -I -S guardian.py FD``. FD is one
+end of a SOCK_SEQPACKET pair, and only the lab's process holds the other end. The guardian forks.
+The inner process is PID 1 of a new PID namespace, in which all programs of the lab run. The outer
+process stays outside that namespace.
 
-When the lab's process ends, even by SIGKILL, the guardian reads end-of-file from the socket and
-exits. Then the kernel kills all other processes in the PID namespace. With the last process and
-descriptor it removes the network namespaces and their devices. Files are on a tmpfs that only these
-mount namespaces see, and disappear with them. Control groups do not end by themselves: the
-guardian's outer half removes those named ``weft-lab-N``, where N is the number in ``pid N``.
+When the lab's process ends, even by SIGKILL, the inner process reads end-of-file from the socket
+and exits. The kernel then kills all other processes in the PID namespace. It removes each network
+namespace and its devices once no process or descriptor refers to it. The lab's files are on a tmpfs
+that only the lab's mount namespaces see, and disappear with them. Cgroups do not disappear by
+themselves, so the outer process removes ``weft-lab-N``, where N is the PID of the inner process.
 
-Rejected: ``ip netns add``, which leaves files in /run/netns; parent-death signals alone, which
-grandchildren do not inherit; and a cgroup, which only a living process can kill.
+Three other designs would not clean up reliably. ``ip netns add`` leaves files in /run/netns.
+Grandchildren do not inherit a parent-death signal. A cgroup needs a surviving process to kill it.
 
-Messages: the lab first gets ``pid N``, this process's id as the lab sees it. Each request ``new``
-has one reply: ``ok`` with two descriptors, for the network and the mount namespace, or ``error
-TEXT``.
+On the socket, the lab first receives ``ready`` and ``pid N``, where N is the PID of the inner
+process as the lab sees it. Each request ``new`` then gets one reply. The reply is either ``ok``
+with the descriptors of a new network namespace and a new mount namespace, or ``error TEXT``.
 
 The guardian uses only the standard library, cgroups.py and syscalls.py.
 """
@@ -40,7 +41,7 @@ def _new_namespace(link: socket.socket) -> None:
     try:
         syscalls.unshare(syscalls.CLONE_NEWNET | syscalls.CLONE_NEWNS)
         syscalls.mount("none", "/", "", syscalls.MS_REC | syscalls.MS_PRIVATE)
-        # /sys/class/net shows the network namespace that mounted it: every host needs its own.
+        # /sys/class/net shows the network namespace that mounted /sys, so each host mounts its own.
         syscalls.mount("sysfs", "/sys", "sysfs")
         kinds = ("net", "mnt")
         descriptors = [os.open(f"/proc/self/ns/{kind}", os.O_RDONLY) for kind in kinds]
@@ -68,7 +69,9 @@ def _serve(link: socket.socket) -> None:
         link.send(f"error {err}".encode())
         return
     link.send(b"ready")
-    sources = select.poll()  # the link keeps the lab's descriptor number, which may pass FD_SETSIZE
+    # select() would not work: the socket keeps the lab's descriptor number, which may exceed
+    # FD_SETSIZE.
+    sources = select.poll()
     sources.register(link, select.POLLIN)
     sources.register(wake_read, select.POLLIN)
     os.chdir("/")
@@ -88,7 +91,7 @@ def _serve(link: socket.socket) -> None:
 
 
 def main() -> None:
-    """Start the inner half in a new PID namespace, wait for its end, and remove control groups."""
+    """Fork the inner process into a new PID namespace, wait for its exit, and remove cgroups."""
     link = socket.socket(fileno=int(sys.argv[1]))
     try:
         syscalls.unshare(syscalls.CLONE_NEWPID)

@@ -1,4 +1,4 @@
-"""A container as runtimes pass it to ``weft attach``: a process in a namespace without network."""
+"""A lab container for ``weft attach``: a process in a network namespace that has no network yet."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ class Guest(Container):
         return f"/proc/{self.pid}/ns/net"
 
     async def attach(self, *words: str) -> list[str]:
-        """Attach the container by ``weft attach`` with further ``words``; return its addresses.
+        """Run ``weft attach`` with the extra arguments ``words``; return the container's addresses.
 
-        The first of each family are :attr:`ipv4` and :attr:`ipv6` from then on.
+        The first address of each family is stored in :attr:`ipv4` and :attr:`ipv6`.
 
         Raises:
             CommandError: the node refuses.
@@ -55,7 +55,7 @@ class Guest(Container):
         return await self.host.detach_guest(self.name, words)
 
     def addresses(self, family: Family = Family.IPV4) -> Sequence[str]:
-        """Return the addresses of :attr:`interface` with prefix length, but link-local ones."""
+        """Return the addresses of :attr:`interface` with prefix length, except link-local ones."""
         argv = ["ip", f"-{family.version}", "-o", "addr", "show", "scope", "global"]
         lines = self.namespaces.tool(self.namespace, argv).splitlines()
         return [line.split()[3] for line in lines if line.split()[1] == self.interface]

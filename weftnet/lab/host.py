@@ -1,4 +1,4 @@
-"""A host of the lab, with an uplink to the switch, its router's bridge, and its containers."""
+"""A lab host, which has an uplink to the lab's switch, runs a Weftnet node, and has containers."""
 
 from __future__ import annotations
 
@@ -32,35 +32,36 @@ Role = Literal["launch", "control", "router", "kube-node", "kube-spare"]
 READY_TIMEOUT_S = 45.0
 BRIDGE = "weave"
 _REPORT_TIMEOUT_S = 20.0
-#: As TimeoutStopSec of weft.service: the supervisor gives each of its children some seconds.
+#: The same as TimeoutStopSec of weft.service. The supervisor gives each child some seconds to stop.
 _STOP_S = 20.0
 _HANDOVER_S = 60.0
-#: Counters and states lag behind the traffic that a caller has just sent.
+#: Delay before a report is fetched, because counters and states lag behind the traffic.
 _REPORT_LAG_S = 0.1
 
 
 def weft_argv() -> list[str]:
-    """Return the command that starts ``weft``: the one next to this Python, else its module."""
+    """Return the command that starts ``weft``: the script next to this Python, or the module."""
     command = Path(sys.executable).with_name("weft")
     return [str(command)] if command.exists() else [sys.executable, "-m", "weftnet.cli"]
 
 
 def weft_environment(code: Path | None = None) -> dict[str, str]:
-    """Return this process's environment, with ``code`` or else its own code in PYTHONPATH."""
+    """Return this process's environment, with ``code`` (by default our own code) in PYTHONPATH."""
     root = code_directory() if code is None else str(code)
     inherited = os.environ.get("PYTHONPATH")
     environ = {**os.environ, "PYTHONPATH": f"{root}:{inherited}" if inherited else root}
-    # releases up to 0.4.0 would take their check of the fast path from the working directory
+    # Without PYTHONSAFEPATH, releases up to 0.4.0 would import their check of the fast path from
+    # the working directory.
     return environ if code is None else environ | {"PYTHONSAFEPATH": "1"}
 
 
 def find_pids(netns: str, role: Role) -> list[int]:
-    """Return the ids of the weft processes in ``role`` in the network namespace at a path.
+    """Return the PIDs of weft processes in ``role`` in the network namespace at path ``netns``.
 
-    A starting node's router counts only once its control is ready.
+    The router of a starting node is left out until the node's control process is ready.
     """
     here = Path(netns).stat().st_ino
-    # as in `weft control` and `python -m weftnet.router`
+    # The role appears in a command line as in `weft control` or in `python -m weftnet.router`.
     modules = {role.encode(), f"weftnet.{role}".encode()}
     found = []
     for entry in Path("/proc").iterdir():
@@ -89,7 +90,7 @@ class Host(Machine):
         self.peer_name = plan.peer_name(index)
         self.containers: list[Container] = []
         self.weft: Process | None = None
-        #: The tree of another release that ``weft`` runs from on this host.
+        #: The source tree of another release, if ``weft`` is to run from that tree on this host.
         self.code: Path | None = None
         self._inside = Path("/run", self.name)
         self.run_path = namespaces.run_path / self.name
@@ -116,10 +117,10 @@ class Host(Machine):
         return f"{self.namespaces.control_group}/{self.name}"
 
     async def prepare_for_runtime(self, script: Path, timeout_s: float) -> None:
-        """Give this host its own files and cgroups, in which all later programs run.
+        """Give this host its own files and cgroups, and run all later programs in them.
 
-        The bash script gets the names of the host and of its cgroup. It runs :func:`cgroups.mount`
-        with the directory that is /run/disk afterwards.
+        The bash ``script`` does the set-up. Its arguments are the names of the host and its cgroup.
+        It must call :func:`cgroups.mount` with a directory that then appears as /run/disk.
 
         Raises:
             CommandError: the script fails.
@@ -182,7 +183,7 @@ class Host(Machine):
     ) -> None:
         """Start ``weft launch`` with more ``options``, wait until it is ready, attach containers.
 
-        ``peers`` are as in :meth:`launch_argv`. With ``cipher`` the node offers only this one.
+        For ``peers``, see :meth:`launch_argv`. With ``cipher``, the node offers only that cipher.
 
         Raises:
             CommandError: the node ended, or is not ready in time; the message has its output.
@@ -213,7 +214,7 @@ class Host(Machine):
             await anyio.sleep(0.01)
 
     async def stand_by(self, *options: str, peers: Sequence[str]) -> Process:
-        """Start a second node with the first one's password; return it once it can take over.
+        """Start a standby node with the running node's password; return it once it can take over.
 
         Raises:
             CommandError: the node ended, or is not ready in time; the message has its output.
@@ -235,7 +236,7 @@ class Host(Machine):
         """Stop the node, and wait until ``standby`` has replaced it.
 
         Raises:
-            CommandError: the node does not end in good order.
+            CommandError: the old node exits with an error.
         """
         old, self.weft = self.weft, standby
         if old is not None:
@@ -285,7 +286,7 @@ class Host(Machine):
         return code
 
     def pids(self, role: Role) -> list[int]:
-        """Return the ids, as seen here, of this host's weft processes in ``role``."""
+        """Return the PIDs, as seen outside the lab, of this host's weft processes in ``role``."""
         return find_pids(self.namespace.net_path, role)
 
     def kill_router(self, signal_number: int = signal.SIGKILL) -> int:
@@ -314,7 +315,7 @@ class Host(Machine):
     async def weft_command(self, *arguments: str, check: bool = True) -> str:
         """Run a short ``weft`` command on this host and return its output.
 
-        It is not given the socket of the node's HTTP API; :meth:`ask_weft` adds that.
+        The command does not get ``--http-addr`` for the node's API; :meth:`ask_weft` adds that.
 
         Raises:
             CommandError: the command fails.
@@ -325,7 +326,9 @@ class Host(Machine):
         return done.stdout
 
     async def report(self) -> dict[str, Any]:
-        """Return the node's JSON report; by HTTP, since polling with a command would fill a core.
+        """Return the node's JSON report.
+
+        This uses HTTP directly, because polling with a ``weft`` command would use a whole core.
 
         Raises:
             CommandError: the node does not respond.
@@ -334,7 +337,7 @@ class Host(Machine):
         return msgspec.json.decode(await self._get_json("/report"), type=dict[str, Any])
 
     async def _get_json(self, path: str) -> bytes:
-        # a control process that replaces another may not listen yet
+        # Retry, because a control process that has just replaced another may not listen yet.
         api = httpcore2.AsyncConnectionPool(uds=str(self.run_path / "weave.sock"), retries=4)
         try:
             with anyio.fail_after(_REPORT_TIMEOUT_S):

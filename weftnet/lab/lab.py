@@ -1,4 +1,4 @@
-"""A lab of hosts on a switch, in network namespaces, for the length of an ``async with``.
+"""The class :class:`Lab`: hosts on a switch, built in network namespaces for one ``async with``.
 
 ::
 
@@ -11,12 +11,12 @@
         one, other = lab.hosts[0].containers[0], lab.hosts[2].containers[0]
         print((await one.ping(other)).median_ms)
 
-Nothing of a lab is visible outside: no entry in ``ip netns``, no device in the root namespace, no
-file. So several labs can run at the same time. Everything disappears when the process ends, even by
-SIGKILL (weftnet/lab/guardian.py); the end of the ``async with`` only removes it earlier.
+A lab is invisible from outside: it has no entry in ``ip netns``, no device in the root namespace,
+and no file. Several labs can therefore run at the same time. Leaving the ``async with`` removes the
+lab. So does the end of the process, even by SIGKILL (see weftnet/lab/guardian.py).
 
-Loss and partitions act on the switch, in the bridge's forward hook. A drop in a host's own output
-would return EPERM to the sender, which a real network never does.
+Packet loss and partitions are applied on the switch, in the bridge's forward hook. A drop in a
+host's own output hook would return EPERM to the sender, which a real network never does.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ _TIMEOUT_S = 60.0
 
 
 class Lab:
-    """A lab that exists for the length of an ``async with``, with all its nodes and containers.
+    """A set of hosts, with their nodes and containers, that exists during an ``async with``.
 
-    ``underlay_mtu`` is that of each host's uplink, ``switch_mtu`` that of the switch's ports,
-    ``containers`` the number per host. ``underlay`` names the families of the hosts' addresses as
-    ``--ip-families`` does: one word for all hosts, or one for each.
+    ``containers`` is the number of containers per host. ``underlay_mtu`` is the MTU of each host's
+    uplink, and ``switch_mtu`` is the MTU of the switch's ports. ``underlay`` gives the IP families
+    of the hosts' addresses as a value of ``--ip-families``: one for all hosts, or one per host.
 
     Raises:
         ConfigError: the user is not root, a tool is missing, or an argument is out of range.
@@ -115,7 +115,7 @@ class Lab:
             await to_thread.run_sync(self._close)
 
     def _add_logs(self, error: Exception) -> None:
-        """Put the end of each node's log into the traceback, since the logs go with the lab."""
+        """Add the end of each node's log to ``error``, because the logs disappear with the lab."""
         for host in self.hosts:
             with suppress(OSError):  # the caller has closed the process
                 if host.weft is not None:
@@ -203,7 +203,7 @@ class Lab:
     def new_container(self, host: Host, name: str, *, mac: str, ipv4: str, ipv6: str) -> Container:
         """Create a container with a veth to ``host``, not yet on a bridge.
 
-        Addresses have a prefix length.
+        ``ipv4`` and ``ipv6`` must include a prefix length.
         """
         container = Container(
             self.namespaces,
@@ -244,12 +244,14 @@ class Lab:
         cipher: str | None = None,
         keys: bool = False,
     ) -> None:
-        """Start all nodes, attach all containers, and wait until these reach each other.
+        """Start all nodes, attach all containers, and wait until the containers reach each other.
 
-        With ``mesh`` or a password each host gets one target and discovers the others. In a
-        line or ring it gets its neighbours, without discovery. Otherwise the hosts read the lab's
-        peers file. With ``keys`` the first host invites all others, which join by its tokens.
-        ``connect_timeout_s`` None skips the wait for connections.
+        By default the nodes read the lab's peers file. With ``mesh``, ``keys`` or ``password``,
+        they join the mesh instead. In the topology "mesh", each node then connects to the first
+        host and discovers the others. In a line or ring, it connects only to its neighbours.
+
+        With ``keys``, the first host invites all others, which join with its tokens. If
+        ``connect_timeout_s`` is None, the method does not wait for the containers.
 
         Raises:
             WeftError: a router does not start, or a container stays unreachable.
@@ -291,7 +293,9 @@ class Lab:
             links = plan.links(self.nodes, self.topology)
             numbers = [one for one, other in links if other == host.index]
         theirs = (self._families[number - 1] for number in numbers)
-        shared = (next(one for one in each if one in host.underlay) for each in theirs)
+        shared = (
+            next(family for family in families if family in host.underlay) for families in theirs
+        )
         return list(map(plan.underlay_address, numbers, shared))
 
     async def wait_connected(self, timeout_s: float = _TIMEOUT_S) -> None:
@@ -308,10 +312,11 @@ class Lab:
     async def converged(
         self, *hosts: Host, overlay: str | None = None, timeout_s: float = _TIMEOUT_S
     ) -> float:
-        """Wait until topology, routes, paths and hooks are final; return the seconds that took.
+        """Wait until topology, routes, paths and flow cache are stable; return the seconds taken.
 
-        ``hosts``, by default all, have to form one mesh without other peers, and a full mesh if
-        they discover peers. With ``overlay``, "fastdp" or "sleeve", every connection has to use it.
+        ``hosts`` (by default all) must form one mesh that has no other peers. If they discover
+        peers, it must be a full mesh. If ``overlay`` is "fastdp" or "sleeve", the method also waits
+        until every connection uses that encapsulation.
 
         Raises:
             CommandError: the wait takes too long; the message says what is pending.
@@ -349,7 +354,7 @@ class Lab:
         self._apply_faults()
 
     def dropped_by_switch(self) -> int:
-        """Return the number of packets dropped by loss and partitions since these were last set."""
+        """Return the number of packets dropped since loss or partitions were last changed."""
         if not self._loss and not self._partitions:
             return 0
         listing = self.namespaces.tool(
@@ -358,7 +363,7 @@ class Lab:
         return sum(int(number) for number in re.findall(r"counter packets (\d+)", listing))
 
     def set_switch_mtu(self, mtu: int) -> None:
-        """Set the MTU of switch and ports. Below the hosts' MTU it drops packets silently."""
+        """Set the MTU of the switch and its ports. The switch drops larger packets silently."""
         ports = [host.port for host in self.hosts]
         self.switch.ip(*(f"link set {port} mtu {mtu}" for port in [*ports, SWITCH]))
 
@@ -385,8 +390,8 @@ class Lab:
     def raw_pair(self, mtu: int | None = None) -> tuple[Container, Container]:
         """Return two containers on the first two hosts, joined by veth and bridges only.
 
-        This is the reference without an overlay: container, bridge of host, switch, bridge of host,
-        container. Loss on the switch affects it too.
+        This pair is the baseline for measurements without an overlay. Its path is: container, host
+        bridge, switch, host bridge, container. Loss on the switch affects this path too.
         """
         if "raw" not in self._pairs:
             self._pairs["raw"] = references.raw_pair(self, self._underlay_mtu)
@@ -431,7 +436,7 @@ async def _until_reachable(one: Container, other: Container, timeout_s: float) -
             if (await one.ping(other, count=1, wait_s=0.5)).ok:
                 return
         except CommandError as err:
-            cause = err  # a busy machine may not even end the command in time
+            cause = err  # On a busy machine, even the ping command itself may time out.
         if anyio.current_time() > deadline:
             message = f"{one.name} does not reach {other.name} within {timeout_s:g} s"
             raise CommandError(message) from cause

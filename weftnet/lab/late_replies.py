@@ -1,7 +1,7 @@
-"""Echo replies that arrive after ping has ended.
+"""Counting of ICMP echo replies that arrive after ping has exited.
 
-Once ping has a reply, it waits for the last one only an interval or two round trips, whatever
-``-W`` says. On a busy machine a reply may take longer than that without being lost.
+Once ping has received any reply, it waits for the last reply for only one interval or two round
+trips, regardless of ``-W``. On a busy machine a reply may take longer without being lost.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ def listener(*, ipv6: bool) -> socket.socket:
 async def with_late_replies(
     result: PingResult, seen: socket.socket, source: str, wait_s: float
 ) -> PingResult:
-    """Add the replies of ``source`` to the last requests, as far as they come within ``wait_s``."""
+    """Return ``result`` plus the missing last replies that ``source`` sends within ``wait_s``.
+
+    ``seen`` is a :func:`listener` that was opened before ping started.
+    """
     counted = set(result.sequence_numbers)
     awaited = set(range(max(counted, default=result.sent) + 1, result.sent + 1))
     by_run: defaultdict[int, set[int]] = defaultdict(set)
@@ -42,14 +45,15 @@ async def with_late_replies(
             await anyio.wait_readable(seen)
             try:
                 packet, sender = seen.recvfrom(128)
-            except BlockingIOError:  # its checksum was wrong
+            except BlockingIOError:  # The kernel dropped the packet for its wrong checksum.
                 continue
             message = packet[(packet[0] & 15) * 4 :] if seen.family == socket.AF_INET else packet
             if len(message) >= _ECHO.size and sender[0] == source:
                 kind, run, number = _ECHO.unpack_from(message)
                 if kind == _ECHO_REPLY[seen.family]:
                     by_run[run].add(number)
-                    # another ping may run at the same time; ours has all that was counted
+                    # Another ping may be running. Ours is the one whose ICMP identifier has all the
+                    # sequence numbers that ping has counted.
                     runs = [each & awaited for each in by_run.values() if each >= counted]
                     late = min(runs, key=len, default=set())
     numbers = (*result.sequence_numbers, *sorted(late))

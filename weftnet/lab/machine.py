@@ -1,4 +1,4 @@
-"""A host's place on the underlay: its address, and its uplink to the switch."""
+"""The underlay side of a lab host: its addresses, and its uplink to the lab's switch."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from weftnet.lab.node import Node
 
 
 class Machine(Node):
-    """A namespace on the switch, with a number from 1. ``port`` is its port there.
+    """A namespace that is connected to the switch.
 
-    ``underlay`` has its addresses by family, and ``address`` is the first of them.
+    ``index`` numbers the machines from 1. ``port`` is the machine's port on the switch.
+    ``underlay`` has the machine's addresses by IP family, and ``address`` is the first of them.
     """
 
     uplink = "eth0"
@@ -36,7 +37,7 @@ class Machine(Node):
         self._switch = switch
 
     def connect_uplink(self) -> None:
-        """Give the uplink its addresses, and set it up."""
+        """Give the uplink its addresses, and bring it up."""
         self.sysctl(
             {f"net/ipv6/conf/{self.uplink}/disable_ipv6": int(Family.IPV6 not in self.underlay)}
         )
@@ -51,11 +52,11 @@ class Machine(Node):
         )
 
     def set_underlay_mtu(self, mtu: int) -> None:
-        """Set the MTU of this host's uplink. The switch port keeps its own."""
+        """Set the MTU of this host's uplink. The MTU of the switch port does not change."""
         self.ip(f"link set {self.uplink} mtu {mtu}")
 
     async def set_underlay_offloads(self, *, on: bool) -> None:
-        """Switch the uplink's offloads at both ends.
+        """Switch the offloads on or off at both ends of the uplink.
 
         With offloads on, UDP GSO batches of 64 KiB cross the switch unsegmented. Then loss hits
         many datagrams at once, and the MTUs of the switch have no effect.

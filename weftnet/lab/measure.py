@@ -1,6 +1,6 @@
-"""The results of ping and iperf3 as numbers, parsed from their output; no I/O.
+"""Parsers that turn the output of ping and iperf3 into numbers. Sans-IO.
 
-Sources of truth: iputils ping's reply lines, iperf3's JSON (``-J``, version 3.9 and later).
+Ref: iputils ping's reply lines, iperf3's JSON (``-J``, version 3.9 and later).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class MeasureError(WeftError):
 class PingResult:
     """The result of one ping run. Times are round trips in milliseconds, in order of arrival.
 
-    Replies that came after ping had ended have no time.
+    Replies that arrived after ping had exited count as received, but are not in ``times_ms``.
     """
 
     sent: int
@@ -62,7 +62,10 @@ class PingResult:
 
 @dataclass(slots=True, frozen=True)
 class IperfResult:
-    """The result of an iperf3 run. ``gbps`` is goodput at the receiver; TCP has no lost packets."""
+    """The result of an iperf3 run.
+
+    ``gbps`` is the goodput at the receiver. For TCP, ``packets`` and ``lost_fraction`` are 0.
+    """
 
     gbps: float
     seconds: float
@@ -78,7 +81,7 @@ class IperfResult:
 
 
 def parse_ping(output: str) -> PingResult:
-    """Parse ping's text, without duplicate replies (marked DUP!).
+    """Parse ping's output. Duplicate replies (marked DUP!) are ignored.
 
     Raises:
         MeasureError: the text has no summary line.

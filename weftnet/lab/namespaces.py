@@ -1,12 +1,12 @@
-"""Network namespaces without names, and processes inside them, which end with this process.
+"""Unnamed network namespaces for a lab, and processes in them. All end when this process ends.
 
-A :class:`Namespaces` owns one guardian (guardian.py) and one worker thread. The worker is in
-the guardian's PID namespace, so that its child processes are killed with the guardian. For each
-call it enters a network namespace, and a mount namespace if needed, and leaves them afterwards. No
-other thread changes namespaces.
+A :class:`Namespaces` owns one worker thread and one *guardian*, which is the init process of the
+lab's PID namespace (see guardian.py). The worker starts its child processes in that PID namespace,
+so they are killed when the guardian exits. For each call, the worker enters a network namespace,
+and a mount namespace if needed, and leaves them afterwards. No other thread changes namespaces.
 
-A :class:`Namespace` is two descriptors. :meth:`Namespaces.close` may be called twice. Without a
-call the end of this process has the same effect.
+A :class:`Namespace` consists of two descriptors. :meth:`Namespaces.close` may be called more than
+once. If it is never called, the end of this process has the same effect.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Namespaces:
     """The namespaces of a lab, and the processes inside them.
 
     Raises:
-        PlatformError: the user lacks the privilege, or the kernel a kind of namespace.
+        PlatformError: the user lacks the privilege, or the kernel lacks a kind of namespace.
     """
 
     def __init__(self) -> None:
@@ -156,7 +156,7 @@ class Namespaces:
             syscalls.setns(self._own_net, syscalls.CLONE_NEWNET)
 
     def set_prefix(self, namespace: Namespace, prefix: Sequence[str]) -> None:
-        """Let :meth:`popen` start programs there by ``prefix``, a command that executes another."""
+        """Make :meth:`popen` put ``prefix``, such as nsenter, before commands in ``namespace``."""
         self._prefixes[namespace] = prefix
 
     def popen(
@@ -210,7 +210,7 @@ class Namespaces:
             raise PlatformError("ip", f"{line} (in {namespace.name})", reason)
 
     def tool(self, namespace: Namespace, argv: Sequence[str], stdin: str = "") -> str:
-        """Run a short set-up tool (tc, nft) inside and return its output.
+        """Run a short set-up tool (tc, nft) in ``namespace`` and return its output.
 
         Raises:
             PlatformError: the tool fails.
@@ -269,14 +269,14 @@ class Namespaces:
             return
         self._closed = True
         self._link.close()
-        # Children first: the guardian's inner half ends only when all processes in its PID
-        # namespace are reaped, and this process has to reap its own children.
+        # Wait for the children first. The guardian's inner process ends only when all processes in
+        # its PID namespace are reaped, and only this process can reap its own children.
         ending = [*self._children, self._guardian]
         try:
             for process in ending:
                 process.wait(_GUARDIAN_TIMEOUT_S)
         except subprocess.TimeoutExpired:
-            self._guardian.kill()  # the inner half is killed with the outer one
+            self._guardian.kill()  # The guardian's inner process dies with the outer process.
             for process in ending:
                 process.wait()
         self._worker.shutdown()

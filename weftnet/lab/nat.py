@@ -1,11 +1,12 @@
-"""NAT routers between hosts of a lab and its switch, which then routes as the internet does.
+"""NAT routers between a lab's hosts and its switch. The switch then acts as an internet router.
 
 ::
 
     h2 ──┐ 192.168.n.0/24                  198.51.100.4n/30
     h3 ──┴─ lan0 [NAT n] wan0 ══ natn [switch] sw0 ── h1, with its usual address
 
-The hop between two NATs matters: a datagram with a TTL of 2 must end there.
+The switch is one routed hop between two NATs. That matters for NAT traversal: a datagram with a TTL
+of 2 must expire at the switch, before it reaches the other NAT.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ async def put_behind_nat(
 ) -> Node:
     """Move hosts into a LAN behind a new NAT, before their nodes start; return the NAT.
 
-    Without ``drops_strangers`` a datagram that nobody has asked for reaches the NAT's own stack,
-    and its entry in conntrack takes the port.
+    If ``drops_strangers`` is False, an unsolicited datagram from outside reaches the NAT's own IP
+    stack. Its conntrack entry then occupies the port, so the NAT cannot use it for that sender.
     """
     number = hosts[0].index
     nat, switch = lab.new_node(f"nat{number}"), lab.switch
@@ -66,5 +67,5 @@ async def put_behind_nat(
 
 
 def public_address(first: Host) -> str:
-    """Return the outer address of the NAT whose first host this is."""
+    """Return the public address of a NAT; ``first`` is the first host that was put behind it."""
     return f"198.51.100.{4 * first.index + 2}"

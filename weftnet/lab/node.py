@@ -1,4 +1,7 @@
-"""The common part of hosts and containers: a namespace in which commands run."""
+"""The base class of a lab's hosts, containers and switch: a namespace in which commands run.
+
+A :class:`Node` here is any namespace of the lab. It is not a Weftnet node.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,8 @@ from weftnet.lab.sniff import Capture
 
 T = TypeVar("T")
 
-#: Settings of every namespace of a lab, written before the first link appears. Bridged frames do
-#: not pass iptables unless a test asks for it, since that lowers the throughput. IPv6
+#: The sysctls of every namespace in a lab, written before its first link appears. Bridged frames
+#: bypass iptables unless a test changes that, because iptables lowers the throughput. IPv6
 #: addresses are usable at once. Lab.facts() records the bridge settings.
 SYSCTLS: dict[str, int] = {
     "net/bridge/bridge-nf-call-iptables": 0,
@@ -27,7 +30,8 @@ SYSCTLS: dict[str, int] = {
     "net/ipv6/conf/default/router_solicitations": 0,
 }
 
-#: Names a directory that keeps the standard error of all programs that :meth:`Node.spawn` starts.
+#: The variable that names a directory in which to keep the standard error of every program that
+#: :meth:`Node.spawn` starts.
 LOGS_VARIABLE = "WEFT_LAB_LOGS"
 
 _OFFLOADS = ("tx", "rx", "sg", "tso", "gso", "gro", "tx-udp-segmentation")
@@ -52,7 +56,7 @@ class Node:
         stdin: bytes = b"",
         env: Mapping[str, str] | None = None,
     ) -> Completed:
-        """Run a program here to its end, and kill what it leaves running.
+        """Run a program in this namespace until it exits, and kill what it leaves running.
 
         Raises:
             CommandError: the exit status is not 0 with ``check``, or the program takes too long.
@@ -71,7 +75,7 @@ class Node:
     def spawn(
         self, *argv: str, stdin: bytes = b"", env: Mapping[str, str] | None = None
     ) -> Process:
-        """Start a program here, which ends when the caller closes it, or with the lab.
+        """Start a program in this namespace. It runs until the caller closes it or the lab ends.
 
         Raises:
             PlatformError: the program cannot be started.
@@ -126,7 +130,7 @@ class Node:
         """
         state = "on" if on else "off"
         features = [word for name in _OFFLOADS for word in (name, state)]
-        # ethtool also fails for features that cannot change, so check the result instead
+        # ethtool -K also fails if any feature is fixed. Ignore its status and check the result.
         done = await self.run("ethtool", "-K", interface, *features, check=False)
         shown = (await self.run("ethtool", "-k", interface)).stdout
         if f"generic-segmentation-offload: {state}" not in shown:

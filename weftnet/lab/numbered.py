@@ -1,4 +1,4 @@
-"""Numbered UDP datagrams between containers, which show each loss, duplicate and pause.
+"""Test traffic of numbered UDP datagrams between containers, to detect loss, duplicates and pauses.
 
 ::
 
@@ -29,9 +29,9 @@ BROADCAST: Final = "255.255.255.255"
 GROUP: Final = "239.1.1.1"
 
 _PORT: Final = 7300
-#: The indices of sender and destination, and the number.
+#: The payload: the index of the sender, the index of the destination, and the sequence number.
 _DATAGRAM: Final = struct.Struct("!HHI")
-#: A datagram that arrives later than this after the last one was sent counts as lost.
+#: Time to keep receiving after the last datagram was sent. Later arrivals count as lost.
 _DRAIN_S: Final = 0.5
 _BUFFER_BYTES: Final = 8 << 20
 
@@ -40,8 +40,9 @@ _BUFFER_BYTES: Final = 8 << 20
 class Flow:
     """What one container has received from one sender for one destination.
 
-    ``gap_s`` is the longest time without a datagram. ``last_loss_at`` is when the last lost one was
-    sent, and ``last_arrival_at`` when the last one arrived: by ``time.monotonic``, or 0 for none.
+    ``gap_s`` is the longest time without a datagram. ``last_loss_at`` is when the last lost
+    datagram was sent, and ``last_arrival_at`` is when the last datagram arrived. Both are values of
+    ``time.monotonic``, or 0 if there was no such datagram.
     """
 
     sender: str
@@ -67,10 +68,10 @@ def join_group(container: Container) -> socket.socket:
 
 
 class NumberedTraffic:
-    """Datagrams from each container to each destination, for the length of a ``with``.
+    """A context manager that sends datagrams from each container to each destination.
 
-    A destination is :data:`BROADCAST`, the address of one of the containers, or :data:`GROUP`,
-    which they must have joined.
+    A destination is :data:`BROADCAST`, :data:`GROUP`, or the address of one of the containers. For
+    :data:`GROUP`, the containers must have joined the group with :func:`join_group`.
     """
 
     def __init__(
@@ -81,7 +82,7 @@ class NumberedTraffic:
         self._interval_s = 1 / per_s
         self._sockets: list[socket.socket] = []
         self._sent_at: list[float] = []
-        #: Numbers and times of arrival, by the indices of sender, receiver and destination.
+        #: Sequence numbers and arrival times, by the indices of sender, receiver and destination.
         self._arrivals = defaultdict[tuple[int, int, int], list[tuple[int, float]]](list)
         self._stopped = threading.Event()
         self._stack = ExitStack()
@@ -90,7 +91,7 @@ class NumberedTraffic:
         with ExitStack() as stack:
             for each in self._containers:
                 self._sockets.append(stack.enter_context(each.call(partial(_open, each.interface))))
-            # a thread, because set-up commands block the event loop
+            # Use a thread, because the lab's set-up commands block the event loop.
             thread = threading.Thread(target=self._run, name="lab-numbered")
             thread.start()
             stack.callback(thread.join)
@@ -107,7 +108,7 @@ class NumberedTraffic:
         return all(each and self._sent_at[each[-1][0]] > since for each in arrivals)
 
     def flows(self) -> list[Flow]:
-        """Return the result of each flow, after the ``with``."""
+        """Return the result of each flow. Call this after the ``with`` block."""
         return [self._flow(*key) for key in self._expected()]
 
     def _expected(self) -> list[tuple[int, int, int]]:
@@ -145,7 +146,7 @@ class NumberedTraffic:
         self._sent_at.append(time.monotonic())
         for sender, each in enumerate(self._sockets):
             for index, destination in enumerate(self._destinations):
-                with suppress(OSError):  # shows as a loss
+                with suppress(OSError):  # A failed send is counted as a lost datagram.
                     each.sendto(_DATAGRAM.pack(sender, index, number), (destination, _PORT))
 
     def _receive_until(self, end: float) -> None:
@@ -163,7 +164,7 @@ class NumberedTraffic:
         with suppress(BlockingIOError):
             while True:
                 sender, index, number = _DATAGRAM.unpack(self._sockets[receiver].recv(64))
-                if number < len(self._sent_at):  # else it is a late one of an earlier run
+                if number < len(self._sent_at):  # A higher number is left over from an earlier run.
                     self._arrivals[sender, receiver, index].append((number, time.monotonic()))
 
 

@@ -1,4 +1,4 @@
-"""Container images made without a builder: an OCI layout in a tar file."""
+"""Functions that write a container image as an OCI layout in a tar file, without a build tool."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def build_image(program: Path, name: str, target: Path) -> None:
 
 
 def write_images(layers: Sequence[bytes], configs: Mapping[str, Any], target: Path) -> None:
-    """Write images that have the same layers; ``configs`` has each one's settings by its name."""
+    """Write images that share the same layers. ``configs`` maps each image's name to its config."""
     blobs: dict[str, bytes] = {}
 
     def blob(content: bytes, media: str) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The names and addresses of a lab's hosts and containers; no I/O.
+"""The naming and addressing plan for a lab's hosts and containers. Sans-IO.
 
     underlay   10.99.0.H/24          host H on the switch
                fd99::H/64
@@ -6,7 +6,7 @@
                fd77:6566:7400::H:C/64
     peers      ce:HH:00:00:00:HH     nickname hH
 
-Source of truth: docs/reference/host.md#names (default range 10.32.0.0/12); the rest is our choice.
+Ref: docs/reference/host.md#names (default range 10.32.0.0/12). All other values are arbitrary.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ def check(tools: Iterable[str] = ALWAYS) -> None:
 
 @functools.cache
 def _obstacle() -> str:
-    """Return what keeps root from running nodes here, with the remedy; "" if nothing does."""
+    """Return why root cannot run nodes on this machine, with the remedy; "" if root can."""
     status = Path("/proc/self/status").read_bytes()
     effective = int(status.partition(b"\nCapEff:")[2].split()[0], 16)
     if lacking := [name for name, bit in _CAPABILITIES.items() if not effective >> bit & 1]:

@@ -38,10 +38,10 @@ class Completed:
 
 
 class Process:
-    """A running program and its process group, which end with the lab at the latest.
+    """A running program and its process group. Both are killed at the latest when the lab ends.
 
-    With ``log``, its standard error goes to that new file, which stays. The output can still be
-    read after the lab's end.
+    If ``log`` is given, standard error goes to that new file, which is not removed afterwards.
+    :meth:`stdout` and :meth:`stderr` still work after the lab has ended.
 
     Raises:
         PlatformError: the program cannot be started.
@@ -81,7 +81,7 @@ class Process:
 
     @property
     def pid(self) -> int:
-        """Process id as seen outside the lab; inside it is another."""
+        """The PID as seen outside the lab. Inside the lab's PID namespace it is different."""
         return self._popen.pid
 
     @property
@@ -113,7 +113,7 @@ class Process:
         return self._popen.wait()
 
     def kill(self, signal_number: int = signal.SIGKILL) -> None:
-        """Send a signal to the process alone, unless it has ended."""
+        """Send a signal to the process but not to its group. Do nothing if it has ended."""
         self._popen.send_signal(signal_number)
 
     def kill_group(self, signal_number: int = signal.SIGKILL) -> None:
@@ -123,7 +123,7 @@ class Process:
                 os.killpg(self._popen.pid, signal_number)
 
     async def stop(self, signal_number: int = signal.SIGTERM, timeout_s: float = 5.0) -> int:
-        """End the process by ``signal_number``, or later by SIGKILL; return the exit status."""
+        """Send a signal, and SIGKILL to the group after ``timeout_s``; return the exit status."""
         self.kill(signal_number)
         try:
             return await self.wait(timeout_s)
@@ -142,7 +142,7 @@ class Process:
         return f"{self._where}: {shlex.join(self.argv)} → {status}: {output or 'no output'}"
 
     def close(self) -> None:
-        """Kill the group if it runs and drop the captured output."""
+        """Kill the process group if the process still runs, and discard the captured output."""
         self.kill_group()
         self._popen.wait()
         self._at_lab_close.discard(self._keep_output)

@@ -1,4 +1,7 @@
-"""The references for measurements between a lab's first hosts: raw veth, kernel VXLAN, socat."""
+"""Baselines against which measurements compare Weftnet: raw veth, kernel VXLAN, and socat.
+
+Each baseline is a pair of containers on a lab's first two hosts, connected without Weftnet.
+"""
 
 from __future__ import annotations
 
@@ -90,7 +93,7 @@ def vxlan_pair(lab: Underlay, underlay_mtu: int) -> tuple[Container, Container]:
 
 @asynccontextmanager
 async def socat_pair(lab: Underlay, mtu: int) -> AsyncIterator[tuple[Container, Container]]:
-    """Create two containers on bridges that socat connects, by a UDP datagram for each frame."""
+    """Create two containers on bridges that socat connects, with one UDP datagram per frame."""
     one, other = _ends(lab)
     containers = []
     with ExitStack() as running:

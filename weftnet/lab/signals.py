@@ -28,10 +28,11 @@ class Ended(Generic[T]):
 async def until_signal(work: Callable[[], Awaitable[T]]) -> Ended[T]:
     """Do the work until it ends or SIGINT, SIGTERM or SIGHUP cancels it.
 
-    A signal takes precedence over an error: Ctrl-C also ends a program that is just being started.
+    A signal takes precedence over an error. Ctrl-C also kills any program that is just being
+    started, and the resulting error is only a side effect.
 
     Raises:
-        WeftError: the work raised it. Any other exception comes in a group.
+        WeftError: ``work`` raised this error. Any other exception is wrapped in an exception group.
     """
     caught = 0
     failed: WeftError | None = None
@@ -45,7 +46,8 @@ async def until_signal(work: Callable[[], Awaitable[T]]) -> Ended[T]:
 
         async def watch(*, task_status: anyio.abc.TaskStatus[None]) -> None:
             with anyio.open_signal_receiver(*_SIGNALS) as signals:
-                for each in _SIGNALS:  # the receiver gets a signal some turns of the loop later
+                # Record a signal at once; the receiver sees it only some loop iterations later.
+                for each in _SIGNALS:
                     signal.signal(each, record)
                 task_status.started()
                 await anext(signals)
@@ -54,7 +56,7 @@ async def until_signal(work: Callable[[], Awaitable[T]]) -> Ended[T]:
         await group.start(watch)
         try:
             result = await work()
-        except WeftError as err:  # raised below, outside the group that would wrap it
+        except WeftError as err:  # Raise it below, so that the task group does not wrap it.
             failed = err
         group.cancel_scope.cancel()
     if caught:

@@ -1,4 +1,4 @@
-"""Packet capture on an interface of a lab, with packets as on a real wire.
+"""Packet capture on an interface in a lab, which shows packets as they would be on a real wire.
 
 The capture uses a packet socket with virtio headers instead of tcpdump. On veth the kernel passes
 GSO packets of 64 KiB with partial checksums, and only the virtio header has the segment size. UDP
@@ -50,7 +50,7 @@ class Packet:
 
 
 class Capture:
-    """A capture that records from its creation to ``close()``; also a context manager.
+    """A capture that records from its creation until ``close()``. It is also a context manager.
 
     Raises:
         OSError: the interface does not exist.
@@ -98,7 +98,7 @@ class Capture:
         self.take()
 
     def close(self) -> None:
-        """Stop the capture. Packets not read by :meth:`packets` before are lost."""
+        """Stop the capture. Packets that :meth:`packets` has not read yet are lost."""
         self._socket.close()
 
     def __enter__(self) -> Self:
@@ -114,7 +114,7 @@ class Capture:
 
 
 def _open(interface: str) -> socket.socket:
-    # Protocol 0 receives nothing: no packet slips in before the options are set.
+    # A socket with protocol 0 receives nothing, so no packet is queued before the options are set.
     sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
     try:
         sock.setsockopt(socket.SOL_SOCKET, uapi.SO_RCVBUFFORCE, BUFFER_BYTES)
@@ -150,9 +150,9 @@ def _unpack(data: bytes, control: list[tuple[int, int, bytes]], outgoing: bool) 
 def segment_udp(frame: bytes, payload_bytes: int) -> Iterator[bytes]:
     """Segment an Ethernet/IPv4/UDP GSO packet into the datagrams that a NIC would have sent.
 
-    Each datagram gets ``payload_bytes`` of UDP payload, the last one the rest. Each has its own
-    lengths, the next IP identification and a correct IP checksum. The UDP checksum is 0, for
-    "none".
+    Each datagram except the last gets ``payload_bytes`` of UDP payload. Each has its own length
+    fields, the next IP identification and a correct IP checksum. The UDP checksum is 0, which means
+    "no checksum".
     """
     ip_at = 14
     header_len = (frame[ip_at] & 0x0F) * 4

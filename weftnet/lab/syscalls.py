@@ -1,7 +1,7 @@
-"""The Linux system calls about namespaces that Python 3.11 does not offer.
+"""Wrappers for the Linux system calls for namespaces and mounts, which Python 3.11 lacks.
 
-The guardian imports this module too and runs without site packages, so it uses only the standard
-library. Every function raises OSError with the kernel's errno.
+The lab's init process (guardian.py) imports this module and runs without site packages, so the
+module uses only the standard library. Every function raises OSError with the kernel's errno.
 """
 
 from __future__ import annotations

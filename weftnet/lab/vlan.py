@@ -1,4 +1,4 @@
-"""802.1Q interfaces in containers, also on kernels built without VLAN devices.
+"""802.1Q interfaces in a lab's containers, even on kernels that were built without VLAN devices.
 
 With CONFIG_VLAN_8021Q this is ``ip link add ... type vlan``. Without it, a veth pair and two BPF
 programs do the same. Frames sent by ``eth0.5`` arrive at the other end of the pair, get a tag and
@@ -138,7 +138,7 @@ def load_program(program: bytes, kind: int) -> int:
     """Load a BPF program and return its descriptor.
 
     Raises:
-        OSError: the kernel refuses, or this machine's call number is unknown.
+        OSError: the kernel refuses, or the number of bpf(2) on this architecture is unknown.
     """
     code = ctypes.create_string_buffer(program, len(program))
     licence = ctypes.create_string_buffer(b"GPL")

@@ -1,1 +1,1 @@
-"""The forms in which the API shows a node: status text, report, metrics, overview."""
+"""The renderers that turn a node's state into status text, report, metrics and web UI records."""

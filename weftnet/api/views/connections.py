@@ -1,6 +1,10 @@
-"""The records of connections, paths and forwarders: control's view with the router's measurements.
+"""The status records of a node's connections, of its paths to peers, and of its forwarders.
 
-Source of truth: docs/reference/scripting.md#status-texts, docs/reference/scripting.md#paths,
+Each record combines what the control process knows with what the router process measures. A
+*forwarder* is the part of the router that sends datagrams to one neighbour. A *target* is an
+address that the node tries to connect to.
+
+Ref: docs/reference/scripting.md#status-texts, docs/reference/scripting.md#paths,
 vectors ``http_api_samples.json``.
 """
 
@@ -26,10 +30,10 @@ from weftnet.contract.status import (
     RouteKind,
 )
 
-#: All states in the order of the summary; Weave Net does not count the last.
+#: All connection states, in the order of the status summary. Weave Net does not count "waiting".
 STATES: Final = ("established", "pending", "retrying", "failed", "connecting", "waiting")
 
-#: The counters, which the router's report and its record call by the same names.
+#: The traffic counters, which have the same names in ForwarderReport and ForwarderRecord.
 _COUNTS: Final = [
     name for name in ForwarderRecord.__struct_fields__ if "tx_" in name or "rx_" in name
 ]
@@ -41,13 +45,13 @@ _NO_ROUTE: Final = "no chain of established connections leads there"
 
 
 def own_connections(view: NodeView) -> list[ConnectionRecord]:
-    """Return connections and targets, in the order of the membership."""
+    """Return this node's connections and targets in order, with the router's measurements."""
     reports = {each.peer.hex(":"): each for each in (view.report.forwarders if view.report else ())}
     requested = {each.peer.hex(":"): each for each in view.snapshot.connections}
 
     def complete(each: ConnectionRecord, name: str) -> ConnectionRecord:
         if (report := reports.get(name)) is not None:
-            # the TCP stream and the datagrams have a key each, and the older one counts
+            # The TCP stream and the datagrams have separate keys. Report the age of the older key.
             ages = [int(age) for age in (each.key_age_s, report.key_age_s) if age is not None]
             each = replace(each, **_measured(report), ack_ms=_ack_ms(report))
             each = replace(each, key_age_s=max(ages, default=None))
@@ -81,7 +85,7 @@ def _ip(address: str) -> str:
 
 
 def _names_by_ip(view: NodeView) -> dict[str, str | None]:
-    """Return the peer at each IP address of the topology; None where peers share one."""
+    """Map each IP address in the topology to its peer's name, or to None if peers share it."""
     names: dict[str, str | None] = {}
     for peer in view.membership.peers:
         for link in peer.connections:
@@ -111,7 +115,7 @@ def _ack_ms(report: ForwarderReport) -> float | None:
 
 
 def forwarders(view: NodeView) -> list[ForwarderRecord]:
-    """Return the router's side of each connection; nothing without a report."""
+    """Return the router's record of each connection; empty if the router has not reported."""
     return [
         ForwarderRecord(
             each.peer.hex(":"),
@@ -142,7 +146,7 @@ def _direct_path(report: ForwarderReport) -> DirectPath:
 
 
 def peer_states(view: NodeView) -> list[str]:
-    """Return the state of every connection that any peer reports; each counts at both its ends."""
+    """Return the state of every connection in the topology, once for each end that reports it."""
     return [
         "established" if link.established else "pending"
         for peer in view.membership.peers
@@ -158,7 +162,7 @@ def count_states(states: Iterable[str]) -> str:
 
 
 def peer_paths(view: NodeView) -> list[PeerPath]:
-    """Return the path to each other peer, in the order of the membership."""
+    """Return the path to each other peer, in the order of ``view.membership.peers``."""
     snapshot, report = view.snapshot, view.report
     nicks = {peer.peer.octets: peer.nick for peer in view.membership.peers}
     hops = {route.dst: route.via for route in snapshot.unicast}
@@ -166,7 +170,7 @@ def peer_paths(view: NodeView) -> list[PeerPath]:
     paths = {each.peer: each for each in (report.paths if report else ())}
     reasons = dict(report.relayed if report else {}) | dict.fromkeys(neighbours, _PENDING)
     reasons |= {each.peer: _LOSSY for each in (report.forwarders if report else ()) if each.lossy}
-    for each in paths.values():  # a path outlasts its peer's place in the topology
+    for each in paths.values():  # A direct path may still exist after its peer left the topology.
         nicks.setdefault(each.peer, each.nick)
 
     def peer_path(peer: bytes, nick: str) -> PeerPath:

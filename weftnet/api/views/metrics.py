@@ -1,8 +1,10 @@
-"""Prometheus metrics, made on scrape: Weave Net's under their old names, then ours (``weft_…``).
+"""The node's Prometheus metrics, which are computed at each scrape.
 
-The counters of the data path live in the router's C code, not here. Unknown values are left out:
-without a router there are no figures of the data path. Source of truth:
-docs/reference/metrics.md#metrics, vectors.
+Weave Net's metrics keep their names (``weave_…``); Weftnet's own are named ``weft_…``. This module
+keeps no counters: those of the data path come from the router's C code. A value that is unknown is
+left out, so the data path has no metrics while no router runs.
+
+Ref: docs/reference/metrics.md#metrics, vectors.
 """
 
 from __future__ import annotations
@@ -40,12 +42,12 @@ from weftnet.ipam.status import IpamView
 from weftnet.nameserver.status import NamesView
 from weftnet.policy.status import DomainCounts, PolicyView
 
-#: A line with a whole number, up to the ``.0`` that the number does not need.
+#: A sample whose value is an integer followed by ``.0``. Group 1 is the line without the ``.0``.
 _WHOLE: Final = re.compile(rb"^([^#\n][^\n]* -?[0-9]+)\.0$", re.MULTILINE)
 _PEER_LABELS: Final = ("peer", "nickname")
-#: Most hosts that a node names for one code of warnings.
+#: Maximum number of hosts that ``weft_peer_warnings`` lists for one warning code.
 _HOSTS_MAX: Final = 16
-#: Counters of the native code that say how the port on the bridge fails.
+#: The router's counters of frames that it could not write to its port on the bridge.
 _PORT_ERRORS: Final = (Counter.DROP_PORT_DOWN, Counter.DROP_PORT_BUSY)
 
 
@@ -54,7 +56,7 @@ def exposition(view: NodeView) -> bytes:
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Node(view))
     ProcessCollector(registry=registry)
-    # whole numbers as Weave Net prints them, which its users' scripts compare as text
+    # Print integers without ".0", as Weave Net does, because users' scripts compare them as text.
     return _WHOLE.sub(rb"\1", generate_latest(registry))
 
 
@@ -63,7 +65,7 @@ class _Node(Collector):
         self._view = view
 
     def collect(self) -> Iterator[Metric]:
-        yield from _original(self._view)
+        yield from _weave_connections(self._view)
         if self._view.ipam is not None:
             yield from _ipam(self._view.ipam)
         if self._view.names is not None:
@@ -111,7 +113,7 @@ def _containers(view: AttachmentsView) -> Iterator[Metric]:
     )
 
 
-def _original(view: NodeView) -> Iterator[Metric]:
+def _weave_connections(view: NodeView) -> Iterator[Metric]:
     """Yield Weave Net's metrics of connections.
 
     Each state and type that occurs has a value for both kinds of encryption, as in Weave Net.
@@ -137,7 +139,7 @@ def _original(view: NodeView) -> Iterator[Metric]:
 
 
 def _ipam(view: IpamView) -> Iterator[Metric]:
-    """Yield the allocator's metrics: Weave Net's six, then ours."""
+    """Yield the IPAM metrics: first the six that Weave Net has, then Weftnet's own."""
     known = view.status
     ips = GaugeMetricFamily("weave_ips", "Number of IP addresses.", labels=("state",))
     ips.add_metric(("local-used",), known.active_ips)
@@ -202,14 +204,17 @@ def _node(view: NodeView) -> Iterator[Metric]:
     )
     found = warnings(view)
     counts = Tally(each.code for each in found)
-    for code in WarningCode:  # zeros too, so that an alert's series does not vanish
+    for code in WarningCode:  # Include zeros, so that the series of an alert never vanishes.
         family.add_metric((code, code.severity), counts[code])
     yield family
     yield _peer_warnings(view, found)
 
 
 def _peer_warnings(view: NodeView, found: Iterable[NodeWarning]) -> Metric:
-    """Return whom the warnings are about. There are no zeros: those would be N² series."""
+    """Return a series for each host that a warning is about.
+
+    Hosts without a warning get no series with the value 0, since N nodes would export N² of them.
+    """
     family = GaugeMetricFamily(
         "weft_peer_warnings",
         "Always 1; a current warning is about this host. An address stands in for a nickname "
@@ -223,13 +228,17 @@ def _peer_warnings(view: NodeView, found: Iterable[NodeWarning]) -> Metric:
     known = _known_hosts(view) if about else {}
     for code, hosts in about.items():
         labels = {known.get(each, ("", each)) for each in hosts}
-        for name, nick in sorted(labels)[:_HOSTS_MAX]:  # all nodes name the same ones
+        for name, nick in sorted(labels)[:_HOSTS_MAX]:  # Sort, so all nodes list the same hosts.
             family.add_metric((name, printable(nick), code), 1)
     return family
 
 
 def _known_hosts(view: NodeView) -> dict[str, tuple[str, str]]:
-    """Return name and nickname of present and former peers, by name and by unshared address."""
+    """Return the name and nickname of each present and former peer.
+
+    The keys are the peer's name, its last address with port, and its IP address if no other peer
+    has the same.
+    """
     remembered = {str(peer): addr for peer, addr in view.membership.remembered.items()}
     nicks = [(name, NICKNAMES.of(name)) for name in remembered]
     nicks += ((str(one.peer), one.nick) for one in (view.ipam.status.shares if view.ipam else ()))
@@ -295,7 +304,10 @@ def _connections(view: NodeView) -> Iterator[Metric]:
 
 
 def _routes(view: NodeView) -> Iterator[Metric]:
-    """Yield the paths to the peers. In a thin mesh idle ones are only counted: that would be N²."""
+    """Yield the metrics of the paths to the peers.
+
+    In a thin mesh, idle paths are counted but not listed, since N nodes would export N² series.
+    """
     counts = GaugeMetricFamily("weft_routes", "Peers by the route to them.", labels=("route",))
     for route, count in count_routes(view).items():
         counts.add_metric((route,), count)
@@ -402,7 +414,7 @@ def _counter(name: str, documentation: str, value: float) -> CounterMetricFamily
 
 
 def names_metrics(view: NamesView) -> Iterator[Metric]:
-    """Yield the metrics of names: Weave Net's one, then ours."""
+    """Yield the DNS metrics: first the one that Weave Net has, then Weftnet's own."""
     yield GaugeMetricFamily("weave_dns_entries", "Number of DNS entries.", value=view.own)
     yield GaugeMetricFamily("weft_dns_names", "Names known in the network.", value=view.living)
     for name, documentation in (
@@ -415,7 +427,7 @@ def names_metrics(view: NamesView) -> Iterator[Metric]:
 
 
 def host_metrics(view: HostView) -> Iterator[Metric]:
-    """Yield the metrics of the host's side."""
+    """Yield the metrics of the host's packet filter, bridge and exposed addresses."""
     for name, documentation in (
         ("reconciles", "Checks of the packet filter."),
         ("restored", "Times the packet filter was put back."),

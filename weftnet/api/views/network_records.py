@@ -1,6 +1,8 @@
 """The networks and containers of all hosts, as records for the API and the web UI.
 
-Source of truth: docs/reference/http-api.md#networks.
+An *endpoint* is one container's membership of one network.
+
+Ref: docs/reference/http-api.md#networks.
 """
 
 from __future__ import annotations
@@ -21,12 +23,15 @@ from weftnet.ui.overview import EndpointRow, NetworkList, NetworkRow
 if TYPE_CHECKING:
     from weftnet.ui.page import Query
 
-#: Most rows in a table of the web UI, which is rendered every two seconds.
+#: Maximum number of rows in a table of the web UI, which is rendered every two seconds.
 ROWS_MAX: Final = 200
 
 
 class NetworksView:
-    """What a node knows of ``networks`` and ``endpoints``; ``earlier_peers`` announce neither."""
+    """The networks and endpoints of all hosts, as far as this node knows them.
+
+    ``earlier_peers`` run an earlier release, which announces neither networks nor endpoints.
+    """
 
     def __init__(
         self,
@@ -46,7 +51,9 @@ class NetworksView:
             subnet = IPv4Network(tuple(status.default_subnet))
             default = NamedNetwork(DEFAULT_NETWORK, subnet, isolated=False, hosts=self._reachable)
             self._networks.insert(0, default)
-        self._endpoints = [(peer, one) for peer, found in endpoints.items() for one in found]
+        self._endpoints = [
+            (peer, endpoint) for peer, of_peer in endpoints.items() for endpoint in of_peer
+        ]
         self._named: dict[str, list[NamedNetwork]] = {}
         for network in self._networks:
             self._named.setdefault(network.name, []).append(network)
@@ -57,7 +64,7 @@ class NetworksView:
         self._earlier_peers = earlier_peers
 
     def networks(self) -> list[dict[str, Any]]:
-        """Return the records of all networks, the default one first."""
+        """Return the records of all networks, with the default network first."""
         return [self._network(one) for one in self._networks]
 
     def inspect(self, name: str) -> dict[str, Any] | None:
@@ -69,7 +76,9 @@ class NetworksView:
 
     def hosts(self, name: str) -> list[dict[str, Any]]:
         """Return the records of the hosts that have a network with this name."""
-        return self._hosts({peer for one in self._named.get(name, ()) for peer in one.hosts})
+        return self._hosts(
+            {peer for network in self._named.get(name, ()) for peer in network.hosts}
+        )
 
     def endpoints(self) -> dict[str, Any]:
         """Return the records of all endpoints, and of the hosts whose endpoints are unknown."""
@@ -107,7 +116,11 @@ class NetworksView:
         )
 
     def _network_of(self, peer: PeerName, endpoint: NetworkEndpoint) -> NamedNetwork | None:
-        """Return the network of an endpoint. Hosts may have one name with different settings."""
+        """Return the network of an endpoint.
+
+        Hosts may have created networks with the same name and different settings. The endpoint's
+        subnet and host then decide which of them it belongs to.
+        """
         named = self._named.get(endpoint.network, ())
         if len(named) < 2:
             return next(iter(named), None)

@@ -1,4 +1,7 @@
-"""The node's state as the records of the web UI; text of other routers is escaped."""
+"""Conversion of a node's state into the records that the web UI shows.
+
+Text that other peers have chosen, such as nicknames, has its unprintable characters escaped here.
+"""
 
 from __future__ import annotations
 
@@ -49,10 +52,11 @@ _OVERLAYS: Final = {
     "tcp": "the router, over TCP (tcp)",
 }
 _STATES: Final = {RouteKind.RELAYED: State.RELAYED, RouteKind.IDLE: State.IDLE}
-#: Most peers among which missing connections are sought, and most DNS names that a search lists.
+#: Maximum number of other peers for which the diagram checks for missing connections.
 _GAPS_PEERS_MAX: Final = 64
+#: Maximum number of DNS names that a search lists.
 _RECORDS_MAX: Final = 50
-#: Most other hosts whose connections are all drawn even in a full mesh.
+#: Maximum number of other hosts for which the diagram draws every connection of a full mesh.
 _ALL_LINKS_MAX: Final = 5
 
 _Pairs = frozenset[tuple[str, str]]
@@ -70,9 +74,9 @@ def overview(
 ) -> Overview:
     """Return the records for one response.
 
-    ``traffic`` is that of neighbours, by name, and of the host ends of containers' interfaces, by
-    interface; see :func:`counts`. ``chosen`` is the key of the host whose connections are wanted in
-    a large network, and ``find`` the text to search for in DNS names.
+    ``traffic`` has each neighbour's traffic by its peer name, and each container's traffic by the
+    host end of its veth; see :func:`counts`. ``chosen`` is the key of the host whose connections
+    are drawn in a large network. ``find`` is the text to search for in DNS names.
     """
     members = _members(view)
     hosts = list(_with_addresses(_hosts(view, traffic, members), view))
@@ -103,7 +107,7 @@ def overview(
 
 
 def _members(view: NodeView) -> dict[str, MemberRecord]:
-    """Return one entry for each peer name; that of a host that has joined again is its new one."""
+    """Return one member record per peer name. For a host that has rejoined, it is the new one."""
     found: dict[str, MemberRecord] = {}
     rank = {role: index for index, role in enumerate(MemberRole)}
     for each in sorted(view.members.members if view.members else (), key=lambda m: -rank[m.role]):
@@ -123,8 +127,9 @@ def counts(
 ) -> dict[str, tuple[int, int]]:
     """Return the bytes that each neighbour and container has sent and received.
 
-    ``interfaces`` are the same counters of this host's interfaces. What a container sends, its
-    host end receives. What the flow cache delivers to a container does not pass that end.
+    ``interfaces`` has the bytes that each interface of this host has sent and received. The host
+    end of a container's veth receives what the container sends, so its two counters are swapped.
+    Bytes that the flow cache delivers to a container bypass the host end, so they are added.
     """
     found = {
         each.peer.hex(":"): (each.rx_bytes, each.tx_bytes)
@@ -145,7 +150,7 @@ def counts(
 def _hosts(
     view: NodeView, traffic: Mapping[str, Traffic], members: Mapping[str, MemberRecord]
 ) -> list[Host]:
-    """Return each host that this node knows or dials once, itself first."""
+    """Return each host that this node knows or tries to connect to, with this node first."""
     own = own_connections(view)
     found = {host.key: host for host in (_here(view), *_peers(view, own, traffic))}
     for name, nick in _absent(view, members):
@@ -161,9 +166,9 @@ def _hosts(
         for name, host in found.items()
     ]
     hosts += _unreached(
-        own, {each for host in hosts for each in (host.address, remembered.get(host.key, ""))}
+        own, {address for host in hosts for address in (host.address, remembered.get(host.key, ""))}
     )
-    # the port of an inbound connection is an ephemeral one
+    # Show no ports, because the port of an inbound connection is ephemeral.
     return [replace(host, address=split_host_port(host.address)[0]) for host in hosts]
 
 
@@ -189,26 +194,26 @@ def _here(view: NodeView) -> Host:
 def _peers(
     view: NodeView, own: Sequence[ConnectionRecord], traffic: Mapping[str, Traffic]
 ) -> Iterator[Host]:
-    """Yield the other peers of the mesh, by the way that frames take to them."""
+    """Yield the other peers of the mesh, each with the path that frames take to it."""
     connections = {each.name: each for each in own}
     slow_ms = slow_from(each.rtt_ms for each in own if each.rtt_ms)
     reports = {each.peer.hex(":"): each for each in (view.report.forwarders if view.report else ())}
     paths = {each.name: each for each in peer_paths(view)}
     for peer in view.membership.peers:
-        if (way := paths.get(peer.name)) is None:
+        if (peer_path := paths.get(peer.name)) is None:
             continue
         connection, report = connections.get(peer.name), reports.get(peer.name)
         host = Host(peer.name, _nick(peer.name, peer.nick), State.PENDING)
-        if way.path is not None and (connection is None or connection.state != "established"):
-            host = _neighbour(way.path, peer, State.DIRECT, slow_ms)
-        elif way.via is not None and way.path is None:
+        if peer_path.path is not None and (connection is None or connection.state != "established"):
+            host = _neighbour(peer_path.path, peer, State.DIRECT, slow_ms)
+        elif peer_path.via is not None and peer_path.path is None:
             host = replace(
                 host,
-                state=_STATES[way.route],
+                state=_STATES[peer_path.route],
                 address=printable(connection.address) if connection else "",
                 degraded=_why_relayed(report) if connection else "",
-                via=way.via,
-                via_name=_nick(way.via, way.via_nick or ""),
+                via=peer_path.via,
+                via_name=_nick(peer_path.via, peer_path.via_nick or ""),
                 encryption="hop by hop" if view.membership.encryption else "none",
             )
         elif connection is not None and report is not None and report.silent:
@@ -219,7 +224,7 @@ def _peers(
             host = _neighbour(connection, peer, state, slow_ms)
         yield replace(
             host,
-            path=(*_describe(way), *host.path),
+            path=(*_describe(peer_path), *host.path),
             traffic=traffic.get(host.key),
             is_silent=report is not None and report.silent and host.state is not State.DIRECT,
             release=shortened(printable(view.membership.releases.get(peer.peer, "")), _RELEASE_LEN),
@@ -227,7 +232,7 @@ def _peers(
 
 
 def _why_relayed(report: ForwarderReport | None) -> str:
-    """Say why frames do not take the connection to a neighbour."""
+    """Return why frames to a neighbour are relayed instead of using its connection."""
     if report is not None and report.silent:
         return "UDP to it has stopped"
     if report is not None and report.lossy:
@@ -236,7 +241,7 @@ def _why_relayed(report: ForwarderReport | None) -> str:
 
 
 def _describe(peer_path: PeerPath) -> Iterator[tuple[str, str]]:
-    """Yield how frames reach a peer, if they do not take its connection."""
+    """Yield labelled facts about the direct path or the relay to a peer, if it has either."""
     if peer_path.path is not None:
         yield "Direct path", "through a NAT" if peer_path.path.nat else "to the host's own address"
     if peer_path.via is not None:
@@ -278,7 +283,10 @@ def _neighbour(
 
 
 def _absent(view: NodeView, members: Mapping[str, MemberRecord]) -> Iterator[tuple[str, str]]:
-    """Yield name and nickname of the hosts that belong here even while they are not in the mesh."""
+    """Yield the name and nickname of each unreachable IPAM owner and of each valid member.
+
+    The web UI shows these hosts even while they are not in the mesh.
+    """
     for share in view.ipam.status.shares if view.ipam else ():
         if not share.reachable:
             member = members.get(name := str(share.peer))
@@ -289,7 +297,7 @@ def _absent(view: NodeView, members: Mapping[str, MemberRecord]) -> Iterator[tup
 
 
 def _unreached(own: Iterable[ConnectionRecord], known: set[str]) -> Iterator[Host]:
-    """Yield the targets without a connection, without those that are known as hosts."""
+    """Yield a host for each target that has no connection and whose address is not ``known``."""
     for each in own:
         address = printable(each.address)
         if each.name is None and address not in known:
@@ -388,7 +396,10 @@ def _container(each: Attachment, traffic: Mapping[str, Traffic]) -> Container:
 
 
 def denial_list(found: ClusterDenials, query: Query) -> DenialList:
-    """Return the last denials of each tenant that match the search, the newest first."""
+    """Return the latest denials that match the search, newest first.
+
+    The rows are shared fairly among tenants, so that one tenant cannot crowd out the others.
+    """
     matching = [
         each
         for each in reversed(found.denials)

@@ -1,7 +1,7 @@
-"""Text from other routers, made safe for a terminal.
+"""Escaping of text and JSON, so that data from other peers is safe to print on a terminal.
 
-Nicknames and error texts are chosen by other routers: an escape sequence or a newline among them
-must neither move the cursor nor forge a line of a status text.
+Other peers choose their nicknames and error texts. An escape sequence or a newline in such a text
+must neither move the cursor nor forge a line of the status output.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
-#: Characters that JSON keeps and terminals may act on: DEL and C1, line and direction marks.
+#: Characters that a JSON encoder does not escape, but that terminals may act on: DEL, C1 controls,
+#: line separators and marks of text direction.
 _UNSAFE: Final = (
     *range(0x7F, 0xA0),
     *(0x061C, 0x200E, 0x200F),
@@ -49,7 +50,7 @@ ABSENT: Final = Absent()
 
 
 def printable(text: str) -> str:
-    r"""Write every character of ``text`` that does not print as ``\x1b`` or ``\u202e``."""
+    r"""Return ``text`` with each unprintable character escaped, as in ``\x1b`` or ``\u202e``."""
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else _escaped(char) for char in text)
@@ -58,10 +59,10 @@ def printable(text: str) -> str:
 def json_bytes(value: Any, indent: int = 0) -> bytes:
     """Encode ``value`` as JSON, on one line or indented.
 
-    The text is safe on a terminal, and means the same to a decoder.
+    Characters that are unsafe on a terminal are escaped, which does not change the decoded value.
     """
     body = msgspec.json.encode(value, enc_hook=_null)
-    del value  # frees megabytes in a large mesh, before the text is copied
+    del value  # In a large mesh this frees megabytes before the text is copied below.
     body = _UNSAFE_IN_JSON.sub(lambda match: b"\\u%04x" % ord(match[0].decode()), body)
     return msgspec.json.format(body, indent=indent) if indent else body
 
@@ -74,8 +75,8 @@ def json_text(value: Any) -> str:
 def _null(value: Any) -> None:
     """Encode a :class:`Nil` or :class:`Absent` as null.
 
-    msgspec calls this for each value of a type that it does not know, and expects this error if the
-    type is unknown here, too.
+    msgspec calls this hook for each value whose type it does not know. It expects
+    NotImplementedError if the hook does not know the type either.
     """
     if not isinstance(value, Nil | Absent):
         raise NotImplementedError(f"{type(value).__name__} has no JSON")

@@ -1,15 +1,20 @@
-"""The JSON report: Weave Net's keys in its order, then those that this router adds.
+"""The JSON of ``GET /report`` and of the status endpoints.
 
-A list without elements is null in JSON, as in Weave Net (Targets, Connections, MACs, Via and those
-of IPAM); the endpoints below ``/status``, which take their records from here too, keep ``[]``.
+The report has Weave Net's keys in Weave Net's order, followed by the keys that Weftnet adds. As in
+Weave Net, an empty list is null for Targets, Connections, MACs, Via and the lists of IPAM. The
+endpoints below ``/status`` show an empty list as ``[]``.
 
-Added at the top level: Warnings, WarningDetails, Pids, UptimeSeconds, Capture, Loops, MTU,
-BridgeRepairs, Sequence, Counters, Forwarders, Restarts; in Router: MACsTotal, MessagesIgnored,
-UnicastsLost; in each connection: the keys from Name on. Without a router process, the values that
-it supplies are empty or null.
+Weftnet adds these keys, among others:
 
-Source of truth: docs/reference/scripting.md#report; where its keys and the vectors differ
-(``Dest``, null for ``Targets``), the vectors win.
+* at the top level: Warnings, WarningDetails, Pids, UptimeSeconds, Capture, Loops, MTU,
+  BridgeRepairs, Sequence, Counters, Forwarders, Restarts;
+* in Router: MACsTotal, MessagesIgnored, UnicastsLost;
+* in each connection: Name and all keys after it.
+
+While no router process runs, the values that it would supply are empty or null.
+
+Ref: docs/reference/scripting.md#report. Where that page and the test vectors differ (``Dest``,
+null for ``Targets``), this module follows the vectors.
 """
 
 from __future__ import annotations
@@ -74,7 +79,7 @@ def build(view: NodeView) -> dict[str, Any]:
 
 
 def _members(members: MembersView) -> dict[str, Any]:
-    """Return the member list by its numbers; ``GET /members`` has each host."""
+    """Return a summary of the member list. ``GET /members`` lists the individual hosts."""
     return {
         "Network": members.network,
         "Locked": members.locked,
@@ -86,10 +91,10 @@ def _members(members: MembersView) -> dict[str, Any]:
 
 
 def for_template(view: NodeView) -> Partial:
-    """Return the report for templates, which may also ask for parts that this node does not have.
+    """Return the report as data for a Go template (``weft report --format``).
 
-    These are the parts of Weave Net's report that are switched off here or do not exist. As JSON
-    the report is the same.
+    A template may name sections of Weave Net's report that this node has switched off or does not
+    implement. They evaluate to nil instead of raising an error, and do not appear in JSON.
     """
     return Partial(build(view), _PARTS)
 
@@ -169,8 +174,11 @@ def _ipam_summary(known: IpamStatus, plan: AddressPlan) -> dict[str, Any]:
 
 
 def _ipam(known: IpamStatus, plan: AddressPlan) -> dict[str, Any]:
-    """Return the allocator's record, without a prefix Weave Net's to the letter, for scripts."""
-    paxos = known.paxos  # which Weave Net does not show before the first request
+    """Return the IPAM section of the report.
+
+    Without an IPv6 prefix, the section is exactly as in Weave Net, because scripts parse it.
+    """
+    paxos = known.paxos  # Weave Net does not show Paxos before the first request for an address.
     return {
         "Paxos": ABSENT
         if paxos is None or known.state is AllocatorState.IDLE
@@ -258,9 +266,9 @@ def _router(view: NodeView) -> dict[str, Any]:
 
 
 def _capture_stats(counters: dict[str, int]) -> dict[str, int]:
-    """Return Weave Net's three counters of its packet socket.
+    """Return the three counters that Weave Net reports for its packet socket.
 
-    A TAP port loses no frames on this side of it, so the two for drops are 0.
+    A TAP device loses no frames on the reader's side, so both drop counters are 0.
     """
     return OpenMap(
         PacketsDropped=0, PacketsIfDropped=0, PacketsReceived=counters.get("captured_frames", 0)
@@ -268,7 +276,7 @@ def _capture_stats(counters: dict[str, int]) -> dict[str, int]:
 
 
 def _counters(counters: dict[str, int]) -> dict[str, int]:
-    """Return the counters in the order of the native list; unknown names come last."""
+    """Return the counters in the order of COUNTER_NAMES; unknown names come last."""
     ordered = {name: counters[name] for name in COUNTER_NAMES if name in counters}
     return ordered | counters
 
@@ -286,7 +294,7 @@ def _macs(view: NodeView) -> list[dict[str, Any]]:
 
 
 def ipv6_fields(known: IpamStatus, plan: AddressPlan) -> dict[str, str]:
-    """Return what status and report add for a network with a prefix; nothing without one."""
+    """Return the IPv6 fields of status and report; none if the network has no IPv6 prefix."""
     if plan.prefix is None:
         return {}
     return {

@@ -1,8 +1,9 @@
-"""Status texts in the form that operators know.
+"""The text output of ``weft status`` and its subcommands, in the format of Weave Net.
 
-Source of truth: docs/reference/scripting.md#status-texts, vectors.
-Weave Net's lines come first, word for word; ours (Router, Warning, attributes behind ``mtu=``)
-only add to them. Text that other routers chose is escaped.
+Weave Net's lines come first and are reproduced word for word. Weftnet only adds to them: lines such
+as Router and Warning, and the attributes after ``mtu=``. Text that other peers chose is escaped.
+
+Ref: docs/reference/scripting.md#status-texts, vectors.
 """
 
 from __future__ import annotations
@@ -90,7 +91,7 @@ def _networks(known: KnownNetworks) -> str:
 
 
 def _paths_summary(view: NodeView) -> str:
-    """Return a line on the paths to the peers, if it leads to some without a connection."""
+    """Return the line "Paths" if frames to some peer use a direct path or a relay; else ""."""
     counts = count_routes(view)
     others = counts[RouteKind.DIRECT] + counts[RouteKind.RELAYED] + counts[RouteKind.IDLE]
     if view.membership.protocol is None or not others:
@@ -143,7 +144,8 @@ def _router(view: NodeView) -> str:
 def connections(view: NodeView) -> str:
     """Return ``GET /status/connections``.
 
-    There is a line for each connection, for each target without one, and then for each other peer.
+    There is a line for each connection, then for each target without a connection, and then for
+    each peer that is not a neighbour.
     """
     paths_to_peers = peer_paths(view) if view.membership.protocol is not None else []
     relays = {each.name: _via(each) for each in paths_to_peers if each.is_neighbour}
@@ -173,7 +175,7 @@ def _path(each: PeerPath) -> str:
 
 def _connection(each: ConnectionRecord, via: list[str]) -> str:
     head = f"{_arrow(each.outbound)} {printable(each.address):<21} {each.state:<11}"
-    # Weave Net's lines without attributes end in a space, too
+    # As in Weave Net, a line without attributes ends in a space.
     return f"{head} {printable(each.info)} {' '.join([*_attributes(each), *via])}\n"
 
 
@@ -192,7 +194,7 @@ def _attributes(each: ConnectionRecord | DirectPath) -> Iterator[str]:
         yield f"ack-time={milliseconds(each.ack_ms)}ms"
     if each.cached is not None:
         yield f"not-cached={_quoted(each.not_cached)}" if each.not_cached else "cached=true"
-    if each.degraded and each.loss:  # a stray loss does not change the line of a healthy connection
+    if each.degraded and each.loss:  # A stray loss must not change a healthy connection's line.
         yield f"loss={each.loss:.0%}"
     if each.degraded:
         yield f"degraded={_quoted(each.degraded)}"
@@ -224,7 +226,7 @@ def _peer(peer: PeerRecord) -> str:
 
 
 def targets(view: NodeView) -> str:
-    """Return ``GET /status/targets``: the peers that the user wants, as given."""
+    """Return ``GET /status/targets``: the configured peers, as the user wrote them."""
     return "".join(f"{printable(target)}\n" for target in view.membership.targets)
 
 
@@ -252,7 +254,7 @@ def _share(share: PeerShare, known: IpamStatus) -> str:
     elif not share.reachable:
         note = "- unreachable!"
     who = format_peer(share.peer, printable(share.nick))
-    # Weave Net's lines without a note end in a space, too
+    # As in Weave Net, a line without a note ends in a space.
     return f"{who:<37} {share.ip_count:>8} IPs ({percent:04.1f}% of total) {note}\n"
 
 

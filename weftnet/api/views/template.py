@@ -1,21 +1,22 @@
-"""The part of Go's text/template that ``/report?format=`` understands; sans-IO.
+"""An interpreter for the subset of Go's text/template that ``/report?format=`` supports. Sans-IO.
 
     {{.Router.Name}}   {{.}}   {{"text"}}   {{len .Router.Peers}}   {{json .Router.Targets}}
     {{range .Router.Peers}}…{{else}}…{{end}}   {{if .Ready}}…{{else}}…{{end}}   {{- trims -}}
 
-The data consist of what JSON has: dicts, lists, str, numbers, bool, None. A struct is the dict of
-its JSON. A field that a dict does not have is an error. In an :class:`OpenMap` (a map in Weave Net)
-such a field is None, and so is any field of None. A field of a part that is ``printable.Absent`` is
-an error.
+The data consist of JSON's types: dict, list, str, number, bool and None. A msgspec struct is
+treated as the dict of its JSON form. Naming a field that a dict lacks is an error. In an
+:class:`OpenMap`, which models a Go map, a missing field is None instead. Any field of None is None
+too. Naming a field of a ``printable.Absent`` is an error.
 
-None, false, 0 and what is empty are false; None has length 0. Values print as Go prints them:
-lists ``[a b]``, dicts as its structs ``{value …}``, an OpenMap ``map[key:value …]``, None
-``<no value>`` and inside of others ``<nil>``. Characters that do not print are escaped in values,
-since other routers choose them; literal text stays as it is.
+None, false, 0 and empty values are false; None has length 0. Values print as Go prints them: a list
+as ``[a b]``, a dict as the struct ``{value …}``, and an OpenMap as ``map[key:value …]``. None
+prints as ``<no value>``, or inside another value as ``<nil>``. Unprintable characters in values are
+escaped, because other peers may have chosen them. The template's literal text is not escaped.
 
-Rules: any text parses or raises :class:`TemplateError`, any data render or raise
-:class:`RenderError`. Steps, depth and length are bounded: templates come from clients. Source of
-truth: docs/reference/http-api.md#rules, vectors; Go text/template for the words of errors.
+Templates come from clients, so the number of steps, the nesting depth and the output length are
+bounded. Parsing raises only :class:`TemplateError`, and rendering only :class:`RenderError`.
+
+Ref: docs/reference/http-api.md#rules, vectors; Go text/template for the wording of errors.
 """
 
 from __future__ import annotations
@@ -46,12 +47,12 @@ _OPEN: Final = re.compile(r"\{\{(?:-(?=\s))?")
 _ESCAPE: Final = re.compile(r"\\(x[0-9A-Fa-f]{2}|u[0-9A-Fa-f]{4}|.)")
 _ESCAPED: Final = {"n": "\n", "t": "\t", "r": "\r", '"': '"', "\\": "\\"}
 _BLANKS: Final = " \t\r\n"
-#: Characters that Go lets follow a name without a blank.
-_BEHIND_NAMES: Final = ",|:()"
+#: Characters that Go allows directly after a name.
+_AFTER_NAMES: Final = ",|:()"
 
 
 class TemplateError(ValueError):
-    """The error of a text that is not a valid template; one sentence as Go writes it."""
+    """A syntax error in a template. The message has the same wording as in Go."""
 
     def __init__(self, line: int, message: str) -> None:
         super().__init__(f"template: format:{line}: {message}")
@@ -62,11 +63,14 @@ class RenderError(ValueError):
 
 
 class OpenMap(dict[str, Any]):
-    """A dict whose missing keys are None to a template."""
+    """A dict in which a template gets None for a missing key, as in a Go map."""
 
 
 class Partial(dict[str, Any]):
-    """A dict with further fields that are ``absent``: JSON and printing leave them out."""
+    """A dict that also lets a template name the missing keys in ``absent``, and gives nil for them.
+
+    Those keys do not appear when the dict is printed or encoded as JSON.
+    """
 
     def __init__(self, fields: dict[str, Any], absent: frozenset[str]) -> None:
         super().__init__(fields)
@@ -89,16 +93,16 @@ def fields_of(value: Any) -> Any:
 
 
 class _Value(msgspec.Struct, frozen=True):
-    """The value that an action prints: a literal, or the end of ``path`` (from dot).
+    """An expression in an action: a ``literal``, or the field that ``path`` selects from dot.
 
-    A ``function`` may be applied to it. ``misfit`` is the error of a value that parses but cannot
-    be computed.
+    ``function`` is "len" or "json" if one is applied to the value. ``error`` is the message
+    for an expression that parses but cannot be evaluated.
     """
 
     path: tuple[str, ...] = ()
     literal: str | None = None
     function: str | None = None
-    misfit: str = ""
+    error: str = ""
 
 
 class _Block(msgspec.Struct, frozen=True):
@@ -114,19 +118,19 @@ _Node = str | _Value | _Block
 
 
 class Template:
-    """A parsed template, which renders any number of times."""
+    """A parsed template, which can be rendered any number of times."""
 
     def __init__(self, text: str) -> None:
         """Parse ``text``. Raises TemplateError."""
         self._nodes = _Parser(text).nodes()
 
     def render(self, data: Any) -> str:
-        """Return the text for ``data`` (see the module). Raises RenderError."""
+        """Return the template's output for ``data``. Raises RenderError."""
         return _Renderer().text(self._nodes, data)
 
 
 class _Parser:
-    """One pass over the text: literal text, then an action, and so on."""
+    """A single-pass parser, which alternates between literal text and actions."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -138,7 +142,7 @@ class _Parser:
     def nodes(self) -> list[_Node]:
         root: list[_Node] = []
         current = root
-        # each with the list that continues after its end
+        # Each open block is paired with the node list in which parsing continues after its {{end}}.
         open_blocks: list[tuple[_Block, list[_Node]]] = []
         in_else: list[bool] = []
         for piece in self._pieces():
@@ -173,7 +177,7 @@ class _Parser:
         return root
 
     def _pieces(self) -> Iterator[str | list[str]]:
-        """Yield literal texts, and actions as lists of tokens; both trimmed as the dashes say."""
+        """Yield literal texts, trimmed next to ``{{-`` and ``-}}``, and actions as token lists."""
         trim = False
         while True:
             opening = _OPEN.search(self._text, self._at)
@@ -197,10 +201,10 @@ class _Parser:
         while True:
             found = _TOKEN.match(self._text, self._at)
             if found is None:
-                raise self._error(self._complaint(behind_name=before in ("path", "word")))
+                raise self._error(self._complaint(after_name=before in ("path", "word")))
             kind = found.lastgroup
             if kind in ("quoted", "raw") and before in ("path", "word"):
-                raise self._error(self._complaint(behind_name=True))
+                raise self._error(self._complaint(after_name=True))
             self._at = found.end()
             if kind not in ("space", "end") and before not in ("space", "word"):
                 said = "<.>" if kind == "dot" else f'"{printable(found[0])}"'
@@ -211,11 +215,11 @@ class _Parser:
                 return
             before = kind
 
-    def _complaint(self, *, behind_name: bool) -> str:
+    def _complaint(self, *, after_name: bool) -> str:
         if self._at == len(self._text):
             return "unclosed action"
         char = self._text[self._at]
-        if behind_name and char not in _BEHIND_NAMES:
+        if after_name and char not in _AFTER_NAMES:
             shown = f" '{char}'" if char.isprintable() else ""
             return f"bad character U+{ord(char):04X}{shown}"
         if char in '"`':
@@ -232,11 +236,11 @@ class _Parser:
         for word in operands:
             if word[0] not in '."`':
                 raise self._error(f'function "{word}" not defined')
-        if len(operands) != 1:  # Go, too, finds that only when it runs the template
+        if len(operands) != 1:  # Like Go, report this error only when the template is executed.
             wrong = (
                 "wrong number of args for" if function else "can't give argument to non-function"
             )
-            return _Value(misfit=f"{wrong} {function or operands[0]}")
+            return _Value(error=f"{wrong} {function or operands[0]}")
         (operand,) = operands
         match operand[0]:
             case '"':
@@ -256,17 +260,17 @@ class _Parser:
                 raise self._error(f"unknown escape \\{printable(code)} in a string")
             return _ESCAPED[code]
 
-        # half a surrogate pair has no UTF-8
+        # An escape may produce a lone surrogate, which UTF-8 cannot encode; replace it.
         return _ESCAPE.sub(character, text).encode("utf-8", "replace").decode()
 
 
 class _Renderer:
-    """One rendering, with a count of what it costs."""
+    """The state of one rendering, with the remaining budgets for steps and output."""
 
     def __init__(self) -> None:
         self._parts: list[str] = []
         self._steps_left = STEPS_MAX
-        self._room_left = OUTPUT_LEN_MAX
+        self._output_left = OUTPUT_LEN_MAX
 
     def text(self, nodes: list[_Node], data: Any) -> str:
         self._run(nodes, data)
@@ -285,8 +289,8 @@ class _Renderer:
                 self._block(node, dot)
 
     def _print(self, text: str) -> None:
-        self._room_left -= len(text)
-        if self._room_left < 0:
+        self._output_left -= len(text)
+        if self._output_left < 0:
             raise RenderError("the template prints too much")
         self._parts.append(text)
 
@@ -304,7 +308,7 @@ class _Renderer:
             return
         for item in value:
             self._run(block.body, fields_of(item))
-            self._steps_left -= 1  # an empty body costs, too
+            self._steps_left -= 1  # Count the iteration even if the body is empty.
 
 
 def _is_literal(value: _Value) -> bool:
@@ -312,8 +316,8 @@ def _is_literal(value: _Value) -> bool:
 
 
 def _evaluate(value: _Value, dot: Any) -> Any:
-    if value.misfit:
-        raise RenderError(value.misfit)
+    if value.error:
+        raise RenderError(value.error)
     found = dot if value.literal is None else value.literal
     for name in value.path:
         found = _field(found, name)

@@ -1,4 +1,7 @@
-"""The one list of a node's warnings: those of its parts, and those that need several parts."""
+"""The list of all warnings of a node, for status, report, metrics and the web UI.
+
+It collects the warnings of the node's subsystems, and adds those that need facts from several.
+"""
 
 from __future__ import annotations
 
@@ -22,16 +25,17 @@ from weftnet.ipam.mapping import with_addresses
 from weftnet.ipam.status import IpamStatus, IpamView
 from weftnet.ipam.wire import ENTRIES_MAX
 
-#: Most unreachable owners with a warning each.
+#: Maximum number of unreachable address owners that each get a warning of their own.
 _OWNERS_MAX: Final = 3
-#: Addresses run low when less than this part of the range is free.
-_LOW: Final = 0.1
-#: Number of tokens from which the ring is close to the most that nodes accept.
+#: The fraction of the range below which the free addresses cause a warning.
+_FREE_FRACTION_MIN: Final = 0.1
+#: The number of ring entries (tokens) at which the ring nears the size limit that nodes accept.
 RING_LARGE: Final = 50_000
-#: Number of recent silences from which a link counts as flapping.
+#: The number of recent periods of silence at which a link counts as flapping.
 _FLAPS: Final = 3
 _LOG_REMEDY: Final = "check the program that reads the log, or free some space on the log's disk"
-#: On a host that is no member, their advice would remove healthy hosts, or found a second network.
+#: Warnings that are hidden on a host that is not a member. Following their advice there would
+#: remove healthy hosts, or create a second network.
 _MISLEADING: Final = (
     WarningCode.OWNER_UNREACHABLE,
     WarningCode.PEER_UNREACHABLE,
@@ -52,7 +56,7 @@ def warnings(view: NodeView) -> list[NodeWarning]:
             found += (_with_nicks(each, view) for each in part.warnings)
     if any(each.code is WarningCode.NOT_A_MEMBER for each in found):
         found = [each for each in found if each.code not in _MISLEADING]
-    # the files next to the state file share its disk
+    # Several files share the state file's disk and fail together, so keep only the first warning.
     for repeated in [each for each in found if each.code is WarningCode.STATE_NOT_WRITABLE][1:]:
         found.remove(repeated)
     order = list(Severity)
@@ -60,7 +64,7 @@ def warnings(view: NodeView) -> list[NodeWarning]:
 
 
 def _with_nicks(warning: NodeWarning, view: NodeView) -> NodeWarning:
-    """Add nicknames to the peers that a text calls by their names alone."""
+    """Return the warning with a nickname added to each bare peer name in its text."""
     text = warning.text
     for peer in view.membership.peers:
         if f"{peer.name}(" not in text:
@@ -69,9 +73,10 @@ def _with_nicks(warning: NodeWarning, view: NodeView) -> NodeWarning:
 
 
 def _narrow_peers(view: NodeView) -> Iterator[NodeWarning]:
-    """Warn of peers whose bridge, unless configured otherwise, takes less than this node sends."""
+    """Warn of Weave Net peers whose default bridge MTU is below the packet size of this node."""
     forwarders = view.report.forwarders if view.report else ()
-    probed = {PeerName(each.peer) for each in forwarders if each.overlay == FAST}  # by heartbeats
+    # On the fast path, heartbeats have already probed the MTU.
+    probed = {PeerName(each.peer) for each in forwarders if each.overlay == FAST}
     fast = [format_peer(*one) for one in view.membership.weave_fast.items() if one[0] not in probed]
     if fast and view.ready is not None and view.ready.mtu > WEAVE_NET_MTU:
         yield NodeWarning(
@@ -150,7 +155,8 @@ def _unreachable_owners(
     lost = [share for share in known.shares if not share.reachable]
     listed = () if members is None else members.members
     for share in lost[:_OWNERS_MAX]:
-        # the ring is stored without nicknames, so after a pod's restart only the Nodes have them
+        # The ring is stored without nicknames. After a pod restarts, only the member list (on
+        # Kubernetes, the Nodes) still has the nickname of an unreachable peer.
         name = str(share.peer)
         nick = share.nick or next((each.current_nick for each in listed if each.name == name), "")
         yield NodeWarning(
@@ -178,7 +184,7 @@ def _low(known: IpamStatus) -> Iterator[NodeWarning]:
     # the first and the last address of the range are never allocated
     reserved = sum(entry.peer in reachable for entry in (entries[0], entries[-1]))
     free = max(0, sum(entry.free for entry in entries if entry.peer in reachable) - reserved)
-    if free < _LOW * known.range_num_ips:
+    if free < _FREE_FRACTION_MIN * known.range_num_ips:
         yield NodeWarning(
             WarningCode.ADDRESSES_LOW,
             f"{free} of {known.range_num_ips} addresses of {known.range} can still be allocated",

@@ -1,1 +1,1 @@
-"""Formats of the language Go that Weave Net uses: gob, booleans, durations."""
+"""Data formats of the Go language that Weave Net uses: gob, booleans and durations."""

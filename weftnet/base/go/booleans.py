@@ -1,4 +1,4 @@
-"""Booleans as Go spells them: in Weave Net's options, and in forms sent to its API."""
+"""A parser for booleans as Go spells them, for Weave Net's options and the forms of its API."""
 
 from __future__ import annotations
 

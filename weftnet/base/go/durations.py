@@ -1,4 +1,4 @@
-"""Durations as Go spells them, such as ``1m30s`` or ``500ms``: in Weave Net's options."""
+"""A parser for durations as Go spells them (``1m30s``, ``500ms``), for Weave Net's options."""
 
 from __future__ import annotations
 

@@ -1,21 +1,22 @@
-"""Go's gob encoding, as far as peers use it: a decoder for any stream, encoders for our values.
+"""Go's gob encoding, which the mesh protocol uses: a general decoder, and encoders for our values.
 
 A stream is a series of messages, each a length and then either a type definition (negative id) or
-a value (positive id). Every sender numbers its own types: the decoder learns the ids from each
-stream, the encoder starts at :data:`FIRST_TYPE_ID`. A slice's definition may name an element type
-that only the following message defines, so types are resolved when a value is read, never before.
+a value (positive id). Every sender numbers its own types. The decoder learns the ids from each
+stream, and the encoder starts at :data:`FIRST_TYPE_ID`. The definition of a slice may name an
+element type that only the next message defines, so types are resolved only when a value is read.
 
-Decoded shapes: bool, int, float and complex numbers, ``str``, ``bytes``, ``list`` (slices and
-arrays), ``dict`` (maps), and for structs a ``dict`` from field name to value. Senders omit fields
-that are zero, and the ``dict`` lacks these. Opaque types (GobEncoder and its like) are ``bytes``.
+Values decode to bool, int, float, complex, ``str``, ``bytes``, ``list`` (slices and arrays) and
+``dict`` (maps). A struct decodes to a ``dict`` from field name to value. Senders omit fields that
+are zero, so the ``dict`` lacks them. Opaque types (GobEncoder and the like) decode to ``bytes``.
 Interface values are refused; no message between peers uses them.
 
-Hostile input costs no more than its own length: counts are checked against the bytes that are
-left, and nesting is limited. Invalid input raises :class:`GobError`, a clean end between two
-messages :class:`GobEndError`.
+The cost of decoding hostile input is bounded by its length: counts are checked against the bytes
+that are left, and nesting is limited. Invalid input raises :class:`GobError`. A stream that ends
+cleanly between two messages raises :class:`GobEndError`.
 
-The module is part of base because mesh and ipam share it. Source of truth:
-docs/protocol/mesh.md#gob, vectors ``gob_basics.json``.
+The module is part of base because mesh and ipam share it.
+
+Ref: docs/protocol/mesh.md#gob, vectors ``gob_basics.json``.
 """
 
 from __future__ import annotations
@@ -33,17 +34,18 @@ from weftnet.base.errors import RemoteProtocolError
 FIRST_TYPE_ID: Final = 65
 BOOL, INT, UINT, FLOAT, BYTES, STRING, COMPLEX, INTERFACE = range(1, 9)
 
-#: Numbers up to here are one byte; any other is at most UINT_LEN_MAX bytes.
+#: The largest number that is encoded in one byte. Larger numbers take up to UINT_LEN_MAX bytes.
 SHORT_MAX: Final = 0x7F
 UINT_LEN_MAX: Final = 9
 
 _USER_ID_MIN: Final = 64
 _NESTING_MAX: Final = 32
 _TYPES_MAX: Final = 256
-#: Definitions up to this number of bytes are cached.
+#: Maximum length in bytes of a type definition that is cached.
 _KNOWN_LEN_MAX: Final = 512
-#: The lengths of the collections that :class:`Repeats` keeps, and their number.
+#: :class:`Repeats` caches a collection only if its number of items is in this range.
 _REPEAT_LENS: Final = range(16, 65_537)
+#: Maximum number of collections that :class:`Repeats` caches.
 _REPEATS_MAX: Final = 4
 _FLOAT: Final = struct.Struct("<d")
 
@@ -70,7 +72,8 @@ class _TruncatedError(GobError):
 def encode_uint(value: int) -> bytes:
     """Encode an unsigned number.
 
-    Up to 127 it is one byte, else the negated byte count and the value, big-endian.
+    A number up to 127 is one byte. A larger number is its negated byte count, followed by its
+    big-endian bytes.
     """
     if value <= SHORT_MAX:
         return bytes((value,))
@@ -171,7 +174,8 @@ def string_map_stream(pairs: dict[str, str]) -> bytes:
 # --- decoding ----------------------------------------------------------------------------------
 
 
-#: The usual start of a message: a length of up to two bytes, and a type ID of one.
+#: The usual start of a message with a value: a length of up to two bytes, and a type ID of one
+#: byte. Matching it is the fast path of :meth:`Decoder.next_raw`.
 _VALUE_HEAD: Final = re.compile(rb"([\0-\x7f]|\xff.|\xfe..)(?:[\x02-\x7f]|\xff[^\0])", re.DOTALL)
 
 
@@ -216,7 +220,7 @@ class _Cursor:
         return taken
 
     def text(self) -> str:
-        # a peer may send invalid UTF-8, but the text must be encodable again
+        # A peer may send invalid UTF-8. Replace it, so that the text can be encoded again.
         return self.take().decode("utf-8", "replace")
 
     def count(self) -> int:
@@ -257,10 +261,11 @@ class RawValue(msgspec.Struct, frozen=True):
 
 
 class Repeats:
-    """Long collections of earlier streams, which are not decoded again if the same bytes follow.
+    """A cache of long decoded collections, so that a repeat of the same bytes is not decoded again.
 
-    It keeps the last one of each type: rows, and maps of basic types. The streams must have the
-    same ``rows``, and their readers must not change what they get.
+    The cache keeps the last collection of each type. It covers rows (see :class:`Decoder`) and maps
+    of basic types. All decoders that share a cache must have the same ``rows``. Callers must not
+    modify the decoded values, because later streams return the same objects.
     """
 
     def __init__(self) -> None:
@@ -283,9 +288,10 @@ class Repeats:
 class Decoder:
     """A reader of one stream, value by value.
 
-    ``rows`` names fields of a struct of whole numbers and strings. Slices of such structs may be
-    long, so they become lists of tuples: the named fields in this order, zero values filled in,
-    others left out. A name that the struct does not have stands for 0.
+    ``rows`` turns on a fast path for long slices of structs that have only integer and string
+    fields. If such a struct has a field named in ``rows``, each element decodes to a *row*: a tuple
+    of the fields named in ``rows``, in that order. An omitted field gets its zero value, and a name
+    that the struct does not have gets 0.
     """
 
     def __init__(
@@ -303,7 +309,7 @@ class Decoder:
         return self._pos
 
     def skip_definitions(self, definitions: bytes) -> None:
-        """Learn types without reading them again, if exactly these ``definitions`` are next."""
+        """Skip ``definitions`` if exactly those bytes come next; learn their types from a cache."""
         types = _defined_by(definitions)
         if self._data.startswith(definitions, self._pos) and self._types.keys().isdisjoint(types):
             self._types.update(types)
@@ -352,7 +358,7 @@ class Decoder:
         return value
 
     def field_names(self, raw: RawValue) -> tuple[str, ...]:
-        """Return the field names of a struct's type, omitted fields too; none for other values."""
+        """Return all field names of a struct's type, even omitted ones; () for other values."""
         kind = self._types.get(raw.type_id)
         return tuple(name for name, _ in kind.fields) if isinstance(kind, _Struct) else ()
 
@@ -367,7 +373,7 @@ class Decoder:
         return None
 
     def slice_body(self, raw: RawValue, fields: tuple[tuple[str, int], ...]) -> bytes | None:
-        """Do as :meth:`struct_body`, for a slice of such structs."""
+        """Return the bytes of a slice of structs with exactly these fields; otherwise None."""
         kind = self._types.get(raw.type_id)
         if isinstance(kind, _Sequence) and kind.length is None:
             return self.struct_body(RawValue(kind.element, raw.start, raw.end), fields)
@@ -484,7 +490,7 @@ def _is_row(kind: _Struct, names: tuple[str, ...]) -> bool:
 def _read_rows(
     kind: _Struct, names: tuple[str, ...], cursor: _Cursor, count: int
 ) -> list[tuple[Any, ...]]:
-    """Read ``count`` structs in one loop without calls, since gossip carries thousands of them."""
+    """Read ``count`` structs as rows. The loop is inlined, because gossip has thousands of them."""
     data, pos, end = cursor.data, cursor.pos, cursor.end
     places = [names.index(name) if name in names else len(names) for name, _ in kind.fields]
     kinds = [type_id for _, type_id in kind.fields]
@@ -557,7 +563,7 @@ def _read_type(definition: bytes) -> _Type:
     return fields
 
 
-#: Every stream begins with the definitions of its types, which are the same each time.
+#: A cached :func:`_read_type`, because every stream begins with the same type definitions.
 _known_type = functools.lru_cache(maxsize=256)(_read_type)
 
 

@@ -1,8 +1,10 @@
-"""The command ``weft demo``, which measures a cluster on one machine and then removes it.
+"""The command ``weft demo``, which builds a cluster on one machine, measures it, and removes it.
 
-Exit codes: 0 if every pair works; 1 if a pair fails, or if the demo cannot run, and then one line
-gives the reason; 128 + n after signal n, so 130 after Ctrl-C. With ``--json`` standard output has
-only one object (:class:`weftnet.lab.demo.results.Summary`). Progress goes to standard error.
+The exit code is 0 if every pair of containers works. It is 1 if a pair fails or the demo cannot
+run; a line on standard error gives the reason. After signal n it is 128 + n, so 130 after Ctrl-C.
+
+With ``--json``, standard output has only one object (:class:`weftnet.lab.demo.results.Summary`).
+Progress goes to standard error.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the demo and return its exit code."""
     options = _arguments(argv)
     try:
-        with importing():  # slow to import, and Ctrl-C must be quiet from the start
+        with importing():  # The import is slow, and Ctrl-C during it must not print a traceback.
             from weftnet.lab.demo import run as demo_run
         return demo_run.main(
             demo_run.Options(

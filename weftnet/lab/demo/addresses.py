@@ -25,10 +25,10 @@ class Share(msgspec.Struct, frozen=True):
 
 
 class Addresses(msgspec.Struct, frozen=True):
-    """The nodes' shares of the range. ``division_s`` is the time that the nodes took to agree.
+    """The results of the IPAM demo. ``division_s`` is the time taken to initialise the ring.
 
-    ``before`` are the shares with all containers attached, ``after`` those once the space of
-    ``lost``, a node that was killed, had been taken over by ``heir``.
+    ``before`` has the nodes' shares of the range with all containers attached. The node ``lost`` is
+    then killed, and the node ``heir`` takes over its addresses. ``after`` has the resulting shares.
     """
 
     range: str

@@ -1,6 +1,6 @@
 """The demo of DNS: a container queries its own node for another container, and pings the result.
 
-The query does not use the C library, whose configuration would be this machine's.
+The query does not use the C library's resolver, which would read this machine's configuration.
 """
 
 from __future__ import annotations

@@ -12,7 +12,8 @@ from weftnet.lab.demo.addresses import Addresses
 class PairResult(msgspec.Struct, frozen=True):
     """The measurements from one container to another. A figure is None if its test failed.
 
-    ``ok`` covers ping, TCP and UDP by address; ``by_name`` a ping to what the DNS name resolves to.
+    ``ok`` means that ping, TCP and UDP worked by address. ``by_name`` means that the DNS name
+    resolved correctly and that a ping to the result worked.
     """
 
     from_: str = msgspec.field(name="from")
@@ -59,7 +60,7 @@ class LinkResult(msgspec.Struct, frozen=True):
 class Summary(msgspec.Struct, frozen=True):
     """The object that ``--json`` prints. ``nodes`` is the number of nodes.
 
-    ``addresses`` is None only for the short output, which does not show it.
+    ``addresses`` is None only in a run without ``--json`` and ``--details``, which skips that step.
     """
 
     containers: tuple[ContainerResult, ...]
@@ -98,7 +99,8 @@ class Details(msgspec.Struct, frozen=True):
 class Findings(msgspec.Struct, frozen=True):
     """The results that the demo shows.
 
-    ``encrypted`` is the pair that an unencrypted network is compared with; ``--json`` has none.
+    ``encrypted`` measures an extra, encrypted pair for comparison with the unencrypted network. It
+    is None with ``--json`` or ``--encrypted``.
     """
 
     summary: Summary
@@ -108,5 +110,5 @@ class Findings(msgspec.Struct, frozen=True):
 
     @property
     def ok(self) -> bool:
-        """True if all pairs work, also the encrypted one."""
+        """True if all pairs work, including the encrypted pair."""
         return self.summary.ok and (self.encrypted is None or self.encrypted.ok)

@@ -35,7 +35,8 @@ from weftnet.lab.signals import until_signal
 
 _PINGS = 40
 _PING_INTERVAL_S = 0.005
-_MARK_BYTES = 777  # payload of the traced ping: nothing else here has that length
+#: The payload length that identifies the traced ping. No other packet in the demo has this length.
+_MARK_BYTES = 777
 _SOLICITATION = 135
 
 
@@ -60,7 +61,7 @@ class Options:
         return "ipv6" if self.ipv6 else "ipv4"
 
     def for_nodes(self, nodes: int) -> list[str]:
-        """Return the options of ``weft launch`` in a network of so many nodes."""
+        """Return the options of ``weft launch`` for a network of ``nodes`` nodes."""
         prefix = [f"--ipalloc-range6={plan.RANGE6}"] if self.ipv6 else []
         return [f"--ipalloc-init=consensus={nodes}", f"--ip-families={self.family}", *prefix]
 
@@ -78,13 +79,14 @@ def main(options: Options) -> int:
         raise ConfigError(f"--seconds {options.seconds}: give at least 1")
     if options.details and options.as_json:
         raise ConfigError("--details: cannot be combined with --json; omit one of them")
-    preflight.check(())  # first, so that nobody installs programs on a machine that cannot run it
+    # Check privileges before tools, so that nobody installs tools on a machine that is unsuitable.
+    preflight.check(())
     preflight.check((*preflight.ALWAYS, "iperf3", "nft"))
     return anyio.run(_until_signal, options)
 
 
 async def _until_signal(options: Options) -> int:
-    """Run the demo until it ends or a signal cancels it, which removes the lab in order."""
+    """Run the demo until it ends or a signal cancels it. Either way, the lab is removed cleanly."""
     ended = await until_signal(partial(_run, options))
     findings = ended.result
     if findings is None:
@@ -187,7 +189,10 @@ async def _measure_encrypted(options: Options, step: Step, errors: list[str]) ->
 
 
 async def _with_names(lab: Lab, pairs: list[PairResult], errors: list[str]) -> list[PairResult]:
-    """Try each pair that answers pings by name too; add failures to ``errors``."""
+    """Return ``pairs`` with the result of a ping by DNS name; add failures to ``errors``.
+
+    A pair is skipped if its ping by address has failed.
+    """
     servers = {host.name: (await host.expose())[0] for host in lab.hosts}
     results = []
     for (one, other), pair in zip(_ordered_pairs(lab), pairs, strict=True):
@@ -232,7 +237,7 @@ def _far_end(lab: Lab) -> Container:
 
 
 async def _measure_raw(one: Container, other: Container, seconds: int, *, ipv6: bool) -> RawResult:
-    await one.ping(other, ipv6=ipv6)  # neighbour tables
+    await one.ping(other, ipv6=ipv6)  # Fill the neighbour tables before measuring.
     ping = await one.ping(other, count=_PINGS, interval_s=_PING_INTERVAL_S, ipv6=ipv6)
     tcp = await one.iperf(other, seconds=seconds, ipv6=ipv6)
     length = _datagram_len(one, other.ipv6 if ipv6 else other.ipv4)
@@ -286,9 +291,9 @@ async def trace(
 ) -> tuple[Hop, ...]:
     """Send one marked ping and return the places where its request was seen, in order of time.
 
-    With ``arp`` the ARP request or neighbour solicitation before the ping is traced instead. An
-    encrypted datagram is recognised by its length and its direction, since the reply has the same
-    length.
+    With ``arp``, the ARP request or neighbour solicitation before the ping is traced instead. An
+    encrypted datagram can be recognised only by its length. The reply has the same length, so the
+    trace ends where the request reaches ``other``.
     """
     places = [(node, node.interface) for node in (one, other)]
     captures = [node.capture(interface) for node, interface in places]
@@ -337,7 +342,7 @@ async def trace(
         for capture in (*captures, *uplinks):
             capture.close()
     path = [hop for _, hop in sorted(seen, key=lambda item: item[0])]
-    if encrypted:  # the reply has the same length, and comes when the request has arrived
+    if encrypted:  # Drop the hops of the reply, which all follow the arrival of the request.
         arrival = next((at for at, hop in enumerate(path) if at and not hop.on_underlay), -1)
         path = path[: arrival + 1]
     return tuple(path)
@@ -360,7 +365,7 @@ def _is_marked(frame: bytes, one: Container, other: Container) -> bool:
 
 
 def _is_resolution(frame: bytes, one: Container, other: Container) -> bool:
-    """Return True if the frame is the request of ``one`` for the MAC of ``other``."""
+    """Return whether the frame is ``one``'s ARP request or neighbour solicitation for ``other``."""
     ends = pack(one.address), pack(other.address)
     if Family.of(one.address) is Family.IPV6:
         is_request = (frame[20:21], frame[54:55]) == (

@@ -34,7 +34,8 @@ def print_error(text: str) -> None:
 def progress(total: int, *, log_steps: bool = True) -> Iterator[Callable[[str], None]]:
     """Yield a function to call with the name of each step when it begins.
 
-    A terminal gets a bar that disappears; anything else one line per step, with ``log_steps``.
+    A terminal gets a progress bar that disappears at the end. Other output gets one line per step
+    if ``log_steps`` is set, and otherwise nothing.
     """
     console = literal_console(sys.stderr)
     if not console.is_terminal:
@@ -59,7 +60,7 @@ def progress(total: int, *, log_steps: bool = True) -> Iterator[Callable[[str], 
 
 
 def show(findings: Findings) -> None:
-    """Print the details if there are any, and then the summary, which so stays on the screen."""
+    """Print the details, if any, and then the summary, so that the summary stays on the screen."""
     console = literal_console(pipe_width=_PIPE_WIDTH)
     summary, compares = findings.summary, findings.encrypted is not None
     if findings.details is not None:
@@ -145,7 +146,7 @@ def _median(values: Iterable[float | None]) -> float | None:
 
 
 def _command() -> str:
-    """Return what the user types for ``weft``, which after ``make demo`` is not in PATH."""
+    """Return the command by which the user runs ``weft``; after ``make demo`` it is not in PATH."""
     program = Path(sys.executable).with_name("weft")
     if shutil.which("weft") is None and program.is_relative_to(Path.cwd()):
         return str(program.relative_to(Path.cwd()))

@@ -1,4 +1,4 @@
-"""A real Kubernetes on the hosts of a lab. Begin with the module ``cluster``.
+"""A real Kubernetes cluster on the hosts of a lab. Start reading at the module ``cluster``.
 
-tools/kubernetes.sh builds its programs from the Go modules that go/ lists.
+tools/kubernetes.sh builds the Kubernetes programs from the Go modules in the directory go/.
 """

@@ -1,4 +1,4 @@
-"""Pods that request CPU time, and one that uses all of it, as a build or a batch job does."""
+"""Pods for tests under CPU load: pods with a CPU request, and a pod that keeps all CPUs busy."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _LOOPS: Final = "for _ in $(seq $(nproc)); do while :; do :; done & done; wait"
 async def saturated(cluster: Cluster, node: KubeNode) -> AsyncIterator[None]:
     """Run an endless loop for each CPU, in a pod that requests one CPU.
 
-    Only in a cluster with ``pod_cgroups`` does it compete with other pods as on a real node.
+    The pod competes with other pods as on a real node only if the cluster has ``pod_cgroups``.
 
     Raises:
         CommandError: the pod does not start.

@@ -6,9 +6,10 @@
         await cluster.install()
         print(await cluster.kubectl("get", "nodes"))
 
-The control plane runs on the first host, which is a node like the others, so that the API server
-reaches pods. All Nodes exist from the start, but become Ready only once a pod network is installed.
-Every host has its own /run, /var and /etc (machine.sh), and nothing is left when the lab ends.
+The control plane runs on the first host. That host is also an ordinary node, so that the API server
+can reach pods. All Nodes exist from the start, but become Ready only once a pod network is
+installed. Every host has its own /run, /var and /etc (see machine.sh). Nothing is left behind when
+the lab ends.
 """
 
 from __future__ import annotations
@@ -46,9 +47,10 @@ DAEMON_SET: Final = ("--namespace=kube-system", "daemonset/weave-net")
 class Cluster:
     """A cluster that runs for the length of an ``async with``.
 
-    ``images`` are OCI archives that every node has from the start. ``families`` are those of Nodes,
-    Services and pods, as ``--ip-families`` names them; with both, IPv4 is the first. With
-    ``pod_cgroups``, the kubelets share out CPU time by QoS class and pod, as on a real node.
+    ``images`` are OCI archives that every node has from the start. ``families`` gives the IP
+    families of Nodes, Services and pods as a value of ``--ip-families``; with "both", IPv4 is
+    primary. With ``pod_cgroups``, the kubelets divide CPU time by QoS class and pod, as on a real
+    node.
 
     Raises:
         ConfigError: a program is missing, or the user is not root.
@@ -123,7 +125,7 @@ class Cluster:
             await anyio.sleep(0.5)
 
     async def _set_prefix(self) -> None:
-        """Write the settings by which the manifest, whenever it is applied, gives pods IPv6."""
+        """Create the ConfigMap that makes Weftnet give pods IPv6 addresses once it is installed."""
         data = {"IPALLOC_RANGE6": settings.PODS[Family.IPV6]}
         data |= {} if Family.IPV4 in self.families else {"IP_FAMILIES": "ipv6"}
         metadata = {"name": "weave-net-settings", "namespace": "kube-system"}
@@ -152,7 +154,7 @@ class Cluster:
         first.start("etcd", "--data-dir=/var/lib/etcd", "--unsafe-no-fsync", "--log-level=warn")
         self._start_api()
         made = self._path(_CERTIFICATES)
-        # the key is written after the certificate
+        # Wait for the key, because the API server writes it after the certificate.
         await first.until((made / "apiserver.key").exists, "kube-apiserver")
         first.write("/run/kubernetes/ca.crt", (made / "apiserver.crt").read_text())
         for user in (settings.ADMINISTRATOR, *_CONTROL_PLANE):
@@ -204,9 +206,9 @@ class Cluster:
         await self._until_api_ready()
 
     async def replace(self, names: Mapping[KubeNode, str]) -> None:
-        """Destroy nodes, and start empty ones with the given names on their hosts.
+        """Destroy the nodes in ``names``, and start an empty node with the new name on each host.
 
-        The API server is restarted in between, since it reads its users only then.
+        The API server is restarted in between, because it reads its token file only at its start.
 
         Raises:
             CommandError: a step fails.
@@ -275,7 +277,7 @@ class Cluster:
         return await self.kubectl("apply", "--filename=-", stdin=manifest)
 
     async def set_password(self) -> None:
-        """Create the Secret by which the manifest encrypts, with a random password.
+        """Create the Secret that turns on Weftnet's encryption, with a random password.
 
         Raises:
             CommandError: the Secret exists.
@@ -315,7 +317,7 @@ class Cluster:
         return list(found["items"])
 
     async def kill_container(self, node: KubeNode, name: str) -> None:
-        """Kill a container of a node's network pod; wait until it runs the node again.
+        """Kill a container of a node's Weftnet pod, and wait until its replacement is ready.
 
         Raises:
             CommandError: the wait takes too long.

@@ -1,7 +1,8 @@
 """The demo of ``make demo-kubernetes``: a real Kubernetes with Weftnet as its pod network.
 
-Exit codes: 0 if all pods and nodes reach all pods and the Service; 1 if not, or if the machine
-lacks something; 128 + n after signal n. Tables go to standard output, progress to standard error.
+The exit code is 0 if all pods and nodes reach all pods and the Service. It is 1 if a connection
+fails or the machine lacks a prerequisite, and 128 + n after signal n. Tables go to standard output,
+and progress to standard error.
 """
 
 from __future__ import annotations

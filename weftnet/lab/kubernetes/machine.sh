@@ -1,9 +1,10 @@
 # Gives a lab host its own files and control groups, so that kubelet and containerd see a machine of
-# their own. bash runs it once in the host's mount namespace. Arguments: the host's name, and the name
-# of its control group.
+# their own. The lab runs this script once, with bash, in the host's mount namespace. The arguments
+# are the name of the host and the name of its control group.
 #
-# /etc, /opt, /usr/lib and /var show this machine's files, but changes go to a tmpfs that ends with the
-# lab. Directories that have to be empty are on a tmpfs as well. /run is the host's directory in the lab's /run.
+# /etc, /opt, /usr/lib and /var show this machine's files, but changes go to a tmpfs that ends with
+# the lab. Directories that must be empty are on a tmpfs as well. The host's /run is its directory
+# in the lab's /run.
 # shellcheck shell=bash
 set -euo pipefail
 name=$1 group=$2
@@ -20,13 +21,13 @@ done
 for each in etc/cni opt/cni var/lib/cni var/lib/containerd var/lib/etcd var/lib/kubelet \
     var/lib/weave var/log; do
     mkdir -p "/$each"
-    mount -t tmpfs tmpfs "/$each" # one mount each: kubelet expects a file system at one place only
+    mount -t tmpfs tmpfs "/$each" # kubelet expects each file system to be mounted only once.
 done
 mkdir -p /etc/cni/net.d /opt/cni/bin
 md5sum <<<"$group" | cut -c1-32 >/etc/machine-id
 
-# containerd puts pods into groups below k8s.io. With cgroup v1, mount the host's own group there, which
-# ends with the lab. A new group may use no processor until its cpuset is filled in.
+# containerd puts pods into groups below k8s.io. With cgroup v1, mount the host's own group at that
+# path, so that the pods' groups end with the lab. A new group has no CPU until its cpuset is set.
 for hierarchy in /sys/fs/cgroup/*/; do
     [[ ! -e /sys/fs/cgroup/cgroup.controllers ]] || break # with v2, that group is the root already
     hierarchy=${hierarchy%/}
@@ -43,7 +44,8 @@ for hierarchy in /sys/fs/cgroup/*/; do
     mount --bind "$hierarchy/$group" "$hierarchy/k8s.io"
 done
 
-# kubelet requires these settings, which apply to the whole machine: show it copies, and change nothing.
+# kubelet requires these sysctls, but they apply to the whole machine. Mount files with the required
+# values over them, so that the real settings stay unchanged.
 while read -r setting value; do
     echo "$value" >"$disk/$(basename "$setting")"
     mount --bind "$disk/$(basename "$setting")" "/proc/sys/$setting"

@@ -15,7 +15,7 @@ from weftnet.lab.host import Host
 from weftnet.lab.kubernetes import programs, settings
 from weftnet.lab.process import CommandError, Process
 
-#: Longest start of one program; a busy machine takes long.
+#: Maximum time for one program to start. It is long enough for a busy machine.
 START_TIMEOUT_S: Final = 180.0
 _MACHINE: Final = Path(__file__).with_name("machine.sh")
 _WIPE: Final = """
@@ -26,7 +26,10 @@ rm -rf /var/lib/weave/* /run/weave/* /etc/cni/net.d/*
 
 
 class KubeNode:
-    """The node on a host, at first of the same name. ``logs`` has the running programs by name."""
+    """The Kubernetes node on a lab host.
+
+    The node has the host's name until it is replaced. ``logs`` has its running programs by name.
+    """
 
     def __init__(self, host: Host, pod_cgroups: bool = False) -> None:
         self.host = host
@@ -42,7 +45,7 @@ class KubeNode:
             CommandError: the kernel refuses something.
         """
         await self.host.prepare_for_runtime(_MACHINE, START_TIMEOUT_S)
-        # traffic to Services needs a route
+        # Add a default route, without which packets to Service addresses could not be sent.
         self.host.ip(*(f"route add {each.everywhere} dev eth0" for each in self.host.underlay))
         self.host.sysctl({"net/ipv4/ip_forward": 1})
 
@@ -53,7 +56,7 @@ class KubeNode:
         target.write_text(text, encoding="utf-8")
 
     def start(self, name: str, *arguments: str) -> Process:
-        """Start a program of Kubernetes here, after ending the one that runs under this name."""
+        """Start the Kubernetes program ``name`` on this host; kill a running instance first."""
         if name in self.logs:
             self.logs[name].close()
         process = self.host.spawn(name, *arguments, env=programs.environment())
@@ -61,7 +64,7 @@ class KubeNode:
         return process
 
     async def until(self, holds: Callable[[], bool], program: str) -> None:
-        """Wait until a condition of a starting program holds.
+        """Wait until ``holds`` returns True, which shows that ``program`` has started.
 
         Raises:
             CommandError: the program ended, or takes too long; the message has its output.

@@ -21,7 +21,7 @@ def check() -> None:
     """Check that all programs and images exist.
 
     Raises:
-        ConfigError: one is missing; the message names it and the command that creates it.
+        ConfigError: a program or image is missing; the message says how to get it.
     """
     preflight.check(_TOOLS)
     for path, script in ((DIRECTORY / "kubelet", "kubernetes.sh"), (IMAGE, "image.sh")):
@@ -31,5 +31,5 @@ def check() -> None:
 
 def environment() -> dict[str, str]:
     """Return this process's environment, with Kubernetes' programs first in PATH."""
-    unpacked = TREE / "build" / "bin"  # runc, where the machine has none
+    unpacked = TREE / "build" / "bin"  # This has runc, in case the machine lacks it.
     return {**os.environ, "PATH": f"{DIRECTORY}:{os.environ.get('PATH', os.defpath)}:{unpacked}"}

@@ -1,4 +1,4 @@
-"""The settings of Kubernetes' programs on a lab's hosts; no I/O.
+"""The configuration files and addresses for the Kubernetes programs on a lab's hosts. Sans-IO.
 
 Permissions are as in any cluster: each program has its own user, and RBAC and the Node authorizer
 decide. Users authenticate by random tokens made for the run. That is enough on the lab's network,
@@ -18,7 +18,8 @@ from weftnet.base.ip import Family, join_host_port
 SERVICES: Final = {Family.IPV4: "10.96.0.0/16", Family.IPV6: "fd00:96::/112"}
 #: The address ranges of Weftnet, by which kube-proxy recognises pods.
 PODS: Final = {Family.IPV4: "10.32.0.0/12", Family.IPV6: "fd00:32::/56"}
-#: The cluster DNS Service, in the first family. The cluster comes without a server behind it.
+#: The address of the cluster's DNS Service, by the cluster's primary IP family. The lab starts no
+#: DNS server by default.
 DNS: Final = {Family.IPV4: "10.96.0.10", Family.IPV6: "fd00:96::a"}
 API_PORT: Final = 6443
 PAUSE_IMAGE: Final = "localhost/pause:1"
@@ -77,7 +78,7 @@ class Accounts:
             yield name, f"system:node:{name}", "system:nodes"
 
     def kubeconfig(self, name: str, server: str, certificate: str) -> str:
-        """Return the kubeconfig of a client that calls ``server`` under this name.
+        """Return the kubeconfig with which the user ``name`` calls the API server at ``server``.
 
         ``certificate`` is the path of the file by which the client verifies the server.
         """
@@ -102,15 +103,15 @@ class Accounts:
 
 
 def kubelet(max_pods: int, family: Family, cgroup_root: str = "") -> str:
-    """Return the content of a kubelet's ``--config``; ``family`` is the cluster's first.
+    """Return the content of a kubelet's ``--config``. ``family`` is the cluster's primary family.
 
-    Below a ``cgroup_root``, the kubelet makes a cgroup for each QoS class and each pod.
+    If ``cgroup_root`` is given, the kubelet makes a cgroup below it for each QoS class and pod.
     """
     return _json(
         {
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
             "kind": "KubeletConfiguration",
-            # only the API server reaches the kubelet, and it has no client certificate
+            # Only the API server calls the kubelet, and the API server has no client certificate.
             "authentication": {"anonymous": {"enabled": True}, "webhook": {"enabled": False}},
             "authorization": {"mode": "AlwaysAllow"},
             "cgroupDriver": "cgroupfs",

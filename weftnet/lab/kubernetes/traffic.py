@@ -1,4 +1,4 @@
-"""Traffic between pods: its longest outage, and its rate."""
+"""Test traffic between pods, to measure the longest outage and the throughput."""
 
 from __future__ import annotations
 
@@ -42,9 +42,9 @@ class Silence(msgspec.Struct):
 
 @asynccontextmanager
 async def flowing(cluster: Cluster, web: Web) -> AsyncIterator[Silence]:
-    """Send 100 pings a second and one TCP stream from each pod to that of the next node.
+    """Send 100 pings a second and one TCP stream from each web pod to the web pod of the next node.
 
-    The result is complete after the block.
+    The yielded :class:`Silence` is filled in when the block ends.
 
     Raises:
         CommandError: the traffic does not begin, or a TCP connection broke.

@@ -40,7 +40,7 @@ class Responses(msgspec.Struct, frozen=True):
 
 
 class Web(msgspec.Struct, frozen=True):
-    """The pods' names and addresses by node, and the address of their Service; of one family."""
+    """The web pods' names and addresses by node, and their Service's address, in one IP family."""
 
     pods: dict[str, str]
     addresses: dict[str, str]
@@ -67,8 +67,9 @@ async def start(cluster: Cluster) -> Web:
 async def _until_proxied(node: KubeNode, web: Web) -> None:
     """Wait until a node's kube-proxy has a DNAT rule for each server.
 
-    It writes its rules at most once a second, and rejects connections to a Service until it has
-    written the first endpoint. The wait sends no request, so that it hides no fault of the network.
+    kube-proxy writes its rules at most once a second, and rejects connections to a Service until it
+    has written the first endpoint. This function polls the rules instead of retrying requests,
+    because retries could hide a fault of the network.
     """
     is_ipv4 = Family.of(web.service) is Family.IPV4
     tool, endpoint = ("iptables", "{}:80") if is_ipv4 else ("ip6tables", "[{}]:80")
@@ -95,7 +96,8 @@ async def find(cluster: Cluster, family: Family) -> Web:
                 return each
         raise CommandError(f"no {family} address among {addresses}")
 
-    # a pod that was made for a node just as that was removed stays pending for a while
+    # List only running pods. A pod that was created for a node while that node was being removed
+    # stays pending for a while.
     running = ("--selector=app=web", "--field-selector=status.phase=Running")
     pods = (await cluster.get("pods", *running))["items"]
     service = await cluster.get("service", "web")
