@@ -1,6 +1,6 @@
-"""The control plane of a node in a pod of Kubernetes.
+"""This module assembles the control process of a node that runs in a Kubernetes pod.
 
-Only such a node imports this module, so that others save the memory of the cluster's code.
+Only such a node imports this module, so other nodes spend no memory on the code for Kubernetes.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ _LOST_NODE: Final = (
     "check that its pod of weave-net runs, and that the nodes' port is open on both hosts: run "
     f"'weft doctor' in both pods; {if_gone('delete its Node')}"
 )
-#: A pod has no command line to change, and its peers come from the cluster.
+#: Remedies that replace the usual ones: a pod has no command line, and its peers are the Nodes.
 _REMEDIES: Final = {
     WarningCode.NO_PASSWORD: (
         "set WEFT_HOST_KEYS=1 or create the Secret weave-passwd, and restart the DaemonSet"
@@ -90,7 +90,7 @@ _REMEDIES: Final = {
         f"put one from '{GENERATOR}' into the Secret weave-passwd, and mount that with mode 0400"
     ),
 }
-#: Why a pod waits for an address without an end, and the remedy.
+#: The causes for which a pod may wait indefinitely for an address, each with its remedy.
 _BLOCKED: Final = {
     WaitReason.UNREACHABLE_PEER: (
         "the addresses that they need belong to unreachable nodes",

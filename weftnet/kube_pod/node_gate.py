@@ -1,17 +1,17 @@
-"""The gate that keeps strangers out of a cluster's network while it has no password.
+"""This module keeps unknown hosts out of a cluster's network while the network has no password.
 
-A network that is locked to host keys needs none, so the gate is open then.
+The gate applies :mod:`weftnet.kube_pod.allowed_peers` to the mesh's TCP connections, in both
+directions. That covers datagrams too, because the router accepts them only from connected
+neighbours. While the API server is unreachable, the Nodes that it listed last are admitted. If the
+network is locked to host keys, the keys decide, and the gate admits every address.
 
-It applies :mod:`weftnet.kube_pod.allowed_peers` to the mesh's TCP connections, in both directions.
-The router takes datagrams only from connected neighbours, so that covers them too. Without the API
-server, the Nodes that it listed last are admitted, and no others.
-
-Strangers cause the refusals, and each new text of a warning is an Event, of which a node may send
-only a few. So few addresses are named in an hour, and one warning stands for all others.
+Each new text of a warning becomes an Event, and a node may send only a few Events. Other hosts
+control how many refusals occur. Therefore warnings name only a few refused addresses per hour, and
+one further warning covers the rest.
 
 The outside peers that a cluster keeps are shared in the ConfigMap, so that new Nodes admit them
 too. The annotation ``weft/outside-peers`` has their addresses, separated by commas. Earlier
-releases skip those of IPv6.
+releases ignore the IPv6 addresses in it.
 """
 
 from __future__ import annotations
@@ -60,11 +60,12 @@ _REMEDY: Final = (
 log = logging.getLogger(__name__)
 
 _SETTING: Final = "kube_peers"
-#: Time for which an unknown peer waits, since its Node may be new, and how many may wait at once.
+#: How long the connection of an unknown peer waits, because its Node may be new.
 HOLD_S: Final = 3.0
+#: Maximum number of unknown peers that wait at once.
 _HELD_MAX: Final = 8
-#: Time for which the connections of a deleted Node stay. One that registers again within it has
-#: been reachable throughout, so nobody has taken over the addresses of its pods.
+#: How long the connections of a deleted Node stay open. A Node that registers again within this
+#: time has been reachable throughout, so no peer has taken over the addresses of its pods.
 LINGER_S: Final = scaled(120.0)
 _POLL_S: Final = scaled(5.0)
 #: Shortest interval between two reads of the ConfigMap.
@@ -86,7 +87,7 @@ class Refusals:
         self._other = ("", -math.inf)
 
     def add(self, ip: str, now: float) -> bool:
-        """Note a refusal; return True if it is the first of an address that is named."""
+        """Record a refusal; return True if warnings name this address from now on."""
         self._named = {each: at for each, at in self._named.items() if now - at < REPEAT_S}
         is_new = ip not in self._named
         if is_new and len(self._named) >= NAMED_MAX:
@@ -134,11 +135,11 @@ class NodeGate:
         self._listing = Reconciler("admit the addresses of the Nodes", self._list_nodes)
         self._is_following = False
         self._shared: frozenset[str] = frozenset()
-        #: Neighbours that are no longer admitted → since when.
+        #: Maps each neighbour that is no longer admitted to the time at which we noticed that.
         self._lingering: dict[str, float] = {}
 
     def admits(self, ip: str) -> bool:
-        """Return whether a peer at ``ip`` may join; those that the user has named may."""
+        """Return whether a peer at ``ip`` may join. Peers that the user configured always may."""
         if not self._mesh.accepts_keyless:
             return True
         return self._rule.admits(ip, time.time()) or self._mesh.is_configured(ip)
@@ -160,7 +161,10 @@ class NodeGate:
         return False
 
     def source(self, ip: str) -> str:
-        """Return this Node's address if the Node at ``ip`` would refuse the route's source."""
+        """Return the source address for dialling ``ip``; "" if the route's own source will do.
+
+        If ``ip`` is a Node that would refuse the route's source, the result is our Node's address.
+        """
         own = self._nodes.own
         if own is None or ip not in self._rule.nodes:
             return ""
@@ -205,7 +209,7 @@ class NodeGate:
             ).run()
 
     async def _list_nodes(self) -> None:
-        """Follow the Nodes while this one is among them; other lists are not to be trusted."""
+        """Begin to follow the Nodes once our Node is listed. A list without it is not trusted."""
         if self._nodes.own is not None and not self._is_following:
             self._rule.set_nodes(ip for node in self._nodes.nodes.values() for ip in node.addresses)
             self._is_following = True
@@ -274,7 +278,8 @@ def _load(store: StateStore) -> Known:
         was_open=has_taken_over(store) and not neighbours,
         since=time.time(),
     )
-    _write(store, known)  # at once, or the next start would take this run for an earlier release
+    # Write at once, or the next start would mistake this run's peers for an earlier release's.
+    _write(store, known)
     return known
 
 
@@ -292,7 +297,7 @@ class _ConfigMap(msgspec.Struct):
 
 
 async def share_kept(api: Api, namespace: str, rule: AllowedPeers) -> frozenset[str]:
-    """Add the cluster's outside peers to those of ``rule``, and the reverse; return them all.
+    """Merge the ConfigMap's outside peers and those of ``rule``, in both directions; return all.
 
     Raises:
         ApiError: a request failed, as when another node has written in between.
