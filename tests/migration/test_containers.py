@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 from ipaddress import IPv4Address
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +14,7 @@ from tests.containers.attached_node import RealAttachments, on_a_host, running
 from tests.containers.wires import addresses_in, ip_json, links_here, links_in, new_netns
 from tests.waiting import until
 from weftnet.containers.interfaces import Attacher
+from weftnet.containers.liveness.sources import ports
 from weftnet.containers.records import AttachmentStore
 from weftnet.containers.recovery import Recovered, prepare
 from weftnet.linux.netns import Netns
@@ -149,6 +151,27 @@ async def test_an_adopted_container_that_is_started_again(
             assert addresses_in(other) == ["10.32.1.1/24"]
             assert links_in(one) == {"lo"}
             assert len(links_here()) == 3
+            await node.clean()
+
+
+@on_a_host
+async def test_a_liveness_query_does_not_rename_a_port_that_was_replaced_meanwhile(
+    tmp_path: Path, stored: dict[str, str]
+) -> None:
+    stored["10.32.1.1"] = CONTAINER
+    with attached_by_weave("vethwepl4711", "10.32.1.1/24"), new_netns() as other:
+        async with running(tmp_path) as node:
+            registry, host = node.attachments.registry, node.attachments.host
+            (adopted,) = registry.records
+
+            async def run_after_the_attach(function, *args):
+                if registry.get(*adopted.key) is adopted:
+                    await node.attach(CONTAINER, other)
+                return await host.run(function, *args)
+
+            slow_host = SimpleNamespace(run=run_after_the_attach, netlink=host.netlink)
+            await ports(registry, slow_host, (), lambda _: False).query([adopted.key])
+            assert "vethwepl4711" not in {*names(node), *links_here()}
             await node.clean()
 
 

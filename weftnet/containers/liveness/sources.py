@@ -28,7 +28,7 @@ from weftnet.containers.host_access import HostAccess
 from weftnet.containers.inventory import marked_keys, restore_names
 from weftnet.containers.liveness.core import Observation, Rule, State
 from weftnet.containers.liveness.service import Source
-from weftnet.containers.records import Key, has_link
+from weftnet.containers.records import Attachment, Key, has_link
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.runtimes.api_client import EngineError, NoResponseError
 from weftnet.containers.runtimes.docker import inspect_by_socket
@@ -76,6 +76,20 @@ def ports(
     stopped: set[Key] = set()
     registry.changed.connect(stopped.discard)
 
+    async def restore_name(record: Attachment) -> None:
+        # An attach may have replaced the port since the query read the record. The new port has
+        # the same alias, but may have another name, which it must keep. The query does not wait
+        # for an attach in progress; the next query restores the name if that is still necessary.
+        if registry.is_changing(record.container):
+            return
+        async with registry.unchanged(record.container):
+            if (current := registry.get(*record.key)) is None:
+                return
+            try:
+                await host.run(restore_names, host.netlink, {current.key: current.host_ifname})
+            except NetlinkError as err:
+                log.warning("cannot restore the name of a port", extra=kv(err=err))
+
     async def query(keys: list[Key]) -> dict[Key, Observation]:
         records = [record for key in keys if (record := registry.get(*key)) is not None]
         present = await host.run(lambda: {record.key for record in records if has_link(record)})
@@ -84,12 +98,7 @@ def ports(
             present |= await host.run(marked_keys, host.netlink)
             for record in lost:
                 if record.key in present:
-                    try:
-                        await host.run(
-                            restore_names, host.netlink, {record.key: record.host_ifname}
-                        )
-                    except NetlinkError as err:
-                        log.warning("cannot restore the name of a port", extra=kv(err=err))
+                    await restore_name(record)
                 elif record.key in persistent and registry.get(*record.key) is record:
                     stopped.add(record.key)
         return {record.key: presence(record.key in present) for record in records}
