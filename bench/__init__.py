@@ -1,1 +1,5 @@
-"""Benchmarks of single stages (micro), the pipeline without a kernel, whole nodes (system)."""
+"""Weftnet's benchmarks, from single C calls (micro) to whole nodes (system) and clusters.
+
+Each subpackage that measures something is a *part*. ``python -m bench`` runs the parts, and
+:mod:`bench.parts` lists them.
+"""

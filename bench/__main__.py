@@ -1,9 +1,10 @@
 """The command ``python -m bench [PART]...``, which runs benchmarks and prints their results.
 
-``bench/parts.py`` lists the parts. Without a name all of them run. Only those that ran are printed;
-``summary.json`` also has the last results of the others. A part that fails does not stop the rest.
+``bench/parts.py`` lists the parts. Without arguments, all parts run. The command prints only the
+parts that ran, but ``summary.json`` also keeps the last results of the other parts. If a part
+fails, the remaining parts still run.
 
-Exit codes: 0 if everything was measured, even if goals are missed; 1 if a measurement failed.
+The exit code is 0 if everything was measured, even if goals are missed, and 1 if a part failed.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The environment of a measurement: commit, CPU, kernel, cores, and settings that affect results.
+"""A record of a measurement's environment: commit, CPU, kernel, cores, and relevant settings.
 
-The module only reads and changes nothing on the machine.
+This module only reads; it changes nothing on the machine.
 """
 
 from __future__ import annotations

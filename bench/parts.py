@@ -1,4 +1,4 @@
-"""The parts of the benchmarks: how each runs, and how its result is kept and read again."""
+"""The list of benchmarks (*parts*): how each one runs, and how its result is stored and loaded."""
 
 from __future__ import annotations
 

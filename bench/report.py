@@ -1,4 +1,4 @@
-"""The readable form of the results: tables of goals, paths and stages, and a plot."""
+"""The benchmark results in readable form: tables of goals, paths and stages, and a plot."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A datapath with peers, MACs and known frames, for benchmarks without a real network.
+"""A test rig: the router's data path with peers, MACs and frames, but without a real network.
 
 The rig is one node with ``peers`` neighbours and ``macs`` learned MACs spread over them.
 Frames are IPv4/UDP with DF and valid checksums; every address and length is deterministic.
@@ -6,7 +6,7 @@ Frames are IPv4/UDP with DF and valid checksums; every address and length is det
     egress    frames as captured      → lookup → encap   → messages
     ingress   datagrams as received   → decap → coalesce → frames for the bridge
 
-Only the C calls of the stages are timed, not the filling of a batch by Python.
+Benchmarks time only the C calls of the stages, not the Python code that fills a batch.
 """
 
 from __future__ import annotations

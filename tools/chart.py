@@ -1,6 +1,7 @@
-"""The parts of the Helm chart that derive from the declared options; reference.py writes them.
+"""The generator of those parts of the Helm chart that derive from the declared options.
 
-A value at its default sets no variable, so the ConfigMap of the pods can still set that variable.
+tools/reference.py writes the generated files. A chart value that is at its default sets no
+environment variable, so the pods' ConfigMap can still set that variable.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
 """Compile the BPF programs in native/bpf into C headers, so that a build needs no clang.
 
-A header, native/src/fast_path/NAME_bpf.h, holds the instructions of each program, and the
-positions of those that load a map. Nothing else has to be relocated. Run this program after every
-change of a source; a test compares sources and headers. The only input format is the little-endian
-ELF object that clang writes. Ref: elf(5), Documentation/bpf/llvm_reloc.rst.
+A header, native/src/fast_path/NAME_bpf.h, holds each program's instructions and the positions of
+the instructions that load a map. Nothing else needs relocation. Run this tool after every change of
+a BPF source file; a test checks that the headers match the sources. The tool reads only the
+little-endian ELF objects that clang writes.
+
+Ref: elf(5), Documentation/bpf/llvm_reloc.rst.
 """
 
 from __future__ import annotations

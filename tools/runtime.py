@@ -1,9 +1,11 @@
-"""Give installed Python packages their interpreter: ``python tools/runtime.py PREFIX DIRECTORY``.
+"""Bundle Python with the installed packages: ``python tools/runtime.py PREFIX DIRECTORY``.
 
-PREFIX has a Python of conda-forge. DIRECTORY gets the interpreter, the standard library, and the
-shared libraries that any of its files is linked with, except glibc's. The interpreter's RPATH
-leads all of them to ``lib``. ``licenses`` gets the licences of the packages that these files are
-from, and ``licenses/conda.json`` lists those packages.
+PREFIX contains a Python from conda-forge. The tool copies the interpreter and the standard library
+to DIRECTORY. It also copies every shared library that a file in DIRECTORY is linked with, except
+those of glibc. These libraries go into ``lib``, where the interpreter's RPATH finds them.
+
+``licenses`` gets the licences of the conda packages that the copied files come from, and
+``licenses/conda.json`` lists those packages.
 """
 
 from __future__ import annotations

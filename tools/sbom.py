@@ -1,9 +1,9 @@
-"""List what is inside delivered files: ``python tools/sbom.py DIRECTORY FILE...``.
+"""List the contents of release files: ``python tools/sbom.py DIRECTORY FILE...``.
 
-For each FILE, the directory gets ``FILE.cdx.json``, a software bill of materials in the format
-CycloneDX, and ``FILE.licenses.tar.gz`` with the licence files. Both are read from the delivered
-file itself, not from the recipe that built it. What a dependency's own wheel has compiled in is
-not listed apart from that dependency.
+For each FILE, the tool writes two files to DIRECTORY. ``FILE.cdx.json`` is a software bill of
+materials in the CycloneDX format, and ``FILE.licenses.tar.gz`` has the licence files. Both are
+derived from the release file itself, not from the recipe that built it. Code that is compiled into
+a dependency's wheel is not listed separately from that dependency.
 """
 
 from __future__ import annotations

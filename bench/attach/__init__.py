@@ -1,1 +1,1 @@
-"""Figures of attaching containers."""
+"""Benchmarks of attaching containers to the overlay."""

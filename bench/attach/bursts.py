@@ -1,6 +1,7 @@
-"""Containers that all start at once, as after a boot: with little CPU time, and with a slow disk.
+"""A benchmark in which many containers start at once, as after a boot.
 
-Each burst has a new node, which has attached one container before. No ADD is repeated.
+One burst runs with a small CPU quota, and one with a slow disk. Each burst uses a new node that has
+already attached one container. A failed CNI ADD is not retried.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
-"""The CPU time of one container's start and end, on a host with few containers and one with many.
+"""A benchmark of the CPU time that a node spends when one container starts and ends.
 
-A node does much of that work after the plugin has returned, and joins the work for events that are
-close together. So each start and each end is followed by a pause, all CPU time counts, and what the
-same node uses in as much idle time is subtracted. Both hosts are measured at the same time.
+A node does much of that work after the CNI plugin has returned, and batches the work for events
+that are close together. The benchmark therefore pauses after each start and each end, and counts
+all of the node's CPU time. It then subtracts what the same node uses while idle for equally long.
+
+A host with few containers and a host with many are measured at the same time.
 """
 
 from __future__ import annotations

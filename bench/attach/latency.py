@@ -1,7 +1,7 @@
-"""The time in which a container is attached, by a running node and by two other methods.
+"""A benchmark of the time to attach one container, by a running node and by two other methods.
 
-The host is a network namespace with a bridge, and each container an empty namespace that exists
-before its turn. The methods take turns, so that other load on the machine affects all alike:
+The host is a network namespace with a bridge. Each container is an empty namespace that exists
+beforehand. The methods take turns, so that other load on the machine affects all alike:
 
 - ``weft``: a request to a real control process over its Unix socket. Control allocates and stores
   the address, creates and announces the interface, and waits until the bridge port forwards.

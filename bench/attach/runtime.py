@@ -1,4 +1,4 @@
-"""A container runtime on a host of the lab, as far as a node sees it: calls of the CNI plugin."""
+"""A simulated container runtime on a lab host, which only calls the CNI plugin."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""A benchmark of the cost of a large Kubernetes cluster for a node."""
+"""A benchmark of the resources that a node uses in a large Kubernetes cluster."""

@@ -1,8 +1,8 @@
-"""The cost of control in a cluster of 1,000 Node objects, of which ten change each second.
+"""A benchmark of a node's control process in a cluster of 1,000 Nodes, with ten changes a second.
 
-The API server is a thread of this process and is not measured. A Node object has the usual length,
-with fifty images. Nothing answers at the other nodes' addresses, so the cost of failed connections
-is included.
+The API server is a thread of this process and is not measured. Each Node object has a realistic
+size, with fifty images. Nothing answers at the other nodes' addresses, so the result includes the
+cost of failed connections.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""One real node in the largest cluster that Kubernetes supports."""
+"""A benchmark of one real node in a simulated cluster of the largest size Kubernetes supports."""

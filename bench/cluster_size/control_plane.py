@@ -1,7 +1,7 @@
-"""A real etcd and kube-apiserver on a lab's host, without controllers.
+"""A real etcd and kube-apiserver on a lab host, without controllers, for a simulated cluster.
 
-Objects are written into etcd, from which the API server reads them as it does those of another
-instance. Creating 150,000 pods through its admission would take most of an hour.
+The benchmark writes objects directly into etcd. The API server reads them as if another API server
+had written them. Creating 150,000 pods through the API would take most of an hour.
 """
 
 from __future__ import annotations

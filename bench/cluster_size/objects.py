@@ -1,4 +1,4 @@
-"""The API objects of a simulated cluster, as long as real ones, under their keys in etcd."""
+"""The API objects of a simulated cluster, with realistic sizes, and their keys in etcd."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""The other nodes of the cluster: their mesh, their pods' changes, and their kubelets' reports.
+"""A program that simulates all nodes of a large cluster except the one that is measured.
 
     python -m bench.cluster_size.others NODE_NAME NODE_IP NODES PASSWORD_FILE
 
-The program runs in the real node's network namespace, until it is killed.
+It simulates their mesh, the changes of their pods, and the reports of their kubelets. It runs in
+the real node's network namespace until it is killed.
 """
 
 from __future__ import annotations

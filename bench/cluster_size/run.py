@@ -1,6 +1,6 @@
-"""What a cluster of 5,000 Nodes and 150,000 pods costs one node, next to an empty cluster.
+"""A benchmark of one node in a cluster of 5,000 Nodes and 150,000 pods, and in an empty cluster.
 
-docs/benchmarks/method.md has the method.
+docs/benchmarks/method.md describes the method.
 """
 
 from __future__ import annotations

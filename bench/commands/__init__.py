@@ -1,1 +1,1 @@
-"""The processor time of commands that operators type all day, next to Python's own start."""
+"""A benchmark of the CPU time of common ``weft`` commands, compared with starting Python."""

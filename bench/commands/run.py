@@ -1,8 +1,8 @@
-"""The benchmark of short commands, with a real node at its usual socket.
+"""The benchmark of short ``weft`` commands, against a real node at its default socket.
 
 It runs in namespaces of its own, with an empty /run/weave, /run/netns and /var/lib/weave. In each
-round, every command and ``python -c pass`` run some times, and the least processor time counts, as
-other load on the machine hardly touches it.
+round, every command and ``python -c pass`` run several times. The smallest CPU time counts, because
+other load on the machine hardly affects that minimum.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Names of containers, next to dnsmasq."""
+"""Benchmarks of the DNS server for container names, compared with dnsmasq."""

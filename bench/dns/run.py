@@ -1,8 +1,9 @@
-"""The DNS benchmark: a real node next to dnsmasq, in one network namespace.
+"""The DNS benchmark, which compares a real node with dnsmasq in one network namespace.
 
-Both know the same name by themselves, and ask the same third server for all others. Neither has a
-cache for those. Each round measures both in turns, so that other load affects them alike: the rate
-at 16 questions at once, and the time to a response at one question at a time with pauses between.
+Both servers answer for the same local name, and forward all other queries to the same upstream
+server. Neither caches the forwarded responses. Each round measures both servers in turn, so that
+other load affects them alike. It measures the query rate with 16 concurrent queries, and the
+latency of single queries with pauses between them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The merge of the names of 100 hosts: ``python -m bench.dns.table DIRECTORY``.
+"""A benchmark of merging the DNS names of 100 hosts: ``python -m bench.dns.table DIRECTORY``.
 
-DIRECTORY has one message of each host, as a new neighbour gets them. The program reads the
-messages, merges them like control does, and prints one JSON object. It runs as a separate process,
-so that its peak memory belongs to this work alone.
+DIRECTORY has one gossip message from each host, as a new neighbour would receive them. The program
+merges the messages as the control process does, and prints one JSON object. It runs as a separate
+process, so that its peak memory reflects only this work.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The benchmark of containers of a real Docker."""
+"""The benchmark of Weftnet with the containers of a real Docker daemon."""

@@ -1,6 +1,6 @@
-"""The benchmark with a real dockerd, on one host of the lab.
+"""The benchmark that runs a real dockerd and a node on one host of the lab.
 
-Source of truth: docs/benchmarks/method.md#docker-benchdocker.
+Ref: docs/benchmarks/method.md#docker-benchdocker.
 """
 
 from __future__ import annotations

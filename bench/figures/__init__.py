@@ -1,8 +1,8 @@
-"""The calculation of the published figures from the measurements; no I/O.
+"""The calculation of the published figures from the raw measurements. Sans-IO.
 
-A ratio is a median over a median, both from the same run; its spread is the smallest and the
-largest ratio of a single round. :mod:`bench.targets` describes the keys. Each module of this
-package has the functions for the parts of one subject.
+A ratio divides one median by another median of the same run. Its spread is the smallest and the
+largest ratio within a single round. :mod:`bench.targets` describes each figure. Each module of this
+package calculates the figures of one subject.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The figures of containers: attaching them, their addresses and their names."""
+"""The calculation of the figures for containers: attaching, IPAM and DNS."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The figures of packets between containers: rates, latency, ciphers and underlays."""
+"""The calculation of the figures for the data path: rates, latency, ciphers and underlays."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The figures of Kubernetes clusters and of network policy."""
+"""The calculation of the figures for Kubernetes clusters and for network policy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The figures of a node: in a large mesh, at its start and restart, and its commands."""
+"""The calculation of the figures for a node: large meshes, start and restart, and commands."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The figures of the data path's stages, from the results of pytest-benchmark."""
+"""The calculation of the figures for the data path's stages, from pytest-benchmark's results."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The pause in a host's traffic while its options are changed or its package is upgraded."""
+"""A benchmark of the pause in a host's traffic when its options change or Weftnet is upgraded."""

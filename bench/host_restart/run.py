@@ -1,6 +1,6 @@
-"""The longest gap of an encrypted ping while a booted host replaces its node.
+"""A benchmark of the longest gap in an encrypted ping while a booted host replaces its node.
 
-docs/benchmarks/method.md has the method.
+docs/benchmarks/method.md describes the method.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The instructions that the router spends on one super-frame."""
+"""A count of the CPU instructions that the router spends on one GSO super-frame."""

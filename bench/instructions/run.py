@@ -1,7 +1,8 @@
-"""Counts the instructions for one encrypted super-frame by callgrind, next to release 0.5.0.
+"""A count, by callgrind, of the instructions for one encrypted super-frame (a large GSO packet).
 
-``super_frame.c`` is compiled with the C sources of each tree. It runs twice, with few and with many
-super-frames, and the difference leaves out the start. Unlike times, the counts hardly vary.
+``super_frame.c`` is compiled once with this tree's C sources, and once with those of release 0.5.0
+for comparison. Each program runs twice, with few and with many super-frames. The difference between
+the two runs excludes the cost of starting. Unlike times, instruction counts hardly vary.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Figures of the allocator."""
+"""Benchmarks of IPAM, the allocator of container addresses."""

@@ -1,10 +1,10 @@
-"""Figures of the allocator's core, printed by ``python -m bench.ipam.core [--quick]`` as JSON.
+"""Benchmarks of the allocator's core; ``python -m bench.ipam.core [--quick]`` prints them as JSON.
 
 - ``full_range_core_s``, ``full_range_rss_mb``: one peer allocates every address of 10.32.0.0/12, in
-  batches of 64 requests with container IDs of 64 hex digits, without a store. Memory is the growth
-  of the process.
-- ``allocate_us``, ``free_us``: single requests, in a space full of holes.
-- the figures of :class:`Merging`: a full gossip of a ring of 1,000 peers.
+  batches of 64 requests with container IDs of 64 hex digits, without a state file. Memory is the
+  growth of the process.
+- ``allocate_us``, ``free_us``: single requests, while the free addresses are highly fragmented.
+- the figures of :class:`Merging`: merging a gossip message with a whole ring of 1,000 peers.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The speed of the disk alone: commits and syncs per second, without the project's own code.
+"""A benchmark of the disk alone: commits and syncs per second, without Weftnet's own code.
 
-The settings are those of the state file, for comparison with the figures of allocation.
+It uses the same settings as the state file, so that it can be compared with the allocation rate.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""The gossip for one donation in a large ring, between real allocators.
+"""A count of the gossip that one donation of addresses causes between real allocators.
 
-A node without space allocates an address. Its request, the donor's response and one copy of the
-donor's broadcast are counted, each in its envelope, as one link would forward them.
+A node without free addresses allocates an address in a large ring, so another node must donate
+some. The benchmark counts the request, the donor's response and one copy of the donor's broadcast.
+Each message is counted with its envelope, as one link would forward it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Allocation of every address of a /12 by one peer: ``python -m bench.ipam.full_range DIR``.
+"""A benchmark in which one peer allocates a whole /12: ``python -m bench.ipam.full_range DIR``.
 
-Many callers use the same service as control, with a state file in DIR. The program prints one JSON
-object. It runs as a separate process, so that its peak memory belongs to this work alone.
+Many concurrent callers use the IPAM service of the control process, with a state file in DIR. The
+program prints one JSON object. It runs as a separate process, so that its peak memory reflects only
+this work.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Installation, pod starts, an update, a killed container and a saturated node on Kubernetes.
+"""The Kubernetes benchmark: installation, pod starts, update, killed container, saturated node.
 
-docs/benchmarks.md has the method.
+docs/benchmarks/method.md describes the method.
 """
 
 from __future__ import annotations

@@ -1,21 +1,22 @@
-"""Simple neighbours that need little CPU, to measure one real node in a large mesh.
+"""Simulated neighbours that need little CPU, for measuring one real node in a large mesh.
 
     python -m bench.mesh.crowd NODE_NAME NODE_IP PEERS PASSWORD_FILE {part|complete|thin}
 
-The program runs in the node's network namespace. Each neighbour has its own address there, on the
-loopback device. It connects to the node over TCP with the password, answers MTU tests, exchanges
-heartbeats and echoes as our idle nodes do, and gossips as often as in a real mesh in which nothing
-changes. The neighbours do not know each other. PEERS includes the node.
+The program runs in the node's network namespace, where each neighbour has its own address on the
+loopback device. Each neighbour connects to the node over TCP with the password. It answers MTU
+tests, and exchanges heartbeats and echoes as an idle Weftnet node does. It gossips as often as in a
+real mesh in which nothing changes. The neighbours do not know each other. PEERS includes the node.
 
-In a full mesh they send ``part`` of the topology, as our routers do, or the ``complete`` one, as
-Weave Net's do. In a ``thin`` mesh most peers exist only in the gossip, which has IPAM's ring too.
-There the first SIGUSR1 adds DNS names, and each further one changes a record.
+With ``part`` or ``complete``, the mesh is full. The neighbours then gossip a part of the topology,
+as Weftnet does, or the complete topology, as Weave Net does. With ``thin``, most peers exist only
+in the gossip, which also includes the IPAM ring. In that mode the first SIGUSR1 adds DNS names, and
+each further SIGUSR1 changes a record.
 
-The program prints ``ready`` on standard error once the node has been sent all, and the number of
-bytes sent so far on standard output twice a second. It runs until it is killed, or until the node
-closes a connection.
+The program prints ``ready`` on standard error once it has sent the node the whole state. Twice a
+second it prints the number of bytes sent so far on standard output. It runs until it is killed, or
+until the node closes a connection.
 
-Source of truth: docs/protocol/mesh.md#handshake, docs/protocol/mesh.md#messages,
+Ref: docs/protocol/mesh.md#handshake, docs/protocol/mesh.md#messages,
 docs/protocol/mesh.md#sending-gossip; docs/protocol/sleeve.md#datagrams,
 docs/protocol/sleeve.md#special-frames; docs/protocol/echoes.md.
 """

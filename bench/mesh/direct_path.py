@@ -1,4 +1,4 @@
-"""The time from a first frame until both ends use a direct path through two NATs."""
+"""A benchmark of the time from a first frame until two peers behind NATs use a direct path."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What the failure or upgrade of one host costs the others; real nodes.
+"""A benchmark, with real nodes, of the outage that one host's failure or upgrade causes others.
 
-Run alone by ``python -m bench.mesh.failover``.
+``python -m bench.mesh.failover`` runs only this benchmark.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
-"""The CPU time that a join and a leave cost each other node of a full mesh of real nodes.
+"""A benchmark of the CPU time that real nodes in a full mesh spend when a peer joins and leaves.
 
     python -m bench.mesh.join [NODES]       one JSON object, then the figures
 
-The same is measured for a reference commit, which is built from the git history. Nodes have
-default options. A cost is the CPU time of control and router, less what they use when idle.
+For comparison, the same is measured for a reference commit, which is built from the git history.
+Nodes have default options. The result is the CPU time of the control and router processes, minus
+what they use when idle.
 """
 
 from __future__ import annotations

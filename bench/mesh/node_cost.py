@@ -1,12 +1,13 @@
-"""The CPU time and memory of a real node in a large mesh.
+"""A benchmark of the CPU time and memory of a real node in a large mesh.
 
     python -m bench.mesh.node_cost [part|complete|PEERS]...      one JSON object for each
 
-The node is ``weft launch`` with a password in a lab. Its neighbours are :mod:`bench.mesh.crowd`.
-``part`` and ``complete`` are a full mesh of 100 without discovery; a number is a thin mesh of that
-size, with default options. CPU time is the scheduler's run time of all threads of a process.
+The node is ``weft launch`` with a password in a lab. :mod:`bench.mesh.crowd` simulates its
+neighbours, and explains ``part`` and ``complete``. Both mean a full mesh of 100 peers without
+discovery. A number means a thin mesh of that size, with default options. CPU time is the
+scheduler's run time of all threads of a process.
 
-The nodes of one run are measured at the same time, each in its own lab: they mostly sleep.
+The nodes of one run mostly sleep, so they are measured at the same time, each in its own lab.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The state that the other peers of a large mesh would gossip: records, ring and names.
+"""The state that the simulated peers of a large mesh gossip: peer records, IPAM ring, DNS names.
 
-Peers are numbered from 1; number 0 is the node that is measured.
+The simulated peers are numbered from 1; number 0 is the node that is measured.
 """
 
 from __future__ import annotations

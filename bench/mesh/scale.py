@@ -1,18 +1,19 @@
-"""Figures of a simulated mesh: handshakes, joins, convergence, and the cost of a stable mesh.
+"""Benchmarks of a simulated mesh: handshakes, joins, convergence, and the cost of a stable mesh.
 
     python -m bench.mesh.scale      one JSON object on standard output
 
-- ``handshakes_per_s``: both sides of encrypted introductions on one core.
-- ``join_300_kb``: a router joins a thin mesh of 300 simulated routers. The figure is the bytes that
-  each of these receives more than when nothing happens.
-- ``converge_300_intervals``: one of the routers is lost. The figure is the number of gossip
-  intervals until all hold the same topology.
-- ``growth``: a router in a full mesh of N peers in which nothing changes. The figures are its CPU
-  time, bytes sent per second, and the time to compute all routes, for each N. ``received`` is the
-  periodic gossip of its neighbours: ``complete`` as Weave Net sends it, ``part`` as our routers do.
+- ``handshakes_per_s``: encrypted handshakes, with both sides running on one core.
+- ``join_300_kb``: a peer joins a thin mesh of 300 simulated peers. The figure is the extra data
+  that each of the 300 receives, compared with an idle mesh.
+- ``converge_300_intervals``: one of those peers is lost. The figure is the number of gossip
+  intervals until all peers have the same topology.
+- ``growth``: one peer in a full mesh of N peers in which nothing changes. For each N, the figures
+  are its CPU time, the bytes it sends per second, and its time to compute all routes. ``received``
+  is the periodic gossip from its neighbours: ``complete`` as Weave Net sends it, and ``part`` as
+  Weftnet does.
 
-Times are the process's CPU time. The network is simulated (:mod:`tests.sim.mesh.net`), or made of
-prepared messages.
+Times are the process's CPU time. The network is simulated (:mod:`tests.sim.mesh.net`), or replaced
+by prepared messages.
 """
 
 from __future__ import annotations

@@ -1,1 +1,4 @@
-"""Benchmarks of single stages: C calls on a batch, without system calls except for I/O."""
+"""Benchmarks of the data path's single stages, each a C call on a batch of frames.
+
+Only the stages that do I/O make system calls.
+"""

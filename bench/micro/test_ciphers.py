@@ -1,7 +1,8 @@
 """Benchmarks of encryption and decryption alone, for each cipher, frame size and batch size.
 
-Datagrams are as on a real path, which carries 1500 bytes, or 9000 for the largest frames. Small
-frames share datagrams. ``portable`` is the code of libsodium and OpenSSL for other CPUs.
+Frames are packed into datagrams as on a path with an MTU of 1500, or 9000 for the largest frames.
+Small frames share a datagram. The variant ``portable`` uses libsodium and OpenSSL, which are the
+fallback on other CPUs.
 """
 
 from __future__ import annotations

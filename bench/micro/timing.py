@@ -1,4 +1,4 @@
-"""The timing of one stage of the pipeline."""
+"""Helpers that time one stage of the router's pipeline under pytest-benchmark."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The cost of starting a node, and its memory afterwards."""
+"""A benchmark of the cost of starting a node, and of the node's memory afterwards."""

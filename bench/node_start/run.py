@@ -1,6 +1,6 @@
-"""A node's start, the restarts of its processes and its idle memory, next to an earlier release.
+"""A benchmark of a node's start, of the restarts of its processes, and of its idle memory.
 
-docs/benchmarks/method.md has the method.
+An earlier release is measured for comparison. docs/benchmarks/method.md describes the method.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Benchmarks of all stages in a row, from a fake TAP to a fake UDP socket and back."""
+"""Benchmarks of the router's whole pipeline, from a fake TAP to a fake UDP socket and back."""

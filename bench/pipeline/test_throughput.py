@@ -1,18 +1,21 @@
-"""Benchmarks of all stages in a row, and of their cost with many MACs and peers.
+"""Benchmarks of the router's whole pipeline, and of its cost with many MACs and peers.
 
-"stages" measures without system calls, and so only the project's own code. Frames are put into a
-batch as if read from a TAP, then looked up and packed into messages for the socket. The other
-direction is measured likewise. bench/system measures the kernel's part.
+The variant "stages" makes no system calls, so it measures only Weftnet's own code. Frames are put
+into a batch as if read from a TAP, then looked up and packed into messages for the socket. The
+other direction is measured likewise. bench/system measures the kernel's part.
 
-The tests with growing tables run as "stages", and as "sockets" with the router's system calls: a
-socket pair instead of the TAP, and UDP over loopback. "sockets" gives the packets per second that a
-user gets, "stages" shows the cost of the tables more clearly. The traffic is always the same, and
-only the size of the tables changes. Every frame is a separate flow, so none are coalesced. The
-sizes take turns several times, since the speed of a machine changes by the second:
+The variant "sockets" includes the router's system calls, with a socket pair instead of the TAP and
+with UDP over loopback. It gives the packet rate that a user gets, whereas "stages" shows the cost
+of the tables more clearly.
 
-* MACs: every frame of a batch has another remote MAC, drawn evenly from all known ones, behind ten
-  peers. With 100,000 entries nearly every lookup misses the caches, which is the worst case.
-* Peers: a batch has ten peers, drawn again for each batch from all known ones.
+The tests with growing tables run in both variants. The traffic is always the same, and only the
+size of the tables changes. Every frame is a separate flow, so no frames are coalesced. The sizes
+take turns several times, because the speed of a machine changes from second to second.
+
+* MACs: each frame of a batch has a different remote MAC, drawn uniformly from all known MACs, which
+  are behind ten peers. With 100,000 entries nearly every lookup misses the CPU caches, which is the
+  worst case.
+* Peers: each batch uses ten peers, drawn anew from all known peers.
 """
 
 from __future__ import annotations

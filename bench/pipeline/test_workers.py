@@ -1,8 +1,9 @@
-"""Benchmarks of one worker and of two, in one direction at a time and with one peer.
+"""Benchmarks of one and of two router worker threads, with one peer and one direction at a time.
 
-A real TAP and the real sockets are filled with 16 TCP flows of super-frames, for AES-256-GCM, while
-the workers are held. The time runs until they have forwarded all. So nothing else needs a core
-meanwhile: the datagrams end at a full socket, and the frames at a host that they are not meant for.
+While the workers are paused, a real TAP and real sockets are filled with the super-frames of 16 TCP
+flows. The cipher is AES-256-GCM. The benchmark then measures the time until the workers have
+forwarded everything. No receiver competes for a core during that time: datagrams are dropped at a
+full socket, and frames are dropped by a host to which they are not addressed.
 """
 
 from __future__ import annotations

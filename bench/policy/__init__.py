@@ -1,1 +1,1 @@
-"""The cost of network policy with 1,000 policies and 5,000 pods."""
+"""Benchmarks of the cost of network policy with 1,000 policies and 5,000 pods."""

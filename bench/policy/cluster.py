@@ -1,4 +1,4 @@
-"""The cluster of the policy benchmarks: its objects, and what is done to them."""
+"""The simulated cluster of the policy benchmarks: its API objects, and operations on them."""
 
 from __future__ import annotations
 

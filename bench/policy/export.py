@@ -1,4 +1,4 @@
-"""The memory and time of ``weft policy explain`` on an export of a cluster with 5,000 pods.
+"""A benchmark of ``weft policy explain`` on a cluster export with 5,000 pods: memory and time.
 
 The export is a List as ``kubectl get -A -o yaml --show-managed-fields`` writes it, or with
 ``-o json``. Each pod has two containers with probes, and a full status. There are 500 policies.

@@ -1,9 +1,9 @@
-"""The cost of network policy in a cluster with 1,000 policies and 5,000 pods.
+"""A benchmark of the cost of network policy in a cluster with 1,000 policies and 5,000 pods.
 
-Two hosts are nodes of the cluster, whose API server is a thread of this process. One pod sends to
-another on the other host. The receiving host has fifty pods under policies, each under ten of them;
-the other pods exist only in the API. A second cluster without policies is measured in turns with
-it.
+Two lab hosts are nodes of the cluster, whose API server is a thread of this process. A pod on one
+host sends to a pod on the other. The receiving host has fifty real pods, and ten policies select
+each of them. The remaining pods exist only in the API. For comparison, the measurements alternate
+with those of a second cluster that has no policies.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Network policy at large sizes: a policy of 8,000 rules, and a cluster of 150,000 pods.
+"""Benchmarks of network policy at large sizes: a policy of 8,000 rules, and 150,000 pods.
 
-Each has one real node, whose API server is a thread of this process.
+Each benchmark has one real node, whose API server is a thread of this process.
 """
 
 from __future__ import annotations

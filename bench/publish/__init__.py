@@ -1,1 +1,1 @@
-"""Publication of a run: its results and charts go into the performance page and the README."""
+"""The publication of benchmark results and charts in the performance page and the README."""

@@ -1,7 +1,8 @@
-"""Bar charts as SVG of a few kilobytes; no I/O.
+"""A generator of bar charts as SVG files of a few kilobytes. Sans-IO.
 
-The background is transparent, and each colour has a contrast of 3:1 or more with white and with
-a dark page. A media query would not do: it follows the system's theme, not the page's.
+The background is transparent, and each colour has a contrast of 3:1 or more against both a white
+and a dark page. A CSS media query would not work, because it follows the system's theme and not the
+page's theme.
 """
 
 from __future__ import annotations

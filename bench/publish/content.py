@@ -1,4 +1,4 @@
-"""The published text and charts, made from the result of one part; no I/O."""
+"""Functions that turn the result of one benchmark into published text and charts. Sans-IO."""
 
 from __future__ import annotations
 

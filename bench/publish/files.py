@@ -1,8 +1,10 @@
-"""The writing of the published files. Of a page only the marked regions change.
+"""Functions that write benchmark results into pages. Only the marked regions of a page change.
 
-A region lies between a line ``<!-- NAME -->`` and a line ``<!-- /NAME -->``. The regions of a part
-without a result stay as they are, with the date and the commit of their own run. The performance
-page names the machine of ``system`` once, and a section names its own only if that is another.
+A region lies between a line ``<!-- NAME -->`` and a line ``<!-- /NAME -->``. If a benchmark has no
+new result, its regions stay unchanged, with the date and the commit of their earlier run.
+
+The performance page names the machine of the benchmark ``system`` once. Another section names its
+machine only if that is a different one.
 """
 
 from __future__ import annotations

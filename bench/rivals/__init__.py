@@ -1,1 +1,1 @@
-"""wireguard-go and Nebula, which people would pick instead of an encrypted Weftnet."""
+"""The *rivals* with which the benchmarks compare encrypted Weftnet: wireguard-go and Nebula."""

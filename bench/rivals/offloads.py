@@ -1,6 +1,6 @@
-"""Whether a tunnel uses its offloads, seen from the kernel's counters while TCP flows.
+"""A check of whether a tunnel uses its offloads, based on the kernel's counters while TCP flows.
 
-A setting or a log line only shows an intention. An offload is in use where the mean packet is
+A setting or a log line shows only an intention. An offload is really in use if the mean packet is
 longer than any packet of the underlay can be.
 """
 

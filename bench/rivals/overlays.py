@@ -1,8 +1,8 @@
-"""The rivals' tunnels between two hosts of a lab, with a container behind each end.
+"""Tunnels of wireguard-go and Nebula between two lab hosts, with a container behind each end.
 
-Both forward IP packets, so each host routes between its container's veth and the TUN device. No
-bridge and no firewall rule lies on that path. The programs end with the lab, and their keys exist
-only in its private /run.
+Both programs forward IP packets, so each host routes between its container's veth and the TUN
+device. No bridge and no firewall rule lies on that path. The programs end with the lab, and their
+keys exist only in the lab's private /run.
 """
 
 from __future__ import annotations

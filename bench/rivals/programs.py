@@ -1,4 +1,4 @@
-"""The programs of the rivals, which ``tools/rivals.sh`` builds from the modules in ``go/``."""
+"""The binaries of wireguard-go and Nebula, which ``tools/rivals.sh`` builds from ``go/``."""
 
 from __future__ import annotations
 

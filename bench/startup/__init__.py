@@ -1,1 +1,1 @@
-"""Figures of a pod's start, with our CNI plugins and with the reference plugins."""
+"""A benchmark of a pod's start, with Weftnet's CNI plugins and with the reference plugins."""

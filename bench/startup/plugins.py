@@ -1,7 +1,7 @@
-"""Calls of CNI plugins with as little overhead as possible: one posix_spawn, one wait.
+"""A caller of CNI plugins with as little overhead as possible: one posix_spawn and one wait.
 
-One thread makes all calls. It is in the host's network namespace, since the reference plugins work
-in the namespace that they are started in.
+One thread makes all calls. That thread is in the host's network namespace, because the reference
+plugins work in the namespace in which they are started.
 """
 
 from __future__ import annotations

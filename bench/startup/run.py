@@ -1,8 +1,8 @@
-"""The benchmark of a pod's start: ADD by weave-net, and by the reference ``bridge``.
+"""The benchmark of a pod's start: CNI ADD by ``weave-net`` and by the reference plugin ``bridge``.
 
-The plugins take turns, one call after the other, so that other load on the machine affects both. A
-DEL follows every ADD, so that tables stay small, and is not timed. A second host has an IPv6
-prefix, so that its pods get both families.
+The plugins take turns, one call after the other, so that other load on the machine affects both.
+An untimed DEL follows every ADD, so that tables stay small. A second host has an IPv6 prefix, so
+that its pods get both IPv4 and IPv6 addresses.
 """
 
 from __future__ import annotations

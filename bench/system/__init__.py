@@ -1,1 +1,1 @@
-"""Benchmarks of whole nodes in the lab, next to raw veth and kernel VXLAN in the same run."""
+"""Benchmarks of whole nodes in the lab, compared with raw veth and kernel VXLAN in the same run."""

@@ -1,7 +1,9 @@
-"""Encrypted paths in one lab: Weftnet with each cipher and without, the limit, and the rivals.
+"""A benchmark of encryption: Weftnet with each cipher and with none, compared with other tunnels.
 
-Each variant has its own two hosts, and only one of them has traffic at a time. All have the same
-container MTU. Every round measures each variant once, in an order that rotates.
+The other tunnels are wireguard-go, Nebula and the minimal tunnel of :mod:`bench.system.limit`.
+
+Each variant has its own two hosts in one lab, and only one variant has traffic at a time. All have
+the same container MTU. Every round measures each variant once, in an order that rotates.
 """
 
 from __future__ import annotations

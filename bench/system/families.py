@@ -1,7 +1,8 @@
-"""TCP by IPv6 next to kernel VXLAN over IPv6, and next to TCP by IPv4.
+"""A benchmark of TCP over IPv6, compared with kernel VXLAN over IPv6 and with TCP over IPv4.
 
-Each network has its own two hosts, and only one of them has traffic at a time. The nodes have their
-default MTU, so the longer headers count. The reference has the same MTU as the network over IPv6.
+Each network has its own two hosts, and only one network has traffic at a time. The nodes have their
+default MTU, so the result includes the cost of IPv6's longer headers. Kernel VXLAN gets the same
+MTU as the IPv6 network.
 """
 
 from __future__ import annotations

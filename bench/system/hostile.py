@@ -1,10 +1,10 @@
-"""The throughput that real traffic keeps during a flood of hostile datagrams.
+"""A benchmark of the throughput that real traffic keeps during a flood of hostile datagrams.
 
 A host that belongs to no network sends random, truncated and forged datagrams
 (bench/tools/hostile_blast.c) to the sleeve port of one router, while TCP runs through that router.
-Rounds with and without the flood alternate, for weft and for raw veth between the same hosts. The
-loss of raw veth is the cost of sending and receiving the flood on the same two cores, which no
-router can avoid.
+Rounds with and without the flood alternate, for Weftnet and for raw veth between the same hosts.
+The slowdown of raw veth shows the cost of sending and receiving the flood on the same two cores,
+which no router can avoid.
 
     python -m bench.system.hostile [ROUNDS]
 """

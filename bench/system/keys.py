@@ -1,4 +1,4 @@
-"""Host keys: TCP next to a network with a password, and the time that a revocation takes."""
+"""A benchmark of host keys: TCP throughput compared with a password, and the time to revoke."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""The limit of encryption in user space: ``bench/tools/minimal_tunnel.c`` between two bridges.
+"""A minimal encrypted tunnel, whose throughput is the upper limit for encryption in user space.
 
-The tunnel has what the kernel does for the router, too: a TAP with offloads on a bridge whose
-frames pass connection tracking, and a UDP socket with GSO and GRO. It ends with the lab.
+This module runs ``bench/tools/minimal_tunnel.c`` between two bridges. The kernel does the same work
+for this tunnel as for the router. The tunnel has a TAP with offloads, on a bridge whose frames pass
+connection tracking, and a UDP socket with GSO and GRO. It ends with the lab.
 """
 
 from __future__ import annotations

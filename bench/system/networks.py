@@ -1,6 +1,6 @@
-"""New connections on one of many isolated networks, next to those on a mesh without any.
+"""A benchmark of new connections with many isolated networks, compared with a mesh that has none.
 
-Each variant has its own two hosts, and only one of them has traffic at a time.
+Each variant has its own two hosts, and only one variant has traffic at a time.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The paths of the system benchmark: which hosts they have, and what filters their packets.
+"""The network paths that the system benchmark compares: their hosts and their packet filters.
 
-The references have the first two hosts to themselves, so that no rule or program of a node slows
-them. Each of Weftnet's variants has two more.
+The reference paths (raw veth and kernel VXLAN) have the first two hosts to themselves, so that no
+rule or BPF program of a node slows them. Each variant of Weftnet has two further hosts.
 """
 
 from __future__ import annotations

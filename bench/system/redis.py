@@ -1,6 +1,7 @@
-"""A real application between two containers: Redis, under the load of ``redis-benchmark``.
+"""A benchmark of a real application between two containers: Redis under ``redis-benchmark``.
 
-``tools/setup.sh`` unpacks Debian's packages below ``build/``; installed, they would start a server.
+``tools/setup.sh`` unpacks Debian's Redis packages below ``build/`` instead of installing them,
+because installing them would start a server.
 """
 
 from __future__ import annotations

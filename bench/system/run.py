@@ -1,9 +1,9 @@
-"""The system benchmark: each tier of weft's data path, kernel VXLAN and raw veth in one lab.
+"""The system benchmark: each tier of Weftnet's data path, kernel VXLAN and raw veth in one lab.
 
 Results differ more between runs than between most paths, so only results of the same run are
 compared. Every round measures each path once, in an order that rotates, and figures are medians
-over rounds. All paths have the same container MTU and share the same cores. The bridges of all
-pass iptables, with connection tracking.
+over rounds. All paths have the same container MTU and share the same cores. On every path, bridged
+frames pass through iptables with connection tracking.
 """
 
 from __future__ import annotations

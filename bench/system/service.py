@@ -1,4 +1,4 @@
-"""A ClusterIP Service in front of a pair's server, with the rules of kube-proxy's iptables mode.
+"""A ClusterIP Service in front of a benchmark's server, with kube-proxy's iptables rules.
 
 Ref: Kubernetes, pkg/proxy/iptables/proxier.go. The rules' comments and counters are left out.
 """

@@ -1,4 +1,4 @@
-"""The BPF programs on a host's uplink, as the kernel lists them and not as the node reports."""
+"""A count of the BPF programs on a host's uplink, taken from the kernel rather than the node."""
 
 from __future__ import annotations
 

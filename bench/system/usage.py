@@ -1,7 +1,8 @@
-"""The CPU time, wake-ups and memory of running processes.
+"""Functions that measure the CPU time, wake-ups and memory of running processes.
 
-CPU time is from the process's CPU clock. Unlike the clock ticks of /proc it shows a hundredth of a
-percent, and unlike a sum over threads it includes those that have ended, as idle workers do.
+CPU time is read from the process's CPU clock. Unlike the clock ticks in /proc, that clock resolves
+a hundredth of a percent. Unlike a sum over the current threads, it includes threads that have
+exited, as idle router workers do.
 """
 
 from __future__ import annotations

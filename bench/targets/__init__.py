@@ -1,7 +1,7 @@
-"""The main figures of ``summary.json``: what each means, and its targets.
+"""The main figures of ``summary.json``: what each figure means, and its target values.
 
-``python -m bench`` compares each figure with the value that is required, and with the goal. The
-figures of a table are published in the order in which they stand here.
+``python -m bench`` compares each figure with two targets: the required value and the goal. A
+published table lists its figures in the order in which they are defined here.
 """
 
 from bench.targets import containers, datapath, kubernetes, nodes

@@ -1,4 +1,4 @@
-"""The targets for containers: attaching them, their addresses and their names."""
+"""The benchmark targets for containers: attaching, IPAM and DNS."""
 
 from bench.targets.goal import Goal
 

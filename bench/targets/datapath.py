@@ -1,4 +1,4 @@
-"""The targets for packets between containers: rates, latency, ciphers and underlays."""
+"""The benchmark targets for the data path: rates, latency, ciphers and underlays."""
 
 from bench.targets.goal import Goal
 

@@ -1,4 +1,4 @@
-"""The description of one figure, with its targets."""
+"""The type that describes one benchmark figure and its target values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The targets for Kubernetes clusters and of network policy."""
+"""The benchmark targets for Kubernetes clusters and for network policy."""
 
 from bench.targets.goal import Goal
 

@@ -1,4 +1,4 @@
-"""The targets for a node: in a large mesh, at its start and restart, and its commands."""
+"""The benchmark targets for a node: large meshes, start and restart, and commands."""
 
 from bench.targets.goal import Goal
 

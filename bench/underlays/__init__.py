@@ -1,1 +1,1 @@
-"""The data path on underlays that refuse offloads, on this kernel and on that of Debian."""
+"""Benchmarks of the data path on underlays that refuse offloads, on this kernel and Debian's."""

@@ -1,7 +1,7 @@
-"""Encryption in the router next to ESP in the kernel, on Debian's kernel as user-mode Linux.
+"""A benchmark that compares the router's encryption with the kernel's IPsec ESP.
 
-``python -m bench.underlays.esp`` prints the medians. docs/protocol/sleeve.md#ciphers says what they
-show.
+It runs on Debian's kernel as user-mode Linux. ``python -m bench.underlays.esp`` prints the medians.
+docs/protocol/sleeve.md#ciphers interprets them.
 """
 
 from __future__ import annotations

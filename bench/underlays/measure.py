@@ -1,7 +1,8 @@
-"""TCP between containers next to TCP between their hosts, and UDP in bursts, on the present kernel.
+"""Measurements of TCP and of UDP bursts between containers, on each underlay of the running kernel.
 
-``python -m bench.underlays.measure DIRECTORY`` is the program for Debian's own kernel, which also
-has IPsec. The nodes have no options, and start when the underlay is there.
+TCP between the hosts themselves is measured for comparison. The nodes have default options, and
+start after the underlay is set up. ``python -m bench.underlays.measure DIRECTORY`` runs the
+measurements inside a machine with Debian's kernel, which also supports IPsec.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The measurements of :mod:`bench.underlays.measure` on this kernel, and on that of Debian."""
+"""The benchmark that runs :mod:`bench.underlays.measure` on this kernel and on Debian's kernel."""
 
 from __future__ import annotations
 

@@ -1,1 +1,4 @@
-"""The router on slow, distant, lossy and changing lines, next to kernel VXLAN and wireguard-go."""
+"""Benchmarks of the router on WAN links that are slow, distant, lossy or changing.
+
+Kernel VXLAN and wireguard-go are measured for comparison.
+"""

@@ -1,4 +1,4 @@
-"""Bursts of numbered UDP datagrams between two nodes of a lab, and the share that arrives."""
+"""A measurement of how much of a burst of numbered UDP datagrams arrives across a lab."""
 
 from __future__ import annotations
 

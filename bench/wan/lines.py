@@ -1,8 +1,8 @@
-"""The lines between two hosts, and what is measured on each.
+"""The simulated WAN links (*lines*) between two hosts, and the measurement on each line.
 
-A line is a context manager. It builds its own lab, starts one overlay in it, and yields the
-measurement, which returns figures by key. Datagrams go from a container of the second host, which
-dials, to one of the first.
+A line is a context manager. It builds its own lab and starts one overlay in it. It yields a
+function that measures, and that returns figures by key. The second host opens the connection.
+Datagrams go from a container on the second host to a container on the first.
 """
 
 from __future__ import annotations

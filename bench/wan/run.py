@@ -1,4 +1,7 @@
-"""The lines of :mod:`bench.wan.lines` with each overlay, all at once, since their rates are low."""
+"""The WAN benchmark, which measures every line of :mod:`bench.wan.lines` with every overlay.
+
+All measurements run at the same time, because their data rates are low.
+"""
 
 from __future__ import annotations
 
