@@ -90,16 +90,18 @@ def commands() -> Iterator[str]:
     shared = sorted(row for row, count in counts.items() if count >= _SHARED_BY)
     yield "# Commands and options"
     yield (
-        "`weft COMMAND --help` and `man weft COMMAND` show the same texts, and `weft help options` "
-        "all options of `weft launch`. `weft` exits with 0 on success, 1 on an error, and 2 if the "
+        "`weft COMMAND --help` and `man weft COMMAND` show the same texts as this page. "
+        "`weft help options` lists all options of `weft launch`. "
+        "`weft` exits with 0 on success, 1 on an error, and 2 if the "
         "node was launched but does not run ([all exit codes](scripting.md#exit-codes)). "
+        "The [glossary](glossary.md) explains the terms. "
         "[Some variables](variables.md) have no option. The help leaves out the commands and "
         f"options [{Panel.INTERNAL.lower()}](#{_anchor(Panel.INTERNAL)})."
     )
     rows = ((f"[`weft {n}`](#weft-{_anchor(n)})", _prose(c.short_help)) for n, c in listed.items())
     yield _table(("Command", "Purpose"), rows)
     yield "## Shared options"
-    yield "Each command below names those that it takes."
+    yield "Each command below lists the shared options that it takes."
     yield _table(("Option", "Meaning"), shared)
     for name, command in listed.items():
         yield f"## weft {name}"
@@ -111,7 +113,7 @@ def commands() -> Iterator[str]:
                 yield "\n".join(f"    {each}" for each in examples)
         yield from _launch_options(command) if name == "launch" else _options(command, shared)
     yield f"## {Panel.INTERNAL}"
-    yield "These keep working, and each command among them has a `--help` with examples."
+    yield "These commands and options are supported too. Each command has a `--help` with examples."
     yield _table(("Command or option", "Meaning"), _internal(documented, shared))
 
 

@@ -1,1 +1,1 @@
-"""The ``weft`` command."""
+"""This package implements the ``weft`` command. Execution begins in :mod:`weftnet.cli.entry`."""

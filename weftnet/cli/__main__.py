@@ -1,4 +1,4 @@
-"""The entry of ``python -m weftnet.cli``, which is the same as ``weft``."""
+"""Runs ``weft`` as ``python -m weftnet.cli``."""
 
 from __future__ import annotations
 

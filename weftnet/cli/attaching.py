@@ -1,4 +1,4 @@
-"""The steps of ``weft attach`` for one container: find it, attach it, register its names."""
+"""Attaches one container for ``weft attach``: finds it, attaches it, and registers its names."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ _NO_ADDRESS: Final = ["none"]
 
 
 class AttachOptions(msgspec.Struct, frozen=True):
-    """The options that all containers of a command share; ``fields`` go into the request."""
+    """The options of one ``weft attach``, which apply to each of its containers.
+
+    ``fields`` are copied into the JSON body of each request.
+    """
 
     http_addr: str
     addresses: list[str]
@@ -36,7 +39,7 @@ class AttachOptions(msgspec.Struct, frozen=True):
 
 
 def attach_container(name: str, options: AttachOptions) -> dict[str, Any] | None:
-    """Attach a container and return the node's response; None if it wants no attachment.
+    """Attach a container and return the node's response; None if it has ``WEAVE_CIDR=none``.
 
     Raises:
         WeftError: the container is not found, or the node refuses.
@@ -89,7 +92,8 @@ def addresses_in_environment(name: str, found: Container) -> list[str] | None:
 
 def _locate(name: str, options: AttachOptions) -> Container:
     if options.netns is not None:
-        # the node has another working directory, and itself resolves symbolic links
+        # Make the path absolute, because the node has another working directory. The node resolves
+        # symbolic links itself.
         path = str(Path(options.netns).absolute())
         return Container(check_container_id(name), path, names=(name,))
     if options.pid is not None:
@@ -97,7 +101,8 @@ def _locate(name: str, options: AttachOptions) -> Container:
     try:
         return find(name)
     except UnknownContainerError:
-        if os.geteuid() != 0:  # other users do not see root's containers
+        # Other users cannot see root's containers, so report a missing sudo first.
+        if os.geteuid() != 0:
             client.check_access(options.http_addr)
         raise
 
@@ -129,7 +134,7 @@ def _warn_of_overlap(addresses: list[str], bridge: str) -> None:
 
 
 def _register_names(http_addr: str, container: str, names: Iterable[str]) -> None:
-    """Register DNS names for an attached container, unless DNS is off, and report surprises."""
+    """Register an attached container's DNS names, unless DNS is off. Print the node's remarks."""
     form = [("remarks", "true"), *(("fqdn", name) for name in names)]
     try:
         remarks = client.call(http_addr, "PUT", f"/name/{container}", form, timeout_s=None)

@@ -1,7 +1,7 @@
-"""The client of a node's HTTP API, at the first reachable address of ``--http-addr``.
+"""Sends the requests of commands to a node's HTTP API.
 
-Addresses are tried in order. An address is skipped if nothing listens there, or if the user may not
-open it. The first response counts, even if it is an error.
+The addresses of ``--http-addr`` are tried in order. An address is skipped if nothing listens there,
+or if the user may not open it. The first response is used, even if it is an error.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ Fields = Sequence[tuple[str, str]]
 
 
 class NodeUnreachableError(WeftError):
-    """A node that does not respond: ``exit_code`` 1 if never launched, 2 if stopped."""
+    """The node does not respond. ``exit_code`` is 1 if it was never launched, 2 if stopped."""
 
     def __init__(self, message: str, exit_code: int, *, denied: bool = False) -> None:
         super().__init__(message)
@@ -56,11 +56,11 @@ class NodeUnreachableError(WeftError):
 
 
 class NodeTimeoutError(NodeUnreachableError):
-    """A node that listens, but has not responded in time."""
+    """The node listens, but has not responded in time."""
 
 
 class ApiError(WeftError):
-    """An error response: ``exit_code`` 4 for status 404, else 1."""
+    """The node has responded with an error. ``exit_code`` is 4 for status 404, and otherwise 1."""
 
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)
@@ -95,9 +95,13 @@ def call(
     query: Fields = (),
     timeout_s: float | None = _CALL_TIMEOUT_S,
 ) -> str:
-    """Send a request with a form, and return the response's text. No limit with ``timeout_s`` None.
+    """Send a request with a form, and return the response's text.
 
-    Raises as :func:`get`, and ApiError if the node refuses.
+    If ``timeout_s`` is None, the call waits indefinitely.
+
+    Raises:
+        ApiError: the node refuses the request.
+        NodeUnreachableError, ConfigError: as for :func:`get`.
     """
     headers = {"Accept": "text/plain", "Content-Type": "application/x-www-form-urlencoded"}
     content = urlencode(form)
@@ -115,25 +119,31 @@ def call_json(
     query: Fields = (),
     timeout_s: float | None = _CALL_TIMEOUT_S,
 ) -> Any:
-    """Send a request with ``body`` as JSON, and decode the response. Raises as :func:`call`."""
+    """Send a request with ``body`` as JSON, and return the decoded response.
+
+    Raises the same errors as :func:`call`.
+    """
     headers = {"Accept": JSON, "Content-Type": JSON}
     content = "" if body is None else json.dumps(body)
     return _decode(_request(http_addr, method, path, query, headers, content, timeout_s=timeout_s))
 
 
 class _HandlerError(Exception):
-    """An OSError of a handler, wrapped so that it is not taken for one of the connection."""
+    """Wraps an OSError of a stream's handler, so that it is not mistaken for a connection error."""
 
 
 def stream_json(
     http_addr: str, path: str, query: Fields, handle: Callable[[Any], None], timeout_s: float
 ) -> None:
-    """Send a POST request, and handle each line of JSON as it arrives. Raises as :func:`call`."""
-    rest = b""
+    """Send a POST request, and call ``handle`` for each line of JSON as it arrives.
+
+    Raises the same errors as :func:`call`.
+    """
+    unfinished = b""
 
     def take(chunk: bytes) -> None:
-        nonlocal rest
-        *lines, rest = (rest + chunk).split(b"\n")
+        nonlocal unfinished
+        *lines, unfinished = (unfinished + chunk).split(b"\n")
         try:
             for line in lines:
                 handle(json.loads(line))
@@ -147,7 +157,7 @@ def stream_json(
 
 
 def report(http_addr: str) -> tuple[str, dict[str, Any]]:
-    """Return the JSON report, as text and decoded. Raises as :func:`call`."""
+    """Return the JSON report, as text and decoded. Raises the same errors as :func:`call`."""
     response = get(http_addr, "/report", JSON)
     return response.text, _decode(response)
 
@@ -158,10 +168,12 @@ def unix_sockets(http_addr: str) -> str:
 
 
 def sockets_of(http_addr: str) -> str:
-    """Return only the Unix sockets, for a secret: any local user may listen on a free TCP port.
+    """Return only the Unix sockets among the addresses, for a request that contains a secret.
+
+    TCP is not safe for a secret, because any local user may listen on the port while it is free.
 
     Raises:
-        ConfigError: there is none.
+        ConfigError: no address is a Unix socket.
     """
     if not (sockets := unix_sockets(http_addr)):
         raise ConfigError(f"{OPTION}: this command needs the node's Unix socket; give its path")
@@ -178,9 +190,9 @@ def check_access(http_addr: str) -> None:
 
 
 def is_weftnet(http_addr: str) -> bool | None:
-    """Return whether a node responds, rather than Weave Net or another server; None if none does.
+    """Return whether the server at ``http_addr`` is a Weftnet node; None if nothing responds.
 
-    Weave Net has the same port and many of the same endpoints, but its status is always text.
+    Weave Net has the same port and many of the same endpoints, but its status is never JSON.
     """
     try:
         response = get(http_addr, "/status", JSON)
@@ -269,7 +281,7 @@ def _request(
             ) from err
         if response.status != HTTPStatus.FORBIDDEN or not denied:
             return response
-        break  # this endpoint is only for users who may open the socket
+        break  # this endpoint needs the Unix socket, which the user may not open
     if is_lost:
         raise NodeUnreachableError(
             "the node has closed the connection without a response, as it does at a restart; the "
@@ -283,7 +295,10 @@ def _request(
 
 
 def _when_admitted(send: Callable[[], HttpResponse], wait_s: float | None) -> HttpResponse:
-    """Send a request; repeat it for a time while this user has too many connections to the node."""
+    """Send a request, and retry for up to ``wait_s`` while the response is 429.
+
+    The node responds with 429 while this user has too many connections to it.
+    """
     deadline = time.monotonic() + (math.inf if wait_s is None else wait_s)
     while (response := send()).status == HTTPStatus.TOO_MANY_REQUESTS:
         if time.monotonic() + _RETRY_S > deadline:
@@ -305,7 +320,8 @@ def _not_running(addresses: Sequence[HttpAddr]) -> NodeUnreachableError:
         text = f"the node does not respond at {where}; wait for its start, or see 'docker logs'"
         return NodeUnreachableError(text, EXIT_NOT_RUNNING)
     locks = {each.path: RunLock(each.path) for each in addresses if isinstance(each, UnixAddr)}
-    # weft launch leaves its lock file next to the socket until weft reset or the next boot
+    # weft launch leaves its lock file next to the socket until weft reset or the next boot. If
+    # neither the socket nor that file exists, no node has been launched since then.
     if not all(os.path.lexists(path) or os.path.lexists(lock.path) for path, lock in locks.items()):
         return NodeUnreachableError(
             f"no node is running on this host (nothing at {where}); start one with "

@@ -1,6 +1,6 @@
-"""Shell completion for the values of arguments.
+"""Provides shell completion for the values of arguments.
 
-The functions query the running node, podman and Docker, and ignore those that do not respond.
+The functions query the running node, podman and Docker. A source that does not respond is ignored.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 _NAMED: Final = Path("/var/run/netns")
 _TIMEOUT_S: Final = 2.0
-#: A name from another host that a shell takes as it is.
+#: Matches a name that needs no quoting in a shell. Other names from other hosts are not offered.
 _WORD: Final = re.compile(r"\w[\w./-]*")
 
 
 def attached() -> list[str]:
-    """Return the containers attached here, pods by their names."""
+    """Return the containers that are attached on this host, by name if they have one."""
     rows = _get("/attach").get("Attachments", [])
     return sorted({str(row["Label"] or row["Container"]) for row in rows})
 
 
 def running() -> list[str]:
-    """Return what can be attached: namespaces of ``ip netns``, containers of podman and Docker."""
+    """Return what can be attached: namespaces of ``ip netns``, and podman and Docker containers."""
     found: set[str] = set()
     with suppress(OSError):
         found |= {path.name for path in _NAMED.iterdir()}

@@ -1,4 +1,4 @@
-"""``weft status connections`` for a terminal: a row for each peer, and below it what is wrong."""
+"""Formats ``weft status connections`` for a terminal: a row per peer, with its faults below."""
 
 from __future__ import annotations
 
@@ -24,17 +24,19 @@ from weftnet.contract.status import (
 from weftnet.options.common import DEFAULT_PORT
 
 _TITLES: Final = ("HOST", "ADDRESS", "STATE", "PATH", "ENCRYPTION", "RTT", "LOSS", "MTU")
-#: What stands before each value where a terminal is too narrow for columns.
+#: The label printed before each value if the terminal is too narrow for columns.
 _LABELS: Final = ("", "", "", "", "encryption ", "RTT ", "loss ", "MTU ")
 _PATHS: Final = {FAST: "fast path", SLEEVE: "UDP", TCP: "TCP"}
-#: The beginnings of those reasons against the fast path that are a choice, and no fault.
+#: Prefixes of the reasons for not using the fast path that follow from the configuration. Such a
+#: reason is not shown as a fault.
 _CHOSEN: Final = ("it is encrypted", "--no-fastdp", "a peers file")
 _NICK_LEN_MAX: Final = 40
-#: In a thin mesh nearly all peers are idle. More than these are only counted.
+#: Maximum number of idle peers that get a row. If there are more, as in a thin mesh, the table
+#: shows only their number.
 _IDLE_MAX: Final = 10
 _INDENT: Final = "    "
 
-#: The cells, "" for none, and the faults.
+#: A row's cells ("" if empty), and the faults to print below the row.
 _Row = tuple[list[str], list[str]]
 
 
@@ -75,7 +77,7 @@ def _wrap(text: str, width: int, indent: str) -> list[str]:
 def _rows(
     connections: Sequence[ConnectionRecord], paths: Sequence[PeerPath], now_s: float
 ) -> Iterator[_Row]:
-    """Yield the neighbours, the targets of no known peer, and then the other peers."""
+    """Yield the rows of neighbours and of targets with no known peer, then of the other peers."""
     routes = {each.name: each for each in paths}
     nicks = {each.name: each.nick or "" for each in connections if each.name}
     hosts = _host_names(nicks | {each.name: each.nick for each in paths})
@@ -87,13 +89,17 @@ def _rows(
         return f"via {hosts.get(route.via, route.via)}" if route and route.via else ""
 
     for each in connections:
-        # an inbound connection has an ephemeral port
+        # Omit the default port, and the ephemeral port of an inbound connection.
         usual = f":{DEFAULT_PORT}" if each.outbound else f":{each.address.rpartition(':')[2]}"
         address = each.address.removesuffix(usual)
         if each.likely_name and each.likely_name in others:
             dialled.setdefault(each.likely_name, []).append((address, each))
             continue
-        head = [hosts.get(each.name or "", ""), address, "lossy" if _is_left(each) else each.state]
+        head = [
+            hosts.get(each.name or "", ""),
+            address,
+            "lossy" if _is_avoided_for_loss(each) else each.state,
+        ]
         if each.name is None:
             yield [*head, *[""] * 5], _target_faults(each, now_s)
             continue
@@ -114,13 +120,13 @@ def _rows(
         yield [hosts[route.name], address, route.route, *cells], faults
 
 
-def _is_left(link: ConnectionRecord) -> bool:
-    """Return whether a connection is pending only because routes avoid its loss."""
+def _is_avoided_for_loss(link: ConnectionRecord) -> bool:
+    """Return whether a connection is pending only because it is lossy, so that routes avoid it."""
     return link.state == "pending" and LOSSY in (link.degraded or "")
 
 
 def _host_names(nicks: dict[str, str]) -> dict[str, str]:
-    """Return each peer's nickname, with its name if the nickname does not identify it."""
+    """Map each peer name to its nickname, and add the name if the nickname is not unique."""
     short = {}
     for name, nick in nicks.items():
         text = printable(nick).strip()
@@ -133,15 +139,15 @@ def _host_names(nicks: dict[str, str]) -> dict[str, str]:
 
 
 def _measurements(link: ConnectionRecord | DirectPath) -> _Row:
-    """Return the cells from the path on."""
+    """Return the cells from PATH to MTU, and the faults, of a connection or a direct path."""
     encryption = (link.cipher if link.encrypted else "") or "none"
     loss = "" if link.loss is None else f"{link.loss:.0%}"
     faults = [link.degraded] if link.degraded else []
     rtt = f"{milliseconds(link.rtt_ms)} ms" if link.rtt_ms else ""
     if isinstance(link, ConnectionRecord) and link.state != "established":
-        cells = ["", encryption, rtt if _is_left(link) else "", loss, ""]
+        cells = ["", encryption, rtt if _is_avoided_for_loss(link) else "", loss, ""]
         return cells, faults or ["TCP is connected, but UDP does not pass"]
-    if link.overlay == TCP:  # a stream takes packets of any length
+    if link.overlay == TCP:  # show no MTU, because TCP forwards packets of any length
         if OVER_TCP not in (link.degraded or ""):
             faults.append(f"UDP does not pass, so {OVER_TCP}, which is slower")
         return [_PATHS[TCP], encryption, rtt, loss, ""], faults

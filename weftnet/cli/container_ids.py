@@ -1,4 +1,7 @@
-"""The IDs of attached containers, from the names and prefixes that users type."""
+"""Finds the IDs of attached containers from the names and ID prefixes that users type.
+
+In this module, ``rows`` are the attachments that the node lists in response to ``GET /attach``.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ RUNTIME_ID: Final = re.compile("[0-9a-f]{12,}")
 
 
 def matching_ids(text: str, rows: list[dict[str, Any]]) -> set[str]:
-    """Return the IDs in ``rows`` with the prefix ``text``, or else the ID of that name."""
+    """Return the IDs in ``rows`` that begin with ``text``, or else the ID of the name ``text``."""
     from weftnet.containers.runtimes.names import UnknownContainerError
 
     if text == EXPOSE_ID:
@@ -30,10 +33,11 @@ def ids_with_prefix(text: str, rows: list[dict[str, Any]]) -> set[str]:
 
 
 def id_of_name(text: str, rows: list[dict[str, Any]]) -> str:
-    """Return the id of the container named ``text``, by the rows or else by the runtimes.
+    """Return the ID of the container named ``text``, from ``rows`` or from the runtimes.
 
-    The rows still name a container that is gone, if it was attached. A name without a namespace is
-    looked up in the runtimes first, since another container may have it now.
+    The rows can still name an attached container that is gone. A pod's NAMESPACE/NAME is looked up
+    in the rows first. Any other name is looked up in the runtimes first, because another container
+    may have taken it since.
 
     Raises:
         UnknownContainerError: no container has this name.

@@ -1,4 +1,4 @@
-"""The endless streams of denials that ``weft policy watch`` reads from a node."""
+"""Polls a node for the connections that network policies deny, for ``weft policy watch``."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from weftnet.cli.terminal import notify
 from weftnet.policy.watch.records import ClusterDenials, Denial
 
 _RETRY_S: Final = 1.0
-#: Shortest interval between two notes on omitted denials.
+#: Minimum interval between two messages about omitted denials.
 _NOTE_S: Final = 10.0
 
 
 class _Poller:
-    """The requests to one path, which outlast a restart of the node once it has responded."""
+    """Polls one endpoint. After the first response, it keeps retrying while the node restarts."""
 
     def __init__(self, http_addr: str, path: str) -> None:
         self._http_addr = http_addr
@@ -47,7 +47,7 @@ class _Poller:
 
 
 def of_node(http_addr: str) -> Iterator[Denial]:
-    """Yield the denials of this node. Raises as :func:`weftnet.cli.client.call`."""
+    """Yield this node's denials. Raises the same errors as :func:`weftnet.cli.client.call`."""
     poller, number = _Poller(http_addr, "/policy/denied"), 0
     while True:
         for denial in msgspec.convert(poller.after(str(number)), list[Denial]):
@@ -56,9 +56,9 @@ def of_node(http_addr: str) -> Iterator[Denial]:
 
 
 def of_cluster(http_addr: str) -> Iterator[Denial]:
-    """Yield the denials of all nodes, and say on standard error what is missing.
+    """Yield the denials of all nodes, and report on standard error if some are missing.
 
-    Over TCP, and from a node of an older release, only that node's can be had.
+    Over TCP, or from a node of an older release, only that node's own denials are available.
     """
     try:
         yield from _of_cluster(_Poller(http_addr, "/policy/denied/cluster"))

@@ -1,4 +1,7 @@
-"""The entry point of ``weft``. It exits quietly on Ctrl-C, even during imports."""
+"""The entry point of ``weft``, which prepares the process and then runs the command.
+
+It exits quietly on Ctrl-C, even during imports.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import os
 import signal
 import sys
 
-#: The supervisor sets this variable for control, whose options it has parsed already.
+#: The supervisor sets this variable for control, which then parses its options without typer.
 SUPERVISED = "WEFT_SUPERVISED"
 _NODE_COMMANDS = frozenset(("launch", "control", "docker-node", "kube-node", "kube-spare"))
 
@@ -14,7 +17,9 @@ _NODE_COMMANDS = frozenset(("launch", "control", "docker-node", "kube-node", "ku
 def main() -> int:
     """Run this process's command line and return the exit code."""
     try:
-        if sys.flags.ignore_environment:  # as in an installed bin/weft; children do likewise
+        # An installed bin/weft ignores the PYTHON variables. Unset them so that its children
+        # do too.
+        if sys.flags.ignore_environment:
             for name in [name for name in os.environ if name.startswith("PYTHON")]:
                 del os.environ[name]
         if is_node := not _NODE_COMMANDS.isdisjoint(sys.argv[1:3]):
@@ -27,9 +32,10 @@ def main() -> int:
             from weftnet.base import pinned_files
 
             pinned_files.Start()
-            if sys.argv[1] == "launch":  # control does so after its imports
+            if sys.argv[1] == "launch":  # control pins its files later, after its imports
                 pinned_files.pin(pinned_files.SUPERVISOR)
-        if sys.argv[1:] == ["kube-spare"]:  # idles on every node, so it does not load the parser
+        # The spare idles on every node, so it does not load the parser.
+        if sys.argv[1:] == ["kube-spare"]:
             from weftnet.kube_pod import spare
 
             return spare.main()

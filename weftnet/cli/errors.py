@@ -1,4 +1,4 @@
-"""Turns the error of a command into one line on standard error, and an exit code."""
+"""Turns a command's error into one line on standard error and an exit code."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ EXIT_USER_ERROR: Final = 1
 
 
 def reporting_errors(command: Callable[[], int | None], failure: int = EXIT_USER_ERROR) -> int:
-    """Run a command and return its exit code; ``failure`` for an error that has none."""
+    """Run a command and return its exit code. After an error, the code is at least ``failure``."""
     tolerate_encoding()
     try:
         code = command()

@@ -1,8 +1,8 @@
-"""The text of ``--help``: plain, 80 columns wide, and the same on a terminal and in a pipe.
+"""Formats ``--help`` as plain text, 80 columns wide, the same on a terminal and in a pipe.
 
-In a help text, an indented paragraph has examples, which are never wrapped. The help of
-``weft launch`` has only its common options; its epilog and its other options are in
-``weft help options``. Man pages and reference are made by the same functions.
+In a help text, indented lines are examples, which are never wrapped. The help of ``weft launch``
+lists only its common options; ``weft help options`` adds its epilog and its other options. The man
+pages and the reference are generated with the same functions.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from weftnet.options.declaration import Panel
 
 WIDTH: Final = 80
 _OPTIONS: Final = "Options"
-#: A longer term gets a line of its own.
+#: Maximum width of the left column of a list. A longer option or command gets a line of its own.
 _TERM_LEN_MAX: Final = 24
 _MORE: Final = """\
 All options: weft help options, or man weft-launch
@@ -59,7 +59,7 @@ def summary(text: str) -> str:
 
 
 def options_of(command: Any, *, hidden: bool = False) -> list[Any]:
-    """Return the options that a command's help lists, or else those that it hides."""
+    """Return the options that a command's help lists, or with ``hidden`` the options it omits."""
     return [p for p in command.params if p.param_type_name == "option" and p.hidden == hidden]
 
 

@@ -1,4 +1,7 @@
-"""Hints for mistyped and misplaced arguments, none of which repeats a token or a password."""
+"""Builds hints for mistyped and misplaced arguments. No hint repeats a token or a password.
+
+A token is the secret from ``weft invite`` by which a host joins a network.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,8 @@ from weftnet.base.node_container import in_container
 
 #: An argument that is meant as an address, valid or not, rather than as a container.
 ADDRESS: Final = re.compile(r".*:.*|[0-9]+(\.[0-9]+){3}(/.*)?|[0-9]+(\.[0-9]+)+/.*")
-#: A token in any case, or a piece of one; its secret begins only at the 60th character.
+#: Matches a token, or a piece of one, in upper or lower case. A shorter piece does not matter,
+#: because a token's secret begins only at the 60th character.
 _TOKEN: Final = re.compile(
     r"""
     weft1 (?: [a-z2-7]{20} | [h-z2-7][aeimquy4][ab][a-z2-7]{10} ) [a-z0-9]*  # length, flags, key
@@ -45,7 +49,7 @@ def joining(words: Collection[str] = ()) -> str:
 
 
 def refuse_tokens(peers: Iterable[str]) -> None:
-    """Raise ConfigError if a token is given as a peer, which would take it to resolver and log."""
+    """Raise ConfigError if a token is given as a peer. It would leak to DNS and to the log."""
     if any(map(has_token, peers)):
         raise ConfigError(f"a token is no peer; {joining()}")
 
@@ -53,7 +57,8 @@ def refuse_tokens(peers: Iterable[str]) -> None:
 def refuse_stray_tokens(words: Sequence[str]) -> None:
     """Raise ConfigError if a command line has a token that the command would take for a name.
 
-    A token belongs after ``--join`` and ``weft invite --cancel``, and a password may look like one.
+    A token is allowed after ``--join`` and in ``weft invite --cancel``. The value of ``--password``
+    is allowed too, because a password may look like a token.
     """
     if "invite" in words and "--cancel" in words:
         return
@@ -62,13 +67,17 @@ def refuse_stray_tokens(words: Sequence[str]) -> None:
     for before, word in pairwise(("", *words)):
         if before in takers or word.partition("=")[0] in takers:
             has_joined |= "--join" in (before, word.partition("=")[0])
-        # a shell splits a token that was pasted with spaces
+        # After --join, allow pieces without the prefix: a shell splits a token pasted with spaces.
         elif has_token(word) and not (has_joined and "weft1" not in word.lower()):
             raise ConfigError(f"a token is no peer, name or file; {joining(words)}")
 
 
 def similar(typo: str, listed: Collection[str], known: Collection[str]) -> list[str]:
-    """Return the names that may be meant; one that is not ``listed`` only if no other is close."""
+    """Return the names that ``typo`` may stand for.
+
+    The names that the help lists (``listed``) are preferred. A hidden name from ``known`` is
+    returned only if no listed name is close.
+    """
     return (
         get_close_matches(typo, listed, cutoff=0.75)
         or get_close_matches(typo, known, 1, cutoff=0.85)
@@ -84,7 +93,7 @@ def command_line(*words: str) -> str:
 
 
 def command_first(words: Sequence[str], commands: Collection[str]) -> str:
-    """Return the error for a command that follows its arguments; "" if there is no such command."""
+    """Return the error message for a command typed after its arguments; otherwise ""."""
     for at, word in enumerate(words):
         if word in commands:
             line = command_line("weft", word, *words[:at], *words[at + 1 :]) or f"weft {word} ..."

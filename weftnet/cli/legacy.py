@@ -1,9 +1,10 @@
-"""Options and variables of Weave Net that have no effect here, accepted for old scripts.
+"""Handles the options and variables of Weave Net that Weftnet lacks, for old scripts.
 
-An option that changes nothing here is dropped with a warning. An option whose effect users rely on
-ends the command with a hint, unless it is turned off, as in ``--proxy=false``. Flags may have
-a value after "=", true or false, as in Weave Net. Source of truth:
-docs/reference/scripting.md#legacy-options.
+An option that would change nothing is dropped with a warning. An option whose effect users rely on
+ends the command with a hint, unless it is turned off, as in ``--proxy=false``. As in Weave Net, a
+flag may be followed by "=true" or "=false".
+
+Ref: docs/reference/scripting.md#legacy-options.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _PROXY: Final = "there is no Docker proxy; omit it, and run containers with --ne
 _NAMES: Final = f"{_PROXY} and --network-alias NAME"
 _CLOUD: Final = "there is no hosted discovery; name a peer to connect to"
 
-#: Weave Net's flags that are on by default here → the flag that turns each off.
+#: Maps each flag of Weave Net that is on by default in Weftnet to the flag that turns it off.
 INVERTED: Final[dict[str, str]] = {"--plugin": "--no-docker-plugin"}
 
 IGNORED: Final[dict[str, _Ignored]] = {
@@ -61,8 +62,8 @@ REJECTED: Final[dict[str, str]] = {
     ),
 }
 
-#: Variable of the script ``weave`` → why it has no effect. None ends the command, since another
-#: program may be meant.
+#: Maps each variable of the script ``weave`` to the reason why it has no effect. These variables
+#: only cause a warning, because they may be meant for another program.
 _IGNORED_VARIABLES: Final[dict[str, str]] = {
     **dict.fromkeys(
         (
@@ -98,11 +99,11 @@ def variable_warnings(environ: Mapping[str, str], *, in_pod: bool) -> list[str]:
 def strip_legacy(
     arguments: Sequence[str], flags: Collection[str] = (), valued: Collection[str] = ()
 ) -> tuple[list[str], list[str]]:
-    """Return the arguments without ignored options, and a warning for each of those.
+    """Return the arguments without the ignored options, and a warning for each ignored option.
 
-    ``flags`` are options without a value; a flag with "=false" is dropped as well. The
-    argument after one of the ``valued`` options is always its value and stays, even if it looks
-    like an ignored option.
+    ``flags`` are the command's options that take no value; a flag with "=false" is dropped as well.
+    ``valued`` are its options that take a value. The argument after such an option always stays,
+    even if it looks like an ignored option.
 
     Raises:
         ConfigError: an option is rejected, or a flag has an invalid value.
@@ -120,7 +121,7 @@ def strip_legacy(
             continue
         name, equals, value = argument.partition("=")
         if (opposite := INVERTED.get(name)) is not None:
-            kept = [each for each in kept if each != opposite]  # the last one counts
+            kept = [each for each in kept if each != opposite]  # the last of the two flags wins
             kept += [opposite] if equals and not _is_on(name, value or "false") else []
             continue
         if (hint := REJECTED.get(name)) is not None:

@@ -1,8 +1,10 @@
-"""The ``weft`` command: its global options, and how it reports errors.
+"""Defines the ``weft`` command with its global options, and reports usage errors.
 
-The commands are listed in :mod:`weftnet.cli.tree`. A user's error ends in one line on standard
-error, ``weft: <option>: what is wrong; what to do``, and exit code 1. Usage errors do so too, as in
-Weave Net. Source of truth: docs/reference/scripting.md#legacy-options, #output.
+The subcommands are listed in :mod:`weftnet.cli.tree`. A user's error ends in one line on standard
+error, ``weft: <option>: what is wrong; what to do``, and exit code 1. Usage errors also exit with
+1, as in Weave Net.
+
+Ref: docs/reference/scripting.md#legacy-options, #output.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from weftnet.cli.hints import command_first
 from weftnet.cli.tree import AS_SERVICE, COMMANDS, ENV_FILE_VARIABLE, Root
 from weftnet.cli.usage import usage_problem
 
-#: The errors of policy queries, whose exit code 1 means "denied".
+#: The exit code for an error in a policy query, where exit code 1 means "denied".
 EXIT_QUERY_ERROR: Final = 2
 NOT_ROOT: Final = "weft must be run as 'root' when run locally"
 
@@ -59,7 +61,8 @@ def _weft(
     version: Annotated[bool, typer.Option("--version", help="Print the version and exit.")] = False,
     local: Annotated[bool, typer.Option("--local", hidden=True)] = False,
 ) -> None:
-    if local and os.geteuid() != 0:  # its only effect, since every command runs locally
+    # This check is all that --local does, since every command runs locally.
+    if local and os.geteuid() != 0:
         print(NOT_ROOT, file=sys.stderr)
         raise typer.Exit(EXIT_USER_ERROR)
     if version:
@@ -86,7 +89,7 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def _is_policy_query(words: list[str]) -> bool:
-    """Return whether exit code 1 is a verdict of this command, or of the one that was meant."""
+    """Return whether the words are a policy query, even a misspelt one. There, 1 means "denied"."""
     names = [word for word in words if not word.startswith("-")]
     return names[:1] == ["policy"] and names[1:2] not in ([], ["list"], ["watch"])
 
@@ -100,7 +103,8 @@ def _invoke(words: list[str], failure: int) -> int:
     command = typer.main.get_command(app)
     role = None
     try:
-        # a drop-in may run other commands; child processes inherit what has been corrected
+        # Correct what systemd has misread in weft.env, but only for the commands that run a node: a
+        # drop-in may run others. Child processes inherit the corrected variables.
         if words[:1] in (["launch"], ["control"], ["router"]) and (
             path := os.environ.pop(ENV_FILE_VARIABLE, "")
         ):
@@ -111,7 +115,8 @@ def _invoke(words: list[str], failure: int) -> int:
     except typer.TyperException as err:
         if type(err).__name__ == "NoArgsIsHelpError":  # typer does not export the class
             typer.echo(err.message)
-        elif role is not None:  # a mistake in the file does not pass by itself
+        # A mistake in weft.env persists, so exit with the code at which systemd does not restart.
+        elif role is not None:
             return print_error(StartRefusedError(_usage_error(err, words)))
         else:
             print_error(ConfigError(_usage_error(err, words)))

@@ -1,6 +1,9 @@
-"""What follows a change of the member list: its tokens, addresses and confirmations.
+"""Handles the node's response to a change of the member list, such as a revocation.
 
-Source of truth: docs/guides/members.md#revoke-a-host.
+The functions free the addresses of revoked hosts, say which tokens have become invalid, and name
+the members that have not confirmed the change. ``outcome`` is always the decoded response.
+
+Ref: docs/guides/members.md#revoke-a-host.
 """
 
 from __future__ import annotations
@@ -28,28 +31,34 @@ from weftnet.contract.members import MemberRole
 
 
 class UnconfirmedError(WeftError):
-    """A change that is made, but that some members have not confirmed."""
+    """The change has been made, but some members have not confirmed it."""
 
 
 def has_changed(outcome: dict[str, Any]) -> bool:
-    """Return whether a command has changed the list; an earlier node does not say, so it has."""
+    """Return whether a command has changed the member list.
+
+    A node of an earlier release does not report that, and the result is then True.
+    """
     return len(outcome.get("Unchanged", ())) < len(outcome["Hosts"])
 
 
 def conclude(
     http_addr: str, outcome: dict[str, Any], typed: list[str], *, gone: bool, as_json: bool
 ) -> None:
-    """Settle the addresses of revoked hosts, and report whether anything has changed."""
+    """Free the revoked hosts' addresses if the user wants, and report whether anything changed.
+
+    ``typed`` are the host names on the command line.
+    """
     owners, freed = outcome.get("Owners", []), set()
     try:
         for name in owners:
             if _free_addresses(http_addr, outcome, name, gone=gone, as_json=as_json):
                 freed.add(name)
-    finally:  # the revocation holds, whatever happens to the addresses
+    finally:  # report the revocation even if freeing the addresses fails
         is_changed = has_changed(outcome) or bool(freed)
         if as_json:
-            rest = [each for each in owners if each not in freed]
-            print(json.dumps({**outcome, "Owners": rest, "Changed": is_changed}, indent=4))
+            unfreed = [each for each in owners if each not in freed]
+            print(json.dumps({**outcome, "Owners": unfreed, "Changed": is_changed}, indent=4))
     if not is_changed:
         hosts = printable(list_some(outcome["Hosts"], SHOWN_MAX))
         notify(f"nothing has changed, and no token has ended: this was done before for {hosts}")
@@ -84,7 +93,7 @@ def _free_addresses(
 
 
 def _note_successors(http_addr: str, typed: list[str]) -> None:
-    """Name the members that ``--gone`` has spared, although they have one of the typed names."""
+    """Print the members that have one of the typed names, but that ``--gone`` has not revoked."""
     wanted = {each.lower() for each in typed}
     for each in rows_of(member_list(http_addr)):
         is_named = wanted & {each.name, each.current_nick.lower()}
@@ -96,8 +105,8 @@ def _note_successors(http_addr: str, typed: list[str]) -> None:
 
 
 def explain_tokens(outcome: dict[str, Any]) -> None:
-    """Say which tokens a revocation has ended."""
-    # a node of release 0.4 does not have the key
+    """Print which tokens a revocation has invalidated."""
+    # A node of release 0.4 does not send "OldAdmins", and is such an old admin itself.
     if old := list_some(outcome.get("OldAdmins", ["this host"]), SHOWN_MAX):
         notify(
             "all tokens from before the revocation have ended, except on admins of release 0.4; "
@@ -111,7 +120,10 @@ def explain_tokens(outcome: dict[str, Any]) -> None:
 
 
 def require_confirmed(http_addr: str, outcome: dict[str, Any], risk: str) -> None:
-    """Raise UnconfirmedError if some members have not confirmed; ``risk`` is what they do."""
+    """Raise UnconfirmedError if some members have not confirmed the change.
+
+    ``risk`` says what those members still do, such as "accept a revoked host".
+    """
     if error := outcome.get("WriteError"):
         notify(f"this host enforces the change, but has yet to store it: {printable(error)}")
     if not (missing := outcome["Unconfirmed"]):

@@ -1,4 +1,4 @@
-"""The requests of the commands about host keys, and the hosts in their responses."""
+"""Sends the requests of the commands for host keys, and reads the member lists in responses."""
 
 from __future__ import annotations
 
@@ -67,5 +67,5 @@ def shown_key(key: str) -> str:
 
 
 def is_interactive() -> bool:
-    """Return whether the user can be asked."""
+    """Return whether standard input is a terminal, so that the user can answer a prompt."""
     return sys.stdin is not None and sys.stdin.isatty()

@@ -1,6 +1,9 @@
-"""The checks of ``weft doctor`` about the node itself: its processes, its proofs and its options.
+"""Implements the checks of ``weft doctor`` about the node's processes and options.
 
-Source of truth: docs/troubleshoot/README.md#what-the-doctor-proves.
+It also requests the node's proofs: the tests in which the node sends packets to its containers and
+to other hosts (``POST /doctor``).
+
+Ref: docs/troubleshoot/README.md#what-the-doctor-proves.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ from weftnet.state.store import state_path
 
 _NODE: Final = "node"
 _OPTIONS: Final = "options"
-#: The node ends its proofs a second earlier.
+#: Time-out of each request to the node. The node ends its proofs a second before this time.
 TIMEOUT_S: Final = 4.5
 _LAUNCH: Final = "run 'weft launch --detach'"
 _HANGS: Final = (
@@ -49,7 +52,7 @@ _HANGS: Final = (
 
 
 class NodeUnderTest:
-    """The node whose API is at ``http_addr``. All requests are sent at once, by ``threads``.
+    """The node whose API is at ``http_addr``. Its requests run concurrently in ``threads``.
 
     Raises:
         ConfigError: an address is invalid.
@@ -73,7 +76,7 @@ class NodeUnderTest:
 
     @property
     def is_down(self) -> bool:
-        """True if no process of the node runs, so that its state file is free."""
+        """True if no process of the node runs, so that its state file can be opened."""
         return self._process is None and self.report is None
 
     @property
@@ -115,13 +118,15 @@ class NodeUnderTest:
             detail = f"the node's next start will fail, or do harm: {err}"
             remedy = "correct that before the node restarts"
             return None, [Check(_OPTIONS, FAIL, detail, remedy, WarningCode.SETTINGS_NOT_APPLIED)]
-        doubts = [Check(_OPTIONS, WARN, each, "correct that line") for each in stored.file.warnings]
+        warnings = [
+            Check(_OPTIONS, WARN, each, "correct that line") for each in stored.file.warnings
+        ]
         source = f"those in {launch.path}" if is_stored else "those of the running node"
         valid = [Check(_OPTIONS, OK, f"{source} are valid")] if is_stored or self._process else []
-        return options, doubts or valid
+        return options, warnings or valid
 
     def _outdated_note(self, launch: Launch) -> running.Note | None:
-        """Return the note of a node that responds, if its next start has other settings."""
+        """Return the running node's note, if it responds and its stored settings have changed."""
         node = self._process
         if node is None or node.settings is None or node.has_settings(launch.settings):
             return None
@@ -130,7 +135,7 @@ class NodeUnderTest:
     # --- processes -------------------------------------------------------------------------------
 
     def checks(self, bridge: str) -> list[Check]:
-        """Return the check of control, and the node's proofs; wait for those."""
+        """Wait for the node's responses; return the check of control, followed by the proofs."""
         try:
             report = self._report.result()
         except client.NodeUnreachableError as err:
@@ -148,7 +153,7 @@ class NodeUnderTest:
         return [Check(_NODE, OK, detail), *proofs]
 
     def _failed_start(self, name: str, process: str) -> Check | None:
-        """Return the check of a process that the node tries to start in vain."""
+        """Return a failed check if the supervisor cannot start ``process``; otherwise None."""
         if self._socket is None or not (error := RestartLog(self._socket).error(process)):
             return None
         remedy = (
@@ -185,15 +190,16 @@ class NodeUnderTest:
         return self._ended(bridge)
 
     def _lacks_files(self) -> bool:
-        """Return whether control, the holder of the state file, can open no further file."""
+        """Return whether control, which has the state file open, is at its limit of open files."""
         options = self.options
         pid = options and holder_of(state_path(options.db_prefix))
         return bool(pid and is_exhausted(pid))
 
     def _ended(self, bridge: str) -> Check:
-        """Judge a node that was launched here, and whose processes have ended."""
+        """Return the check of a node that was launched here, and whose processes have ended."""
         has_note = self._socket is not None and RunLock(self._socket).has_note()
-        has_died = has_note and not is_missing(bridge)  # unlike a first launch that was refused
+        # A first launch that was refused also leaves a note, but no bridge.
+        has_died = has_note and not is_missing(bridge)
         detail = "the node has died, or its start has failed" if has_died else "the node is stopped"
         count = 0
         with suppress(PlatformError), RouteSocket() as host:

@@ -1,4 +1,4 @@
-"""Typer's parameters, made from the declarations in :mod:`weftnet.options`."""
+"""Converts the declarations in :mod:`weftnet.options` into typer's parameters."""
 
 import functools
 import inspect
@@ -15,9 +15,10 @@ from weftnet.options.declaration import POSITIONAL, Option, Panel, declared
 
 
 def takes(group: type) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Adapt a command that takes one instance of a class of options to typer.
+    """Return a decorator for a command that takes its options as one instance of ``group``.
 
-    A parameter ``context`` of the command gets typer's context.
+    Typer sees one parameter for each field of ``group``. If the command has a parameter
+    ``context``, that parameter gets typer's context.
     """
 
     def decorate(function: Callable[..., None]) -> Callable[..., None]:
@@ -47,14 +48,16 @@ def takes(group: type) -> Callable[[Callable[..., None]], Callable[..., None]]:
 def _default(option: Option) -> Any:
     if option.if_set is None:
         return option.default
-    variable, value = option.if_set  # typer would parse it; Weave Net takes even "0" for yes
+    # Read the variable here: typer would parse it, but Weave Net treats even "0" as true.
+    variable, value = option.if_set
     return lambda: value if os.environ.get(variable) else option.default
 
 
 def _parameter(option: Option, *default: Any) -> Any:
-    """Describe an option to typer, which takes no ``default`` within ``Annotated``.
+    """Return typer's declaration of an option.
 
-    Only the options of a class have one, and only they are so many that they need panels.
+    The options of a class pass a ``default``. Options within ``Annotated`` do not, because typer
+    accepts none there. Only the options of a class are numerous enough to need headings (panels).
     """
 
     def validate(value: Any) -> Any:

@@ -1,7 +1,7 @@
-"""The refusal of commands for a host where the node runs in a container.
+"""Detects a node in a Kubernetes pod, and refuses the commands that are meant for a host.
 
-They would end the container that they run in, or do half of their work before the kubelet starts
-the node again.
+In a pod, a command such as ``weft stop`` or ``weft reset`` would end the container that it runs in.
+Or it would do half of its work before the kubelet starts the node again.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ def in_pod() -> bool:
     """Return whether this process runs in a container of the DaemonSet's pod."""
     if spare.VARIABLE in os.environ:
         return True
-    # a manifest may lack the spare
+    # A manifest without the spare (weft kube-spare) does not set that variable.
     return b"kube-node" in _words(1, "cmdline") and "KUBERNETES_SERVICE_HOST" in os.environ
 
 
 def is_in_pod(pid: int) -> bool:
-    """Return whether the node with this pid runs in the DaemonSet's pod, seen from the host."""
+    """From the host, return whether the node with this pid runs in the DaemonSet's pod."""
     names = {each.partition(b"=")[0] for each in _words(pid, "environ")}
     return spare.VARIABLE.encode() in names or spare.STANDS_IN.encode() in names
 

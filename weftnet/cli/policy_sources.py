@@ -1,4 +1,4 @@
-"""Where ``weft policy explain`` and ``matrix`` get their cluster: from files, or from the node."""
+"""Loads the cluster for ``weft policy explain`` and ``matrix``, from files or from the node."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from weftnet.policy.queries.explanation import Explanation
 from weftnet.policy.queries.parties import DEFAULT_NAMESPACE, check_namespace
 from weftnet.policy.rules.modes import Modes
 
-#: The node may have to list all pods of a large cluster first.
+#: The time-out is long, because the node may first have to list all pods of a large cluster.
 _TIMEOUT_S = 300.0
 _NOT_UNDERSTOOD = "the node's response is not understood; use the weft of the node's release"
 
 
 class Sources(msgspec.Struct):
-    """The options that say what a query is about; without ``files``, the node at ``http_addr``."""
+    """The options that select a query's input: ``files``, or else the node at ``http_addr``."""
 
     http_addr: str
     files: list[str]
@@ -51,7 +51,11 @@ class Sources(msgspec.Struct):
                 raise ConfigError(f"{option}: it needs --file; a node knows its own settings")
 
     def take_files(self, words: Sequence[str], change: list[str] | None = None) -> list[str]:
-        """Return the arguments without the files that a shell made of ``-f app/*.yaml``."""
+        """Move manifest paths from ``words`` to ``change`` or ``files``; return the other words.
+
+        A shell expands ``-f app/*.yaml`` into one value of the option and further
+        positional arguments.
+        """
         paths = [each for each in words if (self.files or change) and is_manifest_path(each)]
         if paths and self.files and change:
             raise ConfigError(f"{paths[0]}: write --file or --change before each file")
@@ -74,7 +78,7 @@ class Sources(msgspec.Struct):
             raise ConfigError(_NOT_UNDERSTOOD) from err
 
     def cluster(self) -> Cluster:
-        """Return the cluster. Raises ConfigError for files without a policy: they are a mistake."""
+        """Return the cluster. Raises ConfigError if the files have no policy, a likely mistake."""
         found = self._read()
         if self.files and not found.policies:
             raise ConfigError(
@@ -92,7 +96,7 @@ class Sources(msgspec.Struct):
     def _read(self) -> Cluster:
         if self.files:
             first, *others = self.files
-            # a URL may hold a token
+            # Do not name a URL in messages, because it may contain an access token.
             origin = "the input" if others or first == STDIN or "://" in first else first
             modes = Modes(audit=self.audit, own_node=self.own_node)
             plan = parse_plan(self.prefix, self.ip_families)

@@ -1,7 +1,7 @@
-"""The command lines of control and router, which never contain a secret.
+"""Builds the command lines of control and router. They never contain a secret.
 
-``-P`` keeps the working directory out of the import path: a directory named ``router`` in it must
-not run instead of the router.
+``-P`` keeps the working directory out of the import path, so that a package in that directory
+cannot run in place of ours.
 """
 
 from __future__ import annotations

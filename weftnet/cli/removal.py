@@ -1,4 +1,4 @@
-"""The steps by which ``weft reset``, ``hand-back`` and ``kube-uninstall`` remove a node."""
+"""Has the steps by which ``weft reset``, ``hand-back`` and ``kube-uninstall`` remove a node."""
 
 from __future__ import annotations
 
@@ -59,15 +59,15 @@ WEAVE_NET_STATE: Final = "weave-netdata.db"
 
 
 class Membership:
-    """The place of a host that is being removed in its signed member list, if it has one."""
+    """The signed member list of the host that is being removed, if the host has one."""
 
     def __init__(self, db_prefix: str) -> None:
         self._stored = None
-        with contextlib.suppress(ConfigError):  # a damaged file is removed all the same
+        with contextlib.suppress(ConfigError):  # a damaged file must not prevent the removal
             self._stored = storage.load(KeyFiles(db_prefix))
 
     def _others(self) -> list[str]:
-        """List the other members, if this host is one."""
+        """List the other members; none if this host is not a member itself."""
         if (stored := self._stored) is None or stored.members.owner(stored.key.public) is None:
             return []
         return other_members(stored)
@@ -95,7 +95,7 @@ class Membership:
         return "the other hosts refuse Weave Net until an admin runs 'weft admin unlock'"
 
     def leave(self, http_addr: str) -> str:
-        """Have the node take its key out of the list; return what remains to do, or ""."""
+        """Have the node remove its key from the member list. Return "", or else a warning."""
         if (stored := self._stored) is None or not self._others():
             return ""
         with contextlib.suppress(WeftError):  # the node is down, or of release 0.4
@@ -120,13 +120,13 @@ class Removal(msgspec.Struct, frozen=True):
         return Path(self.db_prefix).parent
 
     def has_state(self) -> bool:
-        """Return whether the node has a state file; after a hand-back it may be Weave Net's."""
+        """Return whether the node has a state file. A file of Weave Net does not count."""
         path = state_path(self.db_prefix)
         return path.exists() and not is_weave_state(path)
 
     @contextlib.contextmanager
     def state_copy(self) -> Iterator[StateStore]:
-        """Open a copy of the state, which a running node keeps locked.
+        """Open a copy of the state file, because a running node keeps the original locked.
 
         Raises:
             ConfigError: the state is damaged.
@@ -177,7 +177,7 @@ class Removal(msgspec.Struct, frozen=True):
             self.warn(line)
 
     def remove_pod_files(self, files: HostFiles, plugin_dir: Path, config_dir: Path) -> None:
-        """Remove what only a pod leaves: older states, drop-ins and reference plugins.
+        """Remove the files that only a pod leaves: older states, drop-ins and standard CNI plugins.
 
         Raises:
             ConfigError: a file cannot be removed.
@@ -209,14 +209,17 @@ class Removal(msgspec.Struct, frozen=True):
         LastReady(self.control_socket.with_name(CNI_SOCKET)).forget()
 
     def remove_state(self, bridge: str) -> None:
-        """Remove the node's files, and the veth pairs on other bridges that only they record.
+        """Remove the node's files, and its containers' veth pairs on bridges other than ``bridge``.
+
+        Those veth pairs are removed here because only the state file records them.
 
         Raises:
             StateInUseError: a process of the node still runs.
             WeftError: a file cannot be removed, or the kernel refused.
         """
         self._detach_elsewhere(bridge)
-        if not is_weave_state(state_path(self.db_prefix)):  # as after an earlier hand-back
+        # An earlier hand-back may have left Weave Net's file here.
+        if not is_weave_state(state_path(self.db_prefix)):
             remove_state(self.db_prefix)
         files = KeyFiles(self.db_prefix)
         files.remove()
@@ -230,7 +233,7 @@ class Removal(msgspec.Struct, frozen=True):
         for name in (snapshot.FILE, journal.FILE, addressing.FILE):
             (self.directory / name).unlink(missing_ok=True)
         (self.control_socket.parent / NETWORKS_COPY).unlink(missing_ok=True)
-        # a later --adopt would take this file for a state that is still to be taken over
+        # A later --adopt would mistake this file for a state that it still has to import.
         adopted_path(state_path(self.db_prefix)).unlink(missing_ok=True)
 
     def remove_container_files(self, *, for_weave_net: bool = False) -> None:

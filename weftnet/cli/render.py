@@ -1,4 +1,4 @@
-"""The report as tables on standard output. Text that comes from peers is escaped."""
+"""Prints the tables of ``weft report``. Text that comes from peers is escaped."""
 
 from __future__ import annotations
 

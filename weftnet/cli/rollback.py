@@ -1,6 +1,8 @@
-"""The part of ``weft hand-back`` that concerns the node's state: what is lost, and what is left.
+"""Handles the node's state for ``weft hand-back``, which rolls a host back to Weave Net.
 
-Source of truth: docs/migrate/hosts.md#roll-back.
+It lists what the rollback loses, and converts the rest of the state for Weave Net.
+
+Ref: docs/migrate/hosts.md#roll-back.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ _WEAVE_NET_API: Final = "127.0.0.1:6784"
 
 
 class Rollback:
-    """The state of a node on a host that returns to Weave Net. Raises ConfigError."""
+    """The state of a node whose host returns to Weave Net. The methods may raise ConfigError."""
 
     def __init__(self, node: Removal, files: HostFiles) -> None:
         self._node = node
@@ -44,9 +46,10 @@ class Rollback:
 
     @contextmanager
     def returning(self, *, is_running: bool) -> Iterator[None]:
-        """Give Weave Net the state of the stopped node, which the block removes.
+        """Write the stopped node's state for Weave Net. The caller removes the node's in the block.
 
-        ``is_running``: Weave Net has been started already, and reads no file any more.
+        If Weave Net ``is_running`` already, it would not read a new state file. The method then
+        prints commands that claim the addresses which Weave Net cannot find by itself.
         """
         docker = WeavesDocker(self._files) if self._node.has_state() else None
         if docker is None or (returned := self._read(docker)) is None:

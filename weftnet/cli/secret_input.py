@@ -1,4 +1,4 @@
-"""Tokens and keys that a command reads from a file or from standard input."""
+"""Reads a token or a key from a file or from standard input."""
 
 from __future__ import annotations
 
@@ -15,10 +15,12 @@ _LEN_MAX: Final = 32 * 1024
 
 
 def read_secret(source: str | Path, option: str, prompt: str = "") -> str:
-    """Return the text of a file, or for "-" of standard input; a terminal is shown the ``prompt``.
+    """Return the text of a file, or of standard input if ``source`` is "-".
+
+    On a terminal, the function shows ``prompt``, if there is one, and does not echo the input.
 
     Raises:
-        ConfigError: the text cannot be read, or is empty or too long. It is not quoted.
+        ConfigError: the text cannot be read, or is empty or too long. The message never quotes it.
     """
     name = "standard input" if str(source) == STANDARD_INPUT else str(source)
     try:

@@ -1,4 +1,4 @@
-"""Output: messages, colours and tables on a terminal, and encodings other than UTF-8.
+"""Provides the output of commands: messages, colours, tables, and encodings other than UTF-8.
 
 The module does not use rich, whose import would slow down short commands.
 """
@@ -30,7 +30,7 @@ _PLAIN: Final = {"→": "->", "←": "<-", "…": "...", "×": "x", "µ": "u"}
 
 
 def notify(*lines: str) -> None:
-    """Print a message on standard error. Control characters, as from other hosts, are escaped."""
+    """Print a message on standard error. Escape control characters, which peers could send."""
     from weftnet.api.views.printable import printable  # slow to import, and seldom needed
 
     print("weft: " + "\n".join(map(printable, lines)), file=sys.stderr, flush=True)
@@ -81,7 +81,10 @@ def _colour(colour: str, text: str) -> str:
 
 
 def tolerate_encoding() -> None:
-    """Write what the encoding lacks as ASCII instead of failing. The escapes are valid in JSON."""
+    """Replace the characters that the output's encoding lacks by ASCII, instead of failing.
+
+    The escape sequences that are used are valid in JSON.
+    """
     codecs.register_error(_HANDLER, _replace)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and codecs.lookup(stream.encoding).name != "utf-8":

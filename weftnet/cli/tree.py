@@ -1,4 +1,4 @@
-"""The command tree of ``weft``, which imports a command's module when the command is needed.
+"""Lists the commands of ``weft``, and imports a command's module only when it is needed.
 
 To add a command, register it with the ``app`` of a module in :mod:`weftnet.cli.commands`, and list
 it in :data:`COMMANDS`. ``typer.main.get_command(weftnet.cli.main.app).commands`` is a mapping of
@@ -21,7 +21,7 @@ from weftnet.cli.help import help_text, summary
 from weftnet.cli.hints import command_first, joining, refuse_stray_tokens, similar
 from weftnet.options.declaration import Panel
 
-#: The ``obj`` of the context of a command that one of the systemd units has started.
+#: The value of ``context.obj`` in a command that one of our systemd units has started.
 AS_SERVICE: Final = "service"
 #: The units name their EnvironmentFile= in this variable.
 ENV_FILE_VARIABLE: Final = "WEFT_ENV_FILE"
@@ -33,10 +33,10 @@ _ADDRESSES: Final = "IP address management"
 _DNS: Final = "DNS"
 _HOST: Final = "Host"
 _DIAGNOSIS: Final = "Diagnostics"
-#: The help does not list these commands, but reference and man pages do.
+#: The heading of the commands that the help omits. The reference and the man pages list them.
 _SERVICES: Final = Panel.INTERNAL
 
-#: Command → its module and its panel in ``weft --help``, in the order shown there.
+#: Maps each command to its module and its heading in ``weft --help``, in the order of the help.
 COMMANDS: Final = {
     "launch": ("launch", _NODE),
     "set": ("settings", _NODE),
@@ -72,7 +72,7 @@ _HIDDEN: Final = "compat"
 
 class _Context(typer.Context):
     def get_help(self) -> str:
-        """Return the command's help, in place of typer's, which cuts off long names."""
+        """Return the command's help in our format, because typer's format truncates long names."""
         return help_text(self.command, self.command_path)
 
 
@@ -139,7 +139,7 @@ def _load(module: str) -> Mapping[str, Any]:
 
 
 def _prepare(command: Any, panel: str | None) -> None:
-    """Give a command our help, its heading there, and its first sentence as its summary."""
+    """Give a command our help format, its heading, and its first sentence as its summary."""
     command.short_help = summary(command.help or "")
     command.context_class, command.rich_help_panel = _Context, panel
     for inner in getattr(command, "commands", {}).values():

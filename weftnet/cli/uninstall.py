@@ -1,9 +1,10 @@
-"""What the removal of an installation does to the host: it resets its own node, and no other.
+"""Implements ``weft host-uninstall``, which resets the node of this installation and no other.
 
-Packages, archives, pip, containers and pods all use the same state and sockets, and Weave Net uses
-the same bridge and ports. So the removal first finds out whose node the host has.
+An installation is one copy of Weftnet, identified by its Python environment. Packages, archives,
+pip, containers and pods all use the same state and sockets, and Weave Net uses the same bridge and
+ports. The command therefore first finds out which installation the host's node belongs to.
 
-Source of truth: docs/operate/remove-node.md#uninstall-from-a-host.
+Ref: docs/operate/remove-node.md#uninstall-from-a-host.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ _PREFIXES: Final = (Path("/usr/local"), Path("/usr"))
 _HOME: Final = "lib/weftnet"
 _UNITS: Final = (service.UNIT, *service.SPLIT_UNITS)
 _ENABLED_UNITS: Final = Path("/etc/systemd/system/multi-user.target.wants")
-#: Matches the interpreter at the beginning of a script or command line; captures its environment.
+#: Matches the path of the interpreter at the beginning of a script or command line, and captures
+#: the directory of its Python environment.
 _PYTHON: Final = re.compile(rb"""(/[^\0\n"']*)/bin/python""")
 _HEAD_LEN: Final = 1024
 _NET: Final = Path("/sys/class/net")
@@ -99,7 +101,8 @@ def _remove_own(
     bridge = last_run.bridge or options.bridge
     port = node.port_of_another_router(bridge, options.http_addr)
     has_other_router = bool(port) or (not is_running and _has_weave_nets_devices(options))
-    # a launch that has failed leaves a state file too, next to a bridge that may be Weave Net's
+    # A state file alone does not show that the bridge is ours. A failed launch leaves a state file
+    # too, next to a bridge that may be Weave Net's.
     has_devices = (has_state or options.static) and (index_of(PORT) or not index_of(bridge))
     if has_other_router:
         router = f"the router on TCP port {port}" if port else "Weave Net"
@@ -111,7 +114,7 @@ def _remove_own(
             return True
 
     _stop(node)
-    # Weave Net has no TAP; with one, the rules are those of another Weftnet node
+    # Weave Net has no TAP. If the TAP exists, the rules belong to another Weftnet node, and stay.
     if has_state and not (_NET / PORT / "tun_flags").exists():
         node.clean_host(bridge, Keep.WEAVE_NET | Keep.LINKS | Keep.ZONE)
     if last_run.has_served:
@@ -160,7 +163,7 @@ def _read_last_run(node: Removal) -> _LastRun:
 
 
 def _processes(node: Removal) -> set[int]:
-    """Find the node's supervisor, its control, and a standby; 0 is another pid namespace."""
+    """Return the PIDs of the supervisor, control and a standby. 0 means another pid namespace."""
     path = node.control_socket
     found = (node_pid(path), control_pid(path), RunLock(path, STANDBY_NAME).holder())
     return {pid for pid in found if pid is not None}
@@ -181,19 +184,20 @@ def _installation_of_process(pid: int) -> str:
 def _installation_of_state(node: Removal, last_run: _LastRun) -> str:
     """Return the installation of a stopped node."""
     if (stored := last_run.installation) is not None:
-        # an installation that was removed has left its node to this one
+        # If the stored installation has been removed, this installation has inherited its node.
         is_removed = stored.endswith(f"/{_HOME}") and not Path(stored).exists()
         return own_installation() if is_removed else stored
-    # releases up to 0.5 did not store it
+    # Releases up to 0.5 did not store the installation, so infer it from other files.
     if any((_ENABLED_UNITS / unit).is_symlink() for unit in _UNITS):
-        return own_installation()  # unless the unit runs a successor
+        # uninstall() checks afterwards whether the unit runs another installation.
+        return own_installation()
     if has_driver_specs() or last_run.has_cluster or (node.directory / snapshot.FILE).exists():
         return CONTAINER
     return _other_installation(prefix / "bin/weft" for prefix in _PREFIXES) or own_installation()
 
 
 def _successor() -> str | None:
-    """Return another installation that systemd starts the node with after this removal."""
+    """Return another installation from which systemd would start the node after this removal."""
     programs = [prefix / _HOME / "bin/weft" for prefix in _PREFIXES]
     with suppress(OSError):  # a host without systemd
         argv = ["systemctl", "show", "--property=ExecStart", *_UNITS]
@@ -224,7 +228,8 @@ def _has_weave_nets_devices(options: LaunchOptions) -> bool:
 
 
 def _stop(node: Removal) -> None:
-    service.disable()  # the units are this installation's, whatever the node's control socket
+    # The units belong to this installation, even if the node has another control socket.
+    service.disable()
     node.stop()
 
 

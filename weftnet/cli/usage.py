@@ -1,4 +1,4 @@
-"""Typer's usage errors as one line, with the option first."""
+"""Rewrites typer's usage errors as one line that begins with the option."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Progress messages on standard error that say what a command is waiting for.
+"""Prints progress messages on standard error that say what a command is waiting for.
 
-While the command waits for its response, a thread polls the node on another connection.
-A command that is done within a second prints nothing.
+While the command waits for its response, a thread polls the node on another connection. A command
+that is done within a second prints nothing.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from weftnet.base.errors import WeftError
 from weftnet.cli import client
 from weftnet.cli.terminal import notify
 
-#: Poll interval, and the number of polls without a known cause before a generic message.
+#: Interval between the first polls.
 _POLL_S: Final = 1.0
+#: Number of polls without a known cause after which a generic message is printed.
 _QUIET_POLLS: Final = 15
 
 
@@ -37,7 +38,8 @@ def reporting_waits(http_addr: str, ident: str) -> Iterator[None]:
 def _poll(http_addr: str, ident: str, done: threading.Event) -> None:
     printed: set[str] = set()
     polls = 0
-    # ever less often, since a node may be busy with hundreds of such commands
+    # Later polls become less and less frequent, because the node may be busy with hundreds of
+    # such commands.
     while not done.wait(_POLL_S * max(polls - _QUIET_POLLS, 1)):
         polls += 1
         try:

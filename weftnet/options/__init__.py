@@ -1,1 +1,1 @@
-"""The options and variables of a node, each declared once."""
+"""This package declares each option and environment variable of a node, in one place."""

@@ -1,6 +1,6 @@
-"""The defaults and options that a node shares with other commands and with the CNI plugin.
+"""Declares the defaults and options that a node shares with other commands and the CNI plugin.
 
-They are apart from :mod:`weftnet.options.node`, whose import would slow down short commands.
+They are kept out of :mod:`weftnet.options.node`, whose import would slow down short commands.
 """
 
 from pathlib import Path
@@ -17,7 +17,7 @@ DEFAULT_HTTP_PORT: Final = 6784
 DEFAULT_HTTP_ADDR: Final = f"/run/weave/weave.sock,127.0.0.1:{DEFAULT_HTTP_PORT}"
 DEFAULT_PREFIX: Final = "/var/lib/weave/weft-"
 PROC: Final = "/proc"
-#: The choices of ``weft demo --topology``, which the lab builds.
+#: The choices of ``weft demo --topology``. :mod:`weftnet.lab` builds these topologies.
 Topology = Literal["mesh", "line", "ring"]
 TOPOLOGIES: Final[tuple[Topology, ...]] = get_args(Topology)
 
@@ -58,7 +58,7 @@ CONTROL_SOCKET: Final = Option(
     "Unix socket between the control and router processes.",
     Panel.INTERNAL,
     metavar="PATH",
-    readable=False,  # or a forgotten sudo is reported as a wrong option
+    readable=False,  # otherwise a forgotten sudo would be reported as an invalid option
 )
 HTTP_ADDR: Final = Option(
     "--http-addr",

@@ -1,7 +1,11 @@
-"""The declaration of an option, from which parsers, variables, reference and Helm chart derive.
+"""Defines :class:`Option`, the declaration of one option or environment variable.
 
-This module imports neither typer, which would slow down the router's start, nor dataclasses, which
-would slow down short commands.
+The parsers, the variables of a pod, the reference pages and the Helm chart are all derived
+from these declarations. The "words" of an option are its arguments on a command line, such
+as ``["--port=6783"]``.
+
+This module does not import typer, which would slow down the router's start. It does not import
+dataclasses either, which would slow down short commands.
 """
 
 import enum
@@ -10,12 +14,12 @@ from typing import Any, Final, NamedTuple
 
 from weftnet.base.errors import ConfigError
 
-#: The name of the option that takes a command's positional arguments.
+#: The name of the pseudo-option that stands for a command's positional arguments.
 POSITIONAL: Final = "--"
 
 
 class Panel(enum.StrEnum):
-    """The panels of the help, in their order."""
+    """The headings under which the help lists options, in the order of the help."""
 
     COMMON = "Common options"
     IDENTITY = "Peers and identity"
@@ -30,21 +34,24 @@ class Panel(enum.StrEnum):
 
 
 class Chart(NamedTuple):
-    """The value of the Helm chart that sets an option's variable, with its type and limits."""
+    """The Helm chart value that sets an option's variable, with the value's type and limits."""
 
     path: str  #: ``key`` or ``section.key``
-    help: str = ""  #: replaces the option's help
-    schema: Mapping[str, object] = {}  #: further rules of JSON Schema; in a list, for each item
-    separator: str = ""  #: makes the value a list, whose items the variable has joined
-    inverted: bool = False  #: false sets the flag
-    unset: int | None = None  #: makes the value a number; this one leaves the variable unset
+    help: str = ""  #: the description of the value, if it differs from the option's help
+    #: More JSON Schema rules; for a list, they apply to each item.
+    schema: Mapping[str, object] = {}
+    #: If set, the value is a list, and the variable gets the items joined by this separator.
+    separator: str = ""
+    inverted: bool = False  #: if true, the chart value false sets the flag
+    #: If set, the value is a number, and this number leaves the variable unset.
+    unset: int | None = None
 
 
 class Option(NamedTuple):
-    """An option of a node, or with the name "" a variable that has no option."""
+    """An option of a node. If ``name`` is "", this is a variable that has no option."""
 
     name: str
-    default: Any  #: the value, or a function that returns it
+    default: Any  #: the default value, or a function that returns the default
     help: str
     panel: Panel = Panel.SERVICE
     metavar: str = ""
@@ -53,16 +60,17 @@ class Option(NamedTuple):
     max: int | None = None
     choices: tuple[str, ...] = ()
     check: Callable[[Any], Any] | None = None  #: replaces the checks of :meth:`validate`
-    short: str = ""  #: a second name, of one letter
+    short: str = ""  #: a second name, with one letter
     readable: bool = True  #: whether a path that exists has to be readable
-    envvar: str = ""  #: the variable on hosts and in pods
-    if_set: tuple[str, Any] | None = None  #: a variable, and the default if it has any text
-    pod: str = ""  #: the variable that only pods read
+    envvar: str = ""  #: the variable that sets the option, on hosts and in pods
+    #: A variable, and the default that applies whenever that variable is not empty.
+    if_set: tuple[str, Any] | None = None
+    pod: str = ""  #: the variable that sets the option only in pods
     pod_default: Any = None  #: the default in pods, if it differs
-    pod_show_default: str = ""  #: what the reference shows in place of that default
-    pod_term: str = ""  #: what a pod's messages call the option
+    pod_show_default: str = ""  #: what the reference shows in place of ``pod_default``
+    pod_term: str = ""  #: the name by which messages refer to the option in a pod
     chart: Chart | None = None
-    kind: Any = str  #: the type, which :func:`declared` takes from the field
+    kind: Any = str  #: the value's type; :func:`declared` takes it from the dataclass field
 
     @property
     def variable(self) -> str:
@@ -70,7 +78,7 @@ class Option(NamedTuple):
         return self.pod or self.envvar or (self.if_set[0] if self.if_set else "")
 
     def validate(self, value: Any) -> Any:
-        """Return a parsed value in its usual spelling. Raises ConfigError if it is invalid."""
+        """Return a parsed value in its canonical form. Raises ConfigError if it is invalid."""
         if value is None:
             return None
         if self.check is not None:
@@ -84,20 +92,20 @@ class Option(NamedTuple):
         return value
 
     def words(self, value: Any) -> list[str]:
-        """Return the words of a command line that give this value; none for None."""
+        """Return the command-line words that set this option to ``value``; no words for None."""
         if isinstance(value, bool):
             return [self.name] if value else []
-        each = value if isinstance(value, list | tuple) else [] if value is None else [value]
-        # "=" so that a value beginning with "-" is not taken for another option
-        return [str(one) if self.name == POSITIONAL else f"{self.name}={one}" for one in each]
+        items = value if isinstance(value, list | tuple) else [] if value is None else [value]
+        # With "=", a value that begins with "-" is not mistaken for another option.
+        return [str(item) if self.name == POSITIONAL else f"{self.name}={item}" for item in items]
 
 
 def declared(group: Any) -> dict[str, Option]:
-    """Return the options of a class of :mod:`weftnet.options.node` by their fields."""
+    """Return the options that a class of :mod:`weftnet.options.node` declares, by field name."""
     fields = group.__dataclass_fields__.values()
     return {each.name: each.metadata[Option]._replace(kind=each.type) for each in fields}
 
 
 def words_by_field(options: object, group: type) -> dict[str, list[str]]:
-    """Return the words of a command line for each field of ``options`` that ``group`` has."""
+    """Map each field of the class ``group`` to the words for its value in ``options``."""
     return {name: each.words(getattr(options, name)) for name, each in declared(group).items()}

@@ -1,9 +1,11 @@
-"""The syntax of ``weft.env``: systemd's ``EnvironmentFile=``, and what people add to it. Sans-IO.
+"""Parses and edits ``weft.env``, the file with a node's options and variables. Sans-IO.
 
-A line that systemd reads as intended has systemd's meaning. ``export``, a byte order mark, a
-trailing comment and a continuation before CR LF have the meaning that was intended. A mistake that
-would cost the node its options or its password is an error; other lines without effect get a
-warning. No message quotes a value, which may be a password.
+The syntax is that of systemd's ``EnvironmentFile=``. A line that systemd reads as its author
+intended keeps systemd's meaning. This parser also understands what people often write and systemd
+misreads: ``export``, a byte order mark, a trailing comment, and a backslash before CR LF.
+
+A mistake that would make the node lose its options or its password is an error. Any other line
+without effect causes a warning. No message quotes a value, because the value may be a password.
 
 Ref: systemd.exec(5), EnvironmentFile=; systemd.service(5), "Command lines".
 """
@@ -21,7 +23,7 @@ from weftnet.options.variables import DECLARED, OPTIONS, SECRETS
 
 ARGS: Final = "WEFT_ARGS"
 _PASSWORD: Final = SECRETS[0]
-#: Settings of a node for which there is no option.
+#: Variables that configure a node and have no corresponding option.
 WITHOUT_OPTION: Final = ("IPTABLES_BACKEND", "WEFT_CIPHERS", "WEFT_SYSCTL_ROOT")
 #: All variables that a node on a host reads.
 KNOWN: Final = (
@@ -29,7 +31,7 @@ KNOWN: Final = (
     *(ARGS, *SECRETS, *WITHOUT_OPTION, "WEFT_TIMER_SCALE"),
     *("CONTAINER_HOST", "DOCKER_HOST", "CONTAINER_RUNTIME_ENDPOINT"),
 )
-#: Names that people guess, in upper case.
+#: For two of our variables, a pattern of the wrong names that people guess, in upper case.
 _GUESSES: Final = {
     ARGS: r"((WEFT|WEFTNET|WEAVE|EXTRA|DAEMON)_?)?(ARG|ARGUMENT|OPT|OPTION|FLAG)S?",
     _PASSWORD: r"((WEFT|WEFTNET|WEAVE)_?)?PASS(WORD|WD)?(_FILE)?",
@@ -37,7 +39,8 @@ _GUESSES: Final = {
 
 _MARK: Final = "\ufeff"
 _QUOTED: Final = r""" '[^']*' | "(?:\\.|[^"\\])*" """
-#: Quotes are removed only before the first unquoted character; later ones just hide a "#".
+#: One statement: an assignment, or any other line. Quotes are removed only up to the first unquoted
+#: character of a value. Later quotes stay, and only keep a "#" from starting a comment.
 _STATEMENT: Final = re.compile(
     rf"""
     (?P<lead> [ \t{_MARK}]*+ (?:export[ \t]+)? )
@@ -51,7 +54,7 @@ _STATEMENT: Final = re.compile(
     """,
     re.VERBOSE | re.DOTALL,
 )
-#: systemd drops the space after a closing quote, which makes one word of two.
+#: A word after a closing quote. systemd drops the space between them, and so joins two words.
 _JOINED: Final = re.compile(rf"[ \t]*(?:{_QUOTED})(?<!\s.)[ \t]+[^\s\\]", re.VERBOSE | re.DOTALL)
 _WORD_PART: Final = re.compile(
     r"""(["'])((?:\\.?|(?!\1)[^\\])*)\1?|((?:\\.?|[^ \t\r\n"'\\])+)""", re.DOTALL
@@ -70,10 +73,10 @@ class _Assignment(NamedTuple):
 
 
 class EnvFile:
-    """The content of an environment file, which messages call ``path``.
+    """A parsed environment file. ``path`` is only used to name the file in messages.
 
     Raises:
-        StartRefusedError: a mistake would cost the node a setting.
+        StartRefusedError: the file has a mistake that would make the node lose a setting.
     """
 
     def __init__(self, content: bytes, path: str) -> None:
@@ -93,7 +96,7 @@ class EnvFile:
         for each in self._statements:
             previous = self._read(line, each, previous)
             line += len(re.findall(r"\r\n|\r|\n", each[0]))
-        #: All variables, with WEFT_ARGS.
+        #: All variables of the file, including WEFT_ARGS.
         self.variables = {name: each.value for name, each in self._assigned.items()}
         #: The words of WEFT_ARGS.
         self.arguments = split_words(self.variables.get(ARGS, ""))
@@ -105,7 +108,7 @@ class EnvFile:
 
     def misread(self) -> dict[str, str]:
         """Return the node's variables that systemd may have dropped, or read differently."""
-        # after a byte order mark, systemd takes even a comment for the start of an assignment
+        # After a byte order mark, systemd mistakes even a comment for the start of an assignment.
         return {
             name: each.value
             for name, each in self._assigned.items()
@@ -113,7 +116,10 @@ class EnvFile:
         }
 
     def with_arguments(self, arguments: Sequence[str] | None) -> bytes:
-        """Return the file with other options, or without WEFT_ARGS; all other lines stay."""
+        """Return the file's content with WEFT_ARGS set to ``arguments``, or removed if None.
+
+        All other lines stay as they are.
+        """
         line = ""
         if arguments is not None:
             words = " ".join(re.sub(r"([\s\"'\\])", r"\\\1", word) or '""' for word in arguments)
@@ -123,7 +129,7 @@ class EnvFile:
             if _name(each) != ARGS:
                 text += each[0]
                 continue
-            if each["comment"]:  # on a line of its own, which systemd reads correctly
+            if each["comment"]:  # move the comment to its own line, which systemd reads correctly
                 text += each["comment"].strip(" \t\\") + "\n"
             if each is self._assigned[ARGS].source:
                 text, line = text + line, ""
@@ -133,10 +139,14 @@ class EnvFile:
         return (text + line).encode(errors="surrogateescape")
 
     def _read(self, line: int, found: re.Match[str], previous: str) -> str:
-        """Take one statement, which follows the comment ``previous``; return it if it is one."""
+        """Process one statement. Return its text if it is a comment or blank, and "" otherwise.
+
+        ``previous`` is what this method returned for the preceding statement.
+        """
         name = _name(found)
         if previous.endswith("\\\n"):
-            if name in KNOWN:  # a comment before systemd 254, and an assignment since
+            # systemd 254 and later read this line as an assignment, and earlier ones as a comment.
+            if name in KNOWN:
                 raise self._error(line - 1, "the comment ends with a backslash; remove that")
             if not found["unclosed"]:
                 return found[0]
@@ -166,7 +176,8 @@ class EnvFile:
             problem = "a quote is not closed; add the closing one"
             if name != ARGS or len(rest.strip().splitlines()) > 1 or rest.endswith("\\"):
                 raise self._error(line, problem)
-            self._warn(line, problem)  # at the end of the file it swallows nothing
+            # On the last line of the file, the open quote swallows no other line.
+            self._warn(line, problem)
             quoted.append(rest + rest[0])
         if (comment or "").endswith("\\"):
             raise self._error(line, "the comment ends with a backslash; remove that")
@@ -191,13 +202,14 @@ class EnvFile:
         return value
 
     def _check_ignored(self, line: int, found: re.Match[str]) -> None:
-        """Check a line that systemd skips."""
+        """Warn about a line that systemd skips, or raise an error if the line has a setting."""
         text = (found["name"] or found["other"]).strip()
         if "export" in found["lead"] and found["other"] and set(text.split()) <= set(KNOWN):
             return
         if _OURS.search(text):
             raise self._error(line, "this is not of the form NAME=VALUE in ASCII; type it again")
-        # older releases replaced only the first line of WEFT_ARGS, and wrote theirs at the end
+        # Older releases removed only the first line of a multi-line WEFT_ARGS, and appended the new
+        # value to the file. Options before that value are leftovers, and not an error.
         is_left_over = f'\n{ARGS}="' in self._text[found.end() - 1 :]
         if re.search(r"(?<![\w-])--[a-z]", text) and not is_left_over:
             raise self._error(line, f'these options are outside of {ARGS}="..."; move them there')
@@ -245,7 +257,10 @@ class EnvFile:
             self._warn(line, f"the node does not read {name}")
 
     def _has(self, name: str) -> bool:
-        """Return whether the file has options, or for WEAVE_PASSWORD a password of any source."""
+        """Return whether the file has the setting for which the variable ``name`` stands.
+
+        For WEFT_ARGS, any option counts. For WEAVE_PASSWORD, a password option counts too.
+        """
         return self.has_password() if name == _PASSWORD else bool(self.arguments)
 
     def has_password(self) -> bool:
@@ -260,7 +275,10 @@ class EnvFile:
 
 
 def split_words(value: str) -> list[str]:
-    """Split a value as systemd does for ``$NAME``: a backslash escapes inside any quotes, too."""
+    """Split a value into words, as systemd does for ``$NAME`` in a command line.
+
+    A backslash escapes the next character, even inside single quotes.
+    """
     words: list[str] = []
     end = -1
     for part in _WORD_PART.finditer(value):

@@ -1,4 +1,4 @@
-"""The decorator for the groups of options."""
+"""Provides the decorator for the option classes of :mod:`weftnet.options.node`."""
 
 from dataclasses import MISSING, dataclass, fields
 from typing import Any, TypeVar, dataclass_transform
@@ -8,9 +8,11 @@ T = TypeVar("T")
 
 @dataclass_transform(kw_only_default=True, frozen_default=True)
 def group(cls: type[T]) -> type[T]:
-    """Make a frozen dataclass whose fields all have defaults, and whose repr shows no password.
+    """Turn a class into a frozen dataclass. All of its fields must have defaults.
 
-    The groups share their methods: generating these would take a tenth of a router's start.
+    The class gets no generated ``__repr__``, which could show a password. All groups share one
+    ``__init__`` and one ``__eq__``, because generating these methods for each class would take a
+    tenth of the router's start-up time.
     """
     for name, method in (("__init__", _init), ("__eq__", _equals), ("__hash__", None)):
         setattr(cls, name, method)

@@ -1,13 +1,14 @@
-"""The options of a node: of ``weft launch``, ``weft control`` and ``weft router``.
+"""Declares the options of ``weft launch``, ``weft control`` and ``weft router``.
 
-Each field declares one option: name, default and help, then further attributes of
+Each field declares one option: its name, default and help text, then further attributes of
 :class:`~weftnet.options.declaration.Option`. After a change, run ``make reference``.
 
-Each class is the group of options that one subsystem takes. A process's class inherits its groups,
-so none can have slots. Within a panel, the help lists a class's own fields, then those of its last
-base class. ``weft launch --help`` has only the common options, each with its first sentence.
+Each class is the group of options that one subsystem takes. The class of a process inherits from
+several groups, so no group can have ``__slots__``. Under each heading (panel), the help lists a
+class's own fields first, then the fields of its last base class. ``weft launch --help`` lists only
+the common options, each with the first sentence of its help text.
 
-Source of truth: docs/reference/commands.md#weft-launch.
+Ref: docs/reference/commands.md#weft-launch.
 """
 
 import socket
@@ -29,7 +30,8 @@ NO_THREADS: Final = "none"
 WORKERS_MAX: Final = 64
 MTU_AUTO: Final = 0
 _MTU_MIN: Final = 576
-#: Largest length that a record and the TAP can have; containers may still say 65535.
+#: The largest length that a record in a datagram and the TAP allow. Containers may still set an MTU
+#: of 65535.
 _MTU_MAX: Final = 65535
 
 _MTU_SCHEMA: Final = {"anyOf": [{"const": MTU_AUTO}, {"minimum": _MTU_MIN, "maximum": _MTU_MAX}]}
@@ -40,7 +42,7 @@ _RANGE6: Final = "^([0-9A-Fa-f]{1,4}:[0-9A-Fa-f:]*:[0-9A-Fa-f]{0,4}/([1-9]|[1-8]
 
 
 def _ip_addresses(text: str) -> str:
-    """Check a list with commas or spaces; return it with commas."""
+    """Check IP addresses that commas or spaces separate, and return them joined by commas."""
     try:
         return ",".join(str(ip_address(each)) for each in text.replace(",", " ").split())
     except ValueError as err:
@@ -77,8 +79,8 @@ class NodeOptions:
     host: str = _data_path(
         "--host",
         "",
-        "Local IP address to listen on for peers, who then need its family. 0.0.0.0 is all of "
-        "IPv4.",
+        "Local IP address to listen on for peers. Peers must then connect over the same IP "
+        "family. 0.0.0.0 means all IPv4 addresses.",
         metavar="IP",
         show_default="all",
     )
@@ -95,9 +97,9 @@ class NodeOptions:
         "--adopt",
         False,
         "Take over from a stopped Weave Net router. Its bridge port and firewall rules are "
-        "replaced; the bridge, containers and addresses stay, and its state file is imported. If "
-        "neither bridge nor state file has a peer name, it is derived from the machine-id, as in "
-        "Weave Net.",
+        "replaced, and its state file is imported. The bridge, containers and addresses stay. If "
+        "neither the bridge nor the state file gives a peer name, the name is derived from the "
+        "machine-id, as in Weave Net.",
     )
     control_socket: Path = _field(common.CONTROL_SOCKET)
     log_level: str = _service(
@@ -140,14 +142,15 @@ class RouterOptions(NodeOptions):
     loops: str = _internal(
         "--loops",
         "auto",
-        "The router's workers: as many as --workers allows, or at most one or two. With none, the "
-        "anyio pipeline forwards every frame, without the fast path; this is slower.",
+        "Number of the router's worker threads: as many as --workers allows (auto), or at most "
+        "one or two. With none, the workers and the fast path are off, and the router's slower "
+        "Python pipeline forwards every frame.",
         choices=("auto", "one", "two", NO_THREADS),
     )
     workers: int = _data_path(
         "--workers",
         0,
-        "The most threads that forward and encrypt frames. They start when there is work for them.",
+        "Maximum number of threads that forward and encrypt frames. They start on demand.",
         metavar="N",
         min=0,
         max=WORKERS_MAX,
@@ -163,7 +166,7 @@ class RouterOptions(NodeOptions):
     bufsz: int = _data_path(
         "--bufsz",
         8,
-        "Size of each socket buffer, and of the flow queues together.",
+        "Size of each socket buffer, and the total size of the router's packet queues.",
         metavar="MB",
         min=1,
         max=1024,
@@ -187,7 +190,7 @@ class RouterOptions(NodeOptions):
 
     @property
     def buffer_bytes(self) -> int:
-        """The size of each socket buffer."""
+        """The size of each socket buffer, in bytes."""
         return self.bufsz * 1024 * 1024
 
     def parse_mtu(self) -> int:
@@ -243,32 +246,32 @@ class PeerOptions:
     no_discovery: bool = _identity(
         "--no-discovery",
         False,
-        "Connect only to the given peers, not to others learned from them. This also turns direct "
-        "paths and the thin mesh off.",
+        "Connect only to the given peers, not to others learned from them. This "
+        "implies --no-direct-paths.",
     )
     no_direct_paths: bool = _identity(
         "--no-direct-paths",
         False,
-        "Always relay frames for peers that this node has no connection to. This also turns the "
-        "thin mesh off.",
+        "Open no direct UDP paths to peers that this node has no connection to; always relay "
+        "their frames. --full-mesh-limit then has no effect.",
     )
     no_tcp_fallback: bool = _identity(
         "--no-tcp-fallback",
         False,
-        "Never send or accept frames over TCP. A peer to which no UDP route exists is then "
-        "unreachable.",
+        "Never send or accept frames over TCP. A peer is then unreachable unless UDP reaches it, "
+        "directly or through a relay.",
     )
 
 
 @group
 class MeshSettings:
-    """The options that the mesh's core reads, as part of its ``MeshOptions``."""
+    """The options that the mesh's core reads. They become part of its ``MeshOptions``."""
 
     full_mesh_limit: int = _identity(
         "--full-mesh-limit",
         64,
-        "In a network of more than N peers, connect only to about eight of them; 0 to always "
-        "connect to all.",
+        "In a network of more than N peers, connect only to about eight of them (a thin mesh). "
+        "With 0, always connect to all.",
         metavar="N",
         min=0,
         pod="FULL_MESH_LIMIT",
@@ -315,8 +318,8 @@ class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
     no_password: bool = _security(
         "--no-password",
         False,
-        "Start without a password, and so unencrypted unless the node has host keys. A node that "
-        "has had either needs this once to start with neither.",
+        "Start without a password. Traffic is unencrypted unless the node has host keys. To turn "
+        "encryption off on a node that has had a password or host keys, give this option once.",
         envvar="WEFT_NO_PASSWORD",
         pod_term="WEFT_NO_PASSWORD",
         chart=Chart(
@@ -328,8 +331,8 @@ class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
     no_host_keys: bool = _security(
         "--no-host-keys",
         False,
-        "Delete this host's key and member list, and connect only by the password. For the way "
-        "back from host keys, after weft admin unlock.",
+        "Delete this host's key and member list, and connect only by the password. Use it after "
+        "weft admin unlock, to return from host keys to a password.",
     )
     members_kubeconfig: Path | None = _security(
         "--members-kubeconfig",
@@ -342,7 +345,7 @@ class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
         "--host-keys",
         False,
         "With --kubernetes: encrypt all traffic, with a key for each Node and without a Secret. "
-        "Elsewhere weft invite does that.",
+        "Outside Kubernetes, weft invite turns host keys on.",
         pod="WEFT_HOST_KEYS",
         pod_term="WEFT_HOST_KEYS",
         chart=Chart(
@@ -366,8 +369,8 @@ class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
     min_protocol_version: int | None = _internal(
         "--min-protocol-version",
         None,
-        "Lowest mesh protocol version to accept. Weave Net has used 2 since release 1.2. Version "
-        "1 does not encrypt the handshake.",
+        "Lowest mesh protocol version to accept. Weave Net has used 2 since release 1.2. The "
+        "handshake of version 1 is neither encrypted nor authenticated.",
         metavar="1|2",
         show_default="1, or 2 with a password",
         min=1,
@@ -421,7 +424,7 @@ class IpamOptions:
         "Families of the addresses that new containers get.",
         show_default="both with --ipalloc-range6, else ipv4",
         choices=("ipv4", "ipv6", "both"),
-        check=str,  # parse_plan checks the value, together with the prefix
+        check=str,  # accept any text here; parse_plan checks it together with the prefix
         pod="IP_FAMILIES",
         chart=Chart(
             "ipFamilies",
@@ -432,7 +435,7 @@ class IpamOptions:
     allow_overlap: list[str] | None = _addresses(
         "--allow-overlap",
         None,
-        "Host route that may overlap the address range. Repeatable.",
+        "Allow this route of the host to overlap the address range. Repeatable.",
         metavar="CIDR",
     )
     ipalloc_default_subnet: str = _addresses(
@@ -445,12 +448,13 @@ class IpamOptions:
     ipalloc_init: str = _addresses(
         "--ipalloc-init",
         "",
-        "How the address ring is initialised: by consensus (of N nodes, including this one), by a "
-        "seed list of peer names, or by other nodes (observer).",
+        "How the address ring, which divides the range among the peers, is initialised: by "
+        "consensus (of N nodes, including this one), from a seed list of peer names, or only by "
+        "other nodes (observer).",
         metavar="consensus[=N]|seed=NAME,...|observer",
         show_default="consensus",
         pod="IPALLOC_INIT",
-        pod_show_default="one node, elected through the API, initialises the ring",
+        pod_show_default="one node, elected through the Kubernetes API, initialises the ring",
     )
 
 
@@ -465,7 +469,7 @@ class NameOptions:
     dns_listen_address: str = _names(
         "--dns-listen-address",
         "",
-        "Addresses that the DNS server listens on; IPv6 with a port as [::1]:53.",
+        "Addresses that the DNS server listens on. Write an IPv6 address with a port as [::1]:53.",
         metavar="IP[:PORT],...",
         show_default="port 53 of the bridge and of Docker's bridge",
     )
@@ -487,7 +491,7 @@ class NameOptions:
     dns_prefer_local: bool = _names(
         "--dns-prefer-local",
         False,
-        "If several containers share a name, list those of this host first.",
+        "If several containers share a name, list the containers of this host first.",
     )
     resolv_conf: str = _names(
         "--resolv-conf",
@@ -499,13 +503,13 @@ class NameOptions:
 
 @group
 class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
-    """The options of control; with ``static``, a peers file, most of them do not apply."""
+    """The options of control. With a peers file (``static``), most of them do not apply."""
 
     flood_limit: int = _data_path(
         "--flood-limit",
         32,
         "In a network of more than N peers, send ARP requests, neighbour solicitations and "
-        "multicast only to the hosts concerned; 0 to always flood them.",
+        "multicast only to the hosts that need them. With 0, always flood them to all hosts.",
         metavar="N",
         min=0,
         pod="FLOOD_LIMIT",
@@ -513,7 +517,8 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
     no_multicast_snooping: bool = _data_path(
         "--no-multicast-snooping",
         False,
-        "Flood this node's multicast, and receive every group, also above --flood-limit.",
+        "Flood this node's multicast to all hosts, and receive every group, even in a network "
+        "larger than --flood-limit.",
         pod="NO_MULTICAST_SNOOPING",
     )
     no_masq_local: bool = _host(
@@ -554,7 +559,8 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
     policy_resolvers: str = _policy(
         "--policy-resolvers",
         "",
-        "DNS servers besides the cluster's whose responses count for rules with domainNames.",
+        "Also trust these DNS servers, besides the cluster's, to resolve the domainNames of "
+        "policy rules.",
         metavar="IP,...",
         check=_ip_addresses,
         pod="POLICY_RESOLVERS",
@@ -563,8 +569,8 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
     policy_domain_min_ttl: int = _policy(
         "--policy-domain-min-ttl",
         3600,
-        "Seconds for which rules with domainNames allow an address after a pod has last resolved "
-        "or used it, however short its TTL.",
+        "Minimum time for which a rule with domainNames allows an address, even if its DNS TTL is "
+        "shorter. It counts from when a pod last resolved or used the address.",
         metavar="SECONDS",
         min=1,
         max=2**31 - 1,
@@ -578,14 +584,15 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
     docker_bridge: str = _host(
         "--docker-bridge",
         "",
-        "Another bridge on this host, whose containers are blocked from the node's ports.",
+        "Docker's bridge, such as docker0. Its containers are then blocked from the overlay and "
+        "from the node's ports.",
         metavar="NAME",
         envvar="DOCKER_BRIDGE",
     )
     no_docker_plugin: bool = _host(
         "--no-docker-plugin",
         False,
-        "Do not serve Docker as a network driver, and do not create its network weave.",
+        "Do not act as a network driver for Docker, and do not create the Docker network weave.",
         envvar="WEFT_NO_DOCKER_PLUGIN",
     )
     allow_pods_to_router: bool = _host(
@@ -602,8 +609,8 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
     port_security: bool = _host(
         "--port-security",
         False,
-        "Let containers send only from their own MAC and IP addresses. Not for containers that "
-        "share an address or act as a bridge.",
+        "Let containers send only from their own MAC and IP addresses. Do not use it if "
+        "containers share an address or act as a bridge.",
         pod="PORT_SECURITY",
         pod_default=True,
     )
@@ -611,7 +618,7 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
         "--legacy-veth-names",
         False,
         "Name host-side veth interfaces after the first 7 characters of the container ID, as old "
-        "scripts expect. These 7 must then be unique.",
+        "scripts expect. No two IDs may then begin with the same 7 characters.",
     )
     proc_path: str = _internal(
         "--proc-path",
@@ -625,8 +632,8 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
     http_group: str = _service(
         "--http-group",
         "",
-        "Group whose members may control the node, as root may. Other local users may only read "
-        "its status over TCP.",
+        "Group whose members may control the node, like root. Other local users may only read its "
+        "status over TCP.",
         metavar="GROUP",
     )
     status_addr: str = _service(
@@ -648,17 +655,17 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
 
 @group
 class LaunchOptions(RouterOptions, ControlOptions):
-    """The options of both processes, and those of ``weft launch`` itself.
+    """The options of control and router, plus the options of ``weft launch`` itself.
 
-    Only launch takes the password and the token, which must not appear in the command line of
-    control or router.
+    Only ``weft launch`` takes the password and the token, because they must not appear in the
+    command line of control or router.
     """
 
     detach: bool = _common(
         "--detach",
         False,
-        "Run in the background, and start at every boot. The command returns when the node is "
-        "ready, and runs with these options. Without weft.service, the node runs only until the "
+        "Run in the background, and start at every boot. The command returns once a node with "
+        "these options is ready. If weft.service is not installed, the node runs only until the "
         "next boot.",
         short="-d",
     )
@@ -669,14 +676,15 @@ class LaunchOptions(RouterOptions, ControlOptions):
         "--join",
         None,
         'Join a network by a token of weft invite. "-" reads the token from standard input. A '
-        "running node joins without a restart. A token is applied once, so the launch can be "
-        "repeated.",
+        "running node joins without a restart. A token that this host has already used is "
+        "ignored, so you can repeat the launch.",
         metavar="TOKEN",
     )
     join_file: Path | None = _common(
         "--join-file",
         None,
-        "Join by the token in this file. A token with several uses is not accepted by --join.",
+        "Join by the token in this file. A token with several uses needs this option, because "
+        "every local user can read a command line.",
         metavar="FILE",
     )
     password: str | None = _internal(
@@ -689,19 +697,19 @@ class LaunchOptions(RouterOptions, ControlOptions):
     no_stored_options: bool = _service(
         "--no-stored-options",
         False,
-        "Do not use the options and peers that --detach has stored. With --detach, they are "
-        "removed.",
+        "Do not use the options and peers that an earlier --detach has stored. With --detach, "
+        "also remove them.",
     )
     standby: bool = _service(
         "--standby",
         False,
-        "If a node already runs on this host, wait, and take over without interrupting traffic "
-        "when it stops.",
+        "If a node already runs on this host, wait until it stops, and then take over without "
+        "interrupting traffic.",
     )
     ready_file: Path | None = _internal(
         "--ready-file",
         None,
         "Keep an empty file at this path while the node is ready or on standby. With "
-        "--kubernetes, PATH.reason says why it is missing.",
+        "--kubernetes, the file PATH.reason says why the node is not ready.",
         metavar="PATH",
     )

@@ -1,7 +1,7 @@
-"""The parser of the command lines that the supervisor gives to control and router.
+"""Parses the command lines that the supervisor passes to control and router.
 
-``weft launch`` has applied variables and legacy options already, so these processes need no typer,
-which is slow to import.
+``weft launch`` has already applied the variables and Weave Net's legacy options. The two processes
+can therefore use argparse in place of typer, which is slow to import.
 """
 
 from __future__ import annotations
@@ -30,10 +30,11 @@ def parse_options(group: type[T], command: str, argv: Sequence[str]) -> T:
         ConfigError: an option is unknown or has an invalid value.
     """
     parser = _Parser(prog=command, add_help=False)
-    add = parser.add_argument_group().add_argument  # the parser's own formats each option's help
+    # Add the options to a group, because parser.add_argument would format each one's help.
+    add = parser.add_argument_group().add_argument
     options = declared(group)
     for name, option in options.items():
-        kind, *_ = get_args(option.kind) or [option.kind]  # without "| None"
+        kind, *_ = get_args(option.kind) or [option.kind]  # strip "| None" from the type
         if option.name == POSITIONAL:
             add(name, nargs="*")
         elif kind is bool:

@@ -1,10 +1,11 @@
-"""The settings of a host's node in a form that can be compared: its options, and its variables.
+"""Represents a node's settings (options, peers and variables) in a form that can be compared.
 
-The node keeps the settings with which it was launched. ``weft launch --detach`` compares them with
-its own, and status compares them with the file. Neither spelling nor order counts, and a secret is
-kept only as a digest.
+A node keeps the settings with which it was launched. ``weft launch --detach`` compares them with
+the settings of the new launch, and the node's status compares them with ``weft.env``. A comparison
+ignores the order of options, and whether a value follows "=" or a space. A secret is kept only as
+a digest.
 
-Source of truth: docs/operate/service.md#change-an-option.
+Ref: docs/operate/service.md#change-an-option.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from weftnet.options.variables import SECRETS
 
 #: The variable in which a node's processes get the settings of their launch, as JSON.
 LAUNCHED_WITH: Final = "WEFT_LAUNCHED_WITH"
-#: The fields of the options that say how to launch this once, and are never stored.
+#: The fields of the options that apply to a single launch only, and are never stored.
 ONCE: Final = frozenset(
     ("detach", "as_json", "no_stored_options", "no_password", "join", "join_file")
 )
@@ -36,7 +37,7 @@ _IGNORED: Final = {"-d", *(_DECLARED[field].name for field in (*ONCE, "standby")
 
 
 class Change(NamedTuple):
-    """An option, peer or variable that one of two settings has and the other lacks."""
+    """An option, peer or variable that is added or removed between two :class:`Settings`."""
 
     is_added: bool
     text: str
@@ -46,15 +47,16 @@ class Change(NamedTuple):
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """The options, peers and variables of a node; ``path`` is their file, if they have one."""
+    """The options, peers and variables of a node. ``path`` is the file that stores them, or ""."""
 
-    #: The values by the name of an option or variable, or by :data:`PEERS`. A flag has None.
+    #: The values, by the name of the option or variable. The peers are under :data:`PEERS`. The
+    #: value of a flag is None.
     values: dict[str, list[str | None]]
     path: str = ""
 
     @classmethod
     def of(cls, arguments: Sequence[str], variables: Mapping[str, str], path: str = "") -> Self:
-        """Return the settings of a command line, which may have mistakes, and of variables."""
+        """Return the settings of a command line and variables. The command line may be invalid."""
         values = _by_option(arguments)
         values |= {name: [value] for name, value in variables.items() if name != ARGS and value}
         for name in filter(_is_secret, values):
@@ -63,28 +65,34 @@ class Settings(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_environ(cls, environ: Mapping[str, str]) -> Self | None:
-        """Return the settings of this process's launch; None if nothing stores or starts it."""
+        """Return the settings with which this process was launched.
+
+        Returns None if no launch has passed any, as for a node that was started in the foreground.
+        """
         text = environ.get(LAUNCHED_WITH)
         return msgspec.json.decode(text, type=cls) if text else None
 
     @classmethod
     def take(cls, environ: MutableMapping[str, str]) -> Self | None:
-        """Return them as :meth:`from_environ` does, and keep them from programs started later."""
+        """Return what :meth:`from_environ` returns, and remove the variable from ``environ``.
+
+        Programs that this process starts later then do not inherit the settings.
+        """
         found = cls.from_environ(environ)
         environ.pop(LAUNCHED_WITH, None)
         return found
 
     def to_environ(self) -> dict[str, str]:
-        """Return the variable for :meth:`from_environ`."""
+        """Return the environment variable from which :meth:`from_environ` reads these settings."""
         return {LAUNCHED_WITH: msgspec.json.encode(self).decode()}
 
     def differing(self, other: Settings) -> list[str]:
-        """List the names whose values differ."""
+        """List the names whose values differ between these settings and ``other``."""
         ours, theirs = self.values, other.values
         return [name for name in ours | theirs if {*ours.get(name, ())} != {*theirs.get(name, ())}]
 
     def changes_to(self, other: Settings) -> list[Change]:
-        """List what has to be removed and added to get the other settings."""
+        """List the removals and additions that turn these settings into ``other``."""
         found: list[Change] = []
         for name in self.differing(other):
             old, new = self.values.get(name, []), other.values.get(name, [])
@@ -98,12 +106,12 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 def is_variable(name: str) -> bool:
-    """Return whether a name in :class:`Settings` is that of a variable."""
+    """Return whether a key of ``Settings.values`` names a variable."""
     return name != PEERS and not name.startswith("-")
 
 
 def digest(secret: str | bytes) -> str:
-    """Return a text that changes with a secret. Only root may read it, as the secret itself."""
+    """Return the digest of a secret. Like the secret itself, it must be readable only by root."""
     return hashlib.blake2s(os.fsencode(secret), person=b"settings").hexdigest()
 
 
@@ -125,7 +133,7 @@ def _by_option(arguments: Sequence[str]) -> dict[str, list[str | None]]:
 
 
 def _is_secret(name: str) -> bool:
-    """Return whether a value may be a secret, as may that of a misspelt or foreign name."""
+    """Return whether the value of ``name`` may be a secret. Any unknown name may hold one."""
     return name in ("--password", *SECRETS) or name not in (PEERS, *_BY_NAME, *KNOWN)
 
 

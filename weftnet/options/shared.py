@@ -1,10 +1,15 @@
-"""The options that the hosts of a network share, which a new host takes from its inviter.
+"""Handles the shared options, which a joining host takes from the host that invited it.
 
-An option that the user has given stays. Three of them then have to equal the network's; the port
-and the families may differ, and a host may do without an address range. Every member stores the
-values that it runs with, and keeps those that a later launch leaves out.
+The shared options are the port, the allocation range, the IPv6 prefix, the IP families and the DNS
+domain. The inviter's values never replace an option that the user has given. A given range, prefix
+or domain has to equal the network's, except that a host may turn allocation off. The port and the
+families may differ.
 
-Source of truth: docs/guides/members.md#shared-options.
+Every member stores the values that it runs with, and keeps using a stored value if a later
+launch omits the option. In this module, ``given`` are the field names of the options that the
+user has set.
+
+Ref: docs/guides/members.md#shared-options.
 """
 
 from __future__ import annotations
@@ -34,12 +39,12 @@ _STRICT: Final = ("ipalloc_range", "ipalloc_range6", "dns_domain")
 _DECLARED: Final = {field: declared(ControlOptions)[field] for field in FIELDS}
 _Options = TypeVar("_Options", bound=ControlOptions)
 
-#: Values by their options, such as ``--port``.
+#: The values of shared options, by option name, such as ``--port``.
 Settings = Mapping[str, str]
 
 
 def offer(options: ControlOptions) -> dict[str, str]:
-    """Return the settings of a node, for the hosts that it invites."""
+    """Return the values of a node's shared options, to be offered to invited hosts."""
     return {each.name: _value(options, field) for field, each in _DECLARED.items()}
 
 
@@ -49,12 +54,12 @@ def words(options: ControlOptions) -> list[str]:
 
 
 def take(options: ControlOptions, given: Container[str], offered: Settings) -> dict[str, str]:
-    """Return what a new node takes of its network's settings; ``given`` are the user's fields.
+    """Return the offered values that a joining node takes: those neither given nor the default.
 
     Raises:
         OptionError: a given option contradicts the network's.
     """
-    fields = _concerned(options, offered)
+    fields = _relevant_fields(options, offered)
     _compare(options, [each for each in fields if each in given], offered, "leave the option out")
     names = (_DECLARED[field].name for field in fields if field not in given)
     return unusual({name: offered[name] for name in names})
@@ -66,15 +71,16 @@ def check_running(options: ControlOptions, offered: Settings) -> None:
         "run 'weft stop', and then this command again; only if the range is in use, run "
         "'weft reset', which disconnects the host's containers"
     )
-    _compare(options, _concerned(options, offered), offered, remedy)
+    _compare(options, _relevant_fields(options, offered), offered, remedy)
 
 
 def applied(options: _Options, given: Container[str], taken: Settings) -> _Options:
-    """Return the options with those that were taken. Raises ConfigError for an invalid value."""
+    """Return ``options`` with the ``taken`` values. Raises ConfigError for an invalid value."""
     changes: dict[str, Any] = {}
     if "ipalloc_range6" in given and not options.ipalloc_range6:
-        taken = {name: text for name, text in taken.items() if name != _FAMILIES}  # needs a prefix
-    for field in _concerned(options, taken):
+        # The user has turned the prefix off, and the network's families would need a prefix.
+        taken = {name: text for name, text in taken.items() if name != _FAMILIES}
+    for field in _relevant_fields(options, taken):
         if field not in given:
             option = _DECLARED[field]
             text = taken[option.name]
@@ -89,7 +95,8 @@ def read(path: Path) -> dict[str, str]:
     try:
         found = json.loads(path.read_bytes())
         return {str(name): str(value) for name, value in found.items()}
-    except (FileNotFoundError, NotADirectoryError, PermissionError):  # the node reports the last
+    # The node itself reports a PermissionError later.
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
         return {}
     except OSError as err:
         raise ConfigError(f"--db-prefix: cannot read {path}: {err.strerror}") from err
@@ -110,8 +117,8 @@ def unusual(settings: Settings) -> dict[str, str]:
     return {name: value for name, value in settings.items() if value != usual[name]}
 
 
-def _concerned(options: ControlOptions, offered: Settings) -> list[str]:
-    """List the offered fields, without those that do not matter to this node."""
+def _relevant_fields(options: ControlOptions, offered: Settings) -> list[str]:
+    """List the offered fields. A node that allocates no addresses skips the address options."""
     skipped = _OF_ADDRESSES if options.ipalloc_range == "" else ()
     return [each for each in FIELDS if each not in skipped and _DECLARED[each].name in offered]
 

@@ -23,7 +23,7 @@ mtu: 0
 workers: 0
 # Whether established flows may bypass the bridge and the packet filter.
 flowCache: true
-# Addresses and CIDRs of hosts that are not Nodes, and may join a network without a password.
+# Addresses and CIDRs of hosts outside the cluster that may join it while it has no password.
 allowedPeers: []
 # End of generated part.
 
@@ -54,7 +54,7 @@ policy:
   ownNode: false
   # End established connections when network policies no longer allow them.
   endConnections: false
-  # DNS servers besides the cluster's whose responses count for rules with domainNames.
+  # Also trust these DNS servers, besides the cluster's, to resolve the domainNames of policy rules.
   resolvers: []
   # Minimum time in seconds for which a rule with domainNames allows an address, even if its DNS TTL is shorter. It counts
   # from when a pod last resolved or used the address.

@@ -1,4 +1,4 @@
-"""Commands about ``weft`` itself: version, help."""
+"""Implements ``weft version`` and ``weft help``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def help_(
     context: typer.Context,
     command: Annotated[str, typer.Argument(metavar="[COMMAND|options]", show_default=False)] = "",
 ) -> None:
-    """Show the help for weft or for one command. With "options", list all those of weft launch."""
+    """Show the help for weft or for one command. "options" lists all options of weft launch."""
     root: Any = context.find_root().command
     if command == "options":
         typer.echo(help_text(root.commands["launch"], "weft launch", is_complete=True))

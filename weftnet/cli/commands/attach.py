@@ -1,7 +1,9 @@
-"""Commands about containers: attach, detach, audit, attach-bridge, bridge-type.
+"""Implements ``weft attach``, ``detach``, ``audit``, ``attach-bridge`` and ``bridge-type``.
 
-The first three are requests to the node's API. The last two work directly on the host. Source of
-truth: docs/protocol/attachments.md#attaching-a-container, docs/reference/scripting.md#output.
+The first three commands send requests to the node's API. The last two work directly on the host's
+network devices.
+
+Ref: docs/protocol/attachments.md#attaching-a-container, docs/reference/scripting.md#output.
 """
 
 from __future__ import annotations
@@ -29,24 +31,25 @@ EXIT_LEAKS: Final = 1
 app = typer.Typer()
 
 _ATTACH = """
-Attach running containers to the network. Prints the requested addresses, a line for each container.
+Attach running containers to the network. Prints the requested addresses, one line per container.
 
 ADDRESS is a fixed address such as 10.2.1.1/24, net:10.2.1.0/24 for any free address in a subnet, or
 net:default for one in the default subnet. Without ADDRESS, the container's variable WEAVE_CIDR is
 used, or else net:default. Attaching again adds addresses and keeps the existing ones.
 
-With --network, the container joins the network of that name, which is the same on all hosts and for
-Docker, podman and CNI. An unknown network is created; an ADDRESS then gives its subnet.
+With --network, the container joins the network of that name. A name means the same network on
+all hosts, and for Docker, podman and CNI. An unknown network is created; an ADDRESS then gives
+its subnet.
 
-Addresses and subnets may be of IPv4 or IPv6. On a network with an IPv6 prefix, an address of the
-allocation range comes with the corresponding address in the other family.
+Addresses and subnets may be IPv4 or IPv6. With --ipalloc-range6, each address of the allocation
+range has a corresponding IPv6 address. A container that asks for either address gets both.
 
 A Docker or podman container is attached again after each restart, with the same addresses and
 names, until it is detached or removed.
 
 CONTAINER is a Docker or podman container, a containerd or CRI-O pod, or a namespace of ip netns.
-Give its name, its ID or a prefix of the ID; for a pod also NAMESPACE/NAME, or one of its
-containers. With --netns or --pid, CONTAINER is a name of your choice.
+Give its name, its ID or a prefix of the ID. For a pod, you may also give NAMESPACE/NAME or one of
+its containers. With --netns or --pid, CONTAINER is a name of your choice.
 
 Examples:
   weft attach web1
@@ -60,9 +63,11 @@ Examples:
 """
 
 _DETACH = """
-Detach containers from the network, also stopped ones. Removes the given addresses, or else those of
-WEAVE_CIDR or in the default subnet, and prints them. The two families go together, and the
-interface with its last one. Never waits for peers.
+Detach running or stopped containers from the network. Removes the given addresses, and prints them.
+Without ADDRESS, removes the addresses in WEAVE_CIDR, or else those in the default subnet.
+
+An IPv4 address and its corresponding IPv6 address are removed together. The interface is removed
+with its last address. The command never waits for peers.
 
 CONTAINER is given as for weft attach, or as a prefix of an ID that weft ps shows.
 
@@ -74,8 +79,8 @@ Examples:
 """
 
 _AUDIT = """
-Check for leaked interfaces and addresses. Finds interfaces without a record, records without an
-interface, and addresses whose container is gone. Exits with 1 if there are any.
+Check for leaked interfaces and addresses. Finds interfaces that the node has no record of, records
+whose interface is gone, and addresses whose container is gone. Exits with 1 if there are any.
 
 Examples:
   weft audit
@@ -84,15 +89,15 @@ Examples:
 
 _ATTACH_BRIDGE = """
 Connect another bridge on this host to the network. The two bridges are joined by a veth pair, which
-weft reset removes. Traffic between them is never masqueraded, even if the other bridge has rules
-for that. Running it again changes nothing.
+weft reset removes. Traffic between them is never masqueraded, even if the other bridge has
+masquerading rules. Running the command again changes nothing.
 
-Waits about 3 s while the node checks for a loop, and exits with 1 if it finds one.
+Waits about 3 s while the node checks for a loop, and exits with 1 if there is a loop.
 
-Docker 28.2 and newer may block traffic between the network and its containers. If the node cannot
-allow it, weft status shows a warning. Then create the Docker network with the option
-com.docker.network.bridge.trusted_host_interfaces=weave, or start Docker with
---allow-direct-routing.
+Docker 28.2 and newer may block traffic between this network and the containers on a Docker
+bridge. If the node cannot lift the block, weft status shows a warning. Then create the Docker
+network with the option com.docker.network.bridge.trusted_host_interfaces=weave, or start Docker
+with --allow-direct-routing.
 
 Examples:
   weft attach-bridge
@@ -260,7 +265,8 @@ def detach(
     if everything:
         query.append(("all", "true"))
     if netns is not None or pid is not None:
-        # the node has another working directory, and itself resolves symbolic links
+        # Make the path absolute, because the node has another working directory. The node resolves
+        # symbolic links itself.
         path = Path(f"/proc/{pid}/ns/net" if netns is None else netns).absolute()
         query.append(("netns", str(path)))
 
@@ -277,7 +283,7 @@ def detach(
         _print(removed, as_json=as_json)
         if not is_chosen:
             _print_remaining(http_addr, text, container, name, removed)
-        elif networks and not removed:  # no error: scripts repeat this
+        elif networks and not removed:  # not an error, because scripts detach twice
             notify(f"{text} is not on {' or '.join(networks)}")
 
     _for_each(containers, detach_one)
@@ -332,7 +338,7 @@ def bridge_type(bridge: opt.NodeBridge = None, http_addr: opt.HttpAddr = DEFAULT
 def _split(
     words: list[str] | None, command: str, netns: str | None, pid: int | None
 ) -> tuple[list[str], list[str]]:
-    """Split arguments into addresses and the containers, which come last as in Weave Net."""
+    """Split the arguments into addresses and containers. Containers come last, as in Weave Net."""
     *first, last = words or [""]
     addresses = [word for word in first if ADDRESS.fullmatch(word)]
     names = [word for word in first if not ADDRESS.fullmatch(word)]
@@ -353,7 +359,10 @@ def _split(
 
 
 def _require_networks(http_addr: str) -> None:
-    """Refuse a node of an earlier release, whose detach would ignore the networks."""
+    """Raise ConfigError if the node's release is too old to have networks by name.
+
+    Such a node would silently ignore the networks in a detach request.
+    """
     if "NamedNetworks" not in client.call_json(http_addr, "GET", "/attach"):
         raise ConfigError(
             "--network: the running node is of a release without networks by name; restart it "
@@ -362,7 +371,7 @@ def _require_networks(http_addr: str) -> None:
 
 
 def _for_each(containers: list[str], act: Callable[[str], None]) -> None:
-    """Act on all containers, also after one has failed; then exit with 1."""
+    """Call ``act`` for each container, even after a failure. Exit with 1 if any call failed."""
     if len(containers) == 1:
         act(containers[0])
         return
@@ -380,7 +389,7 @@ def _for_each(containers: list[str], act: Callable[[str], None]) -> None:
 
 
 def _recorded(http_addr: str) -> list[dict[str, Any]]:
-    """Return the attachments that have addresses, also those of stopped containers."""
+    """Return the attachments that have addresses, including those of stopped containers."""
     found = client.call_json(http_addr, "GET", "/attach")
     return [*found["Attachments"], *found.get("Stopped", ())]
 
@@ -391,7 +400,7 @@ def _addresses_in_environment(text: str, container: str, known: list[dict[str, A
         from weftnet.cli.attaching import addresses_in_environment
         from weftnet.containers.runtimes.names import look_up
 
-        with suppress(ConfigError):  # a detach needs no runtime
+        with suppress(ConfigError):  # a detach must work even if the runtime is down
             return addresses_in_environment(text, look_up(container)) or []
     return []
 
@@ -404,7 +413,7 @@ def _attached(text: str, known: list[dict[str, Any]]) -> str:
     matches = ids_with_prefix(text, known)
     if text in matches:
         return text
-    # only ids may be shortened: if web1 is gone, "web1" must not mean web10
+    # Only a runtime's IDs may be shortened, not names: if web1 is gone, "web1" must not mean web10.
     matches = {ident for ident in matches if RUNTIME_ID.fullmatch(ident)}
     if len(matches) > 1:
         raise ConfigError(f'detach: "{text}" matches {len(matches)} IDs; give a longer prefix')
@@ -415,7 +424,8 @@ def _attached(text: str, known: list[dict[str, Any]]) -> str:
     except UnknownContainerError:
         if "/" in text:
             raise
-        # not attached, or gone before this node knew of the container: the node decides
+        # The container is not attached, or was gone before this node recorded it. Pass the text on,
+        # and let the node decide.
         return text
 
 
@@ -429,7 +439,7 @@ def _print_remaining(
         addresses = " ".join(left[0]["Addresses"])
         notify(f"{text} keeps {addresses}: weft detach --all {text}")
     elif not removed:
-        notify(f"not attached here: {text}")  # no error: scripts repeat this
+        notify(f"not attached here: {text}")  # not an error, because scripts detach twice
 
 
 def _print(found: Any, *, as_json: bool) -> None:

@@ -1,6 +1,8 @@
-"""The command ``weft setup-cni``, which installs the CNI plugins and their configuration.
+"""Implements ``weft setup-cni``, which installs the CNI plugins and their configuration.
 
-:mod:`weftnet.cni.install` writes them. Source of truth: docs/reference/cni.md#installed-files.
+:mod:`weftnet.cni.install` writes the files.
+
+Ref: docs/reference/cni.md#installed-files.
 """
 
 from __future__ import annotations
@@ -35,7 +37,8 @@ Install the CNI plugins and their network configuration. The plugins are weave-n
 weft-host-local, for kubelet, containerd and podman 4. The configuration is written last, once the
 node is ready, because runtimes use the network as soon as the file exists.
 
-Also install the network driver weave for podman 5 and 6, unless it came with the package.
+The command also installs the network driver weave for podman 5 and 6, unless Weftnet's package has
+installed it.
 
 Weave Net's plugins are replaced in place. A configuration that you wrote yourself is kept.
 
@@ -179,7 +182,11 @@ def setup_cni(
 
 
 def writable_plugin_dir(command: str, given: Path | None) -> Path:
-    """Return the directory of CNI plugins. Raises AccessDeniedError if the default needs root."""
+    """Return the directory of CNI plugins: ``given``, or else the default.
+
+    Raises:
+        AccessDeniedError: no directory is given, and the user is not root.
+    """
     from weftnet.cni import install
 
     directory = install.plugin_directory(given)
@@ -198,8 +205,8 @@ def _print_result(done: list[str], warnings: list[str]) -> None:
 def _until_ready(stub: Path, network: Callable[[], dict[str, Any]], wait_s: float) -> str:
     """Poll the plugin's STATUS until the node is ready; return the last problem, or "".
 
-    ``network`` returns the configuration to be installed. It is called each time, since the node
-    may report its bridge late.
+    ``network`` returns the configuration to be installed. It is called for each poll, because the
+    node may not have reported its bridge yet.
     """
     deadline = time.monotonic() + wait_s
     while True:
@@ -215,7 +222,7 @@ def _problem(stub: Path, conflist: dict[str, Any]) -> str:
         "cniVersion": "1.1.0",
         "name": conflist["name"],
         "timeout": _STATUS_TIMEOUT_S,
-        "statusGrace": 0,  # the present state, without tolerance for a short outage
+        "statusGrace": 0,  # report the present state, and do not tolerate a short outage
     }
     done = subprocess.run(
         [str(stub)],

@@ -1,8 +1,10 @@
-"""Commands of Weave Net that are kept for old scripts.
+"""Implements the commands of Weave Net that are kept for old scripts.
 
-``setup`` and ``docker-bridge-ip`` work as in Weave Net. Commands that Weave Net itself removed, or
-had for its Docker proxy, print a hint and exit with code 1. The help lists none of them.
-Source of truth: docs/reference/scripting.md#output.
+``setup`` and ``docker-bridge-ip`` work as in Weave Net. The other commands were removed by Weave
+Net itself, or belonged to its Docker proxy. They print a hint and exit with code 1. The help lists
+none of the commands in this module.
+
+Ref: docs/reference/scripting.md#output.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ _ATTACH: Final = "use docker run --net=weave, or connect a running container wit
 _NO_PROXY: Final = "there is no Docker proxy; unset DOCKER_HOST, and use docker run --net=weave"
 _DRIVER: Final = "the Docker driver starts with weft launch, and ends with weft stop"
 
-#: Removed command → hint.
+#: The hint that each removed command prints.
 REMOVED: Final[dict[str, str]] = {
     **dict.fromkeys(("run", "start", "restart"), f"removed as of Weave Net 2.0; {_ATTACH}"),
     "launch-router": "removed as of Weave Net 2.0; use weft launch",

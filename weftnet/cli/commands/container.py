@@ -1,6 +1,6 @@
-"""Commands for a node that runs as a container of Docker: docker-node, docker-uninstall.
+"""Implements ``weft docker-node`` and ``docker-uninstall``, for a node in a Docker container.
 
-Source of truth: docs/start/install.md#a-node-as-a-container.
+Ref: docs/start/install.md#a-node-as-a-container.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from weftnet.base.errors import ConfigError
 app = typer.Typer()
 
 _NODE = """
-Run the node as a container of Docker. It takes the options and peers of weft launch. The container
+Run the node in a Docker container. It takes the options and peers of weft launch. The container
 needs --privileged --net=host --pid=host -v /:/host:rslave, and sees the host's /etc/weft.
 
 Examples:
@@ -22,8 +22,8 @@ Examples:
 """
 
 _UNINSTALL = """
-Remove a node whose container is gone. It does what weft reset --force does, from a new container
-with the same access to the host as for weft docker-node.
+Remove a node whose container is gone. It does the same as weft reset --force. Run it in a new
+container, with the Docker options that weft docker-node needs.
 
 Examples:
   weft docker-uninstall

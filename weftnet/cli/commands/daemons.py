@@ -1,4 +1,4 @@
-"""``weft control`` and ``weft router``, which run one of a node's processes."""
+"""Implements ``weft control`` and ``weft router``, each of which runs one process of a node."""
 
 from __future__ import annotations
 
@@ -47,16 +47,21 @@ def control(options: ControlOptions, context: typer.Context) -> None:
     if not print_only(options):
         check_kernel()
         check_take_over(options)
-        # the router is another service, which would not take the network's port
+        # Treat the port as given, so that the shared options do not change it. The router runs as a
+        # separate service, and would keep its own port.
         options = with_shared(options, explicit(context) | {"port"})
-        with _leaving_note(options, context):
+        with _recording_options(options, context):
             run_control(options)
 
 
-def _leaving_note(
+def _recording_options(
     options: ControlOptions, context: typer.Context
 ) -> AbstractContextManager[object]:
-    """Let other commands see what the service runs with, as ``weft launch`` does."""
+    """Return a lock whose file records the options of ``weft control``, if it runs as a service.
+
+    Other commands read that record (:class:`weftnet.cli.launch.running.Note`), as they do for a
+    node of ``weft launch``.
+    """
     if context.obj != AS_SERVICE:
         return nullcontext()
     note = running.describe(LaunchOptions(**vars(options)), typed_in(context))

@@ -1,4 +1,4 @@
-"""The command ``weft demo``, which replaces its process with :mod:`weftnet.lab.demo`."""
+"""Implements ``weft demo``, which replaces its process with :mod:`weftnet.lab.demo`."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ app = typer.Typer()
 
 _DEMO = """
 Run a temporary network on this machine, and measure it. Nodes in network namespaces discover each
-other from one address, and their containers send real traffic. The output shows whether they reach
-each other by address and by name, and how fast: unencrypted, and between two more hosts that join
-by a token, encrypted. Everything is removed afterwards. Needs root.
+other from one address, and their containers send real traffic. The output shows whether the
+containers reach each other by address and by name, and how fast. Two more hosts then join by a
+token, to measure encrypted traffic. Everything is removed afterwards. Needs root.
 
 Examples:
   weft demo

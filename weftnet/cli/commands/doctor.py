@@ -1,6 +1,6 @@
-"""``weft doctor``, which has the node prove that the network works, and examines the host.
+"""Implements ``weft doctor``, which has the node test the network, and examines the host.
 
-Source of truth: docs/troubleshoot/README.md#first-steps.
+Ref: docs/troubleshoot/README.md#first-steps.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ app = typer.Typer()
 
 _DOCTOR = """
 Test whether the network works on this host, and print a remedy for each problem. A running node
-sends packets to its containers and to other hosts; its options and warnings are checked too. Before
-the first launch, only the host is checked. Exits with 1 if a check fails; a host that is down
-elsewhere is only a warning.
+sends test packets to its containers and to other hosts. The node's options and warnings are checked
+too. Before the first launch, only the host is checked. Exits with 1 if a check fails. If another
+host is down, that is only a warning.
 
 Examples:
   weft doctor
@@ -57,7 +57,7 @@ def doctor(
             metavar="PREFIX",
             envvar="IPALLOC_RANGE6",
             show_default="that of the node",
-            help="IPv6 prefix to check the host for.",
+            help="Check that the host can use this IPv6 prefix.",
         ),
     ] = "",
     ip_families: Annotated[
@@ -67,7 +67,7 @@ def doctor(
             metavar="ipv4|ipv6|both",
             envvar="IP_FAMILIES",
             show_default="those of the node",
-            help="Families to check the host for.",
+            help="Check that the host can use these IP families.",
         ),
     ] = "",
     allow_overlap: Annotated[
@@ -75,7 +75,7 @@ def doctor(
         typer.Option(
             "--allow-overlap",
             metavar="CIDR",
-            help="Host route that may overlap the address range. Repeatable.",
+            help="Allow this route of the host to overlap the address range. Repeatable.",
         ),
     ] = None,
     host_root: opt.HostRoot = "",
@@ -100,7 +100,7 @@ def doctor(
             allowed=allow_overlap or [],
             host_root=host_root,
         )
-        of_host = examine(options)  # while the node makes its proofs
+        of_host = examine(options)  # meanwhile, the node runs its tests
         checks = with_node([*node.checks(options.bridge), *node.option_checks], of_host)
     _print(checks, as_json=as_json)
 
@@ -116,7 +116,9 @@ def _settings(
     allowed: list[str],
     host_root: str,
 ) -> DoctorOptions:
-    """Complete the command's options by what the node reports, and then by the node's options.
+    """Return the doctor's options, with those filled in that the command line omits.
+
+    A missing value is taken from the node's report, or else from the node's launch options.
 
     Raises:
         ConfigError: one of the command's options is invalid.
@@ -147,10 +149,10 @@ def _settings(
         has_own_range=range_ is None,
         api=tuple(map(str, parse_http_addrs(http_addr))),
         listeners=tuple(
-            str(each)
+            str(address)
             for text in (own.status_addr, own.metrics_addr)
-            for each in parse_http_addrs(text)
-            if isinstance(each, TcpAddr)
+            for address in parse_http_addrs(text)
+            if isinstance(address, TcpAddr)
         ),
         plan=parse_plan(
             prefix or ipam.get("Prefix6") or own.ipalloc_range6,
@@ -166,7 +168,8 @@ def _print(checks: list[Check], *, as_json: bool) -> None:
     if as_json:
         sys.stdout.write(json.dumps([check.record() for check in checks], indent=4) + "\n")
     else:
-        for check in checks:  # names of containers and hosts are other people's text
+        # Escape the lines, because others choose the names of containers and hosts.
+        for check in checks:
             print(highlight("\n".join(map(printable, check.lines()))))
         if all(check.state == OK for check in checks):
             print("all is well")

@@ -1,7 +1,6 @@
-"""Commands about this host: expose and hide, which are requests to the node's API.
+"""Implements ``weft expose`` and ``weft hide``, which send requests to the node's API.
 
-Source of truth: docs/protocol/packet-filter.md#exposed-addresses,
-docs/reference/scripting.md#output.
+Ref: docs/protocol/packet-filter.md#exposed-addresses, docs/reference/scripting.md#output.
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ whatever the host reaches. Prints the addresses.
 
 ADDRESS is a fixed address such as 10.2.1.1/24, net:10.2.1.0/24 for any free address in a subnet, or
 net:default for one in the default subnet. Without ADDRESS, net:default is used. On a network with
-IPv6 the host gets both addresses, and ADDRESS may be of either family. Running it again changes
-nothing.
+IPv6, the host gets an IPv4 and an IPv6 address, and ADDRESS may be of either family. Running the
+command again changes nothing.
 
 Examples:
   weft expose
@@ -112,7 +111,7 @@ def hide(
 
 
 def _form(command: str, addresses: list[str] | None) -> list[tuple[str, str]]:
-    """Return the form for the node. Raises ConfigError for an invalid address."""
+    """Return the addresses as form fields. Raises ConfigError if an address is invalid."""
     for word in addresses or ():
         if not ADDRESS.fullmatch(word):
             raise ConfigError(

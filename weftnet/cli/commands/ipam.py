@@ -1,6 +1,6 @@
-"""Commands about IP address management: prime, rmpeer.
+"""Implements ``weft prime`` and ``weft rmpeer``, the commands for IP address management.
 
-Source of truth: docs/reference/scripting.md#output, docs/protocol/addresses.md#take-over.
+Ref: docs/reference/scripting.md#output, docs/protocol/addresses.md#take-over.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ Examples:
 """
 
 _RMPEER = """
-Reclaim the addresses of peers that are gone for good. Name them as weft status ipam does.
+Reclaim the addresses of peers that are gone for good. Name the peers as weft status ipam
+lists them.
 
 Run it on one host only, once for each peer. A reachable peer is refused without --force, because
 addresses that it still uses would be allocated twice. To remove a running node, run weft reset on
@@ -128,7 +129,10 @@ def rmpeer(
 
 
 def _listed_member(http_addr: str, peer: str) -> str:
-    """Return the name of an unreachable peer whose key a signed member list has; "" otherwise."""
+    """Return the peer name of ``peer`` if it is an unreachable member of a locked network.
+
+    The key of such a peer is still valid. Returns "" in any other case.
+    """
     try:
         listed = client.call_json(http_addr, "GET", "/members")
     except WeftError:

@@ -1,8 +1,8 @@
-"""The commands of pods: ``weft kube-init``, ``kube-node``, ``kube-spare``, ``kube-uninstall``.
+"""Implements ``weft kube-init``, ``kube-node``, ``kube-spare`` and ``kube-uninstall``, for pods.
 
 A pod is configured by its environment, with Weave Net's variable names, so that existing manifests
 keep working. This module turns the variables into options of ``weft launch``. Control reads some of
-them itself (:mod:`weftnet.kube_pod.settings`).
+the variables itself (:mod:`weftnet.kube_pod.settings`).
 """
 
 from __future__ import annotations
@@ -29,13 +29,14 @@ from weftnet.options.variables import DECLARED, METRICS_ADDR, given_node_name, r
 app = typer.Typer()
 
 _NODE = """
-Run the node in a Kubernetes pod on the host's network. It starts the same processes as weft launch,
-and takes the same options, and the variables of the manual's reference/variables.md.
+Run the node in a Kubernetes pod on the host's network. It starts the same processes as
+weft launch, and takes the same options. It also reads the variables listed in the
+manual's reference/variables.md.
 
-Peers, the initialisation of the address ring and the removal of deleted nodes come from the
-Kubernetes API. While the API server is unreachable, the node continues with its last known state.
-The CNI configuration is written once the node can serve pods. If Weave Net ran on this host, its
-bridge and addresses are taken over (--adopt).
+The node uses the Kubernetes API to find its peers, initialise the address ring and remove deleted
+nodes. While the API server is unreachable, the node continues with its last known state. The CNI
+configuration is written once the node can serve pods. If Weave Net ran on this host, its bridge and
+addresses are taken over (--adopt).
 
 Examples:
   weft kube-node
@@ -44,12 +45,12 @@ Examples:
 
 _INIT = """
 Prepare a Kubernetes host, from an init container. Installs the CNI plugins, loads br_netfilter and
-enables IP forwarding: that of IPv6 too if IPALLOC_RANGE6 is set. Raises the limits of the
-neighbour tables if they have the kernel's defaults, unless RAISE_NEIGHBOUR_LIMITS is 0.
+enables IPv4 forwarding. If IPALLOC_RANGE6 is set, it enables IPv6 forwarding too. Raises the limits
+of the neighbour tables if they have the kernel's defaults, unless RAISE_NEIGHBOUR_LIMITS is 0.
 
-The standard plugins portmap, loopback and bandwidth are copied unless the host has its own. The CNI
-configuration is written later, by the node, once it can serve pods. A step that fails is a warning,
-so that the node starts; the node installs missing plugins as soon as it can.
+The standard plugins portmap, loopback and bandwidth are copied unless the host has its own. The
+node writes the CNI configuration later, once it can serve pods. A failed step causes only a
+warning, so that the node can still start. The node installs missing plugins as soon as it can.
 
 Examples:
   weft kube-init
@@ -57,10 +58,11 @@ Examples:
 """
 
 _SPARE = """
-Run the node from a sidecar while its own container is down. Otherwise the sidecar idles.
+Run the node from a sidecar while the node's own container is down. Otherwise the sidecar idles.
 
-The node passes its options and environment over the socket that WEFT_SPARE_SOCKET names in both
-containers. It needs --standby to take over again.
+The node passes its options and environment to the sidecar over the socket that
+WEFT_SPARE_SOCKET names in both containers. The node's own container needs --standby to take
+over from the sidecar again.
 
 Examples:
   WEFT_SPARE_SOCKET=/run/pod/spare.sock weft kube-spare
@@ -68,16 +70,16 @@ Examples:
 
 _UNINSTALL = """
 Remove Weftnet from a Kubernetes host, from a pod of the manifest uninstall.yaml. Removes the CNI
-configuration and plugins, the bridge, the rules, the drop-ins, the state and the Node's condition.
-Once no host has a pod of weave-net, it also deletes the ConfigMap.
+configuration and plugins, the bridge, the firewall rules, the configuration drop-ins, the state and
+the Node's condition. Once no host has a pod of weave-net, it also deletes the ConfigMap weave-net.
 
-Refused while the DaemonSet weave-net has a pod on this host. It may be repeated.
+The command is refused while the DaemonSet weave-net has a pod on this host. You may repeat it.
 
 Examples:
   NODE_NAME=node1 weft kube-uninstall --host-root /host
 """
 _DELETE_FIRST: Final = "so nothing was changed; delete the DaemonSet weave-net first"
-#: Missing if the kernel has no IPv6.
+#: This file is missing if the kernel has no IPv6.
 _IPV6: Final = Path("/proc/net/if_inet6")
 
 
@@ -94,7 +96,7 @@ def kube_node(context: typer.Context) -> None:
         weft = context.find_root().command
         raise typer.Exit(weft.main(words, prog_name="weft", standalone_mode=False) or 0)
     except WeftError:
-        # imported late: the supervisor would keep the API client in its memory for nothing
+        # Import this late, or the supervisor would keep an unused API client in its memory.
         from weftnet.kube_pod.failures import reporting_failures
 
         with reporting_failures():
@@ -102,7 +104,7 @@ def kube_node(context: typer.Context) -> None:
 
 
 def _launch_words(given: list[str]) -> list[str]:
-    """Return the words of ``weft launch``, and put the Secret into the environment."""
+    """Return the command line of ``weft launch``, and put the Secret's passwords into variables."""
     from weftnet.host.files import HostFiles
     from weftnet.kube_pod.secret import password_variables
     from weftnet.migration.conflicts import has_weave_net
@@ -129,7 +131,10 @@ def launch_arguments(environ: Mapping[str, str]) -> list[str]:
 
 
 def _metrics_addr(environ: Mapping[str, str]) -> str:
-    """Return the value of ``--metrics-addr``; a port alone is open in the cluster's families."""
+    """Return the value of ``--metrics-addr``.
+
+    ``:PORT`` means all IPv4 addresses, and all IPv6 addresses too if the cluster uses IPv6.
+    """
     given = read_text(METRICS_ADDR, environ)
     if not given.startswith(":"):
         return "" if given.lower() == "off" else given
@@ -193,7 +198,8 @@ def kube_init(
     try:
         install.install_plugins(directory, VERSION, into)
         install.install_others(directory, plugins_from, into)
-    except (ConfigError, OSError) as err:  # running pods need the node, but no plugin
+    # Only warn: running pods need the node to start, but do not need the plugins.
+    except (ConfigError, OSError) as err:
         into.warnings.append(variables.in_pod_terms(str(err)))
         post_event("PodNetworkFailed", into.warnings[-1])
     if risk := module_risk():
@@ -231,7 +237,8 @@ def kube_uninstall(
     files = HostFiles.of(host_root, PROC)
     node = Removal("kube-uninstall", db_prefix, control_socket)
     lock = RunLock(control_socket)
-    # a pod between two crashes holds no lock, and one that was deleted by force is not listed
+    # Check both the API and the lock. A crashing pod holds no lock between its restarts, and the
+    # API does not list a pod that was deleted by force.
     if pod := anyio.run(uninstall.find_network_pod, api, name):
         raise ConfigError(f"kube-uninstall: {name} still has the pod {pod}, {_DELETE_FIRST}")
     if lock.holder() is not None:
@@ -241,7 +248,8 @@ def kube_uninstall(
     with lock:
         plugins = plugin_directory(plugin_dir)
         node.remove_plugins(plugins, config_dir, weave_nets_too=True)
-        node.clean_host(bridge, Keep.ZONE)  # before the state, which names the bridge
+        # Clean the host before removing the state, because the state records the bridge.
+        node.clean_host(bridge, Keep.ZONE)
         node.remove_state(bridge)
         node.remove_pod_files(files, plugins, config_dir)
         _remove_run_files(control_socket.parent)
@@ -256,7 +264,7 @@ def kube_uninstall(
 
 
 def _remove_run_files(directory: Path) -> None:
-    """Remove the node's sockets, its locks and the time at which it last served."""
+    """Remove the node's sockets, its locks, and the file that records when it last served."""
     for pattern in ("*.sock", "*.sock.*", "*.lock"):
         for path in directory.glob(pattern):
             path.unlink(missing_ok=True)

@@ -1,6 +1,6 @@
-"""``weft launch``, which runs a node.
+"""Implements ``weft launch``, which runs a node in the foreground or in the background.
 
-Source of truth: docs/reference/commands.md#weft-launch, docs/operate/service.md#start-and-stop.
+Ref: docs/reference/commands.md#weft-launch, docs/operate/service.md#start-and-stop.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ logger = logging.getLogger(__name__)
 app = typer.Typer()
 
 _LAUNCH = """
-Start a node on this host. On the first host, weft invite then prints the command by which another
-host joins, encrypted.
+Start a node on this host. After the first launch, weft invite prints the command by which another
+host joins, with encryption.
 
 Examples:
   weft launch --detach
@@ -49,14 +49,15 @@ Examples:
 """
 
 _DETAILS = """
-The node restarts its own processes if they fail, and runs until weft stop, or without --detach
-until Ctrl-C. --detach stores the options and peers in /etc/weft/weft.env, and prints what changes.
-A launch without any uses the stored ones. A running node that has other options restarts without a
-pause in traffic; one that has the same is left alone. To change single options, see weft set.
+The node restarts its own processes if they fail. It runs until weft stop, or until Ctrl-C if you
+omit --detach. --detach stores the options and peers in /etc/weft/weft.env, and prints what changes.
+A launch without options or peers uses the stored ones. With --detach, a node that already runs with
+other options restarts without a pause in traffic. If its options are the same, it is left alone. To
+change single options, see weft set.
 
-A network without tokens, such as one with Weave Net routers, is joined by the address of any peer;
-the others are discovered. All its nodes need the same password. Without a password, traffic is not
-encrypted, and anybody who reaches the port can join.
+To join a network that does not use tokens, such as one with Weave Net routers, give the address of
+any peer. The other peers are discovered. All nodes of such a network need the same password.
+Without a password, traffic is not encrypted, and anybody who reaches the port can join.
 
 More examples:
   weft launch --detach --password-file /etc/weft/password 192.0.2.10
@@ -70,11 +71,12 @@ class LegacyCommand(TyperCommand):
     """A command whose arguments go through :func:`strip_legacy` first."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Parse the arguments that are left, as the base class does."""
-        if not ctx.resilient_parsing:  # stored options do not pass the root command
+        """Remove Weave Net's legacy options with a warning, and parse the other arguments."""
+        # The root command checks this too, but never sees the stored options.
+        if not ctx.resilient_parsing:
             refuse_stray_tokens([ctx.info_name, *args])
-        flags = {name for each in self.params if _is_flag(each) for name in each.opts}
-        valued = {name for each in self.params for name in each.opts if name.startswith("-")}
+        flags = {name for param in self.params if _is_flag(param) for name in param.opts}
+        valued = {name for param in self.params for name in param.opts if name.startswith("-")}
         with refusing_mistakes():
             kept, warnings = strip_legacy(args, flags, valued - flags)
         for warning in warnings:
@@ -100,7 +102,8 @@ def launch(options: LaunchOptions, context: typer.Context) -> None:
 
         options, token = joining.take_token(options)
     refuse_tokens(options.peers or ())
-    # an additional node has its own socket; a service or pod has got its settings already
+    # Only the host's own node has stored options. A node with another control socket is an
+    # additional node. A service or pod has received its settings already (see _is_managed).
     has_stored = options.control_socket == DEFAULT_CONTROL_SOCKET and os.geteuid() == 0
     if options.detach:
         from weftnet.cli.launch.detach import detach
@@ -127,7 +130,7 @@ def _is_managed(options: LaunchOptions, context: typer.Context) -> bool:
 def _supervise(
     options: LaunchOptions, given: frozenset[str], context: typer.Context, token: Token | None
 ) -> None:
-    """Run a node in the foreground; ``given`` are the fields of the user's options."""
+    """Run a node in the foreground. ``given`` are the field names of the options that are set."""
     from weftnet.cli.launch.supervisor import Supervisor
     from weftnet.control.node_lock import NodeLock
     from weftnet.control.restarts import RestartLog
@@ -164,16 +167,17 @@ def _supervise(
 
 
 def _with_stored(options: LaunchOptions, planned: Launch) -> LaunchOptions:
-    """Return the options of a launch in the foreground, which changes no stored ones."""
+    """Return the options of a foreground launch, merged with the stored ones. Stores nothing."""
     from weftnet.control.password import VARIABLE, forgotten_password, uses_host_keys
 
     for message in planned.describe(is_stored=False):
         notify(*message)
-    if "NOTIFY_SOCKET" in os.environ:  # the unit of an early release, which names no file
+    # The unit of an early release does not set WEFT_ENV_FILE, so record the settings here.
+    if "NOTIFY_SOCKET" in os.environ:
         os.environ.update(planned.settings.to_environ())
     found = planned.options()
     password = options.password or found.password
-    # older releases have left no record for control to check
+    # Check for a forgotten password here, because older releases left control no record of it.
     sources = (password, found.password_file, os.environ.get(VARIABLE), found.no_password)
     if planned.had_password() and not any(sources) and not uses_host_keys(found):
         raise forgotten_password(in_pod=False)

@@ -1,7 +1,9 @@
-"""Commands by which a host leaves the network: drain, reset, hand-back, host-uninstall.
+"""Implements ``weft drain``, ``reset``, ``hand-back`` and ``host-uninstall``.
 
-Source of truth: docs/operate/service.md#start-and-stop, docs/reference/scripting.md#output,
-docs/protocol/addresses.md#leaving.
+With these commands a host gives up its addresses, or leaves the network altogether.
+
+Ref: docs/operate/service.md#start-and-stop,
+docs/reference/scripting.md#output, docs/protocol/addresses.md#leaving.
 """
 
 from __future__ import annotations
@@ -35,14 +37,14 @@ if TYPE_CHECKING:
 
 app = typer.Typer()
 
-#: Time for the new ring to reach other peers before this node ends, the same as Weave Net's.
+#: Time that the changed ring gets to reach other peers before this node stops, as in Weave Net.
 GOSSIP_S: Final = 0.5
 _HAND_OVER_TIMEOUT_S: Final = 20.0
 _DOCKER_TIMEOUT_S: Final = 120.0
 #: Maximum number of containers listed in the confirmation prompt.
 _NAMES_MAX: Final = 10
 _ID_SHOWN_LEN: Final = 12
-#: Owners of the bridge's own addresses, which do not prevent a drain.
+#: The owner names of the bridge's own addresses. These addresses do not prevent a drain.
 _OF_BRIDGE: Final = ("weave:expose", "weave:network")
 _WEAVE_NET_PORT: Final = 6783
 _EXIT_NODE_STAYS: Final = 3
@@ -53,8 +55,8 @@ _DRAIN = """
 Hand this node's addresses over to a peer, and stop allocating. The node keeps running, and stays
 drained across restarts until weft drain --undo.
 
-Refused while containers on this host have addresses: detach them first. With --force their
-addresses are handed over too, and may be allocated a second time.
+The command is refused while containers on this host have addresses: detach them first. With --force
+their addresses are handed over too, and may be allocated a second time.
 
 Examples:
   weft drain
@@ -63,16 +65,16 @@ Examples:
 """
 
 _RESET = """
-Remove this host from the network permanently. Hands its addresses over to a peer, takes its key
-out of the member list, stops the node, and removes its state and everything that it created on the
-host. On a terminal you are asked to confirm if containers lose their connection, or the network its
-only admin.
+Remove this host from the network permanently. Hands its addresses over to a peer, takes its key out
+of the member list, and stops the node. Then removes the node's state and everything that it created
+on the host. On a terminal, you are asked to confirm if containers would lose their connection, or
+if this host is the network's only admin.
 
 If the node is not running, --force is needed. Its addresses then stay reserved until you run weft
 rmpeer on another host. On a host without any trace of a node, nothing happens.
 
-Refused while another router, such as Weave Net's, holds the port. Also refused in the node's own
-pod; on Kubernetes, use the manifest uninstall.yaml.
+The command is refused while another router, such as Weave Net's, listens on the node's port. It is
+also refused in the node's own pod; on Kubernetes, use the manifest uninstall.yaml.
 
 Examples:
   weft reset
@@ -82,8 +84,9 @@ Examples:
 
 _HAND_BACK = """
 Roll this host back to Weave Net. Stops the node, and removes its state and everything that it
-created. Weave Net gets a state file with this host's part of the address range, and the addresses
-in use. What it cannot take over is listed first, and on a terminal you are asked to confirm.
+created. Weave Net gets a state file with this host's part of the address range, and the
+addresses in use. The command first lists what Weave Net cannot take over, and on a terminal asks
+you to confirm.
 
 Containers stay attached, and the command prints how to start Weave Net. With --kubernetes, pods
 lose their network instead: drain the Kubernetes node and delete its weave-net pod first.
@@ -95,8 +98,9 @@ Examples:
 
 _HOST_UNINSTALL = """
 Reset the node of this installation, and remove its CNI files. The package and install.sh run this
-before they remove the program. It leaves alone Weave Net, a node of a container, a pod or another
-installation, and the host of a chroot. It exits with 3 if the host keeps a node or an installation.
+before they remove the program. It does not touch Weave Net, or a node that belongs to a container,
+a pod or another installation. In a chroot it changes nothing. It exits with 3 if a node or another
+installation remains on the host.
 
 Examples:
   weft host-uninstall
@@ -179,7 +183,8 @@ def reset(
     node = Removal("reset", db_prefix, control_socket)
     require_stoppable("reset", control_socket, force=force)
     if sockets := client.unix_sockets(http_addr):
-        client.check_access(sockets)  # without access, the node would pass for another router
+        # Without access to the socket, the node would be mistaken for another router.
+        client.check_access(sockets)
     bridge = weave_bridge or last_bridge(db_prefix)
     node.refuse_other_router(bridge or DEFAULT_BRIDGE, http_addr)
     membership = Membership(db_prefix)
@@ -196,10 +201,11 @@ def reset(
     try:
         client.call(http_addr, "DELETE", "/docker/networks", timeout_s=_DOCKER_TIMEOUT_S)
     except WeftError as err:
-        # a node that is down, or of an older release, cannot do that
+        # Warn only if the node refused. A node that is down, or of an older release, cannot remove
+        # Docker's networks at all.
         if isinstance(err, client.ApiError) and err.exit_code == client.EXIT_REFUSED:
             node.warn(f"{err}; remove those with the driver weave by 'docker network rm'")
-    if kubernetes:  # first, so that no new pods are added
+    if kubernetes:  # remove the plugins before the node stops, so that no new pods are added
         if count := len([*node.directory.glob("cni-pods/[!.]*@*")]):
             node.warn(
                 f"{count} pods of this host are still on the network and cannot be deleted without "
@@ -211,7 +217,7 @@ def reset(
     if remains := membership.leave(http_addr):
         node.warn(remains)
     node.stop()
-    # a node without a router does not report its bridge
+    # A node without a router reports no bridge, so read the name from the state file.
     bridge = bridge or last_bridge(db_prefix) or DEFAULT_BRIDGE
     try:
         node.remove_state(bridge)
@@ -234,7 +240,9 @@ def hand_back(
     ] = False,
     no_fastdp: Annotated[
         bool,
-        typer.Option("--no-fastdp", help="Weave Net will be started with WEAVE_NO_FASTDP."),
+        typer.Option(
+            "--no-fastdp", help="Give this if you will start Weave Net with WEAVE_NO_FASTDP."
+        ),
     ] = False,
     mtu: Annotated[
         int | None,
@@ -345,7 +353,7 @@ def _confirm_losses(node: Removal, losses: list[str]) -> None:
 def _attached(http_addr: str) -> list[str]:
     """Return the names of the containers that are attached, or will be at their next start."""
     rows = []
-    with suppress(WeftError):  # only a running node knows them
+    with suppress(WeftError):  # only a running node can list the containers
         found = client.call_json(http_addr, "GET", "/attach")
         rows = found["Attachments"] + [row for row in found.get("Stopped", ()) if row["Lasting"]]
     return [row["Label"] or row["Container"][:_ID_SHOWN_LEN] for row in rows]
@@ -365,12 +373,12 @@ def _is_absent(db_prefix: str, bridge: str) -> bool:
     if not state_path(db_prefix).exists():
         return True
     with suppress(ConfigError), StateStore.open(db_prefix) as store:
-        return store.is_new  # as after a join that has failed
+        return store.is_new  # for example after a failed join
     return False
 
 
 def _hand_over(http_addr: str, force: bool) -> bool:
-
+    """Have the node hand its addresses over to a peer, and return whether it did."""
     try:
         client.call(http_addr, "DELETE", "/peer", timeout_s=_HAND_OVER_TIMEOUT_S)
     except client.NodeUnreachableError as err:

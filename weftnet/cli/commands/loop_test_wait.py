@@ -1,4 +1,4 @@
-"""Waiting for the node's loop test of a newly attached bridge."""
+"""Lets ``weft attach-bridge`` wait while the node tests the new bridge port for a loop."""
 
 from __future__ import annotations
 
@@ -14,12 +14,15 @@ from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
 
 _POLL_S: Final = 0.25
-#: Time for the node to notice the connection and to act on the result of its test.
+#: Extra time for the node to notice the new port, and to act on the result of its test.
 _MARGIN_S: Final = 1.0
 
 
 def is_tested_for_loops(bridge: str, http_addr: str) -> bool:
-    """Return whether a running node tests the bridge's new ports; none with a peers file does."""
+    """Return whether a running node tests new ports of ``bridge`` for loops.
+
+    A node with a peers file (``--static``) does not run that test.
+    """
     try:
         router = client.get(http_addr, "/status", client.JSON).json()["Router"]
         return (router["Bridge"], router["Protocol"]) == (bridge, "weave")
@@ -28,7 +31,9 @@ def is_tested_for_loops(bridge: str, http_addr: str) -> bool:
 
 
 def wait_for_loop_test(port: str, http_addr: str) -> None:
-    """Wait about 3 s until the bridge port ``port`` forwards. Without a node there is no test.
+    """Wait until the bridge port ``port`` forwards, which takes about 3 s.
+
+    If no node runs, there is no test, and the function returns at once.
 
     Raises:
         ConfigError: the port stays blocked; the message is the node's warning.

@@ -1,6 +1,6 @@
-"""Commands about host keys: invite, members, revoke, and admin with its subcommands.
+"""Implements the commands for host keys: ``weft invite``, ``members``, ``revoke`` and ``admin``.
 
-Source of truth: docs/guides/encryption.md, docs/guides/members.md.
+Ref: docs/guides/encryption.md, docs/guides/members.md.
 """
 
 from __future__ import annotations
@@ -49,17 +49,18 @@ admin = typer.Typer(no_args_is_help=True)
 app.add_typer(
     admin,
     name="admin",
-    help="Appoint and remove admins, and lock the network. All but approve and new-root need the "
-    "root key.",
+    help="Appoint and remove admins, and lock the network. All subcommands except approve and "
+    "new-root need the root key.",
 )
 
 _INVITE = """
-Print the command by which another host joins this network. All traffic between the hosts is then
-encrypted.
+Print the command by which another host joins this network. All traffic between the hosts is
+then encrypted.
 
-The first invitation makes this host the network's admin. The token admits one host within 15
-minutes, and this node has to run until then. A token with several uses is printed alone, for weft
-launch --join-file. Any revocation ends all older tokens.
+The first invitation makes this host the network's admin. The printed command contains a token,
+which by default admits one host within 15 minutes. This node must be running when that host joins.
+A token with several uses is printed without the command; pass it to weft launch --join-file.
+Revoking any host invalidates all existing tokens.
 
 Examples:
   weft invite
@@ -80,11 +81,14 @@ Examples:
 _REVOKE = """
 Shut hosts out of the network, at once. Run it on an admin.
 
-HOST is a nickname, a peer name or the beginning of a key, as in weft members. The command fails if
-some members have not confirmed within 5 s. Such a member is unreachable, or its control process
-does not run; it goes on exchanging frames with the revoked host until it connects again.
-All older tokens end, so a revoked host can return only with a new one. No host dials it any more.
-Without --gone, you are asked on a terminal whether to free its addresses.
+HOST is a nickname, a peer name or the beginning of a key, as in weft members. No host dials a
+revoked host any more. All existing tokens of weft invite become invalid, so the host can
+return only with a new token. Without --gone, you are asked on a terminal whether to free the
+host's addresses.
+
+The command fails if some members have not confirmed within 5 s. Such a member is unreachable, or
+its control process does not run. It goes on exchanging frames with the revoked host until it
+reconnects to the network.
 
 Examples:
   weft revoke host2
@@ -94,8 +98,8 @@ Examples:
 _APPROVE = """
 Admit hosts that have sent their keys, while a network moves from its password to host keys.
 
-Without arguments, it lists those hosts and asks on a terminal. Each host shows its own key in weft
-status.
+Without arguments, it lists the waiting hosts, and on a terminal asks whether to admit them. To
+compare the keys, run weft status on each host.
 
 Examples:
   weft admin approve
@@ -104,8 +108,8 @@ Examples:
 """
 
 _ADD = """
-Appoint a member as an admin, which can invite and revoke. By default that is this host, so the root
-key replaces admins that are lost.
+Appoint a member as an admin, which can invite and revoke. Without HOST, this host is appointed. If
+all admins are lost, run the command on any member, with the root key.
 
 Examples:
   weft admin add host2
@@ -113,7 +117,8 @@ Examples:
 """
 
 _REMOVE = """
-Remove an admin. Run it on another admin, which signs again what the removed one has signed.
+Remove an admin. Run it on another admin, which re-signs the records that the removed admin
+has signed.
 
 The host stays a member, as do the hosts that it invited. With --revoke it is shut out, and you
 decide about each host that it invited.
@@ -131,17 +136,17 @@ Examples:
 """
 
 _UNLOCK = """
-Let hosts with the password connect again, as before a rollback. That includes revoked hosts that
-know the password.
+Let hosts with the password connect again. That includes revoked hosts that know the password. Run
+it before you roll a host back to Weave Net.
 
 Examples:
   weft admin unlock
 """
 
 _NEW_ROOT = """
-Replace a root key that is stolen or lost. This host leaves all others, and becomes the only member
-of a new list. Join each other host again with a token; addresses and containers stay. On a host
-that another network refuses, it founds a separate one.
+Replace a root key that is stolen or lost. This host disconnects from all others, and becomes the
+only member of a new member list. Join each other host again with a token; addresses and containers
+stay. If a network refuses this host, the command also lets the host start a separate network.
 
 Examples:
   weft admin new-root
@@ -152,8 +157,8 @@ _Gone = Annotated[
     bool,
     typer.Option(
         "--gone",
-        help="The host never comes back: also free its addresses. If another host has taken its "
-        "name, select the former one.",
+        help="The host will never come back: also free its addresses. If a replacement has the "
+        "same nickname, select the old host.",
     ),
 ]
 _RootKey = Annotated[
@@ -188,7 +193,7 @@ def invite(
             metavar="HOST[:PORT]",
             help="Address or DNS name at which the new host reaches this one or another member. "
             "Repeatable.",
-            show_default="all of this host's, and public ones of members",
+            show_default="all addresses of this host, and the public addresses of other members",
         ),
     ] = None,
     cancel: Annotated[
@@ -263,7 +268,7 @@ def _list_tokens(http_addr: str, *, as_json: bool) -> None:
 
 
 def _explain_migration(http_addr: str, *, asks: bool) -> None:
-    """Say what is left to do in a network that had peers before its first invitation."""
+    """Print the remaining steps to host keys, if the network had peers before its first invite."""
     listed = member_list(http_addr)
     if listed["Locked"]:
         return
@@ -276,7 +281,7 @@ def _explain_migration(http_addr: str, *, asks: bool) -> None:
 
 
 def _approve(http_addr: str, waiting: list[MemberRecord], *, asks: bool, yes: bool = False) -> bool:
-    """Show the waiting hosts, and admit them if the user agrees; return whether they are."""
+    """Show the waiting hosts, and admit them if the user agrees. Return True if admitted."""
     lines = (f"  {shown_key(each.key)}  {list_hosts([each])}" for each in waiting)
     notify("these hosts have sent their keys:", *lines)
     if not (yes or (asks and is_interactive() and typer.confirm("Admit them?", err=True))):
@@ -311,8 +316,8 @@ def members(as_json: opt.AsJson = False, http_addr: opt.HttpAddr = DEFAULT_HTTP_
         return "reachable" if each.reachable else "unreachable"
 
     rows = [
-        (printable(one.label) or "-", one.name, shown_key(one.key), one.role.value, state(one))
-        for one in rows_of(listed)
+        (printable(host.label) or "-", host.name, shown_key(host.key), host.role.value, state(host))
+        for host in rows_of(listed)
     ]
     sys.stdout.write(table(("HOST", "NAME", "KEY", "ROLE", "STATE"), rows))
     if not listed["Locked"]:
@@ -340,7 +345,10 @@ def revoke(
 
 
 def _if_gone(gone: bool) -> dict[str, bool]:
-    """Return the key of a request for ``--gone``; a node of an earlier release refuses that key."""
+    """Return the request field for ``--gone``, if it is given.
+
+    The field is omitted otherwise, because a node of an earlier release refuses it.
+    """
     return {"Gone": True} if gone else {}
 
 
@@ -386,7 +394,8 @@ def remove(
         typer.Option(
             "--keep",
             metavar="HOST|all|none",
-            help="A host that it invited, and that stays a member; the others do not. Repeatable.",
+            help="Keep this host, which the removed admin invited. The invited hosts that you do "
+            "not name are revoked. Repeatable.",
             show_default="all; with --revoke you are asked",
         ),
     ] = None,
@@ -477,7 +486,11 @@ def new_root(yes: _Yes = False, http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR) -> 
 
 
 def _read_root(file: Path | None, http_addr: str) -> str:
-    """Return the root key's text, "" for the node's own file; ask first if the list may be old."""
+    """Return the text of the root key; "" makes the node use its own key file.
+
+    If this host reaches no other member, its member list may be out of date. The function then
+    warns, and on a terminal asks whether to go on.
+    """
     text = "" if file is None else read_secret(file, "--root-key")
     listed = member_list(http_addr)
     members = with_role(listed, MemberRole.ADMIN) + with_role(listed, MemberRole.MEMBER)

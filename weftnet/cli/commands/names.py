@@ -1,7 +1,8 @@
-"""Commands about DNS: dns-add, dns-remove, dns-lookup, dns-args.
+"""Implements ``weft dns-add``, ``dns-remove``, ``dns-lookup`` and ``dns-args``.
 
-dns-lookup queries the node's DNS server; the others use its API. Source of truth:
-docs/reference/scripting.md#output.
+``dns-lookup`` queries the node's DNS server. The other commands use the node's HTTP API.
+
+Ref: docs/reference/scripting.md#output.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 #: The owner of records whose address does not belong to a container.
 _EXTERN: Final = "weave:extern"
-#: What is meant as a plain address. No container's name has two colons.
+#: Matches an argument that is meant as an IP address without a prefix length. It cannot match a
+#: container's name, which never has two colons.
 _PLAIN: Final = re.compile(r"[0-9]+(?:\.[0-9]+){3}|(?:[0-9A-Fa-f]*:){2}[0-9A-Fa-f:.]*")
 _TIMEOUT_S: Final = 6.0
 
@@ -41,8 +43,8 @@ Add a DNS name for a container or an address. Attached containers already have d
 weft status dns shows.
 
 Without ADDRESS, the name resolves to the container's addresses, and is removed when the container
-stops. Without CONTAINER, it stays until you remove it. Without -h, the container's default names
-are restored.
+stops. Without CONTAINER, the name stays until you remove it. Without -h, the container's default
+names are restored.
 
 Examples:
   weft dns-add web1 -h shop
@@ -145,10 +147,10 @@ def dns_lookup(
             raise ConfigError(f"dns-lookup: {problem}")
         notify(f"this result is from the node's table, since {problem}")
     found = resolve("A") if ipv4 or not ipv6 else []
-    # for the names of the internet, scripts expect IPv4 alone
+    # For a name outside the network's domain, scripts expect only IPv4 addresses, if it has any.
     if ipv6 or (not ipv4 and (not found or _is_local(http_addr, name))):
         found += resolve("AAAA")
-    if not found:  # no error: scripts read the output
+    if not found:  # not an error, because scripts test the output
         notify(f"no address record for {name}")
     for address in found:
         print(address)
@@ -167,7 +169,7 @@ def _qualified(http_addr: str, name: str) -> str:
 
 
 def _resolve(server: str, name: str, kind: str) -> list[str]:
-    """Return a name's addresses of one record type, as the server at ``IP:PORT`` has them."""
+    """Query the DNS server at ``IP:PORT``, and return a name's addresses of one record type."""
     import dns.exception
     import dns.message
     import dns.query
@@ -181,7 +183,7 @@ def _resolve(server: str, name: str, kind: str) -> list[str]:
     except (dns.exception.DNSException, OSError) as err:
         raise ConfigError(f"dns-lookup: {name}: no response from {server}: {err}") from err
     wanted = query.question[0].rdtype
-    return [str(each) for rrset in reply.answer if rrset.rdtype == wanted for each in rrset]
+    return [str(rdata) for rrset in reply.answer if rrset.rdtype == wanted for rdata in rrset]
 
 
 def _listed(http_addr: str, name: str, kind: str) -> list[str]:
@@ -240,10 +242,13 @@ def _canonical(address: str) -> str:
 def _warn_if_nothing_matches(
     http_addr: str, ident: str, name: str | None, addresses: list[str]
 ) -> None:
-    """Say so if a removal will change nothing. It is no error: scripts remove names twice."""
+    """Print a warning if no record of this host matches a removal.
+
+    That is not an error, because scripts remove names twice.
+    """
     _, report = client.report(http_addr)
     if "DNS" not in report:
-        return  # the removal itself fails
+        return  # DNS is off, and the removal itself will report that
     router, domain = report["Router"], report["DNS"]["Domain"]
     names = () if name is None else _spellings(name, domain)
     matching = [
@@ -263,7 +268,10 @@ def _warn_if_nothing_matches(
 
 
 def _has_name(entry: dict[str, Any], names: tuple[str, str], ident: str) -> bool:
-    """Return whether an entry has a name; on an isolated network it is listed as NAME.NETWORK."""
+    """Return whether a DNS entry has one of ``names``.
+
+    The name of a container on an isolated network is listed as NAME.NETWORK, which matches too.
+    """
     listed = entry["Hostname"].lower()
     is_containers = entry["ContainerID"] == ident != _EXTERN
     return listed in names or (is_containers and listed.startswith(names[0]))

@@ -1,6 +1,6 @@
-"""Commands that list containers and networks: ps, and network with ls, inspect and rm.
+"""Implements ``weft ps`` and ``weft network``, whose subcommands are ls, inspect and rm.
 
-Source of truth: docs/guides/networks.md, docs/reference/scripting.md#output.
+Ref: docs/guides/networks.md, docs/reference/scripting.md#output.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _NETWORK = """
 List, inspect and remove the networks of all hosts. Create one with docker network create -d weave
 --ipam-driver weave, podman network create -d weave, or weft attach --network.
 """
-#: Commands of ``docker network`` that have no counterpart here, and what does their job.
+#: The subcommands of ``docker network`` that ``weft network`` lacks, each with a hint.
 _ELSEWHERE: Final = {
     "create": "run 'docker network create -d weave --ipam-driver weave NAME' or "
     "'podman network create -d weave NAME' on each host that needs the network; "
@@ -50,7 +50,7 @@ _ELSEWHERE: Final = {
 
 class _NetworkGroup(TyperGroup):
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
-        """Find the command. Raises ConfigError, with the remedy, for one of the runtimes'."""
+        """Find the subcommand. Raises ConfigError, with a hint, for one that only Docker has."""
         if args[0] in _ELSEWHERE and not ctx.resilient_parsing:
             raise ConfigError(f"No such command 'network {args[0]}'; {_ELSEWHERE[args[0]]}")
         return super().resolve_command(ctx, args)
@@ -61,9 +61,9 @@ app = typer.Typer()
 app.add_typer(network)
 
 _PS = """
-List attached containers with their MAC and IP addresses. On a terminal the list is a table with
-their networks and names. weave:expose is the host itself. With --all-hosts, list the containers of
-all hosts, with a line for each of their networks.
+List attached containers with their MAC and IP addresses. On a terminal the list is a table, which
+also has their networks and names. The entry weave:expose is the host itself. With --all-hosts, list
+the containers of all hosts, with a line for each of their networks.
 
 CONTAINER is a prefix of an ID in this list, or a name as for weft attach. With --all-hosts it may
 also be a DNS name, such as that of a Compose service.
@@ -76,8 +76,8 @@ Examples:
 """
 
 _LS = """
-List the networks of all hosts. KIND is isolated, internal (isolated, and without outbound access),
-open (not isolated by the packet filter), or conflict (see weft status).
+List the networks of all hosts. The column KIND shows isolated, internal (isolated, and without
+outbound access), open (not isolated by the packet filter), or conflict (see weft status).
 
 Examples:
   weft network ls
@@ -93,8 +93,8 @@ Examples:
 """
 
 _RM = """
-Remove networks from this host. A network must have no containers here. Its subnet is free once no
-host has the network; the command names those that still do.
+Remove networks from this host. A network must have no containers here. Its subnet is freed once no
+host has the network. The command names the hosts that still have it.
 
 Examples:
   weft network rm shop_back
@@ -135,12 +135,12 @@ def ps(
     if containers:
         wanted = {text: matching(text, rows) for text in containers}
         unknown = [text for text, idents in wanted.items() if not idents]
-        rows = [row for row in rows if any(row["Container"] in each for each in wanted.values())]
+        rows = [row for row in rows if any(row["Container"] in ids for ids in wanted.values())]
     if as_json:
         print(json.dumps(rows, indent=4))
     else:
         sys.stdout.write(formatted(rows))
-    if unknown:  # no error, since scripts test by this whether a container is attached
+    if unknown:  # not an error, because scripts use ps to test whether a container is attached
         notify(f"not attached {'on any host' if all_hosts else 'here'}: {', '.join(unknown)}")
 
 
@@ -197,14 +197,14 @@ def rm(
         bool,
         typer.Option(
             "--force",
-            help="Also give up the network for unreachable hosts. If one returns and the subnet "
-            "has been reused, the two networks conflict.",
+            help="Also remove the network on behalf of unreachable hosts. If such a host returns "
+            "after the subnet has been reused, the two networks conflict.",
         ),
     ] = False,
     as_json: opt.AsJson = False,
     http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Remove networks, also after one has failed."""
+    """Remove networks, and go on with the next one after a failure."""
     removed, code = [], 0
     for name in dict.fromkeys(names):
         try:
@@ -227,15 +227,15 @@ def rm(
 
 
 def rows_of(attached: dict[str, Any]) -> list[_Row]:
-    """Return the attachments in the node's response, with the host's own first."""
+    """Return the attachments in a response of ``GET /attach``, with the host's own entry first."""
     own = [{"Container": EXPOSE_ID, **attached["Expose"]}] if attached["Expose"]["Mac"] else []
     return own + list(attached["Attachments"])
 
 
 def format_rows(rows: list[_Row], networks: Mapping[tuple[str, str], str] | None = None) -> str:
-    """Return the attachments as ``weft ps`` prints them: a line for each, on terminals a table.
+    """Format the attachments for ``weft ps``: one line each, or a table on a terminal.
 
-    ``networks`` has the name of the network for a container's ID and address.
+    ``networks`` maps a container's ID and address to the name of the address's network.
     """
     if not is_terminal():
         return "".join(
@@ -257,15 +257,18 @@ def format_rows(rows: list[_Row], networks: Mapping[tuple[str, str], str] | None
 
 
 def _networks_by_address(http_addr: str, rows: list[_Row]) -> dict[tuple[str, str], str]:
-    """Return the networks as ``--all-hosts`` names them, and those of the host's own addresses."""
+    """Map each container ID and address to the network name that ``--all-hosts`` shows.
+
+    The host's exposed addresses are included, and matched to networks by their subnets.
+    """
     found = {
-        (one["Container"], address): one["Network"]
-        for one in _call(http_addr, "GET", "/endpoints")["Endpoints"]
-        for address in one["Addresses"]
+        (endpoint["Container"], address): endpoint["Network"]
+        for endpoint in _call(http_addr, "GET", "/endpoints")["Endpoints"]
+        for address in endpoint["Addresses"]
     }
     if own := [each for row in rows if row["Container"] == EXPOSE_ID for each in row["Addresses"]]:
         known = _call(http_addr, "GET", "/networks")
-        names = {subnet: one["Name"] for one in reversed(known) for subnet in one["Subnets"]}
+        names = {subnet: net["Name"] for net in reversed(known) for subnet in net["Subnets"]}
         for address in own:
             found[EXPOSE_ID, address] = names.get(str(ip_interface(address).network), "-")
     return found
@@ -301,7 +304,10 @@ def _path(name: str) -> str:
 
 
 def _call(http_addr: str, method: str, path: str, query: client.Fields = ()) -> Any:
-    """Send a request; its error tells an unknown network from a node without this route."""
+    """Send a request, and return the decoded response.
+
+    For status 404, the error says whether the network is unknown or the node lacks the endpoint.
+    """
     try:
         return client.call_json(http_addr, method, path, query=query)
     except client.ApiError as err:
@@ -318,7 +324,7 @@ def _table(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def _printable(text: str) -> str:
-    """Escape a text of another host. The import would slow down a plain ``weft ps``."""
+    """Escape text from another host. The import is late, so as not to slow down ``weft ps``."""
     from weftnet.api.views.printable import printable
 
     return printable(text)

@@ -1,7 +1,8 @@
-"""Commands that talk to a running node: status, report, connect, forget, stop.
+"""Implements ``weft status``, ``report``, ``connect``, ``forget`` and ``stop``.
 
-All but stop use the HTTP API. Source of truth:
-docs/reference/scripting.md#output.
+These commands act on a running node. All except ``stop`` use its HTTP API.
+
+Ref: docs/reference/scripting.md#output.
 """
 
 from __future__ import annotations
@@ -60,8 +61,8 @@ Examples:
 """
 
 _FORGET = """
-Stop reconnecting to peers. Name them as weft status targets does. Established connections stay
-open.
+Stop reconnecting to peers. Name the peers as weft status targets lists them. Established
+connections stay open.
 
 Examples:
   weft forget 192.0.2.11
@@ -131,8 +132,9 @@ def _connections_table(http_addr: str) -> str:
     from weftnet.cli.connection_table import connection_table
     from weftnet.contract.status import ConnectionRecord, PeerPath
 
-    own = client.get(http_addr, "/status/connections", client.JSON)  # also with 503
-    others = client.get(http_addr, "/status/paths", client.JSON)  # early releases have none
+    # The response has the connections even if its status is 503. Early releases have no paths.
+    own = client.get(http_addr, "/status/connections", client.JSON)
+    others = client.get(http_addr, "/status/paths", client.JSON)
     try:
         connections = msgspec.json.decode(own.text, type=list[ConnectionRecord])
         paths = msgspec.json.decode(
@@ -145,7 +147,8 @@ def _connections_table(http_addr: str) -> str:
 
 def _names_table(http_addr: str, lines: str) -> str:
     """Return the records of ``/status/dns`` with headings, and nicknames in place of peer names."""
-    peers = json.loads(client.get(http_addr, "/status/peers", client.JSON).text)  # also with 503
+    # The response has the peers even if its status is 503.
+    peers = json.loads(client.get(http_addr, "/status/peers", client.JSON).text)
     nicks = {each["Name"]: printable(each["NickName"]) for each in peers}
     rows = [
         (name, address, "".join(owner), nicks.get(peer) or peer)
@@ -165,8 +168,8 @@ def report(
             "-f",
             "--format",
             metavar="TEMPLATE",
-            help="Format the report with a Go template. It can use the JSON fields, and len, "
-            "json, range and if.",
+            help="Format the report with a Go template. The template can use the JSON fields, and "
+            "the keywords len, json, range and if.",
         ),
     ] = None,
     pkt_debug: Annotated[
@@ -218,7 +221,9 @@ def connect(
     replace: Annotated[
         bool,
         typer.Option(
-            "--replace", help="Forget all other peers given so far. Without a peer, forget all."
+            "--replace",
+            help="Forget all peers that were given before. With no HOST, the node then has no "
+            "given peers.",
         ),
     ] = False,
     http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,

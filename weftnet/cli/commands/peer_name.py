@@ -1,6 +1,6 @@
-"""The peer name that this node has or would get, for ``--print-peer-name``.
+"""Finds the peer name that this node has or would get, for ``--print-peer-name`` and a join.
 
-The lookup may read Weave Net's state, but does not take it over.
+The lookup may read Weave Net's state file, but does not import it.
 """
 
 from __future__ import annotations
@@ -72,5 +72,5 @@ def _stored_name(
         with StateStore.open(options.db_prefix) as store:
             store.set_new(is_new=True)
             return str(assign_name(store, given, options.bridge, fresh))
-    except StateInUseError:  # the running node knows its name
+    except StateInUseError:  # the node is running, so ask it for its name
         return str(client.report(options.http_addr)[1]["Router"]["Name"])

@@ -1,4 +1,4 @@
-"""``weft ping``, which prints what ``POST /ping`` reports.
+"""Implements ``weft ping``, which prints the records that the node streams for ``POST /ping``.
 
 Ref: docs/reference/scripting.md#weft-ping.
 """
@@ -57,7 +57,7 @@ def ping(
     ] = "",
     *,
     everyone: Annotated[
-        bool, typer.Option("--all", help="Ping all peers on their present routes; print a table.")
+        bool, typer.Option("--all", help="Ping all peers over their current routes; print a table.")
     ] = False,
     count: Annotated[
         int | None,
@@ -67,7 +67,7 @@ def ping(
             metavar="N",
             min=1,
             max=10_000,
-            show_default="3, or up to 10 while relayed",
+            show_default="3, or up to 10 on a relayed route, to give a direct path time to open",
             help="Number of probes.",
         ),
     ] = None,
@@ -100,7 +100,7 @@ def ping(
             print(printable(probe_line(record, timeout_s)), flush=True)
 
     query = [(name, str(value)) for name, value in fields.items() if value]
-    # with --all, the first line comes after all probes of a peer
+    # The time-out is long, because with --all the first line comes only after all probes of a peer.
     quiet_s = 120 + (20 + (count or 0)) * max(10, timeout_s, interval_s)
     try:
         client.stream_json(http_addr, "/ping", query, handle, quiet_s)

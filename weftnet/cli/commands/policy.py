@@ -1,4 +1,8 @@
-"""``weft policy``, with the queries ``explain`` and ``matrix`` about files or a node's cluster."""
+"""Implements ``weft policy explain`` and ``weft policy matrix``.
+
+Both queries work on manifest files, or on the cluster of a running node. The subcommands ``list``
+and ``watch`` are in :mod:`weftnet.cli.commands.policy_activity`.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from weftnet.options.common import DEFAULT_HTTP_ADDR, DEFAULT_RANGE
 EXIT_DENIED: Final = 1
 EXIT_UNEXPECTED: Final = 1
 EXIT_DEPENDS: Final = 3
-#: Words between the ends of a connection, as people write them.
+#: Words that people type between source and destination. ``explain`` ignores them.
 _ARROWS: Final = ("→", "->", "to")
 _FILES: Final = "Files"
 
@@ -37,8 +41,8 @@ that apply to it.
 
 POD is NAMESPACE/NAME of a pod, workload or Service, NAMESPACE/LABEL=VALUE for the pods with that
 label, or an address. The destination may be a domain name. Without PORT, the allowed ports are
-listed. With --file no cluster is needed. Exits with 1 if the connection is denied, 2 on an error,
-and 3 if the result depends on which pod, address or family is meant.
+listed. With --file no cluster is needed. Exits with 1 if the connection is denied, and with 2 on an
+error. Exits with 3 if the result depends on which pod, address or IP family is meant.
 
 Examples:
   weft policy explain shop/web shop/db 5432
@@ -49,10 +53,10 @@ Examples:
 """
 
 _MATRIX = """
-Show who may reach whom, or what a change would open and close.
+Show which workloads may reach each other, or which connections a change would allow and deny.
 
-Rows are workloads; beyond 50 they are summarised by namespace. With NAMESPACE, all other namespaces
-are one row. With --file no cluster is needed. Exits with 2 on an error.
+Each row is a workload. More than 50 workloads are summarised by namespace. With NAMESPACE, all
+other namespaces share one row. With --file no cluster is needed. Exits with 2 on an error.
 
 Examples:
   weft policy matrix shop
@@ -97,7 +101,7 @@ _Namespace = Annotated[
         "-n",
         metavar="NAME",
         show_default="default",
-        help="Namespace of the objects and pods that name none.",
+        help="Namespace for manifests and POD arguments that specify none.",
     ),
 ]
 _Range = Annotated[
@@ -139,7 +143,8 @@ def explain(
         typer.Option(
             "--expect",
             metavar="allowed|denied",
-            help="Exit with 0 if this is the result in every case, and else with 1.",
+            help="Exit with 0 if the result is this one for every pod, address and family meant; "
+            "otherwise exit with 1.",
         ),
     ] = None,
     namespace: _Namespace = "",
@@ -152,7 +157,8 @@ def explain(
     own_node: Annotated[
         bool,
         _files_option(
-            "--policy-own-node", text="With --file: assume that egress to the own node is judged."
+            "--policy-own-node",
+            text="With --file: assume that egress rules also apply to a pod's own node.",
         ),
     ] = False,
     as_json: opt.AsJson = False,
@@ -211,11 +217,15 @@ def matrix(
         typer.Option(
             "--change",
             metavar="FILE",
-            help="Show what applying these manifests would open and close. Repeatable.",
+            help="Show which connections these manifests would newly allow or deny. Repeatable.",
         ),
     ] = None,
     prune: Annotated[
-        bool, typer.Option("--prune", help="With --change: delete the policies that it lacks.")
+        bool,
+        typer.Option(
+            "--prune",
+            help="With --change: assume that policies missing from those manifests are deleted.",
+        ),
     ] = False,
     exit_code: Annotated[
         bool, typer.Option("--exit-code", help="With --change: exit with 1 if anything changes.")

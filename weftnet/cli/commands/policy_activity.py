@@ -1,4 +1,4 @@
-"""``weft policy list`` and ``watch``: what policies have allowed and denied."""
+"""Implements ``weft policy list`` and ``watch``, which show what policies allow and deny."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from weftnet.options.common import DEFAULT_HTTP_ADDR
 commands = typer.Typer()
 
 _LIST = """
-List the network policies. For each, shows the connections allowed and the packets dropped on this
-host. A third column has the packets that audit mode has let pass, if there are any.
+List the network policies. For each, shows how many connections it has allowed and how many packets
+it has dropped on this host. If audit mode has let packets pass, a third column counts them.
 
 Examples:
   weft policy list
@@ -26,8 +26,9 @@ Examples:
 _WATCH = """
 Show the denied connections of all nodes as they happen, with the reason. Runs until Ctrl-C.
 
-Recent denials are shown first. What audit mode lets pass is shown as "would be denied". Nodes that
-do not respond are named on standard error. Names may have the wildcards * and ?.
+Recent denials are shown first. A connection that audit mode lets pass is shown as "would be
+denied". Nodes that do not respond are named on standard error. The values of --namespace and --pod
+may have the wildcards * and ?.
 
 Examples:
   weft policy watch

@@ -1,15 +1,16 @@
-"""The choice of a node's address range at its start, and the check of a new node's range.
+"""Chooses a node's address range at its start, and checks the range against the host's routes.
 
-Without ``--ipalloc-range``, a host keeps the range of its state file. A node that has served
-containers starts whatever the host's routes are, and warns (:mod:`weftnet.host.range_watch`). So
-does a node in a pod (:mod:`weftnet.kube_pod.checks`).
+Without ``--ipalloc-range``, a host keeps the range in its state file. A node
+that has served containers before starts even if a route overlaps the range,
+and only warns (:mod:`weftnet.host.range_watch`). The same holds for a node in
+a pod (:mod:`weftnet.kube_pod.checks`).
 
-A new node does not start if the default range conflicts with a route. A range that the user gave is
-used with a warning, as in Weave Net. An IPv6 prefix is treated like the default range, and also
-refused on a host without IPv6. An IPv6-only network puts the IPv4 range on no interface, so that is
-not checked.
+A new node does not start if the default range overlaps a route. If the user gave the range, the
+node uses it with a warning, as Weave Net does. A new node also refuses an IPv6 prefix that overlaps
+a route, and any prefix on a host without IPv6. An IPv6-only network puts the IPv4 range on no
+interface, so its IPv4 range is not checked.
 
-Source of truth: docs/reference/host.md#overlap-check.
+Ref: docs/reference/host.md#overlap-check.
 """
 
 from __future__ import annotations
@@ -59,18 +60,19 @@ def resolve_range(
 ) -> str:
     """Return the address range: ``given``, else that of the state file, else the default.
 
-    Routes of the node itself do not count (:mod:`weftnet.host.overlap`), and routes
-    inside of ``allowed`` are accepted. ``bridge`` is the node's own bridge, ``db_prefix`` the
-    prefix of its state file. The call blocks and must not run on an event loop.
+    The overlap check ignores the node's own routes (:mod:`weftnet.host.overlap`), and routes within
+    the networks in ``allowed``. ``bridge`` is the node's own bridge, and ``db_prefix`` the prefix
+    of its state file. The call blocks and must not run on an event loop.
 
     Raises:
-        ConfigError: the default or the plan's prefix of a new node conflicts with a route, its host
-            has no IPv6 for the prefix, one of ``allowed`` is not a network, the node's
-            containers are on another bridge, or another process has the state file.
+        ConfigError: the node is new, and the default range or the IPv6 prefix overlaps a route, or
+            the host has no IPv6 for the prefix. Also raised if an entry of ``allowed`` is not a
+            network, if the node's containers are on another bridge, or if another process has the
+            state file open.
     """
     accepted = parse_allowed(allowed)
     last = _read_last_run(db_prefix)
-    # a pod's range is the cluster's, whatever a state file that is left on the host says
+    # A pod uses the cluster's range, and ignores the range in a state file left on the host.
     text = (DEFAULT_RANGE if in_pod else last.range) if given is None else given
     try:
         network = IPv4Network(text)
@@ -98,7 +100,7 @@ def resolve_range(
 
 
 def last_run(db_prefix: str) -> LastRun:
-    """Read the state file of a node that does not run; the defaults if that is not possible."""
+    """Read the state file of a stopped node. Return the defaults if the file cannot be opened."""
     try:
         return _read_last_run(db_prefix)
     except (StateInUseError, PermissionError):
@@ -114,7 +116,8 @@ def _read_last_run(db_prefix: str) -> LastRun:
             range_ = DEFAULT_RANGE if owner is None else owner.universe.as_cidr_text()
             return LastRun(range_, stored_bridge(state), state.has_served())
     except StateInUseError:
-        # If the file became free a moment later, the default range would replace the stored one.
+        # Do not fall back to the defaults. If the file became free a moment later, the node would
+        # start with the default range in place of the stored one.
         raise
     except ConfigError:
         return LastRun()  # control opens the file next, and reports the error

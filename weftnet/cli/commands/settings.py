@@ -1,6 +1,8 @@
-"""``weft set`` and ``weft reload``, which change a host's node and keep its other settings.
+"""Implements ``weft set`` and ``weft reload``, which update the host's node.
 
-Source of truth: docs/operate/service.md#change-an-option.
+Unlike ``weft launch --detach`` with options, they keep all stored settings that are not named.
+
+Ref: docs/operate/service.md#change-an-option.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ app = typer.Typer()
 
 _DECLARED: Final = declared(LaunchOptions)
 _FIELDS: Final = {each.name: field for field, each in _DECLARED.items() if each.name != POSITIONAL}
-#: The options of weft launch that are no settings of the host's node.
+#: The options of ``weft launch`` that ``weft set`` refuses, because they are not stored settings.
 _REFUSED: Final = (ONCE - {"no_password"}) | {
     *("standby", "password", "version", "print_peer_name", "kubernetes", "control_socket")
 }
@@ -43,9 +45,9 @@ _REFUSED: Final = (ONCE - {"no_password"}) | {
 _SET = """
 Change single options and peers of this host's node, and keep all others. It takes the options of
 weft launch (see weft help options), and stores them in /etc/weft/weft.env. A running node restarts
-without a pause in traffic; if the new node does not get ready, nothing changes.
+without a pause in traffic. If the new node does not become ready, nothing changes.
 
-Without arguments, show what the node runs with.
+Without arguments, show the node's current options, peers and variables.
 
 Examples:
   weft set
@@ -56,8 +58,8 @@ Examples:
 
 _RELOAD = """
 Apply /etc/weft/weft.env and the installed release to a running node, without a pause in traffic.
-weft.service and the package's upgrade run this command. It starts no node, and leaves one alone
-that runs in the foreground, in a container, or from another installation.
+weft.service and the package's upgrade run this command. It does not start a stopped node. It does
+not touch a node that runs in the foreground, in a container, or from another installation.
 
 Examples:
   weft reload
@@ -112,17 +114,19 @@ def set_options(
 
 @app.command(help=_RELOAD)
 def reload() -> None:
-    """Apply the file of settings and the installed release."""
+    """Apply the settings file and the installed release to the running node."""
     if (path := os.environ.get(ENV_FILE_VARIABLE)) and (main_pid := os.environ.get("MAINPID")):
         from weftnet.cli.launch.unit_reload import reload_unit
 
-        # SIGTERM means that the unit stops, and an error would leave it in the state "failed"
+        # Exit successfully on SIGTERM. That signal means that the unit is being stopped, and an
+        # error would leave the unit in the state "failed".
         with suppress(SystemExit), interrupts.unwinding():
             if not reload_unit(int(main_pid), Path(path)):
                 raise typer.Exit(1)
         return
     service.enter_host_mounts()
-    if _own_runner() is None:  # first without the lock, which would leave a directory behind
+    # Check without the lock first, because taking the lock would leave its directory behind.
+    if _own_runner() is None:
         return
     _forget_variables()
     with converge.one_at_a_time(DEFAULT_CONTROL_SOCKET):
@@ -132,11 +136,11 @@ def reload() -> None:
             outcome = converge.update(launch, runner)
             is_service = isinstance(runner, runners.Services) and service.hands_over(runner.units)
             if is_service and outcome.node == "kept":
-                runner.replace(launch)  # the unit may name another installation by now
+                runner.replace(launch)  # the unit's ExecStart= may now name another installation
 
 
 def _own_runner() -> runners.Runner | None:
-    """Return what runs the host's node, unless that is a process of another installation."""
+    """Return the runner of the host's node; None if it is a process of another installation."""
     runner = runners.find_running(DEFAULT_CONTROL_SOCKET, is_hosts_own=True)
     if isinstance(runner, runners.Background) and runner.node is not None:
         return runner if runner.node.interpreter().parent == Path(sys.executable).parent else None
@@ -144,7 +148,11 @@ def _own_runner() -> runners.Runner | None:
 
 
 def _find_runner() -> runners.Runner | None:
-    """Return what runs the host's node; None if it is down. Raises ConfigError if others do."""
+    """Return the runner of the host's node; None if the node is down.
+
+    Raises:
+        ConfigError: a node runs, but neither our units nor ``--detach`` started it.
+    """
     runner = runners.find_running(DEFAULT_CONTROL_SOCKET, is_hosts_own=True)
     if runner is None and running.is_running(LaunchOptions()):
         node = running.find(DEFAULT_CONTROL_SOCKET)
@@ -153,20 +161,26 @@ def _find_runner() -> runners.Runner | None:
 
 
 def _forget_variables() -> None:
-    """Remove the caller's variables for options, which a launch would take for changes."""
+    """Unset the caller's variables that set options, or the launch would treat them as changes."""
     for option in _DECLARED.values():
         if option.variable and not option.pod:
             os.environ.pop(option.variable, None)
 
 
 def _removals(unset: Sequence[str], words: Sequence[str], *, no_password: bool) -> Words:
-    """Return no words for each option to remove. Raises OptionError for an unknown one."""
+    """Map the field of each option to remove to an empty list of words.
+
+    Raises:
+        OptionError: ``unset`` names an unknown option.
+    """
     names = [f"--{each.lstrip('-')}" for each in unset]
     for name in names:
         if name not in _FIELDS:
             meant = "".join(f"; did you mean {each}?" for each in similar(name, _FIELDS, ())[:1])
             raise OptionError("--unset", f"there is no option {name}{meant}")
-    names += (word.partition("=")[0] for word in words)  # the parser drops --flag=false
+    # Also remove each typed option, because the parser drops --flag=false. The caller adds the
+    # others back.
+    names += (word.partition("=")[0] for word in words)
     found = [_FIELDS[name] for name in names if name in _FIELDS]
     return {field: [] for field in (*found, *(PASSWORDS if no_password else ()))}
 

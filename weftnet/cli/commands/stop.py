@@ -1,4 +1,4 @@
-"""Stopping a running ``weft launch``."""
+"""Stops a running ``weft launch``, for ``weft stop`` and for the commands that remove a node."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def stop(
 ) -> bool:
     """Send SIGTERM to the holder of the lock next to ``control_socket`` and wait for its exit.
 
-    ``notify`` gets a line if that takes longer than ``quiet_s``. Returns False if no process holds
-    the lock.
+    ``notify`` is called with a message if the exit takes longer than ``quiet_s``. Returns False if
+    no process holds the lock.
 
     Raises:
         ConfigError: the user may not stop the process, or it does not exit within ``timeout_s``.
@@ -47,7 +47,10 @@ def stop(
 
 @contextmanager
 def _between_restarts(control_socket: Path, notify: Callable[[str], None]) -> Iterator[None]:
-    """Wait for a restart by handover, which has two nodes, and let none begin during the block."""
+    """Wait for a restart by handover to end, and keep another from starting during the block.
+
+    Two nodes run during such a restart, and a stop would end only one of them.
+    """
     lock = RunLock(control_socket, REPLACE_NAME)
     with ExitStack() as held:
         if lock.path.parent.is_dir():
@@ -77,9 +80,9 @@ def _stop(
 
 
 def require_stoppable(command: str, control_socket: Path, *, force: bool = False) -> None:
-    """Check, before any change, that this process can stop the node and outlives it.
+    """Check, before any change, that this process can stop the node and survives that stop.
 
-    ``force`` admits a node in a pod, whose kubelet may be stopped.
+    With ``force``, a node in a pod is accepted too, because its kubelet may have been stopped.
 
     Raises:
         ConfigError: the node runs in a container.
@@ -124,7 +127,7 @@ def refuse_if_unsupervised(control_socket: Path) -> None:
 
 
 def control_pid(control_socket: Path) -> int | None:
-    """Return the process that listens on the socket; 0 if it is in another pid namespace."""
+    """Return the PID that listens on the socket: None if none, 0 if in another pid namespace."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)  # a control that hangs may have a full backlog
         try:
@@ -136,7 +139,7 @@ def control_pid(control_socket: Path) -> int | None:
 
 
 def node_pid(control_socket: Path) -> int | None:
-    """Return the holder of the node's lock, even if somebody has removed the lock's file."""
+    """Return the PID that holds the node's lock, even if somebody has removed the lock file."""
     lock = RunLock(control_socket)
     return removed_lock_holder(lock.path) if (pid := lock.holder()) is None else pid
 

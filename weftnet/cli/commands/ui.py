@@ -1,4 +1,4 @@
-"""The command ``weft ui``, which opens the web UI in a browser."""
+"""Implements ``weft ui``, which opens the web UI in a browser."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ def ui(
         bool,
         typer.Option(
             "--denials",
-            help="Only print a secret link, valid for 8 hours, that adds the denied connections.",
+            help="Open no browser, and print a secret link with which the UI also shows denied "
+            "connections. The link is valid for 8 hours.",
         ),
     ] = False,
     http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
@@ -51,7 +52,7 @@ def ui(
     client.get(http_addr, "/status")  # fails as other commands do if no node runs
     client.check(client.get(str(address), "/ui"))
     url = f"http://{address}/ui"
-    if denials:  # no browser is opened, since every user can read its arguments
+    if denials:  # open no browser, because every user could read the token in its arguments
         print(f"{url}#token={client.call_json(http_addr, 'POST', '/policy/denied/token')['Token']}")
         return
     print(url, flush=True)

@@ -1,1 +1,1 @@
-"""A node that runs as a container of Docker: ``weft docker-node``."""
+"""This package runs a node in a Docker container, for ``weft docker-node``."""

@@ -1,6 +1,9 @@
-"""What a node's container needs of its host, and what it installs there. Blocking.
+"""Connects a node's Docker container to its host, for ``weft docker-node``.
 
-Source of truth: docs/start/install.md#a-node-as-a-container.
+The functions check the container's access to the host, link the host's files and programs into the
+container, and install files on the host for Docker and for network managers. All of them block.
+
+Ref: docs/start/install.md#a-node-as-a-container.
 """
 
 from __future__ import annotations
@@ -30,24 +33,29 @@ from weftnet.linux import capabilities
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_PREFIX
 
 HOST: Final = HostFiles(HOST_ROOT)
-#: A file of the container after ``weft reset``, so that a restart does not join the network again.
+#: ``weft reset`` creates this file in the container, so that a restarted container does not join
+#: the network again.
 RETIRED: Final = Path("/.weft-retired")
 REMOVE: Final = "the node was removed from this host; its container can be removed now"
 
-#: Directories of the host, with their modes. A packaged node has the same.
+#: The directories to create on the host, with their modes. A packaged node has the same ones.
 _DIRECTORIES: Final = {DEFAULT_CONTROL_SOCKET.parent: 0o755, Path(DEFAULT_PREFIX).parent: 0o700}
 _LINKED: Final = (*_DIRECTORIES, DOCKER_SOCKET, NAMED, Path("/etc/weft"), Path("/run/xtables.lock"))
-#: Programs that have to match the host's daemons or modules, and where hosts have them.
+#: Programs that are run from the host, because they must match its daemons or kernel modules.
 _PROGRAMS: Final = ("systemctl", "firewall-cmd", "modprobe")
+#: The directories of the host in which those programs are searched.
 _PATH: Final = ("/usr/sbin", "/usr/bin", "/sbin", "/bin", "/run/current-system/sw/bin")
-#: Without a driver's socket, dockerd reads this address. It is too long for a socket, so the call
-#: fails at once, and Docker's error quotes it. Each look-up would take 15 s without the file.
+#: The content of a driver's spec file, from which dockerd reads the driver's address while the
+#: driver's socket is missing. The address is too long for a socket, so dockerd's call fails at
+#: once, and Docker's error message quotes this text. Without the file, each look-up would take
+#: 15 s.
 _SPEC: Final = (
     b"unix:///(the Weftnet node does not run; start its container, and it will start the "
     b"containers on its networks that have a restart policy)\n"
 )
 _SPECS: Final = tuple(f"/etc/docker/plugins/{name}.spec" for name in DRIVERS)
-#: snapd mounts the host's root there for a snap. On the host itself, that directory is empty.
+#: Within a snap, snapd mounts the host's root at /var/lib/snapd/hostfs. On the host itself, that
+#: directory is empty, so this path exists only in a snap.
 _SNAPS_HOST: Final = "/var/lib/snapd/hostfs/etc"
 #: NET_ADMIN, NET_RAW, SYS_CHROOT, SYS_PTRACE, SYS_ADMIN
 _CAPABILITIES: Final = sum(1 << bit for bit in (12, 13, 18, 19, 21))
@@ -85,7 +93,7 @@ def enter() -> None:
 
 
 def refuse_other_node(*, standby: bool = False) -> None:
-    """Raise ConfigError if the host has another node. ``standby`` admits one that runs."""
+    """Raise ConfigError if the host has another node. With ``standby``, another node may run."""
     wanted = Path(HOST.path("/etc/systemd/system/multi-user.target.wants"))
     if units := " ".join(each for each in (UNIT, *SPLIT_UNITS) if (wanted / each).is_symlink()):
         raise ConfigError(
@@ -118,9 +126,10 @@ def install() -> None:
 
 
 def uninstall(*, for_weave_net: bool) -> None:
-    """Undo :func:`install`, except for what remaining networks of the driver need.
+    """Undo :func:`install`, but keep the spec files while Docker has networks of the driver.
 
-    Weave Net takes those networks over, and relies on Docker waiting for it.
+    With ``for_weave_net``, the spec files are always removed. Weave Net takes over the remaining
+    networks, and relies on Docker waiting for its plugin.
 
     Raises:
         WeftError: a file cannot be removed, or Docker does not respond.
@@ -151,10 +160,11 @@ def _missing_options() -> str:
     is_privileged = not _CAPABILITIES & ~capabilities.effective() and os.access(
         "/proc/sys/net/ipv4/ip_forward", os.W_OK
     )
-    # Docker mounts the file of the container's host name, which the host's init does not see
+    # Docker mounts /etc/hostname in the container. If PID 1 lacks that mount, it is the
+    # host's init.
     shares_pids = _mounts("1").get("/etc/hostname") != _mounts("self").get("/etc/hostname")
     shares_network = True
-    with suppress(OSError):  # it takes the two others to know
+    with suppress(OSError):  # this check works only with --privileged and --pid=host
         shares_network = Path("/proc/1/ns/net").samefile("/proc/self/ns/net")
     found = {
         "--privileged": is_privileged,

@@ -1,9 +1,10 @@
-"""The first process of a node's container, which runs ``weft launch`` and decides when it stops.
+"""Implements the first process of a node's container, which runs ``weft launch`` and stops it.
 
-A dockerd that shuts down signals all containers at once. The others still need their network, and
-dockerd needs the driver when they have ended. So the node outlives them.
+When dockerd shuts down, it signals all containers at once. The other containers still need their
+network then, and dockerd needs the network driver to clean up after them. This process therefore
+stops the node only after those containers have ended.
 
-Source of truth: docs/start/install.md#reboots.
+Ref: docs/start/install.md#reboots.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 _PING_S: Final = 3.0
 _POLL_S: Final = 0.25
-#: Time for Docker's next call after a container's end. A dockerd that follows a crash makes none.
+#: Time to wait for Docker's next call to the driver after a container has ended. A dockerd that was
+#: restarted after a crash makes no such call.
 _QUIET_S: Final = 3.0
 
 
@@ -59,15 +61,15 @@ async def run(arguments: Sequence[str]) -> int:
 async def _watch(node: Child | None, scope: anyio.CancelScope) -> None:
     if node is not None:
         await node.wait()
-    if RETIRED.exists():  # the container's end would kill weft reset
+    if RETIRED.exists():  # keep the container running, since its end would kill weft reset
         notify(REMOVE)
     else:
         scope.cancel()
 
 
 def _outlive_containers() -> None:
-    """If dockerd is shutting down, wait for the end of the driver's endpoints."""
-    with suppress(WeftError):  # its API ends before it stops the containers
+    """If dockerd is shutting down, wait until it has removed the driver's endpoints."""
+    with suppress(WeftError):  # dockerd closes its API before it stops the containers
         Docker(DOCKER_SOCKET, timeout_s=_PING_S).send("GET", "/_ping")
         return
     notify("Docker is stopping; the node stops after the containers on its networks")

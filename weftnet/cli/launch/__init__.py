@@ -1,1 +1,4 @@
-"""The supervisor of ``weft launch``, with control and router as child processes."""
+"""This package starts, supervises and replaces a node, for ``weft launch`` and ``weft set``.
+
+A node is a supervisor with two child processes, control and router.
+"""

@@ -1,4 +1,4 @@
-"""The options of ``weft launch`` as words of a command line, and back."""
+"""Converts the options of ``weft launch`` to the words of a command line, and back."""
 
 from __future__ import annotations
 
@@ -16,15 +16,16 @@ from weftnet.options.declaration import declared, words_by_field
 from weftnet.options.node import LaunchOptions
 from weftnet.options.settings import ONCE
 
-#: Field of LaunchOptions → its words on a command line, for the options that are set.
+#: Maps each field of LaunchOptions that is set to its words on a command line.
 Words = dict[str, list[str]]
 
 
 def parse(words: Sequence[str], path: str = "") -> Any:
-    """Parse the arguments of ``weft launch``, with this process's variables; return the context.
+    """Parse the arguments of ``weft launch`` and this process's variables; return typer's context.
 
     Raises:
-        ConfigError: they are invalid; StartRefusedError if they are those of the file ``path``.
+        ConfigError: an argument is invalid.
+        StartRefusedError: an argument is invalid, and the arguments come from the file ``path``.
     """
     try:
         return load_command("launch").make_context("launch", list(words))
@@ -38,7 +39,7 @@ def parse(words: Sequence[str], path: str = "") -> Any:
 def options_of(context: typer.Context) -> LaunchOptions:
     """Return the options that :func:`parse` has found."""
     found = LaunchOptions(**context.params)
-    # typer converts values only when it calls a command
+    # Convert the paths here, because typer converts values only when it calls a command.
     paths: dict[str, Any] = {
         name: Path(value)
         for name, option in declared(LaunchOptions).items()
@@ -58,18 +59,21 @@ def given(options: LaunchOptions, typed: frozenset[str] = frozenset()) -> Words:
 
 
 def storable(options: LaunchOptions) -> Words:
-    """Return the words of all options that may be stored; a service needs absolute paths."""
+    """Return the words of all options that may be stored, with absolute paths for the service."""
     paths: dict[str, Any] = {
         name: value.absolute() for name, value in vars(options).items() if isinstance(value, Path)
     }
-    if options.adopt_db:  # a string, since "" means no file
+    if options.adopt_db:  # this path is a str, because "" means no file
         paths["adopt_db"] = str(Path(options.adopt_db).absolute())
     found = words_by_field(replace(options, password=None, **paths), LaunchOptions)
     return {name: words for name, words in found.items() if name not in ONCE}
 
 
 def command_line(words: Words) -> list[str]:
-    """Join options and peers; without "--" if possible, so that people can append options."""
+    """Join options and peers into a command line.
+
+    "--" is inserted before the peers only if necessary, so that people can append options.
+    """
     peers = words.get("peers", [])
     options = [word for name, each in words.items() if name != "peers" for word in each]
     return [*options, *(["--"] if any(each.startswith("-") for each in peers) else []), *peers]

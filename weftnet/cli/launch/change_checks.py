@@ -1,7 +1,8 @@
-"""The checks of new options by the command that is to store them, before it stops anything.
+"""Checks new options before a command stores them or stops the running node.
 
-A node that has served starts with a warning where its host lacks something, such as a free port.
-Here that is an error if the option is new, since the user can still correct it.
+A node that has served before starts with only a warning if its host lacks something, such as a
+free port. These checks treat that as an error if the option is new, because the user can still
+correct it.
 """
 
 from __future__ import annotations
@@ -37,10 +38,12 @@ def check_change(
 ) -> None:
     """Check the options for a start, or for the replacement of a running ``node``.
 
-    ``given`` are the fields of the user's options. ``file`` is their path, if all come from there.
+    ``given`` are the field names of the options that the user has set. ``file`` is the path of the
+    settings file if all options come from there, and otherwise "".
 
     Raises:
-        ConfigError: the node could not run with them; StartRefusedError for a mistake in the file.
+        ConfigError: the node could not run with these options.
+        StartRefusedError: the mistake is in ``file``.
     """
     options = with_shared(options, given)
     try:
@@ -62,7 +65,10 @@ def check_change(
 
 
 def check_replacement(options: LaunchOptions, note: Note) -> None:
-    """Raise ConfigError if these options would harm, or not replace, the node with this note."""
+    """Raise ConfigError if a node with ``options`` could not safely replace the running node.
+
+    ``note`` is the running node's record of its launch.
+    """
     if options.http_group != note.value("http_group"):
         parse_group(options.http_group)
     _check_ports(options, note)
@@ -87,7 +93,7 @@ def _tcp(addresses: str) -> Iterator[TcpAddr]:
 
 
 def _check_addresses(options: LaunchOptions, note: Note, http_addr: str) -> None:
-    """Refuse what would take their addresses from running containers."""
+    """Raise OptionError for a change that would make running containers lose their addresses."""
     report = client.report(http_addr)[1]
     if not (present := (report.get("IPAM") or {}).get("Range")):
         return

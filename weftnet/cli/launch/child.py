@@ -1,4 +1,4 @@
-"""A child process of the supervisor: its start, its watchdog and its stop."""
+"""Starts, watches and stops a child process of the supervisor."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ from weftnet.base.watchdog import HANG_SIGNAL, Stall
 from weftnet.linux.parent import PARENT
 from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
 
-#: The samples of a silent child that decide whether it hangs.
+#: Number of samples of a child's state per half time-out, while the child sends no keep-alives. The
+#: samples decide whether it hangs.
 _SAMPLES: Final = 15
-#: The time that a hung child gets to print its stacks, which blocks if nobody reads the log.
+#: Time that a hung child gets to print its stacks. Printing blocks if nobody reads the log.
 _STACKS_S: Final = 1.0
 
 log = logging.getLogger(__name__)
@@ -31,8 +32,8 @@ class Child:
 
     The child gets its own process group, so that a Ctrl-C in the terminal reaches only the
     supervisor, which then stops its children in order. The kernel kills the child when the
-    supervisor dies (:mod:`weftnet.linux.parent`). Standard input is empty; output and errors are
-    shared.
+    supervisor dies (:mod:`weftnet.linux.parent`). The child's standard input is empty. It shares
+    the supervisor's standard output and standard error.
     """
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
@@ -50,13 +51,14 @@ class Child:
 
     @classmethod
     def start(cls, argv: Sequence[str], environ: Mapping[str, str], *, standby: str = "") -> Child:
-        """Start ``argv``. Call from the main thread: the kernel ties the child to the thread.
+        """Start ``argv``, and return the child.
 
-        With ``standby`` the child prepares itself and waits for :meth:`begin`
-        (:mod:`weftnet.base.standby`).
+        Call this from the main thread, because the kernel kills the child when the
+        calling thread ends. With ``standby`` the child prepares itself and waits for
+        :meth:`begin` (:mod:`weftnet.base.standby`).
 
         Raises:
-            OSError: the program cannot be executed, or the host has no room for a process.
+            OSError: the program cannot be executed, or the host lacks the resources for a process.
         """
         environ = {**environ, PARENT: str(os.getpid())}
         process = subprocess.Popen(
@@ -110,7 +112,7 @@ class Child:
                 return signum == signal.SIGTERM
         return False
 
-    def heard(self, *, is_keep_alive: bool) -> None:
+    def record_message(self, *, is_keep_alive: bool) -> None:
         """Record a keep-alive, or READY.
 
         Releases up to 0.5, which a downgrade may have installed, send READY and no keep-alives.
@@ -119,8 +121,8 @@ class Child:
         self._is_watched = is_keep_alive or bool(self._is_watched)
         self._keep_alives.set()
 
-    def excuse(self) -> None:
-        """Begin the time-out again, since a keep-alive may have been lost."""
+    def restart_watchdog(self) -> None:
+        """Restart the watchdog's time-out, because a keep-alive may have been lost."""
         self._keep_alives.set()
 
     async def watch(self, name: str, timeout_s: float, on_hang: Callable[[], None]) -> int:

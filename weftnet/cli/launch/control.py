@@ -1,4 +1,8 @@
-"""The start of the control process, which imports only the code for its kind of node."""
+"""Starts the control process, and imports only the code that its kind of node needs.
+
+The kinds are a mesh node, a node with a peers file, a node in a Kubernetes pod, and a member
+outside a cluster. The predecessor is the running node that a standby replaces.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +36,8 @@ if TYPE_CHECKING:
     from weftnet.control.daemon import MakeControl
 
 _Options = TypeVar("_Options", bound=ControlOptions)
-#: The longest wait for the predecessor's control to end. After that the start fails, and names the
-#: state file or the socket that is still in use.
+#: Maximum time to wait for the predecessor's control to end. After that time the start fails, and
+#: the error names the state file or the socket that is still in use.
 _PREDECESSOR_S: Final = 30.0
 _POLL_S: Final = 0.02
 
@@ -41,7 +45,7 @@ logger = logging.getLogger(__name__)
 
 
 def run_supervised(arguments: Sequence[str]) -> None:
-    """Run control with the supervisor's arguments. Raises as :func:`run_control`."""
+    """Run control with the supervisor's arguments. Raises WeftError if control cannot start."""
     from weftnet.options.parsing import parse_options
 
     options = parse_options(ControlOptions, "weft control", arguments)
@@ -59,14 +63,14 @@ def run_control(options: ControlOptions) -> None:
 
 
 def _run_control(options: ControlOptions) -> None:
-    with importing():  # early, while the process may be on standby
+    with importing():  # import now, so that a standby has done so before it is activated
         from weftnet.base.address_plan import parse_plan
         from weftnet.cli.commands.ranges import resolve_range
         from weftnet.control.daemon import run
         from weftnet.control.option_checks import check_options
 
         kind = _import_kind(options)
-    if not options.kubernetes:  # the files of an image do not change
+    if not options.kubernetes:  # a pod needs no pinning, since the files of its image do not change
         pinned_files.pin(pinned_files.CONTROL)
     log_stacks_on_hang()
     for line in variable_warnings(os.environ, in_pod=options.kubernetes):
@@ -108,7 +112,10 @@ def _run_control(options: ControlOptions) -> None:
 
 @contextlib.contextmanager
 def refusing_mistakes() -> Iterator[None]:
-    """Raise StartRefusedError for a mistake in stored options, which a restart would repeat."""
+    """Turn a ConfigError in the block into StartRefusedError if the options are stored ones.
+
+    A restart would repeat the mistake, and systemd does not restart the node after that error.
+    """
     try:
         yield
     except ConfigError as err:
@@ -143,7 +150,10 @@ def _import_kind(options: ControlOptions) -> MakeControl:
 
 
 def _check_standby(options: ControlOptions) -> None:
-    """Refuse a forgotten password while the other node still runs; it may have left no record."""
+    """Refuse a standby that lacks a password while the running node encrypts its traffic.
+
+    The function asks the running node, because an older release leaves no record of its password.
+    """
     from weftnet.control.password import check_password, find_password
     from weftnet.kube_pod.running_node import read_report
 
@@ -163,7 +173,7 @@ def _await_predecessor(options: ControlOptions) -> None:
     from weftnet.state.store import state_path  # imported late: the supervisor needs no SQLite
 
     deadline = time.monotonic() + _PREDECESSOR_S
-    with contextlib.suppress(OSError):  # the start reports a socket that it cannot use
+    with contextlib.suppress(OSError):  # if the socket is unusable, the start reports that later
         while time.monotonic() < deadline and (
             holder_of(state_path(options.db_prefix)) is not None
             or is_listening(options.control_socket)

@@ -1,10 +1,11 @@
-"""The one way in which ``weft launch --detach``, ``weft set`` and an upgrade change a host's node.
+"""Brings a host's node to new settings, for ``weft launch --detach``, ``set`` and ``reload``.
 
-The command compares what the node runs with and what it is to run with. It then starts the node,
-replaces it by a handover, or leaves it alone. If that fails, the stored options are as they were,
-and the previous node runs.
+The command compares the running node's settings with the wanted ones (a :class:`Launch`). It then
+starts the node, replaces it by a handover, or leaves it alone. If a replacement fails, the stored
+options stay as they were, and the previous node keeps running. A :data:`Runner` does the actual
+start or replacement, through systemd or as a background process.
 
-Source of truth: docs/operate/service.md#change-an-option.
+Ref: docs/operate/service.md#change-an-option.
 """
 
 from __future__ import annotations
@@ -56,13 +57,13 @@ class Outcome(msgspec.Struct, rename="pascal"):
     removed: list[str] = []
 
     def record(self, changes: Sequence[Change]) -> None:
-        """Add these changes of options, peers and variables."""
+        """Add changes of options, peers and variables to the outcome."""
         self.added += (each.text for each in changes if each.is_added)
         self.removed += (each.text for each in changes if not each.is_added)
         self.changed |= bool(changes)
 
     def record_join(self, has_joined: bool) -> None:
-        """Add whether a token was applied."""
+        """Record whether the host has joined by a token."""
         self.joined = has_joined
         self.changed |= has_joined
 
@@ -73,13 +74,17 @@ class Outcome(msgspec.Struct, rename="pascal"):
 
 @contextmanager
 def one_at_a_time(control_socket: Path) -> Iterator[None]:
-    """Wait for other commands that change this node. Read the stored options within the block."""
+    """Keep other commands from changing this node during the block, and wait for those running.
+
+    Read the stored options only within the block.
+    """
 
     def explain(pid: int) -> None:
         notify(f"waiting for another command that changes the node (pid {pid})")
 
     with RunLock(control_socket, CHANGE_NAME).in_turn(explain):
-        with RunLock(control_socket, REPLACE_NAME).in_turn(explain):  # as systemctl reload does
+        # Also wait for a running systemctl reload, which takes only this lock.
+        with RunLock(control_socket, REPLACE_NAME).in_turn(explain):
             pass
         yield
 
@@ -92,7 +97,8 @@ def start(launch: Launch, runner: Runner) -> Outcome:
         with interrupts.unwinding(), _storing(launch):
             runner.start(launch)
     except ConfigError:
-        if not launch.changed():  # only now, since the checks would slow down every start
+        # Check the file only after a failure, because the checks would slow down every start.
+        if not launch.changed():
             _check(launch, runner)
         elif launch.had_options():
             notify(f"the node did not start, so {launch.path} stays as it was")
@@ -101,7 +107,7 @@ def start(launch: Launch, runner: Runner) -> Outcome:
 
 
 def update(launch: Launch, runner: Runner) -> Outcome:
-    """Restart the running node if it differs from the launch, and store the options.
+    """Restart the running node if it differs from ``launch``, and store the options.
 
     Raises:
         ConfigError: an option is invalid, or the new node did not get ready.
@@ -144,7 +150,10 @@ def store(launch: Launch, runner: Runner) -> Outcome:
 
 
 def keep_unstored(runner: Runner) -> None:
-    """Give this process the unstored variables of a background node, in place of its own."""
+    """Replace this process's unstored variables by those of the running background node.
+
+    A replacement then keeps them; an example is a password that was given in WEAVE_PASSWORD.
+    """
     node = None if isinstance(runner, Services) else runner.node
     own = {} if node is None else node.environ()
     from_file = node.settings.values if node and node.settings else {}
@@ -205,7 +214,7 @@ def _check_units(launch: Launch, runner: Runner) -> None:
 
 
 def _announce(launch: Launch, runner: Runner, outcome: Outcome) -> Outcome:
-    """Print what changes in the file and what is not stored, and record the changes."""
+    """Print the changes to the file and the variables that are not stored; record the changes."""
     for message in launch.describe(is_stored=True):
         notify(*message)
     for word in _keep_shared(launch):
@@ -219,7 +228,10 @@ def _announce(launch: Launch, runner: Runner, outcome: Outcome) -> Outcome:
 
 
 def _keep_shared(launch: Launch) -> list[str]:
-    """Return the shared options that leave the file and that a member keeps, with their values."""
+    """Return the shared options that are dropped from the file but that a member keeps using.
+
+    Each is returned as ``--name=value``. See :mod:`weftnet.options.shared`.
+    """
     dropped = set(launch.changed()).intersection(shared.FIELDS) - launch.explicit()
     files = KeyFiles(launch.options().db_prefix)
     if not dropped or not files.has_list:
@@ -227,7 +239,8 @@ def _keep_shared(launch: Launch) -> list[str]:
     from weftnet.control.membership.shared_options import store_shared
 
     before = launch.stored_context()
-    with suppress(ConfigError):  # up to release 0.5, a first host has not stored them itself
+    # Up to release 0.5, a network's first host did not store its shared options.
+    with suppress(ConfigError):
         store_shared(files, with_shared(options_of(before), explicit(before)))
     names = {declared(LaunchOptions)[field].name for field in dropped}
     return [f"{name}={value}" for name, value in shared.read(files.shared).items() if name in names]
@@ -242,20 +255,22 @@ def _check(launch: Launch, runner: Runner) -> None:
 
 @contextmanager
 def _storing(launch: Launch) -> Iterator[None]:
-    """Store the options if the block gets a node ready; otherwise restore what was stored."""
+    """Store the options if the block succeeds; otherwise restore what was stored before."""
     options = launch.options()
     record, files = PasswordRecord(options.db_prefix), KeyFiles(options.db_prefix)
     with ExitStack() as undo:
-        had_password = record.exists()  # it has to fit the options that stay
+        # After a failure, the password record must match the previous options again.
+        had_password = record.exists()
         undo.callback(lambda: record.save(had_password or files.members.exists()))
-        if launch.had_password():  # older releases have left no record
-            with suppress(ConfigError):  # the node tries again
+        if launch.had_password():  # older releases did not write the password record
+            with suppress(ConfigError):  # if this fails, the node writes the record itself
                 record.save(True)
         undo.callback(launch.restore)
         yield
         undo.pop_all()
     _save_or_warn(launch)
-    with suppress(ConfigError):  # the node may see other files
+    # Ignore errors, since the node may see other files than this process.
+    with suppress(ConfigError):
         for each in find_password(options.password_file, os.environ).warnings:
             if each.code is not WarningCode.NO_PASSWORD:
                 notify(f"{service.WARNING}{each}")
@@ -269,7 +284,7 @@ def _save_or_warn(launch: Launch) -> None:
 
 
 def _bring_back(launch: Launch, runner: Runner) -> None:
-    """Have the previous node run after a failed replacement, and say how things stand."""
+    """Make sure that the previous node runs after a failed replacement, and print the result."""
     state = "the previous node runs"
     try:
         if not runner.bring_back():

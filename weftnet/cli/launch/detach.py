@@ -1,6 +1,8 @@
-"""``weft launch --detach``: after it, the node runs in the background as the command says.
+"""Implements ``weft launch --detach``, which starts or updates a node in the background.
 
-Source of truth: docs/operate/service.md#stored-options.
+When the command succeeds, the node runs with the given options, whether or not it ran before.
+
+Ref: docs/operate/service.md#stored-options.
 """
 
 from __future__ import annotations
@@ -28,10 +30,13 @@ if TYPE_CHECKING:
 def detach(
     options: LaunchOptions, context: typer.Context, token: Token | None, *, has_stored: bool
 ) -> None:
-    """Start or update the node, and join by the token. An additional node stores no options.
+    """Start or update the node, and join a network by ``token`` if there is one.
+
+    ``has_stored`` is True for the host's own node. An additional node, which has another control
+    socket, stores no options.
 
     Raises:
-        WeftError: the node does not run as the command says, or the join has failed.
+        WeftError: the node does not run with these options, or the join has failed.
     """
     check_mtu(options)
     for line in variable_warnings(os.environ, in_pod=False):
@@ -45,7 +50,7 @@ def detach(
             outcome = converge.update(launch, runner)
             joined = None if token is None else joining.ask_node(own, token)
         elif running.is_running(own):
-            _check_foreign(options, context, launch, token)
+            _join_or_confirm(options, context, launch, token)
             return
         else:
             check_take_over(own)
@@ -55,7 +60,8 @@ def detach(
         outcome.changed |= has_stored and service.enable()
     if outcome.node == "started":
         notify(runner.summary)
-        for line in find_dependents(options):  # the node logs them, where nobody looks now
+        # The node logs these warnings too, but nobody reads the log of a detached launch.
+        for line in find_dependents(options):
             notify(line)
     if joined is not None or (own.peers and outcome.node != "kept"):
         joining.check_connected(own, joined)
@@ -67,10 +73,14 @@ def detach(
         outcome.print_json()
 
 
-def _check_foreign(
+def _join_or_confirm(
     options: LaunchOptions, context: typer.Context, launch: Launch, token: Token | None
 ) -> None:
-    """Have a node join that others have started, or confirm that it has these options."""
+    """Handle a running node that neither our units nor ``--detach`` have started.
+
+    With a token, the node joins. Otherwise the function confirms that the node has these options,
+    or raises ConfigError.
+    """
     own, outcome = launch.options(), Outcome()
     node = running.find(own.control_socket)
     if token is not None:
@@ -79,7 +89,7 @@ def _check_foreign(
         raise already_running(node and node.pid)
     elif launch.changes() or node.difference(own, launch.explicit().union(note.typed)):
         raise already_running(node.pid)
-    else:  # as under a unit of the user
+    else:  # for example, the user's own systemd unit runs the node
         converge.wait_for_api(own.http_addr)
         notify(converge.KEPT)
     if options.as_json:

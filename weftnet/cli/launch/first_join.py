@@ -1,4 +1,8 @@
-"""The join of a host whose node does not run, which can still take the network's options."""
+"""Joins a network by a token before the host's node starts.
+
+Since the node does not run yet, it can still take the network's shared
+options (:mod:`weftnet.options.shared`).
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ _UNSPENT = "The token is not used up"
 
 
 class FirstJoin:
-    """The join by one token. ``given`` are the fields of the user's options."""
+    """One attempt to join by a token. ``given`` are the field names of the options that are set."""
 
     def __init__(self, options: LaunchOptions, given: frozenset[str], token: Token) -> None:
         self._options, self._given, self._token = options, given, token
@@ -55,7 +59,7 @@ class FirstJoin:
     def run(self, peers: Sequence[str], insists: bool) -> JoinResult:
         """Join; see :func:`weftnet.cli.launch.joining.join_stopped`. Raises ConfigError."""
         options, token, files = self._options, self._token, self._files
-        find_password(options.password_file, os.environ)  # refuse a mistake first
+        find_password(options.password_file, os.environ)  # fail early if the password is unusable
         with RunLock(options.control_socket):
             name = PeerName.parse(peer_name(options))
             known = open_list(files, name)
@@ -65,7 +69,7 @@ class FirstJoin:
                 return JoinResult(applied=False, warning=joining.DISTRUSTED)
             if verdict is Verdict.IGNORE:
                 assert known is not None
-                with suppress(ConfigError):  # a node starts with a full disk, too
+                with suppress(ConfigError):  # a full disk must not keep the node from starting
                     storage.save(files, joining.noted(token, known))
                 return JoinResult(applied=False)
             try:
@@ -84,7 +88,10 @@ class FirstJoin:
         return await client.run(storage.load_joining_key(self._files), patient=patient)
 
     async def _accept(self, take: Callable[[socket.socket], None]) -> None:
-        """Listen in the node's place: on its port, and on the inviter's."""
+        """Accept connections in place of the node, so that the inviter can dial this host.
+
+        The method listens on the node's port, and on the port number that the inviter uses.
+        """
 
         async def serve(listener: Listener) -> None:
             while True:
@@ -93,14 +100,18 @@ class FirstJoin:
         with ExitStack() as held:
             async with anyio.create_task_group() as tasks:
                 for port in {self._options.port, self._token.addresses[0][1]}:
-                    with suppress(OSError):  # the host can still dial
+                    # Without a listener, this host can still dial the inviter.
+                    with suppress(OSError):
                         for listener in listen(self._host, port):
                             tasks.start_soon(serve, held.enter_context(listener))
                             self._is_listening = True
                 await anyio.sleep_forever()
 
     def _store(self, name: PeerName, known: Stored | None, admitted: Admitted) -> JoinResult:
-        """Store the list last, since a repeated launch then ignores the token."""
+        """Store the result of the join, and return it.
+
+        The member list is stored last, because a repeated launch ignores the token once it exists.
+        """
         stored = joining.conclude(self._token, name, admitted.key, known, admitted.response)
         if (joined := joining.outcome(name, known, stored)).applied:
             if settings := admitted.response.settings:
@@ -163,11 +174,12 @@ class FirstJoin:
             )
         try:
             routes = third_party_routes(options.bridge, options.db_prefix)
-        except PlatformError:  # the node warns of that
+        except PlatformError:  # the node itself warns if it cannot read the routes
             return
         allowed = parse_allowed(options.allow_overlap or ())
         for each in plan.ranges(IPv4Network(str(allocation.universe))):
-            # the node only warns of an IPv4 range that the user has given
+            # If the user has given the IPv4 range, the node only warns about an overlap, so do not
+            # refuse the join.
             if (route := find_overlap(each, routes, allowed)) and not (
                 is_given and each.version == 4
             ):

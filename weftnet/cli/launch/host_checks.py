@@ -1,4 +1,4 @@
-"""The refusals of a host on which a node cannot work, before anything is changed."""
+"""Checks that a node can work on this host, before a launch changes anything."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def check_kernel() -> None:
 
 
 def check_mtu(options: LaunchOptions) -> None:
-    """Refuse a wrong MTU before the host is changed; also one at which it would lose IPv6."""
+    """Raise OptionError if the MTU is invalid, or too small for a node with IPv6."""
     if not 0 < (mtu := options.parse_mtu()) < IPV6_MTU_MIN:  # 0 means auto
         return
     if Family.IPV6 in parse_plan(options.ipalloc_range6, options.ip_families).families:
@@ -29,12 +29,13 @@ def check_mtu(options: LaunchOptions) -> None:
 
 
 def check_take_over(options: ControlOptions) -> None:
-    """Raise ConfigError if the node is to replace Weave Net's rules, and its own are refused.
+    """Raise ConfigError if ``--adopt`` is to replace Weave Net's rules, but ours cannot be loaded.
 
-    After the take-over, a start with ``--adopt`` is one like any other: the option stays stored,
-    and a node without rules still forwards for its containers.
+    The check applies only to the take-over itself. ``--adopt`` stays stored afterwards, and a later
+    start must not fail, because a node without rules still forwards for its containers.
     """
-    if not options.adopt or capabilities.lacking("NET_ADMIN"):  # the node names that cause itself
+    # The node itself reports a missing NET_ADMIN.
+    if not options.adopt or capabilities.lacking("NET_ADMIN"):
         return
     from weftnet.migration.conflicts import takes_over
 
@@ -47,7 +48,7 @@ def check_take_over(options: ControlOptions) -> None:
 
 
 async def _rules_problem(options: ControlOptions) -> str:
-    # imported late: the supervisor would keep them in its memory for nothing
+    # Import these late, or the supervisor would keep the unused modules in its memory.
     from weftnet.host.firewall.firewall import try_rules
     from weftnet.host.firewall.missing_parts import port_security_problem
     from weftnet.host.service import HostSettings
@@ -58,7 +59,9 @@ async def _rules_problem(options: ControlOptions) -> str:
     if not settings.filters_packets or not await may_have_rules():
         return ""
     rules = settings.rules()
-    try:  # the range may not be known yet, and any other needs the same of the kernel
+    # The range may not be known yet. Use the default, since every range needs the same
+    # kernel features.
+    try:
         missing = await try_rules(rules, plan.ranges(IPv4Network(DEFAULT_RANGE)))
     except NftError as err:
         return err.reason

@@ -1,4 +1,4 @@
-"""What Ctrl-C, SIGTERM and a lost terminal do to a command that starts or replaces a node."""
+"""Handles SIGINT, SIGTERM and SIGHUP while a command starts or replaces a node."""
 
 from __future__ import annotations
 
@@ -11,12 +11,18 @@ from types import FrameType
 
 
 def unwinding() -> AbstractContextManager[None]:
-    """Treat SIGTERM and SIGHUP as Ctrl-C, or a new node would run on with options never stored."""
+    """Make SIGTERM and SIGHUP unwind the stack during the block, as Ctrl-C does.
+
+    Otherwise no clean-up would run, and a new node would go on with options that were never stored.
+    """
     return _handling(lambda number, _: sys.exit(128 + number), signal.SIGTERM, signal.SIGHUP)
 
 
 def uninterrupted() -> AbstractContextManager[None]:
-    """Let a replacement run to its end. The handler is no SIG_IGN, which the node would inherit."""
+    """Ignore the three signals during the block, so that a replacement runs to its end.
+
+    The function installs an empty handler, because the new node would inherit SIG_IGN.
+    """
     return _handling(lambda _number, _frame: None, signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 

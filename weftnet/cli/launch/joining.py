@@ -1,8 +1,11 @@
-"""``weft launch --join``: a running node joins by itself; for any other the command does, first.
+"""Implements ``weft launch --join``, which joins a network by a token from ``weft invite``.
 
-A token never enters the stored options, a file, or the command line of another process.
+If the node runs, the command passes the token to it, and the node joins. Otherwise the command
+itself joins before it starts the node (:mod:`weftnet.cli.launch.first_join`).
 
-Source of truth: docs/guides/members.md#join.
+A token is never written to the stored options, to a file, or to another process's command line.
+
+Ref: docs/guides/members.md#join.
 """
 
 from __future__ import annotations
@@ -36,7 +39,8 @@ from weftnet.members.tokens import Token, TokenError, TruncatedTokenError
 from weftnet.options.node import LaunchOptions
 from weftnet.state.key_files import KeyFiles
 
-#: The time for the first connection of a new member; also one over TCP, where UDP is blocked.
+#: Maximum time for a new member's first connection. It is long enough for the fallback to TCP if
+#: UDP is blocked.
 CONNECT_S: Final = max(scaled(45.0), 20.0)
 _QUIET_S: Final = 7.0
 _POLL_S: Final = 0.1
@@ -48,8 +52,9 @@ _OF_JOINING: Final = (
     WarningCode.PASSWORD_MISMATCH,
     WarningCode.ADDRESS_CONFLICT,
 )
-#: The time in which a ring that was seeded separately gives way, and then its conflicts show.
+#: Time for a separately seeded ring to give way to the network's ring.
 _RING_S: Final = 15.0
+#: Time for conflicts of this host's addresses to show after the first connection.
 _CLAIMS_S: Final = 2.0
 
 
@@ -105,20 +110,20 @@ def _parse_words(text: str, peers: list[str]) -> Token:
 
 
 def join_running(options: LaunchOptions, context: typer.Context, token: Token) -> JoinResult:
-    """Have a node join whose options stay, and wait for its connection. Raises WeftError."""
+    """Have the running node join without a restart; wait until it connects. Raises WeftError."""
     running.check_options(options, explicit(context) - {"peers"})
     note = _note(options)
     had = note.options.get("peers", []) if note else []
     joined = ask_node(options, token)
     if new_peers := [each for each in options.peers or () if each not in had]:
-        client.call(options.http_addr, "POST", "/connect", [("peer", one) for one in new_peers])
+        client.call(options.http_addr, "POST", "/connect", [("peer", peer) for peer in new_peers])
     check_connected(options, joined)
     announce_running(joined)
     return joined
 
 
 def announce_running(joined: JoinResult) -> None:
-    """Say whether the running node has used the token."""
+    """Print whether the running node has used the token."""
     done = "has joined" if joined.applied else "is a member already, and needs no token"
     notify(f"the running node {done}; see weft members")
 
@@ -135,7 +140,7 @@ def ask_node(options: LaunchOptions, token: Token) -> JoinResult:
         sockets, body = client.sockets_of(options.http_addr), {"Token": token.encode(), **more}
         return client.call_json(sockets, "POST", "/members/join", body, timeout_s=_REQUEST_S)
 
-    # a node of release 0.4, which leaves no note, takes no peers and returns null
+    # A node of release 0.4, recognised by its missing note, accepts no "Peers" and returns null.
     peers = _peers(options, token) if _note(options) else []
     with _explaining_wait():
         found = post(Peers=peers) if peers else post()
@@ -145,9 +150,9 @@ def ask_node(options: LaunchOptions, token: Token) -> JoinResult:
 def join_stopped(
     options: LaunchOptions, given: frozenset[str], token: Token, *, insists: bool = True
 ) -> JoinResult:
-    """Join before the node starts; ``given`` are the fields of the user's options.
+    """Join before the node starts. ``given`` are the field names of the options that are set.
 
-    Unless the command ``insists``, a member starts even if the inviter refuses the token.
+    If ``insists`` is False and the host is a member already, a failed join is only a warning.
 
     Raises:
         ConfigError: the join has failed.
@@ -156,29 +161,38 @@ def join_stopped(
     known = storage.load(KeyFiles(options.db_prefix))
     if known is not None and token.id in known.history.tokens:
         return JoinResult(applied=False)
-    from weftnet.cli.launch.first_join import FirstJoin  # a repeated launch needs no TLS
+    # Imported late, since a repeated launch needs no TLS.
+    from weftnet.cli.launch.first_join import FirstJoin
 
     with _explaining_wait():
         return _announced(FirstJoin(options, given, token).run(_peers(options, token), insists))
 
 
 def join_before_start(options: LaunchOptions, given: frozenset[str], token: Token) -> None:
-    """Join for a node in the foreground, which may stand by for another. Raises WeftError."""
+    """Join before a foreground node starts. Raises WeftError.
+
+    If this node is a standby and the host is no member yet, the running node joins instead.
+    """
     if not (options.standby and running.is_running(options)):
         try:
             join_stopped(options, given, token, insists=False)
-        except ConfigError as err:  # a service would otherwise try again for ever
+        except ConfigError as err:  # StartRefusedError keeps systemd from retrying for ever
             raise StartRefusedError(str(err)) from err
     elif not KeyFiles(options.db_prefix).has_list:
         ask_node(options, token)
 
 
 def _peers(options: LaunchOptions, token: Token) -> list[str]:
-    """List the user's peers as ``HOST:PORT``; without a port, with the inviter's and our own."""
+    """List the user's peers as ``HOST:PORT``.
+
+    A peer without a port is listed with both the inviter's port and this node's port.
+    """
     ports = dict.fromkeys((token.addresses[0][1], options.port))
     split = map(split_host_port, options.peers or ())
     return [
-        join_host_port(host, one) for host, port in split for one in ([port] if port else ports)
+        join_host_port(host, port)
+        for host, given in split
+        for port in ([given] if given else ports)
     ]
 
 

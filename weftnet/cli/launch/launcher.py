@@ -1,18 +1,19 @@
-"""The launcher: a command that starts a node in the background, or replaces the running one.
+"""Starts a node in the background, or replaces the running node by a handover.
 
-A replacement is the handover of a standby, in four steps:
+The command that does this is called the launcher. A replacement has four steps:
 
-1. The successor starts with ``--standby``, checks its options, and reports that it is prepared.
-2. The launcher tells the predecessor to step aside. That one stops its control, and releases the
-   node's lock; its router keeps forwarding.
+1. The new node (the successor) starts with ``--standby``, checks its options, and reports that it
+   is prepared.
+2. The launcher signals the running node (the predecessor) to step aside. The predecessor stops its
+   control and releases the node's lock, but its router keeps forwarding.
 3. The successor's control starts, its router takes over, and it reports that it is ready.
 4. The launcher names the successor to systemd as the main process, and ends the predecessor.
 
-If the successor ends before step 4, the predecessor goes on. Releases up to 0.5 cannot step aside,
+If the successor ends before step 4, the predecessor resumes. Releases up to 0.5 cannot step aside,
 so for them step 4 takes the place of step 2.
 
-Under systemd the launcher is the unit's ``ExecReload=``. So the successor is in the unit's cgroup,
-and has the sandbox and the variables that the unit has now.
+Under systemd the launcher is the unit's ``ExecReload=``. The successor is therefore in the unit's
+cgroup, and has the unit's current sandbox and variables.
 
 Ref: sd_notify(3), MAINPID=; systemd.service(5), NotifyAccess=.
 """
@@ -39,7 +40,8 @@ from weftnet.cli.launch.running import Node
 from weftnet.control.run_lock import REPLACE_NAME, RunLock
 from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
 
-#: The time for a successor to get ready; less than its predecessor stays aside.
+#: Maximum time for a successor to become ready. It must be shorter than the time for which the
+#: predecessor stays aside (``_ASIDE_S`` in the supervisor).
 _REPLACE_S: Final = 100.0
 _QUIET_S: Final = 3.0
 _END_S: Final = 20.0
@@ -47,7 +49,7 @@ _POLL_S: Final = 0.05
 
 
 class _Process:
-    """A process that need not be a child, as a context manager. It may have ended."""
+    """A context manager for a process, which need not be a child and may already have ended."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -80,7 +82,7 @@ class _Process:
 
 
 class _NewNode:
-    """A ``weft launch`` that this process has started, and which reports to it."""
+    """A ``weft launch`` that this process has started, and that reports to it by sd_notify."""
 
     def __init__(self, process: _Process, receiver: NotifyReceiver, manager: Notifier) -> None:
         self.process = process
@@ -89,9 +91,10 @@ class _NewNode:
         self._reported: set[str] = set()
 
     def reports(self, variable: str, deadline_s: float | None = None) -> bool | None:
-        """Wait until the node has sent this variable; return False if it ends, None if it is late.
+        """Wait until the node sends this sd_notify variable, and return True.
 
-        A node that is ready has nothing more to report; without a predecessor it never stands by.
+        Returns False if the node ends, and None at the deadline. READY also ends the wait, because
+        a node that finds no predecessor never reports that it is prepared.
         """
         while True:
             while (message := self._receiver.receive()) is not None:
@@ -123,7 +126,7 @@ def start(
 
 
 def replacing(control_socket: Path) -> AbstractContextManager[None]:
-    """Make ``weft stop`` wait during the block: it would end only one of two nodes."""
+    """Make ``weft stop`` wait during the block, because it would end only one of the two nodes."""
     return RunLock(control_socket, REPLACE_NAME).in_turn(lambda _: None)
 
 
@@ -169,7 +172,10 @@ def replace(
 
 
 def goes_on(predecessor: Node, control_socket: Path) -> bool:
-    """Wait until a node whose successor has failed has the lock again; return False if it ends."""
+    """Wait until the predecessor has its lock again after a failed replacement.
+
+    Returns False if the predecessor ends, or does not get the lock in time.
+    """
     deadline_s = time.monotonic() + _END_S
     with _Process(predecessor.pid) as process:
         while RunLock(control_socket).holder() != predecessor.pid:
@@ -193,7 +199,9 @@ def _launched(
 
 
 def _spawn_orphan(argv: Sequence[str], environ: Mapping[str, str], log: IO[bytes] | None) -> int:
-    """Start a process whose parent is init: systemd waits only for a main process of its own.
+    """Start a process by a double fork, so that init becomes its parent; return its PID.
+
+    systemd can wait for a unit's main process only if that process is its own child.
 
     Raises:
         ConfigError: the process cannot be started.

@@ -1,4 +1,4 @@
-"""The file by which the supervisor shows a readiness probe that the node is ready."""
+"""Maintains the file of ``--ready-file``, which shows a readiness probe that the node is ready."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import anyio
 
 from weftnet.base.log import kv
 
-#: A node that stood by stays ready for this long while it takes over.
+#: Time for which a former standby still counts as ready while it takes over.
 _TAKE_OVER_S: Final = 10.0
 _STARTING: Final = "control is starting"
 
@@ -21,11 +21,13 @@ log = logging.getLogger(__name__)
 class ReadyFile:
     """The file for a pod's readiness probe: ``path``, if given, exists while the node is ready.
 
-    With ``serves_pods`` a router that forwards is not enough: control has to report once that there
-    is no fault. Later faults do not count, also those of a restarted control: if all nodes share
-    one, Kubernetes would replace all pods at once. The reason for which the pod is not ready is in
-    a second file, ``path`` with the suffix ``.reason``.
-    A write that fails is repeated at the next keep-alive of a child.
+    With ``serves_pods``, a forwarding router is not enough: control must also have reported
+    once that it has no fault. Faults that control reports later are ignored, even after
+    control has restarted. Otherwise a fault that all nodes share would make Kubernetes replace
+    all pods at once. The reason why the pod is not ready is in a second file, ``path`` with
+    the suffix ``.reason``.
+
+    A failed write is repeated at the next keep-alive of a child.
     """
 
     def __init__(self, path: Path | None, *, serves_pods: bool) -> None:
@@ -38,7 +40,7 @@ class ReadyFile:
         self._is_stale = False
 
     def reset(self) -> None:
-        """Remove the file, at the start and at the end."""
+        """Remove the file. The supervisor calls this when it starts and when it ends."""
         self._stands_by = self._forwards = False
         self._write()
 
@@ -49,7 +51,7 @@ class ReadyFile:
         self._write()
 
     async def take_over(self) -> None:
-        """End the readiness of a standby, after the time that it may need to serve."""
+        """Stop counting the node as a ready standby, once it has had time to take over."""
         await anyio.sleep(_TAKE_OVER_S)
         if self._stands_by:
             self._stands_by = False
@@ -73,7 +75,7 @@ class ReadyFile:
             self._write()
 
     def hangs(self, child: str) -> None:
-        """Record that a child hangs. That lasts until it responds, or its replacement does."""
+        """Record that a child hangs. The node is not ready until it or its replacement responds."""
         self._hung.add(child)
         self._write()
 

@@ -1,4 +1,8 @@
-"""The two ways in which a host's node runs by itself: under systemd, or as a background process."""
+"""Defines the runners, which start and replace a detached node.
+
+:class:`Services` runs the node under systemd, and :class:`Background` as a plain background
+process. Both classes have the same methods, which :mod:`weftnet.cli.launch.converge` calls.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +21,15 @@ from weftnet.options.settings import is_variable
 
 #: The log of a node without systemd.
 LOG: Final = Path("/var/log/weft.log")
-#: Its substitute, in memory, on a disk that refuses the file.
+#: The log file, in memory, that is used if the disk is full, read-only or broken.
 _VOLATILE_LOG: Final = Path("/run/weft.log")
 
 
 class Services:
     """The node under its systemd ``units``, which take their options from the stored file.
 
-    ``node`` is None if they are inactive or no lock names it, as for the two services of 0.5.
+    ``node`` is None if the units are inactive, or if the node holds no lock. The latter is the case
+    for the separate control and router services of release 0.5.
     """
 
     summary = "the node is running, and starts at every boot; see weft status"
@@ -39,7 +44,7 @@ class Services:
         return launch.variables
 
     def outdated(self, launch: Launch) -> list[str]:
-        """List what a new node would have newer than the running one, besides its settings."""
+        """List the changes since the node's start that are not settings, such as the release."""
         if self.node is None:
             return [RELEASE]
         return self.node.outdated(launch.options(), self.environ(launch))
@@ -47,7 +52,8 @@ class Services:
     def start(self, launch: Launch) -> None:
         """Start the node. Raises ConfigError."""
         launch.save(with_once=True)
-        # the node renames Weave Net's file, and its units may write only to its own directories
+        # The node renames Weave Net's state file, so allow the units to write to that directory.
+        # Normally they may write only to their own directories.
         adopted = launch.options().adopt_db
         with service.writing_to(Path(adopted).parent if adopted else None, self.units):
             service.start(self.units)
@@ -70,7 +76,9 @@ class Services:
             )
 
     def bring_back(self) -> bool:
-        """Have a node run after a failed :meth:`replace`; return False if the user has stopped it.
+        """Make sure that a node runs after a failed :meth:`replace`.
+
+        Returns False if the user has stopped the service.
 
         Raises:
             ConfigError: the node does not start.
@@ -80,18 +88,24 @@ class Services:
         if self._restarted:
             service.restart(self._restarted)
         elif service.has_failed(self.units[0]):
-            # a node of release 0.5 cannot go on once its successor is the main process
+            # A node of release 0.5 cannot resume once its successor has become the main process.
             service.restart(self.units)
         return True
 
     def _has_options(self, launch: Launch) -> bool:
-        """Return whether the node has the launch's options; variables it reads from the file."""
+        """Return whether the node runs with the launch's options.
+
+        Variables are not compared, because the node reads them from the file itself.
+        """
         node = running.find(launch.options().control_socket)
         own = None if node is None else node.settings
         return own is not None and all(map(is_variable, own.differing(launch.settings)))
 
     def _concerns_router(self, launch: Launch) -> bool:
-        """Return whether the router has to restart too; as a service it reads only variables."""
+        """Return whether the router's service must restart too.
+
+        That service takes no options, so only a changed variable or release concerns it.
+        """
         own = self.node and self.node.settings
         if own is None or RELEASE in self.outdated(launch):
             return True
@@ -118,7 +132,7 @@ class Background:
         return os.environ | launch.settings.to_environ()
 
     def outdated(self, launch: Launch) -> list[str]:
-        """List what a new node would have newer than the running one, besides its settings."""
+        """List the changes since the node's start that are not settings, such as the release."""
         assert self.node is not None
         found = self.node.outdated(launch.options(), self.environ(launch))
         return found if RELEASE in found or self.node.runs_this_program() else [*found, RELEASE]
@@ -135,7 +149,7 @@ class Background:
             self._logging(lambda log: launcher.replace(node, _arguments(launch), environ, log))
 
     def bring_back(self) -> bool:
-        """Have the previous node run after a failed :meth:`replace`. Raises ConfigError."""
+        """Get the previous node running after a failed :meth:`replace`. Raises ConfigError."""
         assert self.node is not None
         assert self._previous is not None
         if not launcher.goes_on(self.node, self._control_socket):
@@ -149,7 +163,12 @@ class Background:
         self._logging(lambda log: launcher.start(arguments, environ, log, explain_wait))
 
     def _logging(self, gets_ready: Callable[[IO[bytes]], bool]) -> None:
-        """Launch a node with the log. Raises ConfigError with the reason that a failed one logs."""
+        """Call ``gets_ready``, which launches a node, with the open log file.
+
+        Raises:
+            ConfigError: the node did not become ready. The message is the reason that it
+                has logged.
+        """
         with self._open_log() as log:
             begin = log.tell()
             if not gets_ready(log):
@@ -176,9 +195,10 @@ def _arguments(launch: Launch) -> list[str]:
 
 
 def find_running(control_socket: Path, *, is_hosts_own: bool) -> Runner | None:
-    """Return what runs the node with this socket; None if it is down, or others have started it.
+    """Return the runner of the node with this control socket.
 
-    Only the host's own node, as opposed to an additional one, may be a service.
+    Returns None if the node is down, or if neither our units nor ``--detach`` started it. Only the
+    host's own node can be a service; an additional node with another control socket cannot.
     """
     node = running.find(control_socket)
     units = service.units() if is_hosts_own else ()
@@ -188,6 +208,6 @@ def find_running(control_socket: Path, *, is_hosts_own: bool) -> Runner | None:
 
 
 def for_start(control_socket: Path, *, is_hosts_own: bool) -> Runner:
-    """Return what starts a node that does not run."""
+    """Return the runner that starts a stopped node."""
     units = service.units() if is_hosts_own else ()
     return Services(units, None) if units else Background(None, control_socket)

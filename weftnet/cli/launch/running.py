@@ -1,6 +1,9 @@
-"""The node that runs on this host, as other commands see it: its note, and its process.
+"""Lets a command find the node that runs on this host, and read how it was launched.
 
-A node writes the note into its lock file. Source of truth: docs/operate/service.md#stored-options.
+A node writes a note (:class:`Note`) with its options and settings into its lock file. Other
+commands read that note, and the node's command line and environment in /proc.
+
+Ref: docs/operate/service.md#stored-options.
 """
 
 from __future__ import annotations
@@ -28,14 +31,17 @@ from weftnet.options.env_file import WITHOUT_OPTION
 from weftnet.options.node import LaunchOptions
 from weftnet.options.settings import Settings, digest
 
-#: Options that say only how a node has started.
+#: The fields of the options that only concern how a node was started. The note omits them.
 _OF_START: Final = frozenset(("standby", "ready_file"))
 PASSWORD: Final = "the password"
 RELEASE: Final = "the installed release"
 
 
 class _Installation(NamedTuple):
-    """A file of the installation that runs. The node has pinned it, so its inode is not reused."""
+    """Identifies the installed release by the inode of one of its files.
+
+    The node has pinned that file (:mod:`weftnet.base.pinned_files`), so the inode is not reused.
+    """
 
     path: str
     inode: int
@@ -49,15 +55,15 @@ class _Installation(NamedTuple):
 
 
 class Note(msgspec.Struct):
-    """What a node says of its launch. Release 0.5 has only the first three fields."""
+    """A node's record of its launch. The note of release 0.5 has only the first three fields."""
 
     options: Words
-    #: The fields of the options on its command line.
+    #: The field names of the options on the node's command line.
     typed: list[str]
-    #: Whether a service manager or ``--detach`` has started it.
+    #: Whether a service manager or ``--detach`` has started the node.
     is_detached: bool
     settings: Settings | None = None
-    #: The digests of what the node has taken from elsewhere than its settings, by name.
+    #: The digests of the node's inputs besides its settings, such as the password, by name.
     inputs: dict[str, str] = {}
     installation: _Installation | None = None
 
@@ -74,7 +80,7 @@ class Node(NamedTuple):
 
     @property
     def settings(self) -> Settings | None:
-        """The settings of its launch; None in the foreground, and for earlier releases."""
+        """The settings of the node's launch; None for a foreground node or an earlier release."""
         return None if self.note is None else self.note.settings
 
     def arguments(self) -> list[str]:
@@ -82,7 +88,8 @@ class Node(NamedTuple):
         words = self._read("cmdline")
         if "launch" not in words:
             raise ConfigError(f"cannot read the command line of the node (pid {self.pid})")
-        added = ["--standby"] * (REPLACES in self.environ())  # by the launcher
+        # Omit the --standby that the launcher has added.
+        added = ["--standby"] * (REPLACES in self.environ())
         return words[words.index("launch") + 1 + len(added) :]
 
     def interpreter(self) -> Path:
@@ -113,24 +120,30 @@ class Node(NamedTuple):
         return self.settings is not None and not self.settings.differing(settings)
 
     def outdated(self, options: LaunchOptions, environ: Mapping[str, str]) -> list[str]:
-        """List what a node with these options and variables would have newer than this one.
+        """List the inputs that have changed since this node's start, such as password or release.
+
+        The node's note is compared with what a node with ``options`` and ``environ`` would get now.
 
         Raises:
-            ConfigError: such a node would not start, since its password file is of no use.
+            ConfigError: such a node would not start, because its password file is unusable.
         """
         find_password(options.password_file, environ)
         if (note := self.note) is None or note.installation is None:
             return [RELEASE]
         wanted = _inputs(options, environ)
         found = [name for name, value in wanted.items() if note.inputs.get(name) != value]
-        # otherwise a missing password is no change: this process may not see the node's source
+        # A missing password counts as a change only with --no-password, because this process may be
+        # unable to see where the node got its password from.
         if options.no_password and PASSWORD in note.inputs:
             found.append(PASSWORD)
         is_replaced = note.installation != _Installation.at(note.installation.path)
         return [*found, RELEASE] if is_replaced else found
 
     def difference(self, options: LaunchOptions, fields: Iterable[str]) -> str:
-        """Return the first of these fields in which the node is known to differ, or ""."""
+        """Return the first of ``fields`` in which the node is known to differ from ``options``.
+
+        Returns "" if there is none.
+        """
         if self.note is None:
             return ""
         words, own = _words(options), self.note.options
@@ -171,7 +184,10 @@ def find(control_socket: Path) -> Node | None:
 
 
 def is_running(options: LaunchOptions) -> bool:
-    """Return whether a node runs here, even one of two services. Raises ConfigError."""
+    """Return whether a node runs here, even as separate control and router services.
+
+    Raises ConfigError if a lock cannot be read.
+    """
     if find(options.control_socket) is not None:
         return True
     with socket.socket(socket.AF_UNIX) as probe:

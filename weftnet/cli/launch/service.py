@@ -1,6 +1,6 @@
-"""The systemd services of a node: started by ``launch --detach``, disabled by ``reset``.
+"""Controls a node's systemd units, which ``weft launch --detach`` starts and ``reset`` disables.
 
-Other network namespaces of the host, such as those of a lab, have nothing to do with its services.
+A command in another network namespace, such as that of a lab, never touches the host's units.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from weftnet.linux import uapi
 from weftnet.linux.syscalls import setns
 
 UNIT: Final = "weft.service"
-#: The same node as two services, in the order of their start.
+#: The units that run control and router as separate services, in the order of their start.
 SPLIT_UNITS: Final = ("weft-control.service", "weft-router.service")
-#: Begins a message that is not the reason of a failed start.
+#: The prefix of a warning. :func:`find_reason` skips such lines in the log of a failed start.
 WARNING: Final = "warning: "
 _POLL_S: Final = 0.1
-#: An older error in the journal may be that of another failure.
+#: Maximum age of a journal entry that explains a failure. An older one may belong to another.
 _RECENT_S: Final = 60.0
 _BOOTED: Final = Path("/run/systemd/system")
 
@@ -45,22 +45,23 @@ def is_running(names: Sequence[str], pid: int | None) -> bool:
     """Return whether these units run a node; ``pid`` is the holder of a node's lock, if any."""
     if not names or pid == 0:  # 0 is a process of another pid namespace
         return False
-    if pid is None:  # the node has another control socket, or is the two services of 0.5
+    # The node has another control socket, or runs as the two services of release 0.5.
+    if pid is None:
         return _succeeds("is-active", names[0])
     return _property(names[0], "MainPID") == str(pid)
 
 
 def is_stopped(unit: str) -> bool:
     """Return whether somebody has stopped a unit or queued its stop, as opposed to a failure."""
-    # a queued stop may be waiting for the caller's own unit, so this does not wait for it
+    # Do not wait for a queued stop, because that stop may itself wait for the caller's unit.
     if "stop" in _systemctl("list-jobs", "--no-legend", unit).stdout.split():
         return True
     while (state := _property(unit, "ActiveState")) == "deactivating":
         time.sleep(_POLL_S)
     if state != "failed":
         return state == "inactive"
-    # A stop that interrupts a start or a reload leaves the unit failed too. Only after such a stop,
-    # or the node's refusal to start, does a unit with Restart= stay in that state.
+    # A stop that interrupts a start or a reload also leaves the unit "failed". A unit with Restart=
+    # stays in that state only after such a stop, or after the node has refused to start.
     has_refused = _property(unit, "ExecMainStatus") == str(StartRefusedError.exit_code)
     return not has_refused and _property(unit, "Restart") in ("on-failure", "always")
 
@@ -71,7 +72,10 @@ def has_failed(unit: str) -> bool:
 
 
 def failure(unit: str) -> str | None:
-    """Return why a unit has failed or keeps starting; "" if it has not said, None if it has not."""
+    """Return the reason why a unit has failed or keeps restarting.
+
+    Returns "" if the node has logged no reason, and None if the unit has not failed.
+    """
     state = _property(unit, "ActiveState")
     if state == "activating" or (state == "failed" and not is_stopped(unit)):
         return find_reason(_journal(unit, time.time() - _RECENT_S))
@@ -85,7 +89,7 @@ def start(names: Sequence[str]) -> None:
         ConfigError: the node does not start; the units are stopped again.
     """
     try:
-        # "start" would join an attempt that is under way, with the previous options
+        # Use "restart", because "start" would join a start in progress that has the old options.
         restart(names, cancels_stop=True)
     except BaseException:
         _succeeds("stop", *names)
@@ -104,12 +108,12 @@ def restart(names: Sequence[str], *, cancels_stop: bool = False) -> None:
 
 
 def hands_over(names: Sequence[str]) -> bool:
-    """Return whether a reload of these units replaces the node; in earlier releases it does not."""
+    """Return whether a reload of these units replaces the node. Units of earlier releases don't."""
     return "weft reload" in _property(names[0], "ExecReload")
 
 
 def reload() -> None:
-    """Reload weft.service. Raises as :func:`restart`."""
+    """Reload weft.service. Raises ConfigError, as :func:`restart` does."""
     _run_job("reload", UNIT)
 
 
@@ -147,7 +151,7 @@ def writing_to(directory: Path | None, names: Sequence[str]) -> Iterator[None]:
 
 
 def enable() -> bool:
-    """Have the node's units start at every boot; return whether they did not before.
+    """Enable the node's units at boot; return True if they were not enabled before.
 
     Raises:
         ConfigError: systemd refuses.
@@ -176,7 +180,7 @@ def find_reason(log: str) -> str:
 
 
 def is_on_host() -> bool:
-    """Return whether this process is known to share network and mounts with the init process."""
+    """Return whether this process is known to be in init's network and mount namespaces."""
     try:
         return _shares("net") and _shares("mnt")
     except OSError:
@@ -184,7 +188,10 @@ def is_on_host() -> bool:
 
 
 def enter_host_mounts() -> None:
-    """Leave a sandbox's view of the host's own root, as a package manager's service may have."""
+    """Enter init's mount namespace, if this process only has a sandboxed view of the host's root.
+
+    A package manager's service may run ``weft reload`` in such a sandbox.
+    """
     with suppress(OSError):  # without the privilege, this process cannot change the node either
         is_same = Path("/proc/1/root").samefile("/") and _shares("net")
         if _BOOTED.is_dir() and is_same and not _shares("mnt"):
@@ -211,7 +218,7 @@ def _property(unit: str, name: str) -> str:
 
 
 def _systemctl(*words: str) -> subprocess.CompletedProcess[str]:
-    """Run systemctl in a session of its own, since a job goes on after Ctrl-C in any case."""
+    """Run systemctl in its own session, out of reach of Ctrl-C, which would not stop the job."""
     argv = ["systemctl", *words]
     return subprocess.run(
         argv, capture_output=True, text=True, errors="replace", check=False, start_new_session=True

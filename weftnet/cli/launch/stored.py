@@ -1,6 +1,9 @@
-"""The stored settings of this host's node: their file, and how a launch uses and changes them.
+"""Reads and writes the stored settings of this host's node, in ``weft.env``.
 
-Source of truth: docs/operate/service.md#stored-options.
+:class:`Stored` is the file. :class:`Launch` combines its options with those of a command. Options
+are "staged" while they wait in a second file for a reload of the service to try them.
+
+Ref: docs/operate/service.md#stored-options.
 """
 
 from __future__ import annotations
@@ -37,18 +40,19 @@ from weftnet.options.settings import ONCE, Change, Settings
 from weftnet.options.variables import SECRETS
 
 ENV_FILE: Final = Path("/etc/weft/weft.env")
-#: For a node in namespaces of its own, as in a lab, which shares /etc with the host's node.
+#: The settings file of a node in its own namespaces, as in a lab. Such a node shares /etc with the
+#: host's node, and so cannot use the same file.
 GUEST_FILE: Final = Path(f"{DEFAULT_PREFIX}launch.env")
-#: Set for a service whose WEFT_ARGS are staged ones, which the file does not have yet.
+#: This variable is set for a service whose WEFT_ARGS are staged, and not yet in the file.
 STAGED: Final = "WEFT_STAGED"
-#: Options that leave the stored ones in use, if a launch has no others.
+#: A launch that has no options other than these uses the stored options.
 _KEEPING: Final = (ONCE - {"no_stored_options"}) | {"resume", "standby"}
 #: The options that ``--no-password`` removes.
 PASSWORDS: Final = ("password", "password_file", "old_password_file")
 
 
 class Stored:
-    """The file as it was when the command began; it may be missing.
+    """The settings file, as it was when the command began. The file need not exist.
 
     Raises:
         ConfigError: the file cannot be read, or has a mistake.
@@ -68,9 +72,10 @@ class Stored:
         return {name: each for name, each in words.items() if each and name in typed}
 
     def save(self, arguments: list[str] | None) -> None:
-        """Store these options; None removes their line. Raises ConfigError."""
+        """Store these options; None removes WEFT_ARGS from the file. Raises ConfigError."""
         present = self._read()
-        is_edited = present != self._written  # the other lines then stay as they are now
+        # If somebody has edited the file meanwhile, keep those edits.
+        is_edited = present != self._written
         content = present if is_edited else self._content
         file = EnvFile(content, str(self.path))
         if ARGS not in file.variables or arguments != file.arguments:
@@ -93,9 +98,13 @@ class Stored:
 
     @contextmanager
     def staging(self, arguments: list[str]) -> Iterator[None]:
-        """Offer these options to a reload, unless the file has them. Raises ConfigError."""
+        """Stage these options for a reload during the block, unless the file already has them.
+
+        Raises ConfigError if the staged file cannot be written.
+        """
         staged = staged_path(self.path)
-        is_new = arguments != self.file.arguments  # otherwise remove what a power cut has left
+        # If the options are not new, remove any staged file that a power cut has left.
+        is_new = arguments != self.file.arguments
         if is_new or staged.exists():
             _write(staged, EnvFile(b"", "").with_arguments(arguments) if is_new else b"")
         try:
@@ -114,7 +123,7 @@ class Stored:
 
 
 def staged_path(path: Path) -> Path:
-    """Return the file in which a command offers options to the reload that it waits for."""
+    """Return the file in which a command stages options for the reload that it waits for."""
     return path.with_name(f".{path.name}.staged")
 
 
@@ -126,11 +135,14 @@ def _write(path: Path, content: bytes) -> None:
 
 
 class Launch:
-    """The settings with which a command wants the node to run, next to the ``stored`` ones.
+    """The settings with which a command wants the node to run, and the ``stored`` settings.
 
-    ``changes`` replace all stored options, or with ``keeps`` only those of their own fields; no
-    words remove an option. An additional node has nothing stored. ``arguments`` are the words to
-    store, and ``once`` those that count only for this launch.
+    Without ``keeps``, ``changes`` replace all stored options. With ``keeps``, they replace only the
+    options that they name, and an empty list of words removes an option. ``stored`` is None for an
+    additional node, which has another control socket and stores nothing.
+
+    The attribute ``arguments`` has the words to store. The attribute ``once`` has the words that
+    apply only to this launch.
 
     Raises:
         StartRefusedError: the stored options are needed, and are invalid.
@@ -144,7 +156,8 @@ class Launch:
         self.path = "" if stored is None else str(stored.path)
         self.variables = self._file.variables
         self._keeps = keeps
-        #: False for weft set and an upgrade, which neither list nor write what they keep.
+        #: False for ``weft set`` and an upgrade, which neither print nor rewrite the options
+        #: they keep.
         self._is_launch = False
         try:
             self._before = {} if stored is None else stored.words()
@@ -162,10 +175,10 @@ class Launch:
 
     @classmethod
     def of(cls, context: typer.Context, options: LaunchOptions, stored: Stored | None) -> Self:
-        """Return the settings of ``weft launch``: the stored ones, if it has no options itself."""
+        """Return the settings of ``weft launch``. A launch without options uses the stored ones."""
         keeps = typed_in(context) <= _KEEPING
         gone = [*(PASSWORDS if options.no_password else ()), *["peers"] * options.resume]
-        # the caller's variables, such as WEAVE_MTU, change single options
+        # The caller's variables, such as WEAVE_MTU, change their own options and keep all others.
         changes: Words = {field: [] for field in gone} | given(options, typed_in(context))
         launch = cls(stored, changes, keeps=keeps, no_password=options.no_password)
         launch._is_launch = True
@@ -176,17 +189,17 @@ class Launch:
         return options_of(self._context)
 
     def explicit(self) -> frozenset[str]:
-        """Return the fields of the options that the words to store or a variable set."""
+        """Return the field names of the options that ``arguments`` or a variable set."""
         return explicit(self._context)
 
     @cached_property
     def _context(self) -> Any:
-        """The parsed options. This process gets the file's variables, unless it has its own."""
+        """The parsed options. This also sets the file's variables in this process, if unset."""
         os.environ.update({k: v for k, v in self.variables.items() if not os.environ.get(k)})
         return parse([*self.once, *self.arguments], self.path)
 
     def stored_context(self) -> Any:
-        """Return the options that were stored before, as :func:`parse` does."""
+        """Return the parsed context of the options that were stored before; see :func:`parse`."""
         return parse(command_line(self._before), self.path)
 
     def had_options(self) -> bool:
@@ -222,12 +235,16 @@ class Launch:
             yield [f"{verb} the options in {self.path}:", *map(str, changes)]
 
     def save(self, *, with_once: bool = False) -> None:
-        """Store the options; ``with_once`` for the start of a service. Raises ConfigError."""
+        """Store the options. Raises ConfigError.
+
+        ``with_once`` also stores the words in ``once``, which a starting service can only
+        read there.
+        """
         if self._stored is not None and (self._is_launch or self.changed() or self.once):
             self._stored.save([*(self.once if with_once else ()), *self.arguments])
 
     def staging(self) -> AbstractContextManager[None]:
-        """Offer the options to a reload of the service during the block. Raises ConfigError."""
+        """Stage the options for a reload of the service during the block. Raises ConfigError."""
         assert self._stored is not None
         return self._stored.staging([*self.once, *self.arguments])
 
@@ -238,10 +255,11 @@ class Launch:
 
 
 def correct_service(words: list[str], path: Path, environ: MutableMapping[str, str]) -> list[str]:
-    """Check the file of a service, and correct what systemd has misread; return the command line.
+    """Check a service's settings file, correct what systemd has misread, and return the words.
 
-    Everything else stays as systemd has passed it, so drop-ins keep their effect. ``environ`` also
-    gets the settings of this launch.
+    ``words`` is the service's command line. Everything that systemd has read correctly stays as it
+    was passed, so drop-ins keep their effect. The function corrects ``environ`` in place, and adds
+    the settings of this launch to it.
 
     Raises:
         StartRefusedError: the file has a mistake.
@@ -266,7 +284,7 @@ def correct_service(words: list[str], path: Path, environ: MutableMapping[str, s
         if ARGS in misread:
             arguments = file.arguments
             words = [words[0], *with_words(words[1:], passed, arguments)]
-    if _position(words, arguments) is None:  # a drop-in has left the variable out
+    if _position(words, arguments) is None:  # a drop-in has left $WEFT_ARGS out of ExecStart=
         arguments = words[1:]
     if words[:1] != ["router"]:
         environ.update(Settings.of(arguments, variables, str(path)).to_environ())
@@ -294,7 +312,7 @@ def _replace(path: Path, content: bytes) -> None:
         path.unlink(missing_ok=True)
         return
     path.parent.mkdir(exist_ok=True, mode=0o700 if path == GUEST_FILE else 0o755)
-    mode, owner = 0o600, None  # the operator may add a password
+    mode, owner = 0o600, None  # a new file is private, since the operator may add a password
     if path.exists():
         old = path.stat()
         mode, owner = stat.S_IMODE(old.st_mode), (old.st_uid, old.st_gid)

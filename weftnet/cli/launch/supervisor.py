@@ -1,33 +1,37 @@
-"""The supervisor of ``weft launch``, which runs control and router as child processes.
+"""The supervisor of ``weft launch`` runs control and router as child processes.
 
 Start: both children import their modules at the same time, but the router then waits until control
-is ready. So a wrong option or peers file ends everything before the host is changed. The service
-manager gets READY when control reports that the router forwards. The router of a node that the
-spare runs does not wait: its options have worked before.
+is ready. A wrong option or peers file therefore ends the node before the host is changed. The
+service manager gets READY when control reports that the router forwards. If the spare of a pod
+(:mod:`weftnet.kube_pod.spare`) runs the node, the router does not wait, because the options have
+worked before.
 
-Crashes: if a child exits with 1 or 78 before the node was ever ready, it has printed the reason.
-The supervisor then exits with the same code. After any other exit the child is restarted with
-back-off (:class:`RestartDelay`). The other child keeps running: a router without control keeps
-forwarding, and control without a router waits.
+Crashes: if a child exits with 1 or 78 before the node was ever ready, it has refused to start and
+printed the reason. The supervisor then exits with the same code. After any other exit the child is
+restarted with back-off (:class:`RestartDelay`). The other child keeps running: a router without
+control keeps forwarding, and control without a router waits.
 
-Stop (SIGTERM, SIGINT): the router ends first, then control. So the router never sees its link
-break, and control can report events up to the end. SIGHUP goes to control.
+Stop (SIGTERM, SIGINT): the router ends first, then control. In this order the router never sees its
+link to control break, and control can report events up to the end. SIGHUP is passed to control.
 
-Watchdog: the supervisor ends a child that hangs (:meth:`Child.watch`), which counts as a crash.
-Its own keep-alives say only that it works, since a restart by the service manager would end both.
+Watchdog: the supervisor ends a child that hangs (:meth:`Child.watch`), which counts as a crash. The
+supervisor's own keep-alives to the service manager do not depend on the children, because a restart
+by the service manager would end both of them.
 
-Standby: while another node runs here, both children are started, prepare themselves and wait. When
-the other node ends, control begins first, while the predecessor's router keeps forwarding. Then
-the new router begins, and takes over from it (:mod:`weftnet.router.handover`). The predecessor ends
-its processes in the same order, and waits for its router.
+Standby: while another node (the predecessor) runs here, both children are started, prepare
+themselves and wait. When the predecessor stops, the new control begins first, while the
+predecessor's router keeps forwarding. Then the new router begins, and takes over from the old one
+(:mod:`weftnet.router.handover`). The predecessor accordingly ends its control first, and then waits
+for its router to be replaced.
 
-Planned restart (:mod:`weftnet.cli.launch.launcher`): the same handover, but the predecessor only
-steps aside, and stays until SIGTERM. If the successor ends first, the predecessor starts its
-control again; its router has usually never stopped. Such a successor is ready only when its own
-router forwards, and ends if one of its children dies before that.
+Planned restart (:mod:`weftnet.cli.launch.launcher`): the handover is the same, but the predecessor
+only steps aside. It stops its control and releases the lock, but keeps running until SIGTERM. If
+the successor ends first, the predecessor starts its control again; its router has usually never
+stopped. Such a successor is ready only when its own router forwards, and ends if one of its
+children dies before that.
 
-Children report by sd_notify on the supervisor's own socket. A message counts only if the kernel
-confirms the child's pid. The supervisor sends signals only to processes that it has started.
+Children report by sd_notify on the supervisor's own socket. A message is accepted only if the
+kernel confirms the child's pid. The supervisor sends signals only to processes that it has started.
 """
 
 from __future__ import annotations
@@ -70,9 +74,11 @@ STOP_GRACE_S: Final = 5.0
 #: Maximum time between the exit of control and of the router when another node takes over. In that
 #: time the other control has to start, and neighbours have to connect.
 HANDOVER_S: Final = 40.0
-#: The longest time that a node stays aside. A launcher ends a successor that is not ready before.
+#: Maximum time that a predecessor stays aside. The launcher ends a successor that is not ready
+#: before this time is over.
 _ASIDE_S: Final = 130.0
-#: The children's watchdog, as in the units. Steps of a start, which are not scaled, may take 5 s.
+#: Time-out of the children's watchdog, the same as in the systemd units. It is at least 10 s even
+#: if tests scale the timers, because a step of the start may take 5 s regardless.
 _HANG_S: Final = max(scaled(30.0), 10.0)
 _POLL_S: Final = 0.1
 _FIRST_DELAY_S: Final = 0.1
@@ -124,7 +130,7 @@ class _Slot(msgspec.Struct):
 
 
 class Lock(Protocol):
-    """The right to run a node on this host; see :class:`weftnet.control.node_lock.NodeLock`."""
+    """The lock that a node needs to run here (:class:`weftnet.control.node_lock.NodeLock`)."""
 
     async def wait(self) -> None:
         """Wait until this node may run."""
@@ -136,21 +142,22 @@ class Lock(Protocol):
         """Return True if another node is on standby to take over."""
 
     def is_held(self) -> bool:
-        """Return True if, after :meth:`leave`, another node has the right."""
+        """Return True if, after :meth:`leave`, another node holds the lock."""
 
     def leave(self) -> None:
-        """Let the other node begin."""
+        """Release the lock, so that the other node can begin."""
 
     def take_back(self) -> bool:
-        """Get the right again after :meth:`leave`; return False while another node needs it."""
+        """Take the lock again after :meth:`leave`; return False while another node needs it."""
 
 
 class Supervisor:
-    """The parent of control and router, which keeps both running. One use per object.
+    """The parent of control and router, which keeps both running. Call :meth:`run` only once.
 
-    With ``lock`` the children begin once this node may run. ``ready_file`` exists while the node
-    forwards or is on standby; with ``serves_pods`` control has to confirm that it serves them, too.
-    ``hang_s`` is the time-out of the children's watchdog. ``restarts`` gets each crash.
+    With ``lock``, the children begin once this node holds the lock. ``ready_file`` exists while
+    the node forwards or is on standby. With ``serves_pods``, control must also confirm that it
+    can serve pods. ``hang_s`` is the time-out of the children's watchdog. Each crash is recorded
+    in ``restarts``.
     """
 
     def __init__(
@@ -167,8 +174,9 @@ class Supervisor:
         self._hang_s = hang_s
         self._lock = lock
         self._serves_pods = serves_pods
-        #: The router's last error, and the process that sends it to the cluster as an Event.
+        #: The router's last error that was sent to the cluster as an Event.
         self._router_error = ""
+        #: The process that is sending that Event.
         self._reporter: Child | None = None
         self._ready = ReadyFile(ready_file, serves_pods=serves_pods)
         self._unprepared = {"control", "router"}
@@ -211,7 +219,8 @@ class Supervisor:
                                 break
                         self._scope.cancel()
             finally:
-                if not self._is_aside:  # by now the service may be the successor's
+                # A node that has stepped aside must not report the successor's service as stopping.
+                if not self._is_aside:
                     self._notifier.stopping()
                 with anyio.CancelScope(shield=True):
                     if self._exit_code:  # a child's exit may be noticed before its last message
@@ -257,7 +266,8 @@ class Supervisor:
             if not await self._step_aside(self._lock):
                 self._scope.cancel()
                 return
-            environ = {**environ, REPLACES: "[]"}  # control keeps the peers of weft connect
+            # With this variable, the restarted control keeps the peers of weft connect.
+            environ = {**environ, REPLACES: "[]"}
 
     async def _run_router(self, environ: Mapping[str, str]) -> None:
         slot = self._router
@@ -269,7 +279,7 @@ class Supervisor:
         await self._supervise(slot, environ)
 
     async def _step_aside(self, lock: Lock) -> bool:
-        """Let the standby take over; return True if it has ended, and this node is to go on."""
+        """Let the standby take over; return True if the standby has ended and this node resumes."""
         await self._leave(lock)
         self._is_aside = True
         with anyio.move_on_after(_ASIDE_S):
@@ -283,11 +293,11 @@ class Supervisor:
         return await child.watch(slot.name, self._hang_s, partial(self._ready.hangs, slot.name))
 
     async def _watch_prepared(self, slot: _Slot, child: Child) -> None:
-        """Stop if a child dies on standby: this node must not be taken for a replacement."""
+        """End this node if a child dies on standby, so that it is not taken for a replacement."""
         self._give_up(slot, await self._watch(slot, child))
 
     def _give_up(self, slot: _Slot, status: int) -> None:
-        """End the node after the exit of a child, which has printed its reason if it refused."""
+        """End the node after a child's exit. Log the cause, unless the child has printed it."""
         if status not in _REFUSALS:
             fields = kv(child=slot.name, reason=_describe(status))
             log.error("child died before it took over", extra=fields)
@@ -343,7 +353,7 @@ class Supervisor:
             self._restarts.set_error(slot.name, text)
 
     async def _stop_children(self) -> None:
-        if not self._is_aside:  # the successor may have the same file
+        if not self._is_aside:  # the successor may be using the same ready file
             self._ready.reset()
         if self._lock is not None and self._is_aside:
             await self._await_replacement(self._lock)
@@ -375,7 +385,8 @@ class Supervisor:
         if (router := self._router.child) is None:
             return
         with anyio.move_on_after(HANDOVER_S) as waiting:
-            # the other node may be killed meanwhile; it releases one lock after it has the other
+            # Stop waiting if the other node is killed. It takes the node's lock before it releases
+            # the standby's lock, so one of the two is held for as long as it lives.
             while router.alive and (lock.is_wanted() or lock.is_held()):
                 with anyio.move_on_after(_POLL_S):
                     await router.wait()
@@ -417,14 +428,19 @@ class Supervisor:
         children = {slot.name: child for slot in slots if (child := slot.prepared or slot.child)}
         is_foreign = all(child.pid != pid for child in children.values())
         for name, child in children.items():
-            if is_foreign:  # any user can fill the socket's queue, and must not end a child by that
-                child.excuse()
+            # Any user can fill the socket's queue and crowd out keep-alives. That must not get a
+            # child killed.
+            if is_foreign:
+                child.restart_watchdog()
             elif child.pid == pid and ("WATCHDOG" in variables or "READY" in variables):
-                child.heard(is_keep_alive="WATCHDOG" in variables)
+                child.record_message(is_keep_alive="WATCHDOG" in variables)
                 self._ready.responds(name)
 
     def _report_router_error(self, text: str) -> None:
-        """Send an Event from another process, since the API client needs threads and memory."""
+        """Report the router's error as a Kubernetes Event.
+
+        Another process sends the Event, because the API client needs threads and much memory.
+        """
         if self._serves_pods and text != self._router_error and self._reporter is None:
             self._router_error = text
             environ = {k: v for k, v in self._environ.items() if k not in _CONTROL_ONLY}
@@ -471,13 +487,16 @@ class Supervisor:
             turn_to_manager()
 
     def _forwards(self, variables: Mapping[str, str]) -> bool:
-        """Return whether control reports a router that forwards; in a planned restart, ours."""
+        """Return whether control reports that a router forwards.
+
+        In a planned restart, only this node's own router counts.
+        """
         router = self._router.child
         is_ours = router is not None and variables.get(_ROUTER_PID) == str(router.pid)
         return variables.get(_ROUTER_VARIABLE) == "ready" and (is_ours or not self._replaces)
 
     def _reload(self) -> None:
-        """Pass SIGHUP on to control, once it handles signals: before, SIGHUP would kill it."""
+        """Pass SIGHUP to control once it handles signals. An earlier SIGHUP would kill it."""
         slot = self._control
         self._reload_wanted = slot.child is None or not slot.listens
         if slot.child is not None and slot.listens:

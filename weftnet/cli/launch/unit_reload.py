@@ -1,6 +1,7 @@
-"""``ExecReload=`` of weft.service: apply the file of settings and the installed release.
+"""Implements ``ExecReload=`` of weft.service, which applies weft.env and the installed release.
 
-If neither has changed, the node only rereads its peers file.
+If either has changed, a new node replaces the running one by a handover. If neither has changed,
+the running node only rereads its peers file.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ from weftnet.options.settings import Settings
 
 
 def reload_unit(main_pid: int, path: Path) -> bool:
-    """Reload the unit with this main process and file; return False if a new node has failed.
+    """Reload the unit whose main process is ``main_pid`` and whose settings file is ``path``.
 
-    That node has then logged its reason, and the running one goes on.
+    Returns False if the new node has failed. The new node has then logged its reason, and the
+    previous node keeps running.
 
     Raises:
         ConfigError: the new settings have a mistake, or need a restart of the unit.
@@ -33,7 +35,7 @@ def reload_unit(main_pid: int, path: Path) -> bool:
     if RunLock(DEFAULT_CONTROL_SOCKET, CHANGE_NAME).holder() is not None and staged.exists():
         os.environ.update({ARGS: Stored(staged).file.variables[ARGS], STAGED: "1"})
     environ, main = dict(os.environ), Node(main_pid, None)
-    # a drop-in may have added words to ExecStart=, so only those of the variable are exchanged
+    # Replace only the words of WEFT_ARGS, because a drop-in may have added others to ExecStart=.
     before, after = (split_words(each.get(ARGS, "")) for each in (main.environ(), environ))
     arguments = with_words(main.arguments(), before, after)
     context = parse(correct_service(["launch", *arguments], path, os.environ)[1:], str(path))
@@ -58,14 +60,16 @@ def reload_unit(main_pid: int, path: Path) -> bool:
 
 
 def _credential(node: Node) -> dict[str, str]:
-    """Return the password of a node's credential as a variable, since ExecReload= gets none.
+    """Return the password from the running node's systemd credential, as a variable.
 
-    A node that has taken over from another one has only that variable.
+    systemd gives ``ExecReload=`` no credentials, so the successor gets the password in a variable.
+    A node that is such a successor itself has only that variable, which is then passed on.
     """
     own = node.environ()
     if directory := own.get("CREDENTIALS_DIRECTORY"):
         own["CREDENTIALS_DIRECTORY"] = f"/proc/{node.pid}/root{directory}"
-    if node.settings is not None and VARIABLE in node.settings.values:  # it was in the file
+    # The variable came from the file, not from a credential.
+    if node.settings is not None and VARIABLE in node.settings.values:
         own.pop(VARIABLE, None)
     password = find_password(None, own).value
     return {} if password is None else {VARIABLE: os.fsdecode(password)}
