@@ -1,9 +1,10 @@
-"""Write the generated parts of manual and Helm chart: ``python tools/reference.py DIRECTORY``.
+"""Generate parts of the manual and of the Helm chart: ``python tools/reference.py DIRECTORY``.
 
-DIRECTORY takes the pages of docs/, and ``deploy`` next to it takes the chart's files.
+The generated pages of docs/ are written to DIRECTORY. The chart's files are written to the
+directory ``deploy`` next to it.
 
-Commands and counters are read from the imported code. Metrics exist only while a running
-node is scraped, so their declarations are read from the source.
+Commands and counters are read from the imported code. Metrics exist only while a running node is
+scraped, so their declarations are read from the source code instead.
 """
 
 from __future__ import annotations
