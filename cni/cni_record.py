@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.errors import CniError
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.cni.config import (
     WeaveNetConfig,
 )
@@ -153,11 +153,11 @@ def expected_state(known: Attachment, config: WeaveNetConfig, previous: Result) 
         if link.name == known.ifname and link.sandbox
     }
     if not inside:
-        raise CniError(Code.GENERAL, f"prevResult does not list {known.ifname}")
+        raise CniError(CniCode.GENERAL, f"prevResult does not list {known.ifname}")
     listed = [ip.address for ip in previous.ips if ip.link in inside]
     missing = [str(address) for address in known.addresses if address not in listed]
     if missing:
-        raise CniError(Code.GENERAL, f"prevResult lacks address {missing[0]}")
+        raise CniError(CniCode.GENERAL, f"prevResult lacks address {missing[0]}")
     still = {one.destination for one in previous.routes}
     return replace(
         known.desired(),

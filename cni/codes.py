@@ -18,7 +18,7 @@ from weftnet.base.errors import CniError
 EXIT_FAILED: Final = 1
 
 
-class Code(IntEnum):
+class CniCode(IntEnum):
     """An error code. The specification defines the codes below 100; the others are Weftnet's."""
 
     INCOMPATIBLE_VERSION = 1
@@ -42,13 +42,13 @@ class Code(IntEnum):
 
 def invalid(message: str, details: str = "") -> CniError:
     """Return the error for a network configuration with an invalid value."""
-    return CniError(Code.INVALID_CONFIG, message, details)
+    return CniError(CniCode.INVALID_CONFIG, message, details)
 
 
 def unsupported(key: str, value: object, remedy: str) -> CniError:
     """Return the error for a setting that this plugin does not support; it names key and value."""
     shown = msgspec.json.encode(value).decode()
-    return CniError(Code.UNSUPPORTED_FIELD, f"unsupported field {key}: {shown}", remedy)
+    return CniError(CniCode.UNSUPPORTED_FIELD, f"unsupported field {key}: {shown}", remedy)
 
 
 def error_object(error: CniError, cni_version: str) -> dict[str, Any]:

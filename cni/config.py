@@ -19,7 +19,7 @@ import msgspec
 from weftnet.base.errors import CniError, ConfigError
 from weftnet.base.text import EncodingError, without_mark
 from weftnet.cni import fields
-from weftnet.cni.codes import Code, invalid, unsupported
+from weftnet.cni.codes import CniCode, invalid, unsupported
 from weftnet.cni.environment import (
     NAME_PATTERN,
 )
@@ -103,13 +103,13 @@ def decode_object(given: bytes) -> dict[str, Any]:
         CniError: code 6, it is too long, or not a JSON object.
     """
     if len(given) > CONFIG_LEN_MAX:
-        raise CniError(Code.UNDECODABLE, "configuration is too long", f"{len(given)} bytes")
+        raise CniError(CniCode.UNDECODABLE, "configuration is too long", f"{len(given)} bytes")
     try:
         found = msgspec.json.decode(without_mark(given))
     except (msgspec.DecodeError, RecursionError, EncodingError, UnicodeDecodeError) as err:
-        raise CniError(Code.UNDECODABLE, "configuration is not valid JSON", str(err)) from err
+        raise CniError(CniCode.UNDECODABLE, "configuration is not valid JSON", str(err)) from err
     if not isinstance(found, dict):
-        raise CniError(Code.UNDECODABLE, "configuration is not a JSON object")
+        raise CniError(CniCode.UNDECODABLE, "configuration is not a JSON object")
     return found
 
 
@@ -184,7 +184,7 @@ def requested_ips(raw: Mapping[str, Any], args: Mapping[str, str]) -> list[Addre
             found.setdefault(word, _loose(word, "", "IP"))
         except CniError as err:
             raise CniError(
-                Code.BAD_ENVIRONMENT, "environment variable CNI_ARGS has a bad IP", word
+                CniCode.BAD_ENVIRONMENT, "environment variable CNI_ARGS has a bad IP", word
             ) from err
     cni_args = fields.table(fields.table(raw, "args"), "cni", "args.")
     runtime = fields.table(raw, "runtimeConfig")
@@ -219,7 +219,7 @@ def _requested_mac(raw: Mapping[str, Any], args: Mapping[str, str]) -> str:
         return fields.mac(args["MAC"], "", "MAC") if args.get("MAC") else ""
     except CniError as err:
         raise CniError(
-            Code.BAD_ENVIRONMENT, "environment variable CNI_ARGS has a bad MAC", err.details
+            CniCode.BAD_ENVIRONMENT, "environment variable CNI_ARGS has a bad MAC", err.details
         ) from err
 
 

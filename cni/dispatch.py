@@ -33,7 +33,7 @@ from weftnet.base.errors import (
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.cni.call_order import CallTimer
-from weftnet.cni.codes import EXIT_FAILED, Code, error_object
+from weftnet.cni.codes import EXIT_FAILED, CniCode, error_object
 from weftnet.cni.config import (
     DEFAULT_TIMEOUT_S,
     decode_object,
@@ -48,8 +48,8 @@ from weftnet.cni.pending_releases import PendingRelease, PendingReleases, file_n
 from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.readiness import LastReady, Readiness
 from weftnet.cni.request import (
-    Request,
-    Response,
+    CniRequest,
+    CniResponse,
 )
 from weftnet.cni.result import NEWEST, SUPPORTED, Result, encode, require, version_result
 from weftnet.linux.errors import (
@@ -69,15 +69,15 @@ _PER_ATTACHMENT: Final = ("ADD", "DEL", "CHECK")
 _GRACE_S: Final = 1.0
 #: Errors that a retry of the same request cannot resolve.
 _PERMANENT: Final = (
-    Code.UNDECODABLE,
-    Code.INVALID_CONFIG,
-    Code.BAD_ENVIRONMENT,
-    Code.INCOMPATIBLE_VERSION,
+    CniCode.UNDECODABLE,
+    CniCode.INVALID_CONFIG,
+    CniCode.BAD_ENVIRONMENT,
+    CniCode.INCOMPATIBLE_VERSION,
 )
 
 
 #: Raises CniError if a container may not start yet; its runtime then tries again.
-Admission = Callable[[Request], Awaitable[None]]
+Admission = Callable[[CniRequest], Awaitable[None]]
 #: Raises CniError if the node cannot add this container yet.
 Precondition = Callable[[Call], Awaitable[None]]
 
@@ -113,8 +113,8 @@ class Dispatcher:
         self._locks = locks
 
     async def handle(
-        self, request: Request, netns_fd: int | None, timer: CallTimer | None = None
-    ) -> Response:
+        self, request: CniRequest, netns_fd: int | None, timer: CallTimer | None = None
+    ) -> CniResponse:
         """Serve one call, and return its result or error as a response.
 
         This method has no timeout. The caller runs :meth:`overdue` next to it.
@@ -129,7 +129,7 @@ class Dispatcher:
         except Exception as err:
             # a bug of ours: the runtime gets an error, and the node keeps running
             log.exception("CNI call failed by an internal error", extra=kv(command=command))
-            internal = CniError(Code.INTERNAL, "internal error", f"{type(err).__name__}: {err}")
+            internal = CniError(CniCode.INTERNAL, "internal error", f"{type(err).__name__}: {err}")
             response = _failed(internal, request)
         log.debug(
             "CNI call",
@@ -137,7 +137,7 @@ class Dispatcher:
         )
         return response
 
-    async def overdue(self, request: Request, timer: CallTimer) -> Response:
+    async def overdue(self, request: CniRequest, timer: CallTimer) -> CniResponse:
         """Wait until the call times out; return an error response that names the cause."""
         command = request.variables.get("CNI_COMMAND", "")[:16]
         try:
@@ -156,16 +156,16 @@ class Dispatcher:
         return _failed(error, request)
 
     async def _serve(
-        self, request: Request, netns_fd: int | None, timer: CallTimer | None
-    ) -> Response:
+        self, request: CniRequest, netns_fd: int | None, timer: CallTimer | None
+    ) -> CniResponse:
         environment = parse_environment(request.variables)
         if environment.command == "VERSION":
             given = decode_object(request.config).get("cniVersion") if request.config else None
-            return Response(0, _json(version_result(given)))
+            return CniResponse(0, _json(version_result(given)))
         plugin = self._plugins.get(request.personality)
         if plugin is None:
             raise CniError(
-                Code.GENERAL,
+                CniCode.GENERAL,
                 f"this node has no plugin {request.personality[:64]}",
                 f"it serves {', '.join(self._plugins)}",
             )
@@ -178,7 +178,7 @@ class Dispatcher:
             # A DEL with an unreadable configuration identifies nothing to release. If we returned
             # an error, the runtime would repeat the DEL for ever.
             log.warning("DEL ignored, its configuration cannot be read", extra=kv(err=err))
-            return Response(0)
+            return CniResponse(0)
         call = Call(environment, base, netns_fd)
         limit = anyio.CancelScope() if timer is None else timer.limit
         result = await self._in_order(plugin, call, request, limit)
@@ -187,10 +187,10 @@ class Dispatcher:
         elif environment.command == "DEL":
             self._orphans.end(request)
         stdout = b"" if result is None else _json(encode(result, base.version))
-        return Response(0, stdout, "".join(f"{note}\n" for note in call.notes).encode())
+        return CniResponse(0, stdout, "".join(f"{note}\n" for note in call.notes).encode())
 
     async def _in_order(
-        self, plugin: Plugin, call: Call, request: Request, limit: anyio.CancelScope
+        self, plugin: Plugin, call: Call, request: CniRequest, limit: anyio.CancelScope
     ) -> Result | None:
         command = call.environment.command
         timeout_s = timeout_of(call.base.raw)
@@ -235,22 +235,22 @@ class Dispatcher:
         elif not self._served.is_within(grace_s):
             raise CniError(problem.code, problem.reason)
 
-    async def _defer(self, call: Call, request: Request, error: CniError) -> None:
+    async def _defer(self, call: Call, request: CniRequest, error: CniError) -> None:
         """Write a failed DEL to the disk, so that neither an address leaks nor a pod hangs.
 
         Raises:
             CniError: the request is invalid, another plugin failed, or the write failed.
         """
         if isinstance(error, DelegateError) or error.code in (
-            Code.BAD_ENVIRONMENT,
-            Code.INVALID_CONFIG,
+            CniCode.BAD_ENVIRONMENT,
+            CniCode.INVALID_CONFIG,
         ):
             raise error
         try:
             await self._pending.write(request)
         except OSError as err:
             raise CniError(
-                Code.TRY_AGAIN,
+                CniCode.TRY_AGAIN,
                 error.message,
                 f"{error.details}; and the release cannot be stored: {err}".lstrip("; "),
             ) from err
@@ -260,7 +260,7 @@ class Dispatcher:
             extra=kv(container=call.container_id, ifname=call.ifname, err=error),
         )
 
-    async def _release_first(self, container_id: str, request: Request) -> None:
+    async def _release_first(self, container_id: str, request: CniRequest) -> None:
         """Run the pending releases of a container, before it gets a new address.
 
         Raises:
@@ -269,7 +269,9 @@ class Dispatcher:
         is_add = request.variables["CNI_COMMAND"] == "ADD"
         for entry in await self._pending.of_container(container_id):
             if not await self._release(entry) and is_add and entry.path.name == file_name(request):
-                raise CniError(Code.TRY_AGAIN, "an earlier DEL of this interface is still pending")
+                raise CniError(
+                    CniCode.TRY_AGAIN, "an earlier DEL of this interface is still pending"
+                )
 
     async def drain(self) -> int:
         """Run the pending releases, and return how many remain pending."""
@@ -307,10 +309,10 @@ class Dispatcher:
 
 
 def _not_done(command: str, timeout_s: float, reason: str = "") -> CniError:
-    return CniError(Code.TRY_AGAIN, f"{command} was not done within {timeout_s:g} s", reason)
+    return CniError(CniCode.TRY_AGAIN, f"{command} was not done within {timeout_s:g} s", reason)
 
 
-def _log_failure(request: Request, err: CniError) -> None:
+def _log_failure(request: CniRequest, err: CniError) -> None:
     log.warning(
         "CNI call failed",
         extra=kv(
@@ -350,33 +352,33 @@ async def _run(plugin: Plugin, call: Call) -> Result | None:
 
 def translate(error: WeftError) -> CniError:
     """Return the CNI error for any error of ours."""
-    code = Code.GENERAL
+    code = CniCode.GENERAL
     match error:
         case NetnsError():
-            code = Code.INVALID_NETNS
+            code = CniCode.INVALID_NETNS
         case NetnsGoneError():
-            code = Code.UNKNOWN_CONTAINER
+            code = CniCode.UNKNOWN_CONTAINER
         case InterfaceExistsError():
-            code = Code.INTERFACE_EXISTS
+            code = CniCode.INTERFACE_EXISTS
         case BridgeMissingError():
-            code = Code.BRIDGE_MISSING
+            code = CniCode.BRIDGE_MISSING
         case WriteError():
-            code = Code.IO_FAILURE
+            code = CniCode.IO_FAILURE
         case OutOfBoundsError() | ConfigError():
-            code = Code.INVALID_CONFIG
+            code = CniCode.INVALID_CONFIG
         case PoolExhaustedError():
-            code = Code.POOL_EXHAUSTED
+            code = CniCode.POOL_EXHAUSTED
         case ClaimConflictError():
-            code = Code.ADDRESS_IN_USE
+            code = CniCode.ADDRESS_IN_USE
         case AllocationError() | NftError():
-            code = Code.TRY_AGAIN
+            code = CniCode.TRY_AGAIN
         case _ if lacks_resources(error):
-            code = Code.TRY_AGAIN
+            code = CniCode.TRY_AGAIN
     return CniError(code, str(error))
 
 
-def _failed(error: CniError, request: Request) -> Response:
-    return Response(EXIT_FAILED, _json(error_object(error, _version(request.config))))
+def _failed(error: CniError, request: CniRequest) -> CniResponse:
+    return CniResponse(EXIT_FAILED, _json(error_object(error, _version(request.config))))
 
 
 def _version(config: bytes) -> str:

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from weftnet.base.errors import CniError
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 
 COMMANDS: Final = ("ADD", "DEL", "CHECK", "GC", "STATUS", "VERSION")
 _REQUIRED: Final = {
@@ -45,7 +45,7 @@ class Environment(msgspec.Struct, frozen=True):
 
 
 def _bad(name: str, what: str, details: str = "") -> CniError:
-    return CniError(Code.BAD_ENVIRONMENT, f"environment variable {name} {what}", details)
+    return CniError(CniCode.BAD_ENVIRONMENT, f"environment variable {name} {what}", details)
 
 
 def check_container_id(container_id: str) -> None:

@@ -33,7 +33,7 @@ from weftnet.base.ip import Family
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.shared_run import SharedRun
 from weftnet.cni import fields
-from weftnet.cni.codes import Code, unsupported
+from weftnet.cni.codes import CniCode, unsupported
 from weftnet.cni.config import BUILT_IN_IPAM, allocation_timeout, parse_weave_ipam
 from weftnet.cni.fields import Address, Interface, Network
 from weftnet.cni.hostlocal.config import parse_address
@@ -283,7 +283,7 @@ class Gateways:
         given = await ipam.add(inner)
         own = next((ip.address for ip in given.ips if isinstance(ip.address, IPv4Interface)), None)
         if own is None:
-            raise CniError(Code.GENERAL, "the IPAM plugin gave the bridge no IPv4 address")
+            raise CniError(CniCode.GENERAL, "the IPAM plugin gave the bridge no IPv4 address")
         record = ExposeRecord(
             container=DELEGATED_EXPOSE_ID, ifname=call.ifname, network=call.base.name
         )
@@ -291,7 +291,7 @@ class Gateways:
             self._records.put(record)
         except OSError as err:
             raise CniError(
-                Code.IO_FAILURE, "cannot record the bridge's gateway address", str(err)
+                CniCode.IO_FAILURE, "cannot record the bridge's gateway address", str(err)
             ) from err
         await self._owner.add(bridge, own)
         return own

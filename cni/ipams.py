@@ -22,7 +22,7 @@ import anyio.abc
 
 from weftnet.base.errors import ClaimConflictError, CniError, NotHeldError, WeftError
 from weftnet.base.log import kv
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.cni.config import BUILT_IN_IPAM, decode_object
 from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.result import Result, decode
@@ -72,11 +72,11 @@ class DelegatedIpam:
             )
             if not result.ips:
                 raise CniError(
-                    Code.GENERAL, "IPAM plugin failed to allocate IP address", self._plugin
+                    CniCode.GENERAL, "IPAM plugin failed to allocate IP address", self._plugin
                 )
             if result.links:
                 raise CniError(
-                    Code.GENERAL,
+                    CniCode.GENERAL,
                     f"{self._plugin} is not an IPAM plugin",
                     "its result has interfaces",
                 )
@@ -146,7 +146,7 @@ class DelegatedIpam:
         directories = call.environment.path
         if not directories:
             raise CniError(
-                Code.BAD_ENVIRONMENT,
+                CniCode.BAD_ENVIRONMENT,
                 "environment variable CNI_PATH is missing",
                 f"needed for {self._plugin}",
             )
@@ -156,7 +156,7 @@ class DelegatedIpam:
             if Path(seen).is_file() and os.access(seen, os.X_OK):
                 return path
         raise CniError(
-            Code.GENERAL,
+            CniCode.GENERAL,
             f'failed to find plugin "{self._plugin}"',
             f"in path {':'.join(directories)}",
         )
@@ -175,10 +175,10 @@ async def _start(argv: list[str], environment: dict[str, str]) -> anyio.abc.Proc
             )
         except OSError as err:
             if err.errno == errno.EAGAIN:
-                raise CniError(Code.TRY_AGAIN, f"cannot run {argv[-1]}", NO_TASK) from err
+                raise CniError(CniCode.TRY_AGAIN, f"cannot run {argv[-1]}", NO_TASK) from err
             if err.errno != errno.ETXTBSY or not left:
                 reason = err.strerror or str(err)
-                raise CniError(Code.GENERAL, f"cannot run {argv[-1]}", reason) from err
+                raise CniError(CniCode.GENERAL, f"cannot run {argv[-1]}", reason) from err
         await anyio.sleep(_BUSY_PAUSE_S)  # the executable is being written
     raise AssertionError("the last round returns or raises")
 
@@ -218,7 +218,7 @@ def _error_of(plugin: str, status: int, stdout: bytes, stderr: bytes) -> CniErro
     if isinstance(code, int) and isinstance(message, str):
         return CniError(code, message, details if isinstance(details, str) else "")
     output = stderr.decode(errors="replace").strip() or stdout.decode(errors="replace").strip()
-    return CniError(Code.GENERAL, f"plugin {plugin} failed with status {status}", output[:4096])
+    return CniError(CniCode.GENERAL, f"plugin {plugin} failed with status {status}", output[:4096])
 
 
 class Ipams:
@@ -246,7 +246,7 @@ class Ipams:
 
 def no_allocation() -> CniError:
     """Return the error for a request to Weave's own IPAM on a node that allocates no addresses."""
-    return CniError(Code.TRY_AGAIN, "this node allocates no addresses", "name another ipam.type")
+    return CniError(CniCode.TRY_AGAIN, "this node allocates no addresses", "name another ipam.type")
 
 
 class AddressClaims:

@@ -32,7 +32,7 @@ from weftnet.cni.hostlocal.store import HostLocalStore
 from weftnet.cni.ipams import HOST_LOCAL_TYPES
 from weftnet.cni.pending_releases import file_name, store_as_del
 from weftnet.cni.records import AddressRecords
-from weftnet.cni.request import REQUEST_LEN_MAX, Request, decode_request
+from weftnet.cni.request import REQUEST_LEN_MAX, CniRequest, decode_request
 from weftnet.containers.liveness.core import State
 from weftnet.containers.liveness.service import Liveness, Source, Verdict
 from weftnet.containers.liveness.sources import boot_state, namespaces, netns_ident, started
@@ -58,7 +58,7 @@ _FIRST_LIST_S: Final = 10.0
 _BOOT_SETTING: Final = "boot"
 
 
-def _is_of_cri(request: Request) -> bool:
+def _is_of_cri(request: CniRequest) -> bool:
     """Return whether a call is for a sandbox that a CRI runtime lists.
 
     Most runtimes pass the pod's UID, but cri-dockerd does not. Podman 3 passes similar arguments
@@ -112,7 +112,7 @@ class Orphans:
         self.sandboxes.set_keys([path.name for path in self._pods.glob("[!.]*@*")])
         self.sandboxes.request_check(delay_s=_FIRST_LIST_S)
 
-    def begin(self, request: Request, netns_fd: int | None) -> None:
+    def begin(self, request: CniRequest, netns_fd: int | None) -> None:
         """Watch the container of a successful ADD. If that fails, a DEL still releases it."""
         if request.personality in _WATCHED_PLUGINS:
             with suppress(OSError):
@@ -125,7 +125,7 @@ class Orphans:
                 fields = kv(file=file_name(request), err=err)
                 log.warning("cannot watch for the pod's end", extra=fields)
 
-    def end(self, request: Request) -> None:
+    def end(self, request: CniRequest) -> None:
         """Stop watching the container of a DEL, which is complete or is pending."""
         name = file_name(request)
         self._netns.pop(name, None)
@@ -134,7 +134,7 @@ class Orphans:
                 watches.discard(name)
                 (directory / name).unlink(missing_ok=True)
 
-    def _watch_netns(self, request: Request, netns_fd: int | None) -> None:
+    def _watch_netns(self, request: CniRequest, netns_fd: int | None) -> None:
         netns = request.variables.get("CNI_NETNS", "")
         start = started(self._files, netns)
         try:

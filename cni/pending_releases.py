@@ -23,7 +23,7 @@ from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.files import replace_file
 from weftnet.base.log import kv
 from weftnet.base.threads import run_in_thread
-from weftnet.cni.request import REQUEST_LEN_MAX, Request, decode_request, encode_request
+from weftnet.cni.request import REQUEST_LEN_MAX, CniRequest, decode_request, encode_request
 
 log = logging.getLogger(__name__)
 
@@ -35,10 +35,10 @@ class PendingRelease(msgspec.Struct, frozen=True):
     """A pending release: the file, and the request for DEL that it holds."""
 
     path: Path
-    request: Request
+    request: CniRequest
 
 
-def file_name(request: Request) -> str:
+def file_name(request: CniRequest) -> str:
     """Return the name of a request's file; the stub uses the same name."""
     try:
         config = msgspec.json.decode(request.config)
@@ -53,7 +53,7 @@ def file_name(request: Request) -> str:
     return f"{variables['CNI_CONTAINERID']}@{variables['CNI_IFNAME']}.{digest:016x}"
 
 
-def store_as_del(directory: Path, request: Request, **more: str) -> str:
+def store_as_del(directory: Path, request: CniRequest, **more: str) -> str:
     """Store an ADD in ``directory`` as the DEL that undoes it; return the file's name.
 
     ``more`` are additional variables.
@@ -108,7 +108,7 @@ class PendingReleases:
                 )
         return [entry for _, entry in sorted(found, key=lambda pair: pair[0])]
 
-    async def write(self, request: Request) -> None:
+    async def write(self, request: CniRequest) -> None:
         """Write a release to disk, with fsync.
 
         Raises:

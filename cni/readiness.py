@@ -12,22 +12,22 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 
 
-class Problem(NamedTuple):
+class CniProblem(NamedTuple):
     """The reason why this node does not serve containers: code 50 or 51, and a sentence.
 
     ``is_grave`` is True if the problem also harms containers that run already.
     """
 
-    code: Code
+    code: CniCode
     reason: str
     is_grave: bool = False
 
 
 #: Returns the problem that keeps the node from serving containers, None if there is none.
-Readiness = Callable[[], Problem | None]
+Readiness = Callable[[], CniProblem | None]
 
 
 class LastReady:

@@ -24,7 +24,7 @@ _VARIABLES_MAX: Final = 4096
 _RESPONSE_HEADER: Final = struct.Struct(">IBI")
 
 
-class Request(msgspec.Struct, frozen=True):
+class CniRequest(msgspec.Struct, frozen=True):
     """One call of a plugin.
 
     ``personality`` is the name by which the runtime called the stub, ``config`` the bytes of the
@@ -36,7 +36,7 @@ class Request(msgspec.Struct, frozen=True):
     config: bytes
 
 
-class Response(msgspec.Struct, frozen=True):
+class CniResponse(msgspec.Struct, frozen=True):
     """The output that the stub has to print, and its exit status (0 to 255)."""
 
     status: int
@@ -56,7 +56,7 @@ def request_length(header: bytes) -> int:
     return length
 
 
-def decode_request(body: bytes) -> Request:
+def decode_request(body: bytes) -> CniRequest:
     """Decode a request without its length; a file of a pending DEL holds the same bytes.
 
     Raises:
@@ -79,16 +79,16 @@ def decode_request(body: bytes) -> Request:
         if not equals:
             raise RemoteProtocolError("CNI request with a variable that has no value")
         variables[name] = value
-    return Request(personality, variables, body[end + 2 :])
+    return CniRequest(personality, variables, body[end + 2 :])
 
 
-def encode_request(request: Request) -> bytes:
+def encode_request(request: CniRequest) -> bytes:
     """Encode a request without its length, as the stub writes it into a file."""
     words = [request.personality, *(f"{key}={value}" for key, value in request.variables.items())]
     return bytes([_VERSION]) + "\0".join(words).encode() + b"\0\0" + request.config
 
 
-def encode_response(response: Response) -> bytes:
+def encode_response(response: CniResponse) -> bytes:
     """Encode a response with its length."""
     length = _RESPONSE_HEADER.size - LENGTH_LEN + len(response.stderr) + len(response.stdout)
     header = _RESPONSE_HEADER.pack(length, response.status, len(response.stderr))

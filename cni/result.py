@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import CniError
 from weftnet.cni import fields
-from weftnet.cni.codes import Code, invalid
+from weftnet.cni.codes import CniCode, invalid
 from weftnet.cni.fields import Address, Interface, Network
 
 #: The CNI versions that we support, oldest first.
@@ -55,7 +55,7 @@ def version_of(config: dict[str, Any]) -> str:
     version = version or DEFAULT_VERSION
     if version not in SUPPORTED:
         raise CniError(
-            Code.INCOMPATIBLE_VERSION,
+            CniCode.INCOMPATIBLE_VERSION,
             "incompatible CNI versions",
             f'config is "{version}", plugin supports {" ".join(SUPPORTED)}',
         )
@@ -71,7 +71,7 @@ def require(command: str, version: str) -> None:
     since = SINCE.get(command)
     if since is not None and not at_least(version, since):
         raise CniError(
-            Code.INCOMPATIBLE_VERSION,
+            CniCode.INCOMPATIBLE_VERSION,
             f"{command} needs cniVersion {since} or newer",
             f'config is "{version}"',
         )

@@ -54,8 +54,8 @@ from weftnet.cni.readiness import LastReady, Readiness
 from weftnet.cni.records import AddressRecords
 from weftnet.cni.request import (
     LENGTH_LEN,
-    Request,
-    Response,
+    CniRequest,
+    CniResponse,
     decode_request,
     encode_response,
     request_length,
@@ -285,10 +285,10 @@ class CniServer:
                 os.close(fd)
 
     async def _respond(
-        self, stream: UNIXSocketStream, request: Request, netns_fd: int | None, timer: CallTimer
+        self, stream: UNIXSocketStream, request: CniRequest, netns_fd: int | None, timer: CallTimer
     ) -> None:
         """Respond to a request, unless the caller disconnects before that."""
-        response: Response | None = None
+        response: CniResponse | None = None
         responded = False
         command = request.variables.get("CNI_COMMAND")
         is_del = command == "DEL"
@@ -333,7 +333,7 @@ async def _accept(listener: socket.socket) -> socket.socket:
             await anyio.sleep(_ACCEPT_PAUSE_S)
 
 
-async def _receive(stream: UNIXSocketStream, fds: list[int]) -> Request:
+async def _receive(stream: UNIXSocketStream, fds: list[int]) -> CniRequest:
     """Receive a whole request; put its descriptors into ``fds``, for the calling function to close.
 
     Raises:

@@ -19,7 +19,7 @@ import anyio
 from weftnet.base.errors import ClaimConflictError, CniError, NotHeldError
 from weftnet.base.ip import Interface
 from weftnet.base.log import kv
-from weftnet.cni.codes import Code, invalid
+from weftnet.cni.codes import CniCode, invalid
 from weftnet.cni.config import (
     WeaveIpamConfig,
     allocation_timeout,
@@ -152,7 +152,7 @@ class WeaveIpam:
         try:
             self._records.put(record)
         except OSError as err:
-            raise CniError(Code.IO_FAILURE, "cannot record the address", str(err)) from err
+            raise CniError(CniCode.IO_FAILURE, "cannot record the address", str(err)) from err
 
     async def delete(self, call: Call) -> None:
         """Release every address of the interface."""
@@ -178,7 +178,7 @@ class WeaveIpam:
             self._records.remove(record_key(container, ifname))
         except OSError as err:
             raise CniError(
-                Code.IO_FAILURE, "cannot remove the record of the address", str(err)
+                CniCode.IO_FAILURE, "cannot remove the record of the address", str(err)
             ) from err
 
     async def _delete_ident(self, ident: str) -> bool:
@@ -193,13 +193,13 @@ class WeaveIpam:
         known = self._records.get(record_key(call.container_id, call.ifname))
         if known is None:
             raise CniError(
-                Code.GENERAL, f"no address of container {call.container_id} for {call.ifname}"
+                CniCode.GENERAL, f"no address of container {call.container_id} for {call.ifname}"
             )
         held = ring_addresses_of(await self._addresses.lookup(known.ident, _EVERYWHERE))
         missing = self._mapping.not_among(map(ip_interface, known.addresses), held)
         if missing:
             raise CniError(
-                Code.GENERAL, f"address {missing[0]} is no longer allocated to {known.ident}"
+                CniCode.GENERAL, f"address {missing[0]} is no longer allocated to {known.ident}"
             )
 
     async def collect(self, call: Call) -> None:
@@ -215,7 +215,7 @@ class WeaveIpam:
             except Exception as err:  # noqa: BLE001 - the others have to be released all the same
                 failed.append(f"{record.container} {record.ifname}: {err}")
         if failed:
-            raise CniError(Code.GENERAL, f"{len(failed)} addresses not released", failed[0])
+            raise CniError(CniCode.GENERAL, f"{len(failed)} addresses not released", failed[0])
 
     async def status(self, call: Call) -> None:
         """Check that the configured subnet lies in the node's address range."""

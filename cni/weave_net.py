@@ -28,7 +28,7 @@ from weftnet.base.log import kv
 from weftnet.base.threads import run_in_thread
 from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.cni_record import CniRecord, compose, expected_state
-from weftnet.cni.codes import Code, invalid, unsupported
+from weftnet.cni.codes import CniCode, invalid, unsupported
 from weftnet.cni.config import (
     BUILT_IN_IPAM,
     WeaveIpamConfig,
@@ -165,7 +165,7 @@ class WeaveNet:
             known = self._registry.get(call.container_id, call.ifname)
             if known is not None and known.network not in ("", call.base.name):
                 raise CniError(
-                    Code.INTERFACE_EXISTS,
+                    CniCode.INTERFACE_EXISTS,
                     f"interface {call.ifname} belongs to network {known.network}",
                 )
             if (
@@ -427,7 +427,7 @@ class WeaveNet:
         known = self._registry.get(call.container_id, call.ifname)
         if known is None or known.network not in ("", call.base.name):
             raise CniError(
-                Code.GENERAL,
+                CniCode.GENERAL,
                 f"{call.ifname} of container {call.container_id} is not attached to this network",
             )
         with self._netns(call) as netns:
@@ -437,7 +437,7 @@ class WeaveNet:
                 problems, self._host.netlink, netns, desired, host_name=known.host_ifname
             ):
                 if anyio.current_time() > deadline:
-                    raise CniError(Code.GENERAL, found[0], "; ".join(found[1:]))
+                    raise CniError(CniCode.GENERAL, found[0], "; ".join(found[1:]))
                 await anyio.sleep(_CHECK_STEP_S)
         if call.base.ipam_type in BUILT_IN_IPAM:
             await self._check_held(known)
@@ -447,7 +447,7 @@ class WeaveNet:
     async def _check_held(self, known: Attachment) -> None:
         if missing := await self._allocations.missing(known):
             raise CniError(
-                Code.GENERAL, f"address {missing[0]} is no longer allocated to {known.ident}"
+                CniCode.GENERAL, f"address {missing[0]} is no longer allocated to {known.ident}"
             )
 
     async def collect(self, call: Call) -> None:
@@ -470,7 +470,7 @@ class WeaveNet:
             failed.append(str(err))
         if failed:
             raise CniError(
-                Code.GENERAL, f"GC is incomplete, {len(failed)} steps failed", "; ".join(failed)
+                CniCode.GENERAL, f"GC is incomplete, {len(failed)} steps failed", "; ".join(failed)
             )
 
     async def status(self, call: Call) -> None:
@@ -479,11 +479,11 @@ class WeaveNet:
         try:
             bridge = await self._host.run(find_link, self._host.netlink, config.bridge)
         except NetlinkError as err:
-            raise CniError(Code.UNAVAILABLE, "netlink request failed", str(err)) from err
+            raise CniError(CniCode.UNAVAILABLE, "netlink request failed", str(err)) from err
         if bridge is None:
-            raise missing_bridge(config.bridge, self._own_bridge, Code.LIMITED)
+            raise missing_bridge(config.bridge, self._own_bridge, CniCode.LIMITED)
         if not bridge.up:
-            raise CniError(Code.LIMITED, f"bridge {config.bridge} is down")
+            raise CniError(CniCode.LIMITED, f"bridge {config.bridge} is down")
         await self._ipams.of_type(call.base.ipam_type).status(call)
 
 
@@ -508,7 +508,7 @@ async def await_bridge(
         await anyio.sleep(_BRIDGE_STEP_S)
 
 
-def missing_bridge(bridge: str, own: str, code: Code = Code.BRIDGE_MISSING) -> CniError:
+def missing_bridge(bridge: str, own: str, code: CniCode = CniCode.BRIDGE_MISSING) -> CniError:
     """Return the error for a missing bridge; the node creates only the one called ``own``."""
     remedy = (
         f"create it at each boot: ip link add {bridge} type bridge && ip link set {bridge} up"

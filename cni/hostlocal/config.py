@@ -21,7 +21,7 @@ from weftnet.base.errors import CniError
 from weftnet.base.resolv_conf import parse_resolver
 from weftnet.base.text import without_mark
 from weftnet.cni import fields
-from weftnet.cni.codes import Code, invalid
+from weftnet.cni.codes import CniCode, invalid
 from weftnet.cni.config import BaseConfig, requested_ips
 from weftnet.cni.fields import Address, Network
 from weftnet.cni.result import Route, at_least, parse_routes
@@ -239,4 +239,4 @@ def read_resolver(path: str) -> dict[str, Any]:
             content = without_mark(file.read(_RESOLV_LEN_MAX))
         return parse_resolver(content.decode(errors="replace"))
     except (OSError, ValueError) as err:
-        raise CniError(Code.IO_FAILURE, "cannot read ipam.resolvConf", f"{path}: {err}") from err
+        raise CniError(CniCode.IO_FAILURE, "cannot read ipam.resolvConf", f"{path}: {err}") from err

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import CniError
 from weftnet.base.threads import run_in_thread
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.cni.config import valid_attachments
 from weftnet.cni.fields import Address, Interface
 from weftnet.cni.hostlocal.config import (
@@ -104,7 +104,9 @@ class HostLocal:
 
 
 def _io_failure(directory: object, err: OSError) -> CniError:
-    return CniError(Code.IO_FAILURE, f"host-local cannot use {directory}", err.strerror or str(err))
+    return CniError(
+        CniCode.IO_FAILURE, f"host-local cannot use {directory}", err.strerror or str(err)
+    )
 
 
 def _add(call: Call, *, wait: bool = True) -> Result:
@@ -145,7 +147,7 @@ def _allocate_all(
                 ips.append(_search(store, range_set, container_id, ifname))
         if wanted:
             shown = ", ".join(str(ip) for ip in wanted)
-            raise CniError(Code.INVALID_CONFIG, "requested addresses are in no range", shown)
+            raise CniError(CniCode.INVALID_CONFIG, "requested addresses are in no range", shown)
     except BaseException:
         store.remove([str(ip.address.ip) for ip in ips])
         raise
@@ -157,7 +159,7 @@ def _refuse_second(range_set: RangeSet, mine: list[str], container_id: str) -> N
         address = parse_address(name)
         if address is not None and range_set.range_of(address) is not None:
             raise CniError(
-                Code.GENERAL,
+                CniCode.GENERAL,
                 f"{address} has been allocated to {container_id}, "
                 "duplicate allocation is not allowed",
             )
@@ -171,11 +173,11 @@ def _take(
         raise AssertionError("the caller has found the address in a range of this set")
     if range_set.is_gateway(requested):
         raise CniError(
-            Code.ADDRESS_IN_USE, f"requested address {requested} is the subnet's gateway"
+            CniCode.ADDRESS_IN_USE, f"requested address {requested} is the subnet's gateway"
         )
     if not store.reserve(container_id, ifname, requested, range_set.index):
         raise CniError(
-            Code.ADDRESS_IN_USE,
+            CniCode.ADDRESS_IN_USE,
             f"requested IP address {requested} is not available in range set {range_set}",
         )
     return _ip(requested, found)
@@ -185,7 +187,7 @@ def _search(store: HostLocalStore, range_set: RangeSet, container_id: str, ifnam
     for address, found in range_set.candidates(store.last_reserved(range_set.index)):
         if store.reserve(container_id, ifname, address, range_set.index):
             return _ip(address, found)
-    raise CniError(Code.POOL_EXHAUSTED, f"no IP addresses available in range set: {range_set}")
+    raise CniError(CniCode.POOL_EXHAUSTED, f"no IP addresses available in range set: {range_set}")
 
 
 def _ip(address: Address, found: Range) -> Ip:
@@ -231,7 +233,7 @@ def _check(call: Call) -> None:
         raise _io_failure(directory, err) from err
     if not found:
         raise CniError(
-            Code.GENERAL,
+            CniCode.GENERAL,
             f"host-local has no address for container {call.container_id} in {directory}",
         )
 
@@ -278,7 +280,7 @@ def _status(call: Call) -> None:
         with store:
             for range_set in config.sets:
                 if not any(store.is_free(address) for address, _ in range_set.candidates(None)):
-                    raise CniError(Code.UNAVAILABLE, f"no free address in range set {range_set}")
+                    raise CniError(CniCode.UNAVAILABLE, f"no free address in range set {range_set}")
     except OSError as err:
         raise _io_failure(config.directory, err) from err
 
@@ -319,7 +321,7 @@ class StandaloneHostLocal:
         except OSError as err:
             with anyio.move_on_after(_UNDO_TIMEOUT_S, shield=True):
                 await self.delete(call)
-            raise CniError(Code.IO_FAILURE, "cannot record the address", str(err)) from err
+            raise CniError(CniCode.IO_FAILURE, "cannot record the address", str(err)) from err
         return given
 
     async def delete(self, call: Call) -> None:
@@ -352,5 +354,5 @@ class StandaloneHostLocal:
             self._records.remove(record_key(container, ifname))
         except OSError as err:
             raise CniError(
-                Code.IO_FAILURE, "cannot remove the record of the address", str(err)
+                CniCode.IO_FAILURE, "cannot remove the record of the address", str(err)
             ) from err

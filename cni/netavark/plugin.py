@@ -43,7 +43,7 @@ from weftnet.cni.netavark.messages import (
 from weftnet.cni.netavark.podman_networks import PodmanNetworks
 from weftnet.cni.plugin import Call
 from weftnet.cni.readiness import Readiness
-from weftnet.cni.request import Request, Response
+from weftnet.cni.request import CniRequest, CniResponse
 from weftnet.cni.result import Route, decode
 from weftnet.cni.weave_net import Naming, Resolvers, WeaveNet
 from weftnet.containers.attachments import Attachments
@@ -89,8 +89,8 @@ class NetavarkFront:
         self._pending = pending
 
     async def handle(
-        self, request: Request, netns_fd: int | None, timer: CallTimer | None = None
-    ) -> Response:
+        self, request: CniRequest, netns_fd: int | None, timer: CallTimer | None = None
+    ) -> CniResponse:
         """Serve one call, and return its result or error as a response."""
         if request.personality != DRIVER:
             return await self._dispatcher.handle(request, netns_fd, timer)
@@ -106,7 +106,7 @@ class NetavarkFront:
         except WeftError as err:
             return _response(EXIT_FAILED, {"error": str(err)})
 
-    async def _create(self, request: Request) -> Response:
+    async def _create(self, request: CniRequest) -> CniResponse:
         given, mapping = decode_object(request.config), self._mapping
         created = create(given, mapping, self._bridge, str(self._pending))
         network = parse_network(created, mapping)
@@ -127,7 +127,7 @@ class NetavarkFront:
             )
         return _response(0, created)
 
-    async def overdue(self, request: Request, timer: CallTimer) -> Response:
+    async def overdue(self, request: CniRequest, timer: CallTimer) -> CniResponse:
         """Wait until the call times out; return an error response that names the cause."""
         if request.personality != DRIVER:
             return await self._dispatcher.overdue(request, timer)
@@ -138,7 +138,7 @@ class NetavarkFront:
         return _translated(await self._dispatcher.overdue(request, timer))
 
 
-def _as_add(request: Request, mapping: AddressMapping) -> Request:
+def _as_add(request: CniRequest, mapping: AddressMapping) -> CniRequest:
     """Return the ADD for a ``setup``. Raises CniError if its input is invalid."""
     given = decode_object(request.config)
     setup = parse_setup(given, mapping)
@@ -158,10 +158,10 @@ def _as_add(request: Request, mapping: AddressMapping) -> Request:
         "runtimeConfig": {"mac": setup.mac, "aliases": setup.aliases},
         SETUP_KEY: given,
     }
-    return Request(DRIVER, variables, msgspec.json.encode(config))
+    return CniRequest(DRIVER, variables, msgspec.json.encode(config))
 
 
-def _translated(response: Response) -> Response:
+def _translated(response: CniResponse) -> CniResponse:
     shape = msgspec.json.decode(response.stdout)
     if response.status == 0:
         return _response(0, status_block(decode(shape, _VERSION)), response.stderr)
@@ -169,8 +169,8 @@ def _translated(response: Response) -> Response:
     return _response(response.status, {"error": text}, response.stderr)
 
 
-def _response(status: int, shape: Mapping[str, Any], stderr: bytes = b"") -> Response:
-    return Response(status, msgspec.json.encode(shape) + b"\n", stderr)
+def _response(status: int, shape: Mapping[str, Any], stderr: bytes = b"") -> CniResponse:
+    return CniResponse(status, msgspec.json.encode(shape) + b"\n", stderr)
 
 
 class PodmanNet(WeaveNet):

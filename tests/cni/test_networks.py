@@ -26,7 +26,7 @@ from tests.waiting import until
 from weftnet.base.errors import ConfigError
 from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.netavark.podman_networks import PodmanNetworks
-from weftnet.cni.request import Request
+from weftnet.cni.request import CniRequest
 from weftnet.cni.service import CniService, CniSettings, NamedNetworks
 from weftnet.containers.local_networks import NetworkReferences
 from weftnet.contract.networks import NetworkRequest
@@ -59,7 +59,7 @@ class PluginCaller:
         self.cni = held.enter_context(closing(CniService(settings, *parts, named=named)))
 
     async def _call(self, plugin: str, config: dict[str, Any], **variables: str) -> Outcome:
-        request = Request(plugin, variables, json.dumps(config).encode())
+        request = CniRequest(plugin, variables, json.dumps(config).encode())
         response = await self.cni._front.handle(request, None)
         return Outcome(response.status, response.stdout, response.stderr.decode())
 

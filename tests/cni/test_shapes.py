@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from tests.cni.calls.shapes import check_result
 from weftnet.base.errors import CniError, RemoteProtocolError
-from weftnet.cni.codes import Code, error_object
+from weftnet.cni.codes import CniCode, error_object
 from weftnet.cni.config import (
     parse_base,
     parse_weave_ipam,
@@ -27,8 +27,8 @@ from weftnet.cni.environment import parse_environment
 from weftnet.cni.fields import Network
 from weftnet.cni.hostlocal.config import parse_set, read_resolver
 from weftnet.cni.request import (
-    Request,
-    Response,
+    CniRequest,
+    CniResponse,
     decode_request,
     encode_request,
     encode_response,
@@ -286,7 +286,7 @@ def test_commands_and_versions() -> None:
 
 
 def test_error_object() -> None:
-    assert error_object(CniError(Code.TRY_AGAIN, "m"), "0.4.0") == {
+    assert error_object(CniError(CniCode.TRY_AGAIN, "m"), "0.4.0") == {
         "cniVersion": "0.4.0",
         "code": 11,
         "msg": "m",
@@ -367,9 +367,9 @@ def test_any_length(header: bytes) -> None:
 
 
 def test_request_and_response() -> None:
-    request = Request("weave-net", {"CNI_COMMAND": "ADD", "CNI_ARGS": "a=b"}, b"{}")
+    request = CniRequest("weave-net", {"CNI_COMMAND": "ADD", "CNI_ARGS": "a=b"}, b"{}")
     assert decode_request(encode_request(request)) == request
-    assert encode_response(Response(1, b"out", b"e")) == b"\0\0\0\x09\x01\0\0\0\x01eout"
+    assert encode_response(CniResponse(1, b"out", b"e")) == b"\0\0\0\x09\x01\0\0\0\x01eout"
 
 
 # --- host-local -----------------------------------------------------------------------------------

@@ -22,7 +22,7 @@ from tests.containers.wires import (
 )
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import NetlinkError, PlatformError
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.cni.dispatch import translate
 from weftnet.containers.interfaces import DesiredInterface
 from weftnet.linux import link_requests as req
@@ -137,7 +137,7 @@ async def test_an_attach_without_a_free_thread_leaves_nothing(tmp_path: Path, th
                 undo.callback(threading.stack_size, 0)
                 with pytest.raises(PlatformError, match="no further process or thread") as caught:
                     await node.attach("c1", one)
-            assert translate(caught.value).code == Code.TRY_AGAIN
+            assert translate(caught.value).code == CniCode.TRY_AGAIN
             assert (links_in(one), node.owned(), node.store.load()) == ({"lo"}, {}, [])
             await node.attach("c1", one)
             await node.clean()

@@ -24,7 +24,7 @@ from tests.host.exposing import DEFAULT
 from tests.host.netns_host import sh
 from tests.waiting import until
 from weftnet.cni import gateway
-from weftnet.cni.request import Request
+from weftnet.cni.request import CniRequest
 from weftnet.cni.service import CniService, CniSettings
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.persistent import operations
@@ -45,7 +45,7 @@ async def exposed(
         variables = {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": "c1", "CNI_IFNAME": "ethwe"}
         variables["CNI_NETNS"] = f"/proc/self/fd/{netns.fileno()}"
         config = {"cniVersion": "1.0.0", "name": "weave", "ipam": {"subnet": subnet}}
-        request = Request("weave-net", variables, json.dumps(config).encode())
+        request = CniRequest("weave-net", variables, json.dumps(config).encode())
         response = await cni._front.handle(request, None)
         assert response.status == 0, response
 

@@ -20,7 +20,7 @@ from weftnet.kube_api import store
 from weftnet.kube_api.api import Api, Server
 from weftnet.kube_api.errors import ApiError
 from weftnet.kube_api.node_cache import NodeCache
-from weftnet.kube_api.store import Source, Store
+from weftnet.kube_api.store import ApiSource, ApiStore
 from weftnet.kube_api.watching import reflect
 
 pytestmark = pytest.mark.anyio
@@ -292,7 +292,7 @@ async def test_objects_stay_while_their_definition_does(
     server: ApiServer, versions: list[str] | None
 ) -> None:
     server.collections[CLUSTER_POLICIES].put({"metadata": {"name": "deny"}})
-    copy = Store(Source(CLUSTER_POLICIES, optional=True), bytes)
+    copy = ApiStore(ApiSource(CLUSTER_POLICIES, optional=True), bytes)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(reflect, Api(Server.of(server.environ)), copy, bool)
         await until(lambda: server.requests.count(("GET", CLUSTER_POLICIES)) == 2, "a watch")
@@ -307,7 +307,7 @@ async def test_objects_stay_while_their_definition_does(
 
 async def test_stores_of_one_source_share_a_watch(server: ApiServer) -> None:
     api, pods = Api(Server.of(server.environ)), server.collections[PODS]
-    first, second, late = (Store(store.pods(), read) for read in (bytes, len, len))
+    first, second, late = (ApiStore(store.pods(), read) for read in (bytes, len, len))
     pods.put({"metadata": {"name": "a"}})
     async with anyio.create_task_group() as others:
         async with anyio.create_task_group() as tasks:

@@ -16,7 +16,7 @@ from tests.waiting import until
 from weftnet.kube_api import api as client
 from weftnet.kube_api import backoff
 from weftnet.kube_api.api import Api, Server
-from weftnet.kube_api.store import Source, Store
+from weftnet.kube_api.store import ApiSource, ApiStore
 from weftnet.kube_api.watching import list_once, reflect
 
 pytestmark = pytest.mark.anyio
@@ -29,8 +29,10 @@ def server(tmp_path: Path) -> Iterator[ApiServer]:
 
 
 @asynccontextmanager
-async def watching(server: ApiServer, *sources: Source) -> AsyncIterator[tuple[Api, list[Store]]]:
-    api, stores = Api(Server.of(server.environ)), [Store(each, bytes) for each in sources]
+async def watching(
+    server: ApiServer, *sources: ApiSource
+) -> AsyncIterator[tuple[Api, list[ApiStore]]]:
+    api, stores = Api(Server.of(server.environ)), [ApiStore(each, bytes) for each in sources]
     async with anyio.create_task_group() as tasks:
         for each in stores:
             tasks.start_soon(reflect, api, each, bool)
@@ -44,7 +46,7 @@ async def test_any_success_ends_the_back_off_of_all_watches(
 ) -> None:
     monkeypatch.setattr(backoff, "BACKOFF_S", (3600, 3600))
     monkeypatch.setattr(backoff, "_SMALL_MAX_S", 3600)
-    async with watching(server, *map(Source, (PODS, POLICIES, NAMESPACES))) as (api, stores):
+    async with watching(server, *map(ApiSource, (PODS, POLICIES, NAMESPACES))) as (api, stores):
         await until(lambda: len(server.requests) == 6, "the watches")
         server.refuses = 503
         server.abort_watches()
@@ -82,7 +84,7 @@ async def test_a_watch_without_bookmarks_is_replaced(
 ) -> None:
     monkeypatch.setattr(client, "SILENCE_S", 1.0)
     server.bookmarks_s = 0.01
-    async with watching(server, Source("/api/v1/nodes")) as (_, (nodes,)):
+    async with watching(server, ApiSource("/api/v1/nodes")) as (_, (nodes,)):
         await anyio.sleep(1.5)
         assert len(server.queries) == 2, "bookmarks keep it"
         server.bookmarks_s, server.is_silent = 3600, True
@@ -99,7 +101,7 @@ async def test_a_watch_without_bookmarks_is_replaced(
 @pytest.mark.parametrize("sign", ["watch ends", "watch fails", "single list"])
 async def test_one_sign_of_a_restore_replaces_all_watches(server: ApiServer, sign: str) -> None:
     policies, spaces = server.collections[POLICIES], server.collections[NAMESPACES]
-    async with watching(server, Source(POLICIES), Source(NAMESPACES)) as (api, stores):
+    async with watching(server, ApiSource(POLICIES), ApiSource(NAMESPACES)) as (api, stores):
         saved = [(each, each.objects, each.revision) for each in (policies, spaces)]
         for each in (policies, spaces):
             each.put({"metadata": {"name": "lost"}})
@@ -108,7 +110,7 @@ async def test_one_sign_of_a_restore_replaces_all_watches(server: ApiServer, sig
             each.objects, each.revision, each.changes = objects, revision, []
         if sign == "single list":
             within = POLICIES.replace("/networkp", "/namespaces/x/networkp")
-            await list_once(api, Source(within), bytes, 10)
+            await list_once(api, ApiSource(within), bytes, 10)
         else:
             policies.refuses = 500 * (sign == "watch fails")
             policies.generation += 1
@@ -119,7 +121,7 @@ async def test_a_restored_server_that_has_passed_its_old_version_is_noticed(
     server: ApiServer,
 ) -> None:
     policies = server.collections[POLICIES]
-    async with watching(server, Source(POLICIES)) as (_, (store,)):
+    async with watching(server, ApiSource(POLICIES)) as (_, (store,)):
         restore = server.back_up()
         policies.put({"metadata": {"name": "lost"}})
         await until(lambda: "lost" in store.items, "the change")
@@ -139,7 +141,7 @@ async def test_a_missing_definition_is_watched_and_not_polled(
     monkeypatch.setattr(client, "SILENCE_S", 0.3)
     server.policy_versions = None
     server.collections[CLUSTER_POLICIES].put({"metadata": {"name": "deny"}})
-    async with watching(server, Source(CLUSTER_POLICIES, optional=True)) as (_, (policies,)):
+    async with watching(server, ApiSource(CLUSTER_POLICIES, optional=True)) as (_, (policies,)):
         before = len(server.requests)
         await until(lambda: len(server.requests) > before + 6, "renewals")
         assert all("definitions" in path for _, path in server.requests[before:])

@@ -11,7 +11,7 @@ import pytest
 from weftnet.kube_api.errors import ApiError
 from weftnet.kube_api.nodes import read_node
 from weftnet.kube_api.reflector import PAGE_ITEMS, ListParser, Reflector
-from weftnet.kube_api.store import NODES, Source, Store, pods, pods_on
+from weftnet.kube_api.store import NODES, ApiSource, ApiStore, pods, pods_on
 
 
 def node(name: str, version: int = 1, address: str = "192.0.2.1") -> dict[str, object]:
@@ -33,9 +33,9 @@ def change(kind: str, shape: object) -> bytes:
 class Copy(Reflector):
     """A reflector with one store of Nodes."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: ApiSource) -> None:
         super().__init__(source, random.Random(1))
-        self.store = Store(source, read_node)
+        self.store = ApiStore(source, read_node)
         self.items = self.store.items
         self.add(self.store)
 
@@ -46,7 +46,7 @@ class Copy(Reflector):
 
 @pytest.fixture
 def copy() -> Copy:
-    return Copy(Source(NODES.path))
+    return Copy(ApiSource(NODES.path))
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def test_only_the_first_list_may_have_any_version() -> None:
     copy = Copy(NODES)
     assert copy.next_request().query["resourceVersion"] == "0"
     copy.page(page(10, "a"))
-    copy.add(Store(NODES, bytes))
+    copy.add(ApiStore(NODES, bytes))
     assert copy.next_request().query["resourceVersion"] == "10"
     copy.data(page(11, "x", "y")[:-5])
     copy.failed("reset", 0, 0)
@@ -163,10 +163,10 @@ def test_a_watch_whose_bookmarks_stop_has_failed(watched: Copy) -> None:
     [
         (pods(), {}),
         (pods_on("n1"), FROM_CACHE),
-        (Source("/maps", "metadata.name=keys"), {"fieldSelector": "metadata.name=keys"}),
+        (ApiSource("/maps", "metadata.name=keys"), {"fieldSelector": "metadata.name=keys"}),
     ],
 )
-def test_the_version_check_makes_the_server_search_nothing(source: Source, query: dict) -> None:
+def test_the_version_check_makes_the_server_search_nothing(source: ApiSource, query: dict) -> None:
     copy = Copy(source)
     copy.page(page(10, "a"))
     copy.watching(0)

@@ -11,7 +11,7 @@ from tests.cluster.server import CLUSTER_POLICIES, NAMESPACES, PODS, POLICIES
 from tests.host.netns_host import in_netns, ruleset
 from tests.policy.served import LOCAL, running, serving
 from tests.waiting import until
-from weftnet.kube_api.watching import Listed
+from weftnet.kube_api.watching import ApiList
 from weftnet.policy import own_pods, service
 from weftnet.policy.knowledge.pod_addresses import Attached
 from weftnet.policy.knowledge.verification import is_current
@@ -187,4 +187,4 @@ async def test_a_pod_that_the_api_does_not_show_is_named() -> None:
 def test_a_watch_that_is_ahead_of_a_list_is_current(
     watched: dict[str, str], revision: int, is_expected: bool
 ) -> None:
-    assert is_current(watched, revision, Listed({"a": "5", "b": "7"}, 10)) is is_expected
+    assert is_current(watched, revision, ApiList({"a": "5", "b": "7"}, 10)) is is_expected

@@ -36,14 +36,14 @@ from weftnet.base.reconciler import keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
 from weftnet.cni.cni_networks import CniNetworks
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.cni.dispatch import Admission, Precondition
 from weftnet.cni.host_moves import HostMoves
 from weftnet.cni.netavark.podman_networks import PodmanNetworks
 from weftnet.cni.network_lists import NETWORKS
 from weftnet.cni.orphans import CniAddresses
 from weftnet.cni.plugin import PodAddressing
-from weftnet.cni.readiness import Problem
+from weftnet.cni.readiness import CniProblem
 from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings, NamedNetworks
 from weftnet.containers.records import Attachment
 from weftnet.containers.recovery import Recovered
@@ -463,13 +463,13 @@ class MeshControl(Control):
         """Log that there is no file to reread."""
         log.info("no peers file to reread; change the peers with weft connect and weft forget")
 
-    def cni_problem(self) -> Problem | None:
+    def cni_problem(self) -> CniProblem | None:
         """Return the problem that keeps this node from serving containers; None without one."""
         if error := self.host.protection_problem():
-            return Problem(Code.UNAVAILABLE, error)
+            return CniProblem(CniCode.UNAVAILABLE, error)
         found = cni_problem(self.link.core.ready is not None, self.ipam, self.mesh.node)
         if (unwritten := self._store.problem()) and not (found and found.is_grave):
-            return Problem(Code.UNAVAILABLE, unwritten)
+            return CniProblem(CniCode.UNAVAILABLE, unwritten)
         return found
 
     def bridge_mtu(self) -> int:
@@ -614,7 +614,7 @@ class MeshControl(Control):
         return self.link.send_path(message)
 
 
-def cni_problem(router_ready: bool, ipam: IpamService | None, mesh: Mesh) -> Problem | None:
+def cni_problem(router_ready: bool, ipam: IpamService | None, mesh: Mesh) -> CniProblem | None:
     """Return the problem that prevents adding containers, or None if there is none.
 
     ``ipam`` is None if the addresses come from elsewhere. Runtimes and the pod's readiness probe
@@ -623,13 +623,13 @@ def cni_problem(router_ready: bool, ipam: IpamService | None, mesh: Mesh) -> Pro
     Ref: docs/protocol/cni.md#other-commands.
     """
     if not router_ready:
-        return Problem(Code.UNAVAILABLE, "the router is not ready", is_grave=True)
+        return CniProblem(CniCode.UNAVAILABLE, "the router is not ready", is_grave=True)
     peers = len(mesh.peers)
     # A silent connection counts too, so a healthy node stays ready if its only neighbour stops.
     connected = any(one.state == "established" or one.is_silent for one in mesh.connections())
     if peers > 1 and not connected:
-        return Problem(Code.LIMITED, f"none of the {peers - 1} other peers is connected")
+        return CniProblem(CniCode.LIMITED, f"none of the {peers - 1} other peers is connected")
     if ipam is not None and (state := ipam.allocator.state()) in _CANNOT_ALLOCATE:
         reason = f"no address can be allocated: {state.fact}"
-        return Problem(Code.UNAVAILABLE, reason, is_grave=state is AllocatorState.STOPPED)
+        return CniProblem(CniCode.UNAVAILABLE, reason, is_grave=state is AllocatorState.STOPPED)
     return None

@@ -35,7 +35,7 @@ from weftnet.base.tls import client_context
 from weftnet.kube_api.backoff import ClientBackoff
 from weftnet.kube_api.errors import ApiError, SilentWatchError, is_outage
 from weftnet.kube_api.reflector import Reflector
-from weftnet.kube_api.store import Source, Store
+from weftnet.kube_api.store import ApiSource, ApiStore
 from weftnet.linux.syscalls import memfd_create
 
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -224,7 +224,7 @@ class SharedWatch:
 
     def __init__(self, reflector: Reflector) -> None:
         self.reflector = reflector
-        self.subscribers: dict[Store[Any], Callable[[], object]] = {}
+        self.subscribers: dict[ApiStore[Any], Callable[[], object]] = {}
         self.turn = anyio.Lock()
         #: The cancel scope of the request in progress.
         self.request = anyio.CancelScope()
@@ -244,7 +244,7 @@ class Api:
 
     def __init__(self, server: Server) -> None:
         self.server = server
-        self.watches: dict[Source, SharedWatch] = {}
+        self.watches: dict[ApiSource, SharedWatch] = {}
         self.backoff = ClientBackoff(random.SystemRandom())
         self._sessions = 0
         self._idle: list[_Connection] = []

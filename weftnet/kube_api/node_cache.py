@@ -11,7 +11,7 @@ from weftnet.kube_api import store
 from weftnet.kube_api.api import Api
 from weftnet.kube_api.errors import MALFORMED, NOT_FOUND, ApiError
 from weftnet.kube_api.nodes import PATH, ClusterNode, read_node
-from weftnet.kube_api.store import Store
+from weftnet.kube_api.store import ApiStore
 from weftnet.kube_api.watching import reflect
 
 _STORED_PER_S: Final = 50
@@ -41,7 +41,7 @@ class NodeCache:
     def __init__(self, api: Api, name: str) -> None:
         self._api = api
         self.name = name
-        self._store: Store[ClusterNode] = Store(store.NODES, read_node, journal=True)
+        self._store: ApiStore[ClusterNode] = ApiStore(store.NODES, read_node, journal=True)
         self._nodes: dict[str, ClusterNode] = {}
         self._followers: list[Follower] = []
         self._had_own = False

@@ -38,10 +38,10 @@ import msgspec
 
 from weftnet.base.backoff import Backoff
 from weftnet.kube_api.errors import BACKOFF_S, MALFORMED, ApiError, is_outage
-from weftnet.kube_api.store import Source, Store, revision_of
+from weftnet.kube_api.store import ApiSource, ApiStore, revision_of
 
 #: The stores whose records have changed, or that have got their first list.
-Changed = list[Store[Any]]
+Changed = list[ApiStore[Any]]
 
 PAGE_ITEMS: Final = 500
 _LIST_S: Final = 60.0
@@ -165,13 +165,13 @@ class _Status(msgspec.Struct):
 class Reflector:
     """The reader of one source, for any number of stores."""
 
-    def __init__(self, source: Source, rng: random.Random) -> None:
+    def __init__(self, source: ApiSource, rng: random.Random) -> None:
         self.source = source
         selectors = {"fieldSelector": source.fields, "labelSelector": source.labels}
         self._selectors = {key: text for key, text in selectors.items() if text}
         self._pauses = Backoff(*BACKOFF_S, rng)
         #: Maps each store to its records from the list that is being read.
-        self._stores: dict[Store[Any], dict[str, Any]] = {}
+        self._stores: dict[ApiStore[Any], dict[str, Any]] = {}
         #: The last failure; "" while the stores are kept up to date.
         self.problem = ""
         self._status = 0
@@ -209,7 +209,7 @@ class Reflector:
         self._has_response = self._asks_version = False
         self._lines = self._bookmarks = 0
 
-    def add(self, store: Store[Any]) -> None:
+    def add(self, store: ApiStore[Any]) -> None:
         """Start updating a store. A new store needs a list, so no request may be in progress."""
         if store in self._stores:
             return
@@ -233,7 +233,7 @@ class Reflector:
         self.revision, self.has_gone_back = 0, False
         self.refresh()
 
-    def remove(self, store: Store[Any]) -> None:
+    def remove(self, store: ApiStore[Any]) -> None:
         """Stop updating a store."""
         self._stores.pop(store, None)
 

@@ -1,7 +1,8 @@
 """This module defines local caches of Kubernetes objects. Sans-IO.
 
-A :class:`Source` names a collection of objects. A :class:`Store` keeps a *record* of each object,
-with only the fields that one part of the node needs. :mod:`weftnet.kube_api.watching` fills it.
+An :class:`ApiSource` names a collection of objects. An :class:`ApiStore` keeps a *record* of each
+object, with only the fields that one part of the node needs. :mod:`weftnet.kube_api.watching` fills
+the stores.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import msgspec
 T = TypeVar("T")
 
 
-class Source(msgspec.Struct, frozen=True):
+class ApiSource(msgspec.Struct, frozen=True):
     """A collection, or the part of it that a field selector and a label selector choose.
 
     Attributes:
@@ -36,12 +37,12 @@ class Source(msgspec.Struct, frozen=True):
     batch_s: float = 0.0
 
 
-NAMESPACES: Final = Source("/api/v1/namespaces")
+NAMESPACES: Final = ApiSource("/api/v1/namespaces")
 #: Events are batched: waking up for each report of 5,000 kubelets costs more than parsing them.
-NODES: Final = Source("/api/v1/nodes", cached=True, batch_s=1.0)
+NODES: Final = ApiSource("/api/v1/nodes", cached=True, batch_s=1.0)
 
 
-def pods(namespace: str = "", *, fields: str = "", labels: str = "") -> Source:
+def pods(namespace: str = "", *, fields: str = "", labels: str = "") -> ApiSource:
     """Return the source of the pods in a namespace, or that match the selectors.
 
     The source of all pods is paged instead of cached. A cached list has no pages, and older servers
@@ -49,10 +50,10 @@ def pods(namespace: str = "", *, fields: str = "", labels: str = "") -> Source:
     """
     within = f"/namespaces/{quote(namespace, safe='')}" if namespace else ""
     is_part = any((namespace, fields, labels))
-    return Source(f"/api/v1{within}/pods", fields, labels, cached=is_part, paged=not is_part)
+    return ApiSource(f"/api/v1{within}/pods", fields, labels, cached=is_part, paged=not is_part)
 
 
-def pods_on(node: str) -> Source:
+def pods_on(node: str) -> ApiSource:
     """Return the source of a Node's pods, for which the API server has an index."""
     return pods(fields=f"spec.nodeName={node}")
 
@@ -62,7 +63,7 @@ def revision_of(version: str) -> int:
     return int(version) if version.isascii() and version.isdecimal() else 0
 
 
-class Store(Generic[T]):
+class ApiStore(Generic[T]):
     """The records of a source, which stay usable while the API server is unreachable.
 
     ``read`` makes a record from an object's JSON; an object counts as changed if its record
@@ -72,7 +73,7 @@ class Store(Generic[T]):
     """
 
     def __init__(
-        self, source: Source, read: Callable[[msgspec.Raw], T | None], *, journal: bool = False
+        self, source: ApiSource, read: Callable[[msgspec.Raw], T | None], *, journal: bool = False
     ) -> None:
         self.source = source
         self.read = read

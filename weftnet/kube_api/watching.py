@@ -31,7 +31,7 @@ from weftnet.base.reconciler import keep_running
 from weftnet.kube_api.api import TIMEOUT_S, Api, SharedWatch
 from weftnet.kube_api.errors import NOT_FOUND, ApiError, SilentWatchError, decode
 from weftnet.kube_api.reflector import ApiRequest, Changed, Reflector
-from weftnet.kube_api.store import Source, Store
+from weftnet.kube_api.store import ApiSource, ApiStore
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ _WATCH_S: Final = 2
 _NO_EVIDENCE: Final = (403, NOT_FOUND)
 
 
-def share(api: Api, store: Store[Any], on_change: Callable[[], object]) -> SharedWatch:
+def share(api: Api, store: ApiStore[Any], on_change: Callable[[], object]) -> SharedWatch:
     """Let a store be updated whenever its source is watched, so that one list serves all parts."""
     if store.source not in api.watches:
         api.watches[store.source] = SharedWatch(Reflector(store.source, random.SystemRandom()))
@@ -61,7 +61,7 @@ def share(api: Api, store: Store[Any], on_change: Callable[[], object]) -> Share
     return shared
 
 
-async def reflect(api: Api, store: Store[Any], on_change: Callable[[], object]) -> None:
+async def reflect(api: Api, store: ApiStore[Any], on_change: Callable[[], object]) -> None:
     """Keep a store up to date until cancelled; call ``on_change`` after each change."""
     shared, has_failed = share(api, store, on_change), False
 
@@ -86,7 +86,7 @@ async def reflect(api: Api, store: Store[Any], on_change: Callable[[], object]) 
             del api.watches[store.source]
 
 
-async def refresh(api: Api, store: Store[Any]) -> None:
+async def refresh(api: Api, store: ApiStore[Any]) -> None:
     """Replace a store's watch, which has turned out to be behind, by a new list and watch."""
     await api.close_idle()
     if (shared := api.watches.get(store.source)) is not None and not shared.is_listing:
@@ -102,14 +102,14 @@ def refresh_all(api: Api, sign: str) -> None:
         shared.request.cancel()
 
 
-def watched_revision(api: Api, source: Source) -> int:
+def watched_revision(api: Api, source: ApiSource) -> int:
     """Return the highest revision that any watch of the source's resource has reached, or 0."""
     path = _WITHIN_NAMESPACE.sub("", source.path)
     watches = (shared for each, shared in api.watches.items() if each.path in (path, source.path))
     return max((each.reflector.revision for each in watches), default=0)
 
 
-class Listed(NamedTuple, Generic[T]):
+class ApiList(NamedTuple, Generic[T]):
     """The records of a list by their objects' names, and the list's revision."""
 
     items: dict[str, T]
@@ -117,14 +117,14 @@ class Listed(NamedTuple, Generic[T]):
 
 
 async def list_once(
-    api: Api, source: Source, read: Callable[[msgspec.Raw], T | None], timeout_s: float
-) -> Listed[T]:
+    api: Api, source: ApiSource, read: Callable[[msgspec.Raw], T | None], timeout_s: float
+) -> ApiList[T]:
     """Return the records of a source without watching it.
 
     Raises:
         ApiError: the list fails, or takes too long.
     """
-    store, reflector = Store(source, read), Reflector(source, random.SystemRandom())
+    store, reflector = ApiStore(source, read), Reflector(source, random.SystemRandom())
     reflector.add(store)
     reached = 0 if source.cached else watched_revision(api, source)
     async with api.deadline(timeout_s):
@@ -132,7 +132,7 @@ async def list_once(
             await _list(api, reflector.next_request(), reflector)
     if reflector.revision < reached <= watched_revision(api, source):
         refresh_all(api, f"a list of {source.path} is older than its watch")
-    return Listed(store.items, reflector.revision)
+    return ApiList(store.items, reflector.revision)
 
 
 async def _reflect(api: Api, shared: SharedWatch) -> None:

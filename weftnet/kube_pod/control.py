@@ -20,9 +20,9 @@ from weftnet.base.errors import CniError, ConfigError
 from weftnet.base.reconciler import keep_running
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.standby import report_unready
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.cni.plugin import Call
-from weftnet.cni.request import Request
+from weftnet.cni.request import CniRequest
 from weftnet.cni.service import CniService
 from weftnet.containers.records import Attachment
 from weftnet.contract.advice import if_gone
@@ -278,11 +278,11 @@ class KubeControl(MeshControl):
 
     async def _require_serving(self, call: Call) -> None:
         for warning in self._guard.warnings():
-            raise CniError(Code.TRY_AGAIN, warning.text)
+            raise CniError(CniCode.TRY_AGAIN, warning.text)
         await self._kube.admit()
         if self._policy is not None:
             await self._policy.verify(call.environment.args)
 
-    async def _admit(self, request: Request) -> None:
+    async def _admit(self, request: CniRequest) -> None:
         if self._policy is not None:
             await self._policy.admit(request)

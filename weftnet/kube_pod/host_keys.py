@@ -36,7 +36,7 @@ from weftnet.kube_api.api import Api
 from weftnet.kube_api.errors import ApiError
 from weftnet.kube_api.node_cache import NodeCache
 from weftnet.kube_api.nodes import HOST_KEY, PATH, ClusterNode
-from weftnet.kube_api.store import Source, Store
+from weftnet.kube_api.store import ApiSource, ApiStore
 from weftnet.kube_api.watching import reflect
 from weftnet.kube_pod.node_roster import OUTSIDE, Cached, Listed, Lock, NodeRoster
 from weftnet.members import status
@@ -98,7 +98,7 @@ class ClusterKeys:
         self.roster = NodeRoster(key, cached, has_password=has_password)
         #: The text by which this host is listed.
         self.own = str(Listed(mesh.node.options.name, key.public))
-        self._outside: Store[dict[str, str]] | None = None
+        self._outside: ApiStore[dict[str, str]] | None = None
         self._is_following = self._is_unconfined = False
         #: The Nodes whose routers have no key.
         self._keyless: set[str] = set()
@@ -123,7 +123,7 @@ class ClusterKeys:
         """Follow this cluster's list. On a host that is not a Node, ``nodes.name`` is empty."""
         self._api, self._nodes, self._namespace = api, nodes, namespace
         path = f"/api/v1/namespaces/{namespace}/configmaps"
-        self._outside = Store(Source(path, f"metadata.name={OUTSIDE_HOSTS}"), _read_hosts)
+        self._outside = ApiStore(ApiSource(path, f"metadata.name={OUTSIDE_HOSTS}"), _read_hosts)
         nodes.follow(self._node_changed)
 
     async def run(self) -> None:

@@ -21,8 +21,8 @@ from weftnet.base.names import format_peer
 from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.shared_run import SharedRun
 from weftnet.cni.cni_record import CniRecord
-from weftnet.cni.codes import Code
-from weftnet.cni.request import Request
+from weftnet.cni.codes import CniCode
+from weftnet.cni.request import CniRequest
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.records import Attachment, Key
 from weftnet.control.membership.mesh_service import MeshService
@@ -151,9 +151,9 @@ class PolicyPart:
             try:
                 await self.service.wait_verified(pod)
             except NotEnforcedError as err:
-                raise CniError(Code.TRY_AGAIN, str(err)) from err
+                raise CniError(CniCode.TRY_AGAIN, str(err)) from err
 
-    async def admit(self, request: Request) -> None:
+    async def admit(self, request: CniRequest) -> None:
         """Let a new pod start once its rules are enforced.
 
         Also wait, with a timeout, until nodes of earlier releases have confirmed the pod.
@@ -170,7 +170,7 @@ class PolicyPart:
             await self.service.wait_confirmed(new)
             await self._preparing.join(new)
         except (NftError, NotEnforcedError) as err:
-            raise CniError(Code.TRY_AGAIN, str(err)) from err
+            raise CniError(CniCode.TRY_AGAIN, str(err)) from err
 
     async def _prepare_host(self, pods: list[list[Attached]]) -> None:
         """Delete the conntrack entries of new pods' addresses, and apply their ports' rules."""

@@ -27,7 +27,7 @@ from weftnet.base.standby import report_unready
 from weftnet.base.text import list_some
 from weftnet.base.threads import run_in_thread
 from weftnet.base.timer_scale import scaled
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.cni.install import plugin_directory
 from weftnet.cni.readiness import Readiness
 from weftnet.containers.records import Attachment
@@ -163,7 +163,7 @@ class KubeService:
             while self._ring_problem(or_refused=True):  # noqa: ASYNC110  rare
                 await anyio.sleep(_NO_RING_POLL_S)
             return
-        raise CniError(Code.TRY_AGAIN, self._not_served())
+        raise CniError(CniCode.TRY_AGAIN, self._not_served())
 
     def _not_served(self) -> str:
         """Return why the node does not serve pods; "" if it does."""

@@ -43,7 +43,7 @@ from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.cni.orphans import PODS_DIRECTORY
 from weftnet.cni.pending_releases import store_as_del
-from weftnet.cni.request import Request
+from weftnet.cni.request import CniRequest
 from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Range
 from weftnet.ipam.database import IpamStore
@@ -295,7 +295,7 @@ def record_pods(state: Path, allocations: Iterable[Allocation]) -> None:
     try:
         for ident in sorted(pods):
             variables = {"CNI_CONTAINERID": ident, "CNI_IFNAME": _INTERFACE}
-            store_as_del(state / PODS_DIRECTORY, Request("weave-net", variables, _CONFIG))
+            store_as_del(state / PODS_DIRECTORY, CniRequest("weave-net", variables, _CONFIG))
     except OSError as err:
         raise ConfigError(f"--db-prefix: cannot write to {state}: {err.strerror}") from err
     log.info("pods with addresses from Weave Net recorded", extra=kv(count=len(pods)))

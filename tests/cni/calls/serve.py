@@ -27,9 +27,9 @@ import anyio
 from tests.containers.fake_addresses import FakeAddresses
 from weftnet.base import log
 from weftnet.base.errors import NotStoredError, OutOfBoundsError
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.cni.orphans import CniAddresses
-from weftnet.cni.readiness import Problem
+from weftnet.cni.readiness import CniProblem
 from weftnet.cni.service import CniService, CniSettings
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.interfaces import Attacher
@@ -104,9 +104,11 @@ class FileBackedAddresses(FakeAddresses):
 
 
 async def main(directory: Path, universe: str, default: str) -> None:
-    def readiness() -> Problem | None:
+    def readiness() -> CniProblem | None:
         with contextlib.suppress(FileNotFoundError):
-            return Problem(Code.UNAVAILABLE, (directory / "not-ready").read_text().strip(), True)
+            return CniProblem(
+                CniCode.UNAVAILABLE, (directory / "not-ready").read_text().strip(), True
+            )
         return None
 
     allocator = FileBackedAddresses(directory, universe, default)

@@ -11,7 +11,7 @@ import pytest
 from tests.cni.calls.runtime import Pod, RealCniService, running
 from tests.waiting import until_sync
 from weftnet.cni.pending_releases import file_name
-from weftnet.cni.request import Request
+from weftnet.cni.request import CniRequest
 
 pytestmark = pytest.mark.netns
 
@@ -128,7 +128,7 @@ def test_stub_and_service_name_the_file_alike(node: RealCniService, pod: Pod) ->
         config = node.config(name="a.b-c")
         node.delete(pod, config, plugin=plugin)
         variables = {"CNI_CONTAINERID": pod.container, "CNI_IFNAME": "eth0"}
-        request = Request(plugin, variables, b'{"name":"a.b-c"}')
+        request = CniRequest(plugin, variables, b'{"name":"a.b-c"}')
         assert (node.pending / file_name(request)).exists()
     assert len(list(node.pending.iterdir())) == 2
     node.start()

@@ -12,18 +12,18 @@ import pytest
 from tests.cni.calls.runtime import Pod, RealCniService
 from tests.cni.calls.watched import Watched
 from weftnet.cni.pending_releases import PendingReleases
-from weftnet.cni.request import Request
+from weftnet.cni.request import CniRequest
 from weftnet.containers.liveness.sources import ENDED_S
 
 
-def call(netns: Path, container: str = "c1", plugin: str = "weave-ipam") -> Request:
+def call(netns: Path, container: str = "c1", plugin: str = "weave-ipam") -> CniRequest:
     variables = {
         "CNI_COMMAND": "ADD",
         "CNI_CONTAINERID": container,
         "CNI_IFNAME": "eth0",
         "CNI_NETNS": str(netns),
     }
-    return Request(plugin, variables, b'{"name": "net"}')
+    return CniRequest(plugin, variables, b'{"name": "net"}')
 
 
 def released(directory: Path) -> list[tuple[str, str]]:

@@ -16,7 +16,7 @@ from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.cni.dispatch import Dispatcher
 from weftnet.cni.pending_releases import PendingReleases
 from weftnet.cni.readiness import LastReady
-from weftnet.cni.request import Request
+from weftnet.cni.request import CniRequest
 from weftnet.containers.liveness.sources import SANDBOX_GRACE_S, query_sandboxes
 from weftnet.containers.runtimes.names import CRI_VARIABLE
 
@@ -76,10 +76,10 @@ async def test_a_release_that_an_add_has_completed_does_not_undo_the_add(tmp_pat
             if given.container_id == "slow":  # "back" returns after the releases were listed
                 await dispatcher.handle(request("ADD", "back"), None)
 
-    def request(command: str, container: str) -> Request:
+    def request(command: str, container: str) -> CniRequest:
         more = {"CNI_COMMAND": command, "CNI_NETNS": "/none", "CNI_PATH": "/none"}
         config = b'{"cniVersion": "1.0.0", "name": "weave", "type": "weave-net"}'
-        return Request("weave-net", {**call(container).variables, **more}, config)
+        return CniRequest("weave-net", {**call(container).variables, **more}, config)
 
     orphans = Watched(tmp_path).calls
     pending = PendingReleases(orphans.pending)

@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 
 from tests.cni.calls.runtime import STUB, Outcome
 from weftnet.cni.readiness import LastReady
-from weftnet.cni.request import Request, decode_request, encode_request, request_length
+from weftnet.cni.request import CniRequest, decode_request, encode_request, request_length
 from weftnet.cni.result import NEWEST, SUPPORTED
 from weftnet.cni.stub import build
 from weftnet.control.run_lock import RunLock
@@ -65,7 +65,7 @@ def control(directory: Path, serve: Callable[[socket.socket], None]) -> Iterator
         thread.join(10)
 
 
-def receive(sock: socket.socket) -> tuple[Request, list[int]]:
+def receive(sock: socket.socket) -> tuple[CniRequest, list[int]]:
     data, fds, _, _ = socket.recv_fds(sock, 65536, 4)
     length = request_length(data)
     while len(data) < 4 + length:
@@ -92,7 +92,7 @@ def test_it_is_static_and_knows_our_versions() -> None:
 
 
 def test_request_contents(tmp_path: Path) -> None:
-    seen: list[tuple[Request, list[int]]] = []
+    seen: list[tuple[CniRequest, list[int]]] = []
 
     def serve(sock: socket.socket) -> None:
         seen.append(receive(sock))

@@ -9,7 +9,7 @@ import anyio
 from tests.base.fake_clock import FakeClock
 from weftnet.cni.orphans import Orphans
 from weftnet.cni.pending_releases import PendingReleases
-from weftnet.cni.request import Request
+from weftnet.cni.request import CniRequest
 from weftnet.containers.liveness.service import Liveness
 from weftnet.containers.liveness.sources import sandboxes
 from weftnet.host.files import HostFiles
@@ -17,14 +17,14 @@ from weftnet.host.files import HostFiles
 POD = "IgnoreUnknown=1;K8S_POD_NAMESPACE=default;K8S_POD_NAME=web;K8S_POD_UID=1-2-3"
 
 
-def call(container: str, arguments: str = POD) -> Request:
+def call(container: str, arguments: str = POD) -> CniRequest:
     variables = {
         "CNI_COMMAND": "ADD",
         "CNI_CONTAINERID": container,
         "CNI_IFNAME": "eth0",
         "CNI_ARGS": arguments,
     }
-    return Request("weave-net", variables, b'{"name": "weave"}')
+    return CniRequest("weave-net", variables, b'{"name": "weave"}')
 
 
 class Watched:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.ipam.cluster import InMemoryCluster, name_of
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.cni.dispatch import translate
 from weftnet.ipam.options import Mode
 
@@ -86,7 +86,7 @@ def test_observer_says_where_to_start_the_election() -> None:
 
 @pytest.mark.parametrize(
     ("hosts", "dead", "code"),
-    [(1, (), Code.POOL_EXHAUSTED), (3, (3,), Code.TRY_AGAIN)],
+    [(1, (), CniCode.POOL_EXHAUSTED), (3, (3,), CniCode.TRY_AGAIN)],
     ids=["all in use", "owner unreachable"],
 )
 def test_runtime_gets_pool_exhausted_only_if_all_are_in_use(hosts, dead, code) -> None:

@@ -16,7 +16,7 @@ from tests.cni.calls.runtime import Pod
 from tests.netns.host.nft_checks import OPTIONS, check_fails_closed, check_serves, filter_warning
 from tests.netns.kube import Cluster
 from tests.netns.support import http_get, netns
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.lab.host import weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
@@ -110,7 +110,7 @@ async def test_no_pod_starts_without_the_rules(crash: anyio.Path, tmp_path: Path
             names = "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web;K8S_POD_UID=1"
             await crash.touch()
             refused = cluster.call(host, "ADD", pod, args=names)
-            assert refused.code == Code.TRY_AGAIN
+            assert refused.code == CniCode.TRY_AGAIN
             assert "SIGSEGV" in str(refused)
             cluster.call(host, "DEL", pod).assert_empty()
             assert pod.links() == {"lo"}

@@ -21,7 +21,7 @@ from tests.cluster.server import CLUSTER_POLICIES, NAMESPACES, PODS, POLICIES
 from tests.cni.calls.runtime import Pod as Sandbox
 from tests.netns.kube import Cluster
 from tests.policy.chance import POD_RANGES, SPACES, Chance
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.lab.host import Host
 from weftnet.linux.netns import Netns
 from weftnet.policy.rules.cluster_policy import read_cluster_policy
@@ -233,7 +233,7 @@ class Changing:
         args += f";K8S_POD_UID=uid-{name}" if each.has_uid else ""
         outcome = self._cluster.call(each.host, "ADD", sandbox, args=args if each.key else "")
         if outcome.status:
-            assert outcome.code == Code.TRY_AGAIN, outcome.error
+            assert outcome.code == CniCode.TRY_AGAIN, outcome.error
             self.log.append(f"refused {each}")
             self.waiting.append(each)
             return False

@@ -17,7 +17,7 @@ from tests.netns.support import netns
 from tests.releases import built
 from tests.waiting import until
 from weftnet.base.names import PeerName
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.kube_api.leases import _body
 from weftnet.kube_pod.addressing.annotations import IPS, SUBNET
 from weftnet.kube_pod.addressing.cache import FILE, _load
@@ -99,19 +99,19 @@ async def test_a_fixed_address_moves_and_has_one_holder(tmp_path: Path, pod: Wor
             assert db.start() == "10.32.7.2"
             client.reaches("10.32.7.2")
             rival = pod(first, "default/rival", "10.32.7.2")
-            assert "10.32.7.2" in rival.refusal(Code.ADDRESS_IN_USE)
-            assert "ordinal 2" in pod(first, "default/db-2", ips).refusal(Code.INVALID_CONFIG)
+            assert "10.32.7.2" in rival.refusal(CniCode.ADDRESS_IN_USE)
+            assert "ordinal 2" in pod(first, "default/db-2", ips).refusal(CniCode.INVALID_CONFIG)
             (bridge,) = (each.partition("/")[0] for each in await third.expose())
             thief = pod(first, "default/db-0", bridge)
-            assert bridge in thief.refusal(Code.ADDRESS_IN_USE)
+            assert bridge in thief.refusal(CniCode.ADDRESS_IN_USE)
 
             # in the gap of a move, the address goes neither to a rival nor to a dynamic pod
             for host in (first, second):
                 await saved(host, "default/db-1")
             moved = pod(third, "default/db-1", ips)  # deleted by force, but it still runs
-            moved.refusal(Code.ADDRESS_IN_USE)
+            moved.refusal(CniCode.ADDRESS_IN_USE)
             db.delete()
-            assert "belongs to the pod default/db-1" in rival.refusal(Code.ADDRESS_IN_USE)
+            assert "belongs to the pod default/db-1" in rival.refusal(CniCode.ADDRESS_IN_USE)
             assert pod(second, "default/a", subnet="10.32.7.0/30").start() == "10.32.7.1"
             assert pod(second, "default/b", subnet="10.32.7.0/30").call("ADD", timeout=1).status
             assert pod(third, "default/db-1", ips).start() == "10.32.7.2"
@@ -131,15 +131,15 @@ async def test_a_fixed_address_moves_and_has_one_holder(tmp_path: Path, pod: Wor
 
             await until(is_gone, "the node is unreachable")
             db = pod(second, "default/db-1", ips)
-            assert "still Ready" in db.refusal(Code.ADDRESS_IN_USE)
+            assert "still Ready" in db.refusal(CniCode.ADDRESS_IN_USE)
             cluster.api.add_node(third.name, third.address)
             cluster.api.nodes[third.name]["metadata"]["annotations"] = notes  # the watches lag
-            assert f"the Node {third.name}" in thief.refusal(Code.ADDRESS_IN_USE)
+            assert f"the Node {third.name}" in thief.refusal(CniCode.ADDRESS_IN_USE)
             cluster.api.annotate(third.name, notes)
-            assert f"the Node {third.name}" in thief.refusal(Code.ADDRESS_IN_USE)
+            assert f"the Node {third.name}" in thief.refusal(CniCode.ADDRESS_IN_USE)
             assert db.start() == "10.32.7.2"
             client.reaches("10.32.7.2")
-            rival.refusal(Code.ADDRESS_IN_USE)
+            rival.refusal(CniCode.ADDRESS_IN_USE)
 
             db.delete()
             cluster.api.delete_node(third.name)
@@ -166,7 +166,7 @@ async def test_a_namespace_keeps_its_subnet_without_policy_watch_or_api(
             leased = inside.start()
             assert IPv4Address(leased) in subnet
             assert "allows 10.32.0.0/24" in pod(host, "shop/b", "10.33.0.9").refusal(
-                Code.INVALID_CONFIG
+                CniCode.INVALID_CONFIG
             )
             fixed = pod(host, "default/fixed", "10.33.0.2")
             assert fixed.start() == "10.33.0.2"
@@ -175,7 +175,7 @@ async def test_a_namespace_keeps_its_subnet_without_policy_watch_or_api(
             pods.lags = namespaces.lags = False
             await saved(host, str(subnet))
             await saved(host, fixed.uid)
-            assert "shop" in pod(host, "default/c", "10.32.0.99").refusal(Code.INVALID_CONFIG)
+            assert "shop" in pod(host, "default/c", "10.32.0.99").refusal(CniCode.INVALID_CONFIG)
 
             cluster.api.refuses = 503
             await host.stop_weft()
@@ -183,12 +183,12 @@ async def test_a_namespace_keeps_its_subnet_without_policy_watch_or_api(
             await until(lambda: not fixed.call("STATUS", statusGrace=0).status, "it serves")
             fixed.call("DEL").assert_empty()
             for each in (fixed, pod(host, "shop/d")):
-                assert each.call("ADD").code == Code.TRY_AGAIN
+                assert each.call("ADD").code == CniCode.TRY_AGAIN
             assert IPv4Address(pod(host, "default/plain").start()) not in subnet
-            assert pod(host, "unknown/e").call("ADD").code == Code.TRY_AGAIN
+            assert pod(host, "unknown/e").call("ADD").code == CniCode.TRY_AGAIN
             passed = {"io.kubernetes.cri.pod-annotations": {IPS: "10.33.0.5"}}
             unseen = pod(host, "default/f", "10.33.0.5")
-            assert unseen.call("ADD", runtimeConfig=passed).code == Code.TRY_AGAIN
+            assert unseen.call("ADD", runtimeConfig=passed).code == CniCode.TRY_AGAIN
 
             # the DEL during the outage takes effect, and a Lease that is deleted comes back
             cluster.api.collections[LEASES].remove("kube-public/weft-10.33.0.3")
@@ -265,21 +265,21 @@ async def test_leases_and_the_ring_exclude_each_other(tmp_path: Path, pod: Workl
             plain = pod(second, "default/plain").call("ADD").result["ips"][0]["address"]
             used = IPv4Interface(plain).ip
             thief = pod(first, "default/thief", str(used))
-            assert f"in use on {second.name}" in thief.refusal(Code.ADDRESS_IN_USE)
+            assert f"in use on {second.name}" in thief.refusal(CniCode.ADDRESS_IN_USE)
             assert pod(first, "default/next", f"{used}-{used + 5}").start() == str(used + 1)
             assert pod(second, "default/later").start() == str(used + 2)
             assert holders(cluster) == {str(used + 1): first.name}
             leases.lags = False
             asker = pod(second, "default/asker")
             asked = asker.call("ADD", runtimeConfig={"ips": [f"{used + 1}/12"]})
-            assert asked.code == Code.ADDRESS_IN_USE
+            assert asked.code == CniCode.ADDRESS_IN_USE
 
             # the holder of a Lease is in neither the watch of Nodes nor the ring yet
             ready = {"conditions": [{"type": "Ready", "status": "True"}]}
             api.nodes["busy"] = {"metadata": {"name": "busy", "uid": "busy"}, "status": ready}
             leases.put(taken(used + 500))
             early = pod(first, "default/early", str(used + 500))
-            assert "still Ready" in early.refusal(Code.ADDRESS_IN_USE)
+            assert "still Ready" in early.refusal(CniCode.ADDRESS_IN_USE)
             del api.nodes["busy"]
 
             # a subnet in the part of a node that is down, with two free addresses
@@ -303,8 +303,8 @@ async def test_leases_and_the_ring_exclude_each_other(tmp_path: Path, pod: Workl
             one.delete()
             assert {freed, pod(first, "shop/two").start()} == free
             assert pod(first, "shop/three").start() == freed
-            assert "is free" in pod(first, "shop/four").refusal(Code.POOL_EXHAUSTED)
-            assert "may be in use" in thief.refusal(Code.ADDRESS_IN_USE)
+            assert "is free" in pod(first, "shop/four").refusal(CniCode.POOL_EXHAUSTED)
+            assert "may be in use" in thief.refusal(CniCode.ADDRESS_IN_USE)
             assert await ring(first) == pieces
 
             # the node returns with a pod whose address has moved
@@ -344,16 +344,18 @@ async def test_addresses_stay_unique_through_update_and_rollback(
             pod(second, "default/db-0", ips).start()
             gone = pod(second, "default/db-1", ips)
             gone.start()
-            pod(first, "default/rival", "10.33.0.1").refusal(Code.ADDRESS_IN_USE)
+            pod(first, "default/rival", "10.33.0.1").refusal(CniCode.ADDRESS_IN_USE)
             pod(first, "default/new", "10.46.0.1").start()
-            pod(second, "default/rival", "10.46.0.1").refusal(Code.ADDRESS_IN_USE)
+            pod(second, "default/rival", "10.46.0.1").refusal(CniCode.ADDRESS_IN_USE)
             await until(lambda: len(_load(second.run_path / FILE).leases) == 2, "both are kept")
             gone.delete()
 
             await replace(second, current)
             wanted = {"10.33.0.1": second.name, "10.33.0.2": None, "10.46.0.1": first.name}
             await until(lambda: holders(cluster) == wanted, "the addresses have Leases")
-            assert "db-1" in pod(first, "default/rival", "10.33.0.2").refusal(Code.ADDRESS_IN_USE)
+            assert "db-1" in pod(first, "default/rival", "10.33.0.2").refusal(
+                CniCode.ADDRESS_IN_USE
+            )
             leased = {
                 # This start waits until the restarted node's hold-down is over. Before that,
                 # other nodes would claim its addresses through the ring.
@@ -375,5 +377,5 @@ async def test_addresses_stay_unique_through_update_and_rollback(
             await until(is_in_ring, "each node has claimed its address in the other's half")
             for address, host in leased.items():
                 other = second if host is first else first
-                pod(other, "default/rival", address).refusal(Code.ADDRESS_IN_USE)
+                pod(other, "default/rival", address).refusal(CniCode.ADDRESS_IN_USE)
             assert pod(first, "default/late", "10.35.0.1").start() == "10.35.0.1"

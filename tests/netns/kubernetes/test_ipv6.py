@@ -10,7 +10,7 @@ from tests.netns.kube import Cluster
 from tests.netns.kubernetes.nodes import NodePod, connected, is_greeted
 from tests.netns.kubernetes.workloads import Workload
 from tests.netns.support import netns
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.kube_pod.addressing.annotations import IPS
 from weftnet.lab.lab import Lab
 
@@ -50,7 +50,7 @@ async def test_nodes_and_pods_without_ipv4(tmp_path: Path) -> None:
             fixed = Workload(cluster, first, one, "default/fixed", {IPS: "fd00:32::a28:5"})
             assert fixed.start() == "fd00:32::a28:5"
             rival = Workload(cluster, second, other, "default/rival", {IPS: "10.40.0.5"})
-            assert "is taken" in rival.refusal(Code.ADDRESS_IN_USE)
+            assert "is taken" in rival.refusal(CniCode.ADDRESS_IN_USE)
             rival.delete()
             plain = Workload(cluster, second, other, "default/plain", {})
             assert plain.start().startswith("fd00:32::a")

@@ -13,7 +13,7 @@ from tests.netns.kube import Cluster, add
 from tests.netns.kubernetes.nodes import NodePod, event
 from tests.netns.support import netns
 from tests.waiting import until
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.cni.install import CONFLIST
 from weftnet.lab.lab import Lab
 
@@ -112,7 +112,7 @@ async def test_a_node_that_is_held_back_adds_no_pod_by_its_old_list(tmp_path: Pa
             pod = NodePod(cluster, host, "first", {})
             await pod.unready("cni0")
             outcome = await anyio.to_thread.run_sync(cluster.call, host, "ADD", one)
-            assert outcome.code == Code.TRY_AGAIN
+            assert outcome.code == CniCode.TRY_AGAIN
             assert "cni0" in str(outcome.error)
             host.ip("link delete cni0")
             await pod.ready()

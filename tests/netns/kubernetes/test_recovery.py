@@ -19,7 +19,7 @@ from tests.netns.kubernetes.workloads import Shop, Workload, reaches
 from tests.netns.support import netns
 from tests.releases import RELEASES, built
 from tests.waiting import until
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
@@ -76,7 +76,7 @@ async def test_nodes_that_return_give_their_ring_up_and_name_their_pods(tmp_path
             await event(cluster, other, f"gives it up once it reaches the Node {new.name}")
             with closing(Pod("early")) as pod:
                 outcome = await anyio.to_thread.run_sync(cluster.call, other, "ADD", pod)
-            assert outcome.code == Code.TRY_AGAIN
+            assert outcome.code == CniCode.TRY_AGAIN
             assert cluster.api.condition(other.name) == "True"
 
             lab.heal()

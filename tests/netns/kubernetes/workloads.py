@@ -11,7 +11,7 @@ from typing import Any
 from tests.cluster.server import NAMESPACES, PODS, POLICIES
 from tests.cni.calls.runtime import Outcome, Pod
 from tests.netns.kube import Cluster
-from weftnet.cni.codes import Code
+from weftnet.cni.codes import CniCode
 from weftnet.kube_pod.addressing.annotations import STATEFUL_LABEL
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -46,7 +46,7 @@ class Workload:
         self._cluster.api.collections[PODS].put(self._shape | {"status": {"podIP": address}})
         return address
 
-    def refusal(self, code: Code) -> str:
+    def refusal(self, code: CniCode) -> str:
         """Check that the pod gets no address, and return its last Event."""
         assert self.call("ADD").code == code
         assert self.sandbox.links() == {"lo"}

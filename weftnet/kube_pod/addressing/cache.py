@@ -33,7 +33,7 @@ from weftnet.kube_api.api import SILENCE_S, TIMEOUT_S, Api
 from weftnet.kube_api.errors import ApiError
 from weftnet.kube_api.node_cache import request_node
 from weftnet.kube_api.nodes import ClusterNode
-from weftnet.kube_api.store import Source, Store
+from weftnet.kube_api.store import ApiSource, ApiStore
 from weftnet.kube_api.watching import list_once, reflect, share
 from weftnet.kube_pod.addressing.annotations import (
     NONE,
@@ -123,9 +123,11 @@ class AnnotationCache:
         )
         self._saving = anyio.Lock()
         self._failure: tuple[float, ApiError] | None = None
-        self._namespaces = Store(store.NAMESPACES, read_namespace, journal=True)
-        self._own = Store(store.pods_on(node), read_pod)
-        self._unreserved = Store(Source(leases.PATH, labels=UNRESERVED), _read_kept, journal=True)
+        self._namespaces = ApiStore(store.NAMESPACES, read_namespace, journal=True)
+        self._own = ApiStore(store.pods_on(node), read_pod)
+        self._unreserved = ApiStore(
+            ApiSource(leases.PATH, labels=UNRESERVED), _read_kept, journal=True
+        )
         #: Set once ``skipped`` comes from the API server.
         self.synced = anyio.Event()
         #: Emitted when the pods of this node, or ``reserved``, have changed.
@@ -285,7 +287,7 @@ class AnnotationCache:
         pod = (await self._list(source, read_pod, is_needed=is_needed)).get(key)
         return pod if pod is not None and uid in ("", pod.uid, pod.static_uid) else None
 
-    async def request_pods(self, source: Source) -> dict[str, Pod]:
+    async def request_pods(self, source: ApiSource) -> dict[str, Pod]:
         """Request the pods that have or need an address of the pod network. Raises ApiError."""
         return await self._list(source, read_running_pod)
 
@@ -294,7 +296,7 @@ class AnnotationCache:
         return await request_node(self._api, name)
 
     async def _list(
-        self, source: Source, read: Callable[[msgspec.Raw], T | None], *, is_needed: bool = True
+        self, source: ApiSource, read: Callable[[msgspec.Raw], T | None], *, is_needed: bool = True
     ) -> dict[str, T]:
         """Request the current objects by a list, so that the account needs no right to ``get``."""
         if self._failure is not None and (self._own.problem or not self._own.synced):

@@ -38,7 +38,7 @@ from weftnet.kube_api.api import Api
 from weftnet.kube_api.errors import BACKOFF_S, ApiError
 from weftnet.kube_api.leases import PATH, Leases
 from weftnet.kube_api.node_cache import NodeCache
-from weftnet.kube_api.store import Source, Store
+from weftnet.kube_api.store import ApiSource, ApiStore
 from weftnet.kube_api.watching import reflect
 from weftnet.kube_pod.addressing import claims
 from weftnet.kube_pod.addressing.annotations import asks_for, fixed_address
@@ -73,8 +73,8 @@ class LeaseKeeper:
         self._ipam, self._attachments, self._plan = ipam, attachments, plan
         self._leases = Leases(api)
         self._holdings = cache.holdings
-        own = Source(PATH, labels=claims.of_peer(owners.peer), cached=True)
-        self._own = Store(own, claims.read_claim)
+        own = ApiSource(PATH, labels=claims.of_peer(owners.peer), cached=True)
+        self._own = ApiStore(own, claims.read_claim)
         #: The addresses that CNI ADDs are taking. True means that no claim in the ring is needed.
         self.taking: dict[int, bool] = {}
         #: The holdings whose Lease another pod has.

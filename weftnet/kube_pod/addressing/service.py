@@ -27,7 +27,7 @@ from weftnet.base.errors import (
 )
 from weftnet.base.log import kv
 from weftnet.cni import fields
-from weftnet.cni.codes import Code, invalid
+from weftnet.cni.codes import CniCode, invalid
 from weftnet.cni.plugin import Attach, Call
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.records import Attachment
@@ -142,7 +142,7 @@ class AnnotatedPods:
             annotations = await self._cache.namespace(namespace)
         except ApiError as err:
             text = f"the annotations of {key} and of its namespace cannot be read"
-            raise CniError(Code.TRY_AGAIN, text, str(err)) from err
+            raise CniError(CniCode.TRY_AGAIN, text, str(err)) from err
         if not pod.annotations and not annotations:
             return None
         try:
@@ -208,7 +208,7 @@ class AnnotatedPods:
                 raise PoolExhaustedError(f"no address of {shown} is free: {err}") from err
             what = "the address" if len(chosen) == 1 else f"each of the {len(chosen)} addresses"
             text = f"{what} in the annotation {IPS} is taken"
-            raise CniError(Code.ADDRESS_IN_USE, text, str(err)) from err
+            raise CniError(CniCode.ADDRESS_IN_USE, text, str(err)) from err
 
     async def _lease(
         self,
@@ -237,7 +237,7 @@ class AnnotatedPods:
             return await Search(self._parts, key, pod, pool, attach_at).run(nested)
         except ApiError as err:
             if not self._is_rolled_back(err):
-                raise CniError(Code.TRY_AGAIN, "no address can be leased", str(err)) from err
+                raise CniError(CniCode.TRY_AGAIN, "no address can be leased", str(err)) from err
         if isinstance(chosen, Cidr):
             return await attach(FromSubnet(network, IPv4Network(str(chosen))))
         for addr in chosen:

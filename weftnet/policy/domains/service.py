@@ -33,7 +33,7 @@ from weftnet.base.user_namespace import in_user_namespace
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.firewall.ruleset import DIVERSION_TABLE
 from weftnet.kube_api.api import Api
-from weftnet.kube_api.store import Source, Store
+from weftnet.kube_api.store import ApiSource, ApiStore
 from weftnet.kube_api.watching import reflect
 from weftnet.linux.packet_filter.conntrack import flow_ends
 from weftnet.linux.packet_filter.nft_counters import read_counters
@@ -83,8 +83,8 @@ class ResolverCache:
         self._api = api
         self._configured = configured
         self._on_change = on_change
-        self._services = Store(Source(resolvers.SERVICES), resolvers.read_service)
-        self._slices = Store(Source(resolvers.SLICES), resolvers.read_slice)
+        self._services = ApiStore(ApiSource(resolvers.SERVICES), resolvers.read_service)
+        self._slices = ApiStore(ApiSource(resolvers.SLICES), resolvers.read_slice)
         self._needed = anyio.Event()
         self._synced = anyio.Event()
         fixed = find_resolvers((), (), configured)

@@ -25,7 +25,7 @@ from weftnet.base.reconciler import keep_running
 from weftnet.base.trigger import Trigger
 from weftnet.kube_api import store
 from weftnet.kube_api.api import Api
-from weftnet.kube_api.store import Store
+from weftnet.kube_api.store import ApiStore
 from weftnet.kube_api.watching import reflect, refresh, share
 from weftnet.policy.knowledge.node_records import Coverage
 from weftnet.policy.knowledge.pod_addresses import PodRef
@@ -67,12 +67,12 @@ class WatchedPods:
     """
 
     def __init__(self, node: str, saved: Mapping[str, KnownPod]) -> None:
-        self.own = Store(store.pods_on(node), read_pod, journal=True)
+        self.own = ApiStore(store.pods_on(node), read_pod, journal=True)
         self.own.replace_items({key: each for key, each in saved.items() if each.node == node})
         #: The stores that the caller has to keep up to date, besides ``own``.
-        self.stores: dict[Scope, Store[KnownPod]] = {}
+        self.stores: dict[Scope, ApiStore[KnownPod]] = {}
         #: The stores that the current policies need.
-        self.needed: list[Store[KnownPod]] = []
+        self.needed: list[ApiStore[KnownPod]] = []
         self._saved = {key: each for key, each in saved.items() if each.node != node}
         self._changed = set(saved)
         self._removed = frozenset[str]()
@@ -90,7 +90,7 @@ class WatchedPods:
             if scope not in self.stores:
                 fields = f"spec.nodeName={scope.node}" if scope.node else ""
                 source = store.pods(scope.namespace, fields=fields, labels=scope.labels)
-                self.stores[scope] = Store(source, read_pod, journal=True)
+                self.stores[scope] = ApiStore(source, read_pod, journal=True)
         for scope in self.stores.keys() - set(scopes):
             self._unused.setdefault(scope, now + LINGER_S)
             if not self.stores[scope].synced:
@@ -139,7 +139,7 @@ class WatchedPods:
         dropped = self.stores.pop(scope)
         self._changed.update(dropped.items, dropped.take_changes())
 
-    def collect(self, changed: Store[KnownPod], now: float) -> None:
+    def collect(self, changed: ApiStore[KnownPod], now: float) -> None:
         """Take note of the changes of a store."""
         may_move = changed.source.labels and sum(bool(each.labels) for each in self.stores) > 1
         for key, record in changed.take_changes().items():
@@ -209,12 +209,12 @@ class ApiCache:
         self._api = api
         self._on_change = on_change
         self._pods = WatchedPods(node, {} if saved is None else saved.pods)
-        self._namespaces = Store(store.NAMESPACES, objects.read_namespace, journal=True)
-        self._policies = Store(POLICIES, network_policy.read_network_policy, journal=True)
-        self._cluster_policies = Store(
+        self._namespaces = ApiStore(store.NAMESPACES, objects.read_namespace, journal=True)
+        self._policies = ApiStore(POLICIES, network_policy.read_network_policy, journal=True)
+        self._cluster_policies = ApiStore(
             CLUSTER_POLICIES, cluster_policy.read_cluster_policy, journal=True
         )
-        self._nodes = Store(store.NODES, objects.read_node, journal=True)
+        self._nodes = ApiStore(store.NODES, objects.read_node, journal=True)
         self._nodes_selected = anyio.Event()
         self._scopes = Scopes(self._namespaces.items)
         #: False if the needed scopes must be recomputed, because policies or pods have changed.
@@ -239,7 +239,7 @@ class ApiCache:
                 self._nodes_selected.set()
         self.verifier = Verifier(api, self._pods.own)
         #: The stores whose watches are shared with other parts of the node, with their callbacks.
-        self._shared: dict[Store[Any], Callable[[], None]] = {
+        self._shared: dict[ApiStore[Any], Callable[[], None]] = {
             self._pods.own: partial(self._on_pods, self._pods.own),
             self._namespaces: self._on_namespaces,
             self._nodes: self._on_nodes,
@@ -263,11 +263,11 @@ class ApiCache:
     async def _watch_scopes(self) -> None:
         """Start and stop the watches of other nodes' pods."""
 
-        async def watch(pods: Store[KnownPod], scope: anyio.CancelScope) -> None:
+        async def watch(pods: ApiStore[KnownPod], scope: anyio.CancelScope) -> None:
             with scope:
                 await reflect(self._api, pods, partial(self._on_pods, pods))
 
-        running: dict[Store[KnownPod], anyio.CancelScope] = {}
+        running: dict[ApiStore[KnownPod], anyio.CancelScope] = {}
         async with anyio.create_task_group() as tasks:
             while True:
                 now = anyio.current_time()
@@ -301,7 +301,7 @@ class ApiCache:
         self._is_planned = False
         self._notify()
 
-    def _on_pods(self, pods: Store[KnownPod]) -> None:
+    def _on_pods(self, pods: ApiStore[KnownPod]) -> None:
         self._pods.collect(pods, anyio.current_time())
         if pods is self._pods.own:
             self._is_planned = False
@@ -334,7 +334,7 @@ class ApiCache:
             own, self.policies, self._namespaces.items, denies_unwatched=self._denies_unwatched
         )
 
-    def _missing(self) -> list[Store[KnownPod]]:
+    def _missing(self) -> list[ApiStore[KnownPod]]:
         """Return the needed stores that are not listed yet. Recompute the scopes if necessary."""
         if not self._is_planned:
             self._is_planned = True
@@ -376,7 +376,7 @@ class ApiCache:
         return self._pods.has_saved
 
     @property
-    def _inputs(self) -> tuple[Store[Any], ...]:
+    def _inputs(self) -> tuple[ApiStore[Any], ...]:
         always = self._pods.own, self._namespaces, self._policies, self._cluster_policies
         return (*always, self._nodes) if self._nodes_selected.is_set() else always
 
@@ -396,7 +396,7 @@ class ApiCache:
         self._was_known = self._was_known or self.has_inputs
         return self._was_known
 
-    def _failing(self) -> list[Store[Any]]:
+    def _failing(self) -> list[ApiStore[Any]]:
         return [each for each in (*self._inputs, *self._pods.stores.values()) if each.problem]
 
     def problem(self) -> str:

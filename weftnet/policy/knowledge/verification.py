@@ -29,16 +29,16 @@ from weftnet.base.trigger import Notification, Trigger
 from weftnet.kube_api import store
 from weftnet.kube_api.api import TIMEOUT_S, Api
 from weftnet.kube_api.errors import BACKOFF_S, NOT_FOUND, ApiError
-from weftnet.kube_api.store import Source, Store, revision_of
-from weftnet.kube_api.watching import Listed, list_once, refresh, refresh_all, share
+from weftnet.kube_api.store import ApiSource, ApiStore, revision_of
+from weftnet.kube_api.watching import ApiList, list_once, refresh, refresh_all, share
 from weftnet.policy.knowledge.pod_addresses import PodRef
 from weftnet.policy.rules import cluster_policy, network_policy
 from weftnet.policy.rules.objects import KnownPod, read_pod
 
 log = logging.getLogger(__name__)
 
-POLICIES: Final = Source(network_policy.PATH)
-CLUSTER_POLICIES: Final = Source(cluster_policy.PATH, optional=True)
+POLICIES: Final = ApiSource(network_policy.PATH)
+CLUSTER_POLICIES: Final = ApiSource(cluster_policy.PATH, optional=True)
 #: How long a watch may be behind before it is replaced.
 LAG_S: Final = 1.0
 #: For a pod whose start is waiting: the timeout of the first request, and the shortest and longest
@@ -61,7 +61,7 @@ def _read_version(raw: msgspec.Raw) -> str:
     return msgspec.json.decode(raw, type=_Object).metadata.resource_version
 
 
-def is_current(watched: Mapping[str, str], revision: int, listed: Listed[str]) -> bool:
+def is_current(watched: Mapping[str, str], revision: int, listed: ApiList[str]) -> bool:
     """Return whether a watch at ``revision`` has each object of a list in that or a later state."""
 
     def agrees(key: str) -> bool:
@@ -75,7 +75,7 @@ def is_current(watched: Mapping[str, str], revision: int, listed: Listed[str]) -
 class Verifier:
     """Verifies the new pods in ``own``, the store of this Node's pods."""
 
-    def __init__(self, api: Api, own: Store[KnownPod]) -> None:
+    def __init__(self, api: Api, own: ApiStore[KnownPod]) -> None:
         self._api = api
         self._own = own
         self._verified: set[PodRef] = set()
@@ -87,9 +87,9 @@ class Verifier:
         self._busy: set[str] = set()
         self._changed = Notification()
         self._pods_changed = Trigger()
-        self._policies = Store(POLICIES, _read_version)
-        self._cluster_policies = Store(CLUSTER_POLICIES, _read_version)
-        self._namespaces = Store(store.NAMESPACES, _read_version)
+        self._policies = ApiStore(POLICIES, _read_version)
+        self._cluster_policies = ApiStore(CLUSTER_POLICIES, _read_version)
+        self._namespaces = ApiStore(store.NAMESPACES, _read_version)
         for each in (self._policies, self._cluster_policies, self._namespaces):
             share(api, each, self._changed.notify_all)
         #: Why the last attempt has failed; "" after a success.
@@ -138,7 +138,7 @@ class Verifier:
         The pod is requested directly, because the watch may still show an earlier pod of that name.
         """
         namespace, _, name = pod.pod.partition("/")
-        source = Source(store.pods(namespace).path, f"metadata.name={name}")
+        source = ApiSource(store.pods(namespace).path, f"metadata.name={name}")
         pauses = Backoff(*_URGENT_PAUSES_S)
         while True:
             try:
@@ -185,8 +185,8 @@ class Verifier:
         if not (pods := {each for each in self.unverified() if _namespace(each) == namespace}):
             return True
         group, _, plural = POLICIES.path.rpartition("/")
-        policies = Source(f"{group}/namespaces/{quote(namespace, safe='')}/{plural}")
-        labels = Source(store.NAMESPACES.path, f"metadata.name={namespace}")
+        policies = ApiSource(f"{group}/namespaces/{quote(namespace, safe='')}/{plural}")
+        labels = ApiSource(store.NAMESPACES.path, f"metadata.name={namespace}")
         try:
             has_all = (
                 await self._compare(self._policies, policies, namespace, timeout_s)
@@ -206,7 +206,7 @@ class Verifier:
         return has_all
 
     async def _compare(
-        self, watched: Store[str], part: Source, namespace: str, timeout_s: float
+        self, watched: ApiStore[str], part: ApiSource, namespace: str, timeout_s: float
     ) -> bool:
         """Return whether a watch agrees with a fresh list of ``part``. If not, restart the watch.
 
@@ -217,7 +217,7 @@ class Verifier:
         except ApiError as err:
             if err.status != NOT_FOUND or not part.optional:
                 raise
-            listed = Listed(dict(watched.items) if watched.is_unserved else {}, _NEVER)
+            listed = ApiList(dict(watched.items) if watched.is_unserved else {}, _NEVER)
         reflector = self._api.watches[watched.source].reflector
 
         def is_behind() -> bool:
