@@ -33,8 +33,8 @@ from weftnet.cni.ipams import HOST_LOCAL_TYPES
 from weftnet.cni.pending_releases import file_name, store_as_del
 from weftnet.cni.records import AddressRecords
 from weftnet.cni.request import REQUEST_LEN_MAX, CniRequest, decode_request
-from weftnet.containers.liveness.core import State
-from weftnet.containers.liveness.service import Liveness, Source, Verdict
+from weftnet.containers.liveness.core import ContainerState
+from weftnet.containers.liveness.service import ContainerLiveness, LivenessSource, LivenessVerdict
 from weftnet.containers.liveness.sources import boot_state, namespaces, netns_ident, started
 from weftnet.containers.records import Attachment, Key
 from weftnet.host.files import HostFiles
@@ -82,9 +82,9 @@ class Orphans:
     def __init__(
         self,
         state: Path,
-        liveness: Liveness,
+        liveness: ContainerLiveness,
         files: HostFiles,
-        sandboxes: Source[str],
+        sandboxes: LivenessSource[str],
         is_busy: Callable[[str], bool],
     ) -> None:
         self.pending = state / "pending-del"
@@ -149,7 +149,7 @@ class Orphans:
         self._netns[name] = netns, ident, start
         self.namespaces.add(name)
 
-    async def _on_netns_gone(self, verdict: Verdict[str]) -> bool:
+    async def _on_netns_gone(self, verdict: LivenessVerdict[str]) -> bool:
         name = verdict.key
         if is_done := self._make_pending(self._calls / name, "cannot release address"):
             self.namespaces.discard(name)
@@ -157,7 +157,7 @@ class Orphans:
             log.info("container has ended, its address is released", extra=kv(file=name))
         return is_done
 
-    async def _on_sandbox_gone(self, verdict: Verdict[str]) -> bool:
+    async def _on_sandbox_gone(self, verdict: LivenessVerdict[str]) -> bool:
         name = verdict.key
         if is_done := self._make_pending(self._pods / name, "cannot release pod"):
             self.sandboxes.discard(name)
@@ -217,7 +217,7 @@ class CniAddresses:
         """
         await run_in_thread(self._release_standalone)
         stored = await run_in_thread(self._state.setting, _BOOT_SETTING)
-        if boot_state(stored) is State.GONE:
+        if boot_state(stored) is ContainerState.GONE:
             if addresses is None:
                 return  # left to the next run in which this node allocates addresses
             for record in self.records.given.all():
@@ -235,7 +235,9 @@ class CniAddresses:
     def _release_standalone(self) -> None:
         """Release other plugins' ``weft-host-local`` addresses of earlier boots."""
         directories: dict[Path, set[Key]] = {}
-        gone = [one for one in self.records.lent.all() if boot_state(one.boot) is State.GONE]
+        gone = [
+            one for one in self.records.lent.all() if boot_state(one.boot) is ContainerState.GONE
+        ]
         for record in gone:
             key = (record.container, record.ifname)
             directories.setdefault(Path(record.directory), set()).add(key)

@@ -63,7 +63,7 @@ from weftnet.cni.request import (
 from weftnet.cni.weave_ipam import WeaveIpam
 from weftnet.cni.weave_net import Naming, Resolvers, WeaveNet
 from weftnet.containers.attachments import Attachments
-from weftnet.containers.liveness.service import Liveness
+from weftnet.containers.liveness.service import ContainerLiveness
 from weftnet.containers.liveness.sources import query_sandboxes, sandboxes
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.path_watch import PathWatch
@@ -140,7 +140,7 @@ class CniService:
         self,
         settings: CniSettings,
         attachments: Attachments,
-        liveness: Liveness,
+        liveness: ContainerLiveness,
         records: AddressRecords,
         host: HostService,
         readiness: Readiness | None = None,

@@ -24,7 +24,7 @@ from weftnet.api.app import Services, build_app
 from weftnet.api.views import metrics, report, status
 from weftnet.api.views.printable import json_text
 from weftnet.base.address_plan import IPV4_ONLY
-from weftnet.containers.liveness.service import Liveness
+from weftnet.containers.liveness.service import ContainerLiveness
 from weftnet.control.names import watch_unmanaged
 from weftnet.host.files import HostFiles
 from weftnet.mesh.newcomers import never_recursive
@@ -288,7 +288,7 @@ async def test_names_of_unmanaged_containers_end_with_them() -> None:
 async def _end_unmanaged(socket: Path) -> None:
     runs, gone = "1" * 64, "2" * 64
     async with served() as api:
-        watches = watch_unmanaged(api.names.local, Liveness(), [socket])
+        watches = watch_unmanaged(api.names.local, ContainerLiveness(), [socket])
         for name, ident in (("runs", runs), ("gone", gone), ("other", "by-hand")):
             await api.client.put(f"/name/{ident}/10.32.0.7", data={"fqdn": name})
         await watches.check()

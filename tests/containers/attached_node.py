@@ -27,7 +27,7 @@ from weftnet.containers.attachments import Attachments
 from weftnet.containers.audit import Audit, audit
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.liveness.origins import Origin
-from weftnet.containers.persistent.entries import Entry
+from weftnet.containers.persistent.entries import PersistentEntry
 from weftnet.containers.records import Attachment, AttachmentStore
 from weftnet.containers.recovery import prepare
 from weftnet.containers.service import ContainerService, gateway_use
@@ -154,7 +154,7 @@ async def running(
     with StateStore.open(str(directory / "weft-")) as state, closing(Attacher()) as attacher:
         store = AttachmentStore(state)
         found = prepare(store, attacher, "weave")
-        found.persistent = dict.fromkeys(persistent, Entry(Origin(), "", ()))
+        found.persistent = dict.fromkeys(persistent, PersistentEntry(Origin(), "", ()))
         service: IpamService | None = None
         if ipam:
             settings = parse_ipam(RANGE, DEFAULT_SUBNET, init)

@@ -25,7 +25,7 @@ from weftnet.base.errors import ClaimConflictError, ConfigError
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.liveness.origins import Origin
 from weftnet.containers.persistent.default_route import set_default_routes
-from weftnet.containers.persistent.entries import Entry, EntryStore
+from weftnet.containers.persistent.entries import EntryStore, PersistentEntry
 from weftnet.containers.persistent.operations import PersistentAttachments, Wanted
 from weftnet.containers.records import Attachment
 from weftnet.containers.service import gateway_use
@@ -153,7 +153,7 @@ async def test_a_restarted_container_gets_what_it_had(tmp_path: Path) -> None:
             await node.attach("web", first, had[1])
         async with running(tmp_path, plan=DUAL) as node:
             record = await node.attach("web", first, "net:default", had[3])
-            entries = {key: Entry(Origin(socket="/none"), "", ()).following(record)}
+            entries = {key: PersistentEntry(Origin(socket="/none"), "", ()).following(record)}
             persistent = PersistentAttachments(
                 node.attachments, EntryStore(node.state), entries, node.containers.liveness
             )

@@ -23,7 +23,7 @@ from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
 from weftnet.containers.attachments import Attachments, Detaching
 from weftnet.containers.liveness import sources
-from weftnet.containers.liveness.service import Liveness, Verdict
+from weftnet.containers.liveness.service import ContainerLiveness, LivenessVerdict
 from weftnet.containers.records import Attachment, Key, has_link
 from weftnet.containers.watch import PortWatch
 from weftnet.ipam.mapping import ring_addresses_of
@@ -43,7 +43,7 @@ class AttachmentReleases:
     def __init__(
         self,
         attachments: Attachments,
-        liveness: Liveness,
+        liveness: ContainerLiveness,
         checked: Container[str],
         persistent: Container[Key],
         ports: PortWatch,
@@ -78,7 +78,7 @@ class AttachmentReleases:
         else:
             self.watches.add(key)
 
-    async def _release(self, verdict: Verdict[Key]) -> bool:
+    async def _release(self, verdict: LivenessVerdict[Key]) -> bool:
         container, ifname = key = verdict.key
         host = self._host
         if self._registry.is_changing(container):
@@ -121,7 +121,7 @@ class CheckAlive:
         self,
         ipam: IpamService,
         stored: dict[int, str],
-        liveness: Liveness,
+        liveness: ContainerLiveness,
         sockets: Sequence[Path],
         is_attached: Callable[[str], bool],
     ) -> None:
@@ -155,12 +155,12 @@ class CheckAlive:
                 self.idents[allocation.ident] += 1
                 self._watch(allocation.ident)
 
-    async def _on_ended(self, verdict: Verdict[str]) -> bool:
+    async def _on_ended(self, verdict: LivenessVerdict[str]) -> bool:
         if self._is_attached(verdict.key):
             return False
         self._ipam.container_died(verdict.key)
         return True
 
-    async def _on_running(self, verdict: Verdict[str]) -> bool:
+    async def _on_running(self, verdict: LivenessVerdict[str]) -> bool:
         self._ipam.container_started(verdict.key)
         return True

@@ -47,7 +47,7 @@ from weftnet.containers.inventory import (
     host_ends,
     restore_names,
 )
-from weftnet.containers.persistent.entries import Entry
+from weftnet.containers.persistent.entries import PersistentEntry
 from weftnet.containers.records import Attachment, AttachmentStore, Key
 from weftnet.ipam.idents import expose_ident
 from weftnet.ipam.mapping import AddressMapping, ring_addresses_of
@@ -189,7 +189,7 @@ class Recovered(msgspec.Struct):
     alive: list[Attachment] = msgspec.field(default_factory=list)
     gone: list[Attachment] = msgspec.field(default_factory=list)
     adopted: set[Key] = msgspec.field(default_factory=set)
-    persistent: dict[Key, Entry] = msgspec.field(default_factory=dict)
+    persistent: dict[Key, PersistentEntry] = msgspec.field(default_factory=dict)
     gateways: list[IPv4Interface] = msgspec.field(default_factory=list)
 
     def addresses_in_use(self, mapping: AddressMapping) -> list[Allocation]:

@@ -23,7 +23,7 @@ from weftnet.containers.attachments import Attachments, AttachmentsView
 from weftnet.containers.derived_macs import DerivedMacs
 from weftnet.containers.foreign_routes import ForeignRoutes
 from weftnet.containers.interfaces import Attacher
-from weftnet.containers.liveness.service import Liveness
+from weftnet.containers.liveness.service import ContainerLiveness
 from weftnet.containers.liveness.sources import sockets_of
 from weftnet.containers.local_networks import NetworkReferences
 from weftnet.containers.mac_announcer import MacAnnouncer
@@ -113,7 +113,7 @@ class ContainerService:
             announce_to_peers=announce_to_peers,
         )
         registry, host = attachments.registry, attachments.host
-        liveness = self.liveness = Liveness(clock)
+        liveness = self.liveness = ContainerLiveness(clock)
         entries = found.persistent
         on_bridge = host_service.addresses
         #: None without IPAM, and on Kubernetes.

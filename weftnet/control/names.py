@@ -15,8 +15,8 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.go.durations import parse_duration
 from weftnet.base.ip import Family, Interface, split_host_port
 from weftnet.cni.cni_record import CniRecord
-from weftnet.containers.liveness.core import State
-from weftnet.containers.liveness.service import Liveness, Verdict, Watches
+from weftnet.containers.liveness.core import ContainerState
+from weftnet.containers.liveness.service import ContainerLiveness, LivenessVerdict, Watches
 from weftnet.containers.liveness.sources import RUNTIME_ID, runtime_state, runtimes, sockets_of
 from weftnet.containers.records import Attachment, Key
 from weftnet.containers.runtimes.description import fetch_hostnames
@@ -116,7 +116,7 @@ class Containers:
     def runs(self, ident: str) -> bool | None:
         """Return whether a Docker or podman container is running, or None if that is unknown."""
         state = runtime_state(self._sockets, ident)
-        return None if state is State.UNKNOWN else state is State.RUNNING
+        return None if state is ContainerState.UNKNOWN else state is ContainerState.RUNNING
 
 
 def runtime_dns(record: Attachment) -> RuntimeDns:
@@ -186,10 +186,12 @@ def _follow_containers(containers: ContainerService, changed: Callable[[Idents],
     containers.ports.presence_changed.connect(of_keys)
 
 
-def watch_unmanaged(names: LocalNames, liveness: Liveness, sockets: list[Path]) -> Watches[str]:
+def watch_unmanaged(
+    names: LocalNames, liveness: ContainerLiveness, sockets: list[Path]
+) -> Watches[str]:
     """Watch the containers that other programs have attached, and drop their names at their end."""
 
-    async def forget(verdict: Verdict[str]) -> bool:
+    async def forget(verdict: LivenessVerdict[str]) -> bool:
         await names.forget(verdict.key)
         return verdict.key not in watches
 

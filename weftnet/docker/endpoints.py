@@ -39,7 +39,7 @@ from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.interfaces import logged
 from weftnet.containers.inventory import ContainerEnd, container_end
 from weftnet.containers.records import Attachment
-from weftnet.containers.runtimes.description import Description, Membership
+from weftnet.containers.runtimes.description import DescribedEndpoint, Description
 from weftnet.containers.service import ContainerService
 from weftnet.contract.networks import is_replica
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -425,7 +425,7 @@ class Endpoints:
         self._sandboxes.describe(container)
         return ours
 
-    async def _identify(self, member: Membership, container: Description) -> bool:
+    async def _identify(self, member: DescribedEndpoint, container: Description) -> bool:
         """Record an endpoint's container. Return False if the interface is not in it yet."""
         port, sandbox = port_of(member.endpoint), container.network_settings.sandbox_key
         if self.find(port) is None:

@@ -26,8 +26,8 @@ from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Trigger
-from weftnet.containers.liveness.core import Observation, Rule
-from weftnet.containers.liveness.service import Liveness, Source, Verdict
+from weftnet.containers.liveness.core import Observation, WatchRule
+from weftnet.containers.liveness.service import ContainerLiveness, LivenessSource, LivenessVerdict
 from weftnet.containers.liveness.sources import presence
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.runtimes.api_client import StoppedError
@@ -67,7 +67,7 @@ class EngineSync:
         self,
         engine: Engine,
         registry: AttachmentRegistry,
-        liveness: Liveness,
+        liveness: ContainerLiveness,
         pools: Pools,
         endpoints: Endpoints,
         names: NameService | None,
@@ -84,7 +84,7 @@ class EngineSync:
         self._tasks = tasks
         self._starts = anyio.Semaphore(WAITING_MAX // 2)
         # Each comparison checks the unlisted endpoints, so the liveness service needs no timers.
-        source = Source(self._query_endpoints, Rule(retry_s=(math.inf, math.inf)))
+        source = LivenessSource(self._query_endpoints, WatchRule(retry_s=(math.inf, math.inf)))
         self._unlisted = liveness.subscribe(source, self._remove_lost)
         self._trigger = Trigger()
         self._is_connected = False
@@ -223,7 +223,7 @@ class EngineSync:
         listed = _containers_by_port(await self._engine.networks())
         return {port: presence(port in listed) for port in ports}
 
-    async def _remove_lost(self, verdict: Verdict[str]) -> bool:
+    async def _remove_lost(self, verdict: LivenessVerdict[str]) -> bool:
         if (record := self._endpoints.find(verdict.key)) is not None:
             log.info("Docker has lost an endpoint", extra=kv(container=record.container))
             await _logged(self._endpoints.remove, verdict.key)

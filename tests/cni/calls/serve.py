@@ -33,7 +33,7 @@ from weftnet.cni.readiness import CniProblem
 from weftnet.cni.service import CniService, CniSettings
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.interfaces import Attacher
-from weftnet.containers.liveness.service import Liveness
+from weftnet.containers.liveness.service import ContainerLiveness
 from weftnet.containers.records import AttachmentStore
 from weftnet.containers.recovery import Recovery, prepare
 from weftnet.host.files import HostFiles
@@ -123,7 +123,7 @@ async def main(directory: Path, universe: str, default: str) -> None:
         attachments = Attachments(store, attacher, allocator, others)
         await Recovery(found, attachments).reconcile()
         host = HostService(HostSettings(packet_filter=False), allocator)
-        liveness = Liveness()
+        liveness = ContainerLiveness()
         service = CniService(
             settings, attachments, liveness, others.records, host, readiness=readiness
         )

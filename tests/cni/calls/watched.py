@@ -10,7 +10,7 @@ from tests.base.fake_clock import FakeClock
 from weftnet.cni.orphans import Orphans
 from weftnet.cni.pending_releases import PendingReleases
 from weftnet.cni.request import CniRequest
-from weftnet.containers.liveness.service import Liveness
+from weftnet.containers.liveness.service import ContainerLiveness
 from weftnet.containers.liveness.sources import sandboxes
 from weftnet.host.files import HostFiles
 
@@ -36,7 +36,7 @@ class Watched:
         self._clock = FakeClock(0)
         self.calls = Orphans(
             directory,
-            Liveness(self._clock.now),
+            ContainerLiveness(self._clock.now),
             HostFiles(proc=proc),
             sandboxes(self._list),
             self.busy.__contains__,

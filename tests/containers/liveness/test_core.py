@@ -7,13 +7,13 @@ import random
 
 import pytest
 
-from weftnet.containers.liveness.core import LivenessCore, Query, Rule, State
+from weftnet.containers.liveness.core import ContainerState, LivenessCore, Query, WatchRule
 
 RULES = {
-    "grace": Rule(poll_s=60, grace_s=30, retry_s=(5, 5)),
-    "quick polls": Rule(poll_s=10, grace_s=30, retry_s=(10, 10)),
-    "no grace": Rule(poll_s=30, retry_s=(30, 30)),
-    "events": Rule(retry_s=(0.1, 10), by_events=True),
+    "grace": WatchRule(poll_s=60, grace_s=30, retry_s=(5, 5)),
+    "quick polls": WatchRule(poll_s=10, grace_s=30, retry_s=(10, 10)),
+    "no grace": WatchRule(poll_s=30, retry_s=(30, 30)),
+    "events": WatchRule(retry_s=(0.1, 10), by_events=True),
 }
 ADDRESSES = {1, 2, 3}
 
@@ -21,7 +21,7 @@ ADDRESSES = {1, 2, 3}
 class SimulatedContainers:
     """Containers, and a node whose subscriber releases on each verdict without further checks."""
 
-    def __init__(self, rule: Rule, seed: int) -> None:
+    def __init__(self, rule: WatchRule, seed: int) -> None:
         self.rule, self.rng = rule, random.Random(seed)
         self.now = 0.0
         self.failure_rate = 0.3
@@ -35,8 +35,8 @@ class SimulatedContainers:
     def restart(self) -> None:
         self.core = LivenessCore[str](self.rule)
         self.queries: list[Query[str]] = []
-        self.responses: list[tuple[Query[str], State]] = []
-        self.verdicts: list[tuple[Query[str], State]] = []
+        self.responses: list[tuple[Query[str], ContainerState]] = []
+        self.verdicts: list[tuple[Query[str], ContainerState]] = []
         for name in self.stored:
             self.core.add(name, self.now)
 
@@ -79,14 +79,14 @@ class SimulatedContainers:
 
     def observe(self) -> None:
         for query in self.take(self.queries):
-            ended = self.rng.choice((State.STOPPED, State.GONE))
-            state = State.RUNNING if query.key in self.used else ended
-            self.responses.append((query, State.UNKNOWN if self.fails() else state))
+            ended = self.rng.choice((ContainerState.STOPPED, ContainerState.GONE))
+            state = ContainerState.RUNNING if query.key in self.used else ended
+            self.responses.append((query, ContainerState.UNKNOWN if self.fails() else state))
 
     def respond(self) -> None:
         for query, state in self.take(self.responses):
             if self.core.handle_state(query, state, self.now):
-                assert state is not State.UNKNOWN
+                assert state is not ContainerState.UNKNOWN
                 if self.rng.random() < 0.5:
                     self.act(query, state)
                 else:  # the subscriber waits for a lock
@@ -96,9 +96,9 @@ class SimulatedContainers:
         for query, state in self.take(self.verdicts):
             self.act(query, state, is_void=not self.core.is_current(query))
 
-    def act(self, query: Query[str], state: State, *, is_void: bool = False) -> None:
+    def act(self, query: Query[str], state: ContainerState, *, is_void: bool = False) -> None:
         is_done = not (is_void or self.fails())
-        if is_done and state is not State.RUNNING:
+        if is_done and state is not ContainerState.RUNNING:
             assert query.key not in self.used, "the address of a running container is released"
             assert self.now >= self.ended_at[query.key] + self.rule.grace_s
             del self.stored[query.key]
@@ -134,11 +134,11 @@ def test_only_a_query_after_the_grace_period_confirms_an_end() -> None:
     core = LivenessCore[str](RULES["quick polls"])
     core.add("a", 0)
     for began_at, responded_at, state, is_verdict in (
-        (10, 10, State.GONE, False),
-        (20, 20, State.RUNNING, False),
-        (50, 50, State.GONE, False),
-        (60, 90, State.GONE, False),
-        (90, 90, State.GONE, True),
+        (10, 10, ContainerState.GONE, False),
+        (20, 20, ContainerState.RUNNING, False),
+        (50, 50, ContainerState.GONE, False),
+        (60, 90, ContainerState.GONE, False),
+        (90, 90, ContainerState.GONE, True),
     ):
         (query,) = core.take_queries(began_at)
         assert core.handle_state(query, state, responded_at) == is_verdict
@@ -150,7 +150,7 @@ def test_all_watches_share_a_poll_and_the_last_takes_the_timer_along() -> None:
         core.add(key, key / 100)
     queries = core.take_queries(core.next_deadline())
     assert len(queries) == 5000
-    assert not any(core.handle_state(query, State.RUNNING, 60) for query in queries)
+    assert not any(core.handle_state(query, ContainerState.RUNNING, 60) for query in queries)
     assert core.next_deadline() == 120
     for key in range(5000):
         core.discard(key)
@@ -165,7 +165,7 @@ def test_an_end_is_confirmed_without_queries_about_the_others() -> None:
     for now, is_verdict in ((1, False), (31, True)):
         assert core.next_deadline() == now
         (query,) = core.take_queries(now)
-        assert (query.key, core.handle_state(query, State.GONE, now)) == (7, is_verdict)
+        assert (query.key, core.handle_state(query, ContainerState.GONE, now)) == (7, is_verdict)
     core.discard(7)
     assert core.next_deadline() == 60
     assert len(core.take_queries(60)) == 99

@@ -7,8 +7,8 @@ import pytest
 
 from tests.waiting import until
 from weftnet.base.errors import ConfigError
-from weftnet.containers.liveness.core import Rule
-from weftnet.containers.liveness.service import Liveness, Source
+from weftnet.containers.liveness.core import WatchRule
+from weftnet.containers.liveness.service import ContainerLiveness, LivenessSource
 from weftnet.containers.liveness.sources import presence
 
 
@@ -30,12 +30,12 @@ async def test_a_query_that_hangs_or_fails_delays_no_other(error: type[Exception
             raise error("injected")
         return attempts.count(verdict.key) == 2
 
-    liveness = Liveness()
-    rule = Rule(poll_s=0.01, grace_s=0.02, retry_s=(0.01, 0.01))
+    liveness = ContainerLiveness()
+    rule = WatchRule(poll_s=0.01, grace_s=0.02, retry_s=(0.01, 0.01))
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(liveness.run)
         for keys, one_by_one in (("hangs", False), ("a omitted", False), ("hangs fails b", True)):
-            watches = liveness.subscribe(Source(query, rule, one_by_one), release)
+            watches = liveness.subscribe(LivenessSource(query, rule, one_by_one), release)
             await anyio.wait_all_tasks_blocked()
             watches.set_keys(keys.split())
         await until(lambda: sorted(attempts) == ["a", "a", "b", "b"])

@@ -13,8 +13,8 @@ from tests.base.fake_clock import FakeClock
 from tests.containers.attached_node import DEFAULT_SUBNET, NAME, RANGE
 from tests.containers.runtimes.fake_docker import docker_at
 from weftnet.containers.address_release import CheckAlive
-from weftnet.containers.liveness.core import State
-from weftnet.containers.liveness.service import Liveness
+from weftnet.containers.liveness.core import ContainerState
+from weftnet.containers.liveness.service import ContainerLiveness
 from weftnet.containers.liveness.sources import runtime_state, runtimes
 from weftnet.containers.runtimes.api_client import EngineError
 from weftnet.docker.engine import Engine
@@ -54,7 +54,9 @@ async def test_only_a_runtimes_response_ends_a_container(
         async with anyio.create_task_group() as tasks:
             await tasks.start(ipam.run)
             await ipam.allocate(GONE, is_container=True)  # as in an earlier run
-            watches = CheckAlive(ipam, store.containers(), Liveness(), sockets, OURS.__eq__).watches
+            watches = CheckAlive(
+                ipam, store.containers(), ContainerLiveness(), sockets, OURS.__eq__
+            ).watches
             for ident in idents - {GONE}:
                 await ipam.allocate(ident, is_container=ident != UNCHECKED)
             assert not await released_after(60)  # there is no runtime
@@ -78,17 +80,17 @@ async def test_podman_cannot_end_a_container_of_docker(tmp_path: Path) -> None:
     query = runtimes(sockets).query
     with docker_at(podman, {}):
         with docker_at(docker, {RUNS: state(7)}):
-            assert (await query([RUNS]))[RUNS].state is State.RUNNING
-        assert (await query([RUNS]))[RUNS].state is State.UNKNOWN
+            assert (await query([RUNS]))[RUNS].state is ContainerState.RUNNING
+        assert (await query([RUNS]))[RUNS].state is ContainerState.UNKNOWN
         with docker_at(docker, {}):
-            assert (await query([RUNS]))[RUNS].state is State.GONE
+            assert (await query([RUNS]))[RUNS].state is ContainerState.GONE
 
 
 def test_an_unreadable_socket_or_response_shows_no_end(tmp_path: Path) -> None:
     podman, docker = sockets = tmp_path / "podman", tmp_path / "docker"
     podman.symlink_to(podman)
     with docker_at(docker, {RUNS: {"Id": RUNS}}):
-        assert runtime_state(sockets, GONE) is State.UNKNOWN
-        assert runtime_state([docker], RUNS) is State.UNKNOWN
+        assert runtime_state(sockets, GONE) is ContainerState.UNKNOWN
+        assert runtime_state([docker], RUNS) is ContainerState.UNKNOWN
         with pytest.raises(EngineError):
             anyio.run(Engine(docker).networks)

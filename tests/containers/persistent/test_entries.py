@@ -8,14 +8,16 @@ from pathlib import Path
 
 import anyio
 
-from weftnet.containers.liveness.core import Observation, State
+from weftnet.containers.liveness.core import ContainerState, Observation
 from weftnet.containers.liveness.origins import Origin
-from weftnet.containers.persistent.entries import Entry, EntryStore
+from weftnet.containers.persistent.entries import EntryStore, PersistentEntry
 from weftnet.containers.records import Attachment
 from weftnet.host.files import HostFiles
 from weftnet.state.store import SET_SETTING, StateStore
 
-ENTRY = Entry(Origin("/run/docker.sock"), "02:00:00:00:00:01", ("10.2.1.3/24",), aliases=())
+ENTRY = PersistentEntry(
+    Origin("/run/docker.sock"), "02:00:00:00:00:01", ("10.2.1.3/24",), aliases=()
+)
 
 
 def test_a_damaged_entry_does_not_cost_the_others(tmp_path: Path) -> None:
@@ -40,10 +42,11 @@ def test_podmans_files(tmp_path: Path) -> None:
     ident, pid_file = "0123" * 16, tmp_path / "pidfile"
     directory = tmp_path / "containers" / ident / "userdata"
     origin = Origin(pid_file=str(pid_file), directory=str(directory))
-    assert origin.observe(HostFiles(), ident) == Observation(State.STOPPED)  # storage not mounted
+    # The storage is not mounted yet.
+    assert origin.observe(HostFiles(), ident) == Observation(ContainerState.STOPPED)
     directory.mkdir(parents=True)
     for text in ("", "x", "4194305", str(os.getpid())):  # the last: the id was used again
         pid_file.write_text(text)
-        assert origin.observe(HostFiles(), ident) == Observation(State.STOPPED)
+        assert origin.observe(HostFiles(), ident) == Observation(ContainerState.STOPPED)
     directory.rmdir()
-    assert origin.observe(HostFiles(), ident) == Observation(State.GONE)
+    assert origin.observe(HostFiles(), ident) == Observation(ContainerState.GONE)

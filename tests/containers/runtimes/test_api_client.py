@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from weftnet.base.errors import WeftError
-from weftnet.containers.liveness.core import State
+from weftnet.containers.liveness.core import ContainerState
 from weftnet.containers.liveness.sources import runtime_state
 from weftnet.containers.runtimes.api_client import Docker, EngineError
 from weftnet.containers.runtimes.description import fetch_hostnames
@@ -58,7 +58,7 @@ def unit(request, tmp_path):
 
 
 def test_no_poll_connects_to_a_stopped_docker(unit):
-    assert runtime_state([unit.path], IDENT) is State.UNKNOWN
+    assert runtime_state([unit.path], IDENT) is ContainerState.UNKNOWN
     assert fetch_hostnames([unit.path], IDENT) == ()
     with pytest.raises(WeftError, match="Docker is stopped"):
         anyio.run(Engine(unit.path).networks)
@@ -111,10 +111,10 @@ def test_requests_share_one_connection_for_each_run_of_docker(unit):
             served = pool.submit(unit.serve, NO_NETWORKS, b"HTTP/1.1 204 \r\n\r\n", RUNNING)
             assert anyio.run(engine.networks) == []
             anyio.run(engine.start, IDENT)
-            assert runtime_state([unit.path], IDENT) is State.RUNNING
+            assert runtime_state([unit.path], IDENT) is ContainerState.RUNNING
             served.result()
     unit.invocation.unlink()
-    assert runtime_state([unit.path], IDENT) is State.UNKNOWN
+    assert runtime_state([unit.path], IDENT) is ContainerState.UNKNOWN
     unit.assert_nobody_waits()
 
 
@@ -122,4 +122,4 @@ def test_requests_share_one_connection_for_each_run_of_docker(unit):
 def test_podman_starts_on_demand(unit):
     with ThreadPoolExecutor(1) as pool:
         pool.submit(unit.serve, RUNNING)
-        assert runtime_state([unit.path], IDENT) is State.RUNNING
+        assert runtime_state([unit.path], IDENT) is ContainerState.RUNNING

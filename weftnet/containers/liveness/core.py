@@ -28,7 +28,7 @@ from weftnet.base.backoff import Backoff
 K = TypeVar("K", bound=Hashable)
 
 
-class State(enum.Enum):
+class ContainerState(enum.Enum):
     """The state of a container. A source that cannot tell STOPPED from GONE reports GONE."""
 
     RUNNING = enum.auto()
@@ -40,12 +40,12 @@ class State(enum.Enum):
 class Observation(msgspec.Struct, frozen=True):
     """A source's response about one container. Only runtimes know ``pid`` and ``name``."""
 
-    state: State
+    state: ContainerState
     pid: int = 0
     name: str = ""
 
 
-class Rule(msgspec.Struct, frozen=True, kw_only=True):
+class WatchRule(msgspec.Struct, frozen=True, kw_only=True):
     """When a source is queried, and which of its responses are verdicts."""
 
     poll_s: float = math.inf
@@ -84,7 +84,7 @@ class Query(msgspec.Struct, Generic[K], frozen=True):
 class LivenessCore(Generic[K]):
     """The watches of containers by key. ``now`` is monotonic time in seconds."""
 
-    def __init__(self, rule: Rule) -> None:
+    def __init__(self, rule: WatchRule) -> None:
         self._rule = rule
         self._watches: dict[K, _Watch] = {}
         #: The watches that may be due outside the common poll, and the earliest of their times.
@@ -148,7 +148,7 @@ class LivenessCore(Generic[K]):
         """Return whether the container was neither attached nor detached since the query began."""
         return self._watches.get(query.key) is query.watch
 
-    def handle_state(self, query: Query[K], state: State, now: float) -> bool:
+    def handle_state(self, query: Query[K], state: ContainerState, now: float) -> bool:
         """Process a response, and return True if it is a verdict.
 
         After a verdict, the caller must call :meth:`handle_outcome`.
@@ -156,11 +156,11 @@ class LivenessCore(Generic[K]):
         if not self.is_current(query):
             return False
         rule, watch = self._rule, query.watch
-        if state is State.UNKNOWN:
+        if state is ContainerState.UNKNOWN:
             is_awaited = rule.by_events or (watch.ended_at is not None and not watch.is_released)
             self._finish(query, now, now + watch.backoff.next_delay() if is_awaited else math.inf)
             return False
-        if state is State.RUNNING:
+        if state is ContainerState.RUNNING:
             watch.ended_at = None
         elif watch.ended_at is None:
             watch.ended_at = now

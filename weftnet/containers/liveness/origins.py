@@ -24,8 +24,8 @@ import msgspec
 from weftnet.base.errors import ConfigError, PlatformError, WeftError
 from weftnet.base.files import exists
 from weftnet.base.threads import run_in_thread
-from weftnet.containers.liveness.core import Observation, Rule, State
-from weftnet.containers.liveness.service import Liveness, Source, Subscriber
+from weftnet.containers.liveness.core import ContainerState, Observation, WatchRule
+from weftnet.containers.liveness.service import ContainerLiveness, LivenessSource, Subscriber
 from weftnet.containers.liveness.sources import inspect
 from weftnet.containers.records import Key
 from weftnet.containers.runtimes.api_client import NoResponseError
@@ -71,9 +71,9 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
             directory = Path(files.path(self.directory))  # CONTAINERS/ID/userdata
             if not exists(directory) and exists(directory.parent.parent):
                 # CONTAINERS must exist. If it is missing too, the storage may be unmounted.
-                return Observation(State.GONE)
+                return Observation(ContainerState.GONE)
             pid = _podman_pid(files, Path(files.path(self.pid_file)), ident)
-            return Observation(State.RUNNING if pid else State.STOPPED, pid)
+            return Observation(ContainerState.RUNNING if pid else ContainerState.STOPPED, pid)
         except OSError as err:
             reason = err.strerror or str(err)
             raise PlatformError("read", str(err.filename), reason, err.errno or 0) from err
@@ -87,12 +87,14 @@ class OriginWatch:
 
     def __init__(
         self,
-        liveness: Liveness,
+        liveness: ContainerLiveness,
         files: HostFiles,
         on_state: Subscriber[Key],
         on_error: Callable[[Key, WeftError], None],
     ) -> None:
-        source = Source(self._query, Rule(retry_s=(0.1, 10), by_events=True), one_by_one=True)
+        source = LivenessSource(
+            self._query, WatchRule(retry_s=(0.1, 10), by_events=True), one_by_one=True
+        )
         self.watches = liveness.subscribe(source, on_state, on_state)
         self._events = liveness.events
         self._files = files

@@ -24,13 +24,20 @@ from anyio.abc import TaskGroup
 
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
-from weftnet.containers.liveness.core import K, LivenessCore, Observation, Query, Rule, State
+from weftnet.containers.liveness.core import (
+    ContainerState,
+    K,
+    LivenessCore,
+    Observation,
+    Query,
+    WatchRule,
+)
 from weftnet.containers.runtimes.events import RuntimeEvents
 
 log = logging.getLogger(__name__)
 
 
-class Source(msgspec.Struct, Generic[K], frozen=True):
+class LivenessSource(msgspec.Struct, Generic[K], frozen=True):
     """A source of containers' states.
 
     A key is UNKNOWN if ``query`` omits it or fails. With ``one_by_one``, ``query`` is called for
@@ -39,12 +46,12 @@ class Source(msgspec.Struct, Generic[K], frozen=True):
     """
 
     query: Callable[[list[K]], Awaitable[Mapping[K, Observation]]]
-    rule: Rule
+    rule: WatchRule
     one_by_one: bool = False
     forget: Callable[[K], object] = lambda _: None
 
 
-class Verdict(msgspec.Struct, Generic[K], frozen=True):
+class LivenessVerdict(msgspec.Struct, Generic[K], frozen=True):
     """An observation on which a subscriber has to act.
 
     A subscriber that has waited for a lock must call ``is_current`` first, because the container
@@ -57,7 +64,7 @@ class Verdict(msgspec.Struct, Generic[K], frozen=True):
 
 
 #: Acts on a verdict, and returns False if that has to be retried.
-Subscriber = Callable[[Verdict[K]], Awaitable[bool]]
+Subscriber = Callable[[LivenessVerdict[K]], Awaitable[bool]]
 
 
 class Watches(Generic[K]):
@@ -65,7 +72,7 @@ class Watches(Generic[K]):
 
     def __init__(
         self,
-        source: Source[K],
+        source: LivenessSource[K],
         on_ended: Subscriber[K],
         on_running: Subscriber[K] | None,
         clock: Callable[[], float],
@@ -151,10 +158,10 @@ class Watches(Generic[K]):
             found = {}
         responded_at = self._now()
         for query in queries:
-            seen = found.get(query.key, Observation(State.UNKNOWN))
+            seen = found.get(query.key, Observation(ContainerState.UNKNOWN))
             if core.handle_state(query, seen.state, responded_at):
-                act = self._on_running if seen.state is State.RUNNING else self._on_ended
-                verdict = Verdict(query.key, seen, partial(core.is_current, query))
+                act = self._on_running if seen.state is ContainerState.RUNNING else self._on_ended
+                verdict = LivenessVerdict(query.key, seen, partial(core.is_current, query))
                 try:
                     is_done = act is None or await act(verdict)
                 except Exception as err:  # noqa: BLE001  a failure must not end the process
@@ -165,7 +172,7 @@ class Watches(Generic[K]):
         self._rearm()
 
 
-class Liveness:
+class ContainerLiveness:
     """All watches of a node, and the ``events`` of its runtimes."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -175,7 +182,10 @@ class Liveness:
         self._subscribed = Trigger()
 
     def subscribe(
-        self, source: Source[K], on_ended: Subscriber[K], on_running: Subscriber[K] | None = None
+        self,
+        source: LivenessSource[K],
+        on_ended: Subscriber[K],
+        on_running: Subscriber[K] | None = None,
     ) -> Watches[K]:
         """Return an empty set of watches. ``on_ended`` gets the verdicts STOPPED and GONE."""
         watches = Watches(source, on_ended, on_running, self._clock)

@@ -26,8 +26,8 @@ from weftnet.base.log import kv
 from weftnet.base.threads import run_in_thread
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.inventory import marked_keys, restore_names
-from weftnet.containers.liveness.core import Observation, Rule, State
-from weftnet.containers.liveness.service import Source
+from weftnet.containers.liveness.core import ContainerState, Observation, WatchRule
+from weftnet.containers.liveness.service import LivenessSource
 from weftnet.containers.records import Attachment, Key, has_link
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.runtimes.api_client import EngineError, NoResponseError
@@ -52,12 +52,12 @@ _LIST_TIMEOUT_S: Final = 30.0
 
 def presence(is_present: bool) -> Observation:
     """Return the observation of a source that knows only whether a container exists."""
-    return Observation(State.RUNNING if is_present else State.GONE)
+    return Observation(ContainerState.RUNNING if is_present else ContainerState.GONE)
 
 
-def boot_state(boot: str | None) -> State:
+def boot_state(boot: str | None) -> ContainerState:
     """Return GONE if ``boot`` is the id of an earlier boot, whose containers have all ended."""
-    return State.UNKNOWN if boot in (None, boot_id()) else State.GONE
+    return ContainerState.UNKNOWN if boot in (None, boot_id()) else ContainerState.GONE
 
 
 def ports(
@@ -65,7 +65,7 @@ def ports(
     host: HostAccess,
     persistent: Container[Key],
     is_deleted: Callable[[Key], bool],
-) -> Source[Key]:
+) -> LivenessSource[Key]:
     """Return the source for attachments, whose ports the kernel deletes with their namespaces.
 
     If a port is missing and the kernel has not reported that it ``is_deleted``, the source searches
@@ -103,10 +103,12 @@ def ports(
                     stopped.add(record.key)
         return {record.key: presence(record.key in present) for record in records}
 
-    return Source(query, Rule(poll_s=60, grace_s=ENDED_S, retry_s=(5, 5)))
+    return LivenessSource(query, WatchRule(poll_s=60, grace_s=ENDED_S, retry_s=(5, 5)))
 
 
-def namespaces(files: HostFiles, watched: Mapping[str, tuple[str, str, str]]) -> Source[str]:
+def namespaces(
+    files: HostFiles, watched: Mapping[str, tuple[str, str, str]]
+) -> LivenessSource[str]:
     """Return the source for network namespaces.
 
     ``watched`` has each namespace's path, its :func:`netns_ident`, and its :func:`started` time.
@@ -123,7 +125,7 @@ def namespaces(files: HostFiles, watched: Mapping[str, tuple[str, str, str]]) ->
         except (ConfigError, OSError):
             if start and started(files, path) not in ("", start):
                 return presence(False)  # the PID was reused by a process that the node cannot read
-        return Observation(State.UNKNOWN)
+        return Observation(ContainerState.UNKNOWN)
 
     async def query(keys: list[str]) -> dict[str, Observation]:
         asked = {key: watched[key] for key in keys if key in watched}
@@ -131,7 +133,7 @@ def namespaces(files: HostFiles, watched: Mapping[str, tuple[str, str, str]]) ->
             lambda: {key: observe(*netns) for key, netns in asked.items()}, limiter=limiter
         )
 
-    return Source(query, Rule(poll_s=10, grace_s=ENDED_S, retry_s=(10, 10)))
+    return LivenessSource(query, WatchRule(poll_s=10, grace_s=ENDED_S, retry_s=(10, 10)))
 
 
 def netns_ident(files: HostFiles, netns: str | int) -> str:
@@ -157,7 +159,7 @@ def started(files: HostFiles, netns: str) -> str:
 
 def runtimes(
     sockets: Sequence[Path], is_attached: Callable[[str], bool] = lambda _: False
-) -> Source[str]:
+) -> LivenessSource[str]:
     """Return the source for ids of Docker and podman. An attached container counts as running."""
     limiter = anyio.CapacityLimiter(_INSPECTIONS_MAX)
     #: By container, the sockets of the runtimes that may have it. Once a runtime has reported the
@@ -177,8 +179,10 @@ def runtimes(
             asked[:] = [owner]
         return {ident: Observation(state)}
 
-    rule = Rule(poll_s=30, retry_s=(30, 30))
-    return Source(query, rule, one_by_one=True, forget=lambda ident: candidates.pop(ident, None))
+    rule = WatchRule(poll_s=30, retry_s=(30, 30))
+    return LivenessSource(
+        query, rule, one_by_one=True, forget=lambda ident: candidates.pop(ident, None)
+    )
 
 
 def sockets_of(files: HostFiles) -> list[Path]:
@@ -186,26 +190,26 @@ def sockets_of(files: HostFiles) -> list[Path]:
     return [Path(files.path(str(each))) for each in (PODMAN_SOCKET, DOCKER_SOCKET)]
 
 
-def runtime_state(sockets: Iterable[Path], ident: str) -> State:
+def runtime_state(sockets: Iterable[Path], ident: str) -> ContainerState:
     """Return the state of a container that any of these runtimes may have. This blocks."""
     return _locate(sockets, ident)[0]
 
 
-def _locate(sockets: Iterable[Path], ident: str) -> tuple[State, Path | None]:
-    state = State.UNKNOWN
+def _locate(sockets: Iterable[Path], ident: str) -> tuple[ContainerState, Path | None]:
+    state = ContainerState.UNKNOWN
     try:
         for socket in filter(exists, sockets if RUNTIME_ID.fullmatch(ident) else ()):
-            if (state := inspect(socket, ident).state) is not State.GONE:
+            if (state := inspect(socket, ident).state) is not ContainerState.GONE:
                 return state, socket
     except (NoResponseError, EngineError, OSError):
-        state = State.UNKNOWN  # the container may belong to this runtime
+        state = ContainerState.UNKNOWN  # the container may belong to this runtime
     return state, None
 
 
 def inspect(socket: Path, ident: str) -> Observation:
     """Query one runtime about a container. Blocks, and raises as :func:`inspect_by_socket`."""
     if (found := inspect_by_socket(socket, ident)) is None:
-        return Observation(State.GONE)
+        return Observation(ContainerState.GONE)
     state = found.get("State")
     if not isinstance(state, dict):
         raise EngineError("the container's description has no state")
@@ -213,10 +217,10 @@ def inspect(socket: Path, ident: str) -> Observation:
     pid = max(pid, 0) if isinstance(pid, int) else 0
     name = str(found.get("Name") or "").lstrip("/")
     name = name if name.isprintable() else ""
-    return Observation(State.RUNNING if pid else State.STOPPED, pid, name)
+    return Observation(ContainerState.RUNNING if pid else ContainerState.STOPPED, pid, name)
 
 
-def sandboxes(list_ids: Callable[[], Awaitable[set[str] | None]]) -> Source[str]:
+def sandboxes(list_ids: Callable[[], Awaitable[set[str] | None]]) -> LivenessSource[str]:
     """Return the source for pods, whose keys are ``SANDBOX@…``. See :func:`query_sandboxes`."""
 
     async def query(keys: list[str]) -> dict[str, Observation]:
@@ -224,7 +228,7 @@ def sandboxes(list_ids: Callable[[], Awaitable[set[str] | None]]) -> Source[str]
             return {}
         return {key: presence(key.partition("@")[0] in listed) for key in keys}
 
-    return Source(query, Rule(poll_s=180, grace_s=SANDBOX_GRACE_S, retry_s=(60, 60)))
+    return LivenessSource(query, WatchRule(poll_s=180, grace_s=SANDBOX_GRACE_S, retry_s=(60, 60)))
 
 
 async def query_sandboxes(seen: Callable[[str], str]) -> set[str] | None:

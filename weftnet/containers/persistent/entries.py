@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 _PREFIX: Final = "lasting:"
 
 
-class Entry(msgspec.Struct, frozen=True):
+class PersistentEntry(msgspec.Struct, frozen=True):
     """The entry of a persistent attachment.
 
     ``mtu`` is the MTU that the user chose. ``aliases`` are the container's DNS names other than its
@@ -42,7 +42,7 @@ class Entry(msgspec.Struct, frozen=True):
     aliases: tuple[str, ...] | None = None
     default_route: bool = True
 
-    def following(self, record: Attachment) -> Entry:
+    def following(self, record: Attachment) -> PersistentEntry:
         """Return this entry with the MAC and IP addresses of a finished record."""
         return replace(self, mac=record.mac, addresses=tuple(map(str, record.addresses)))
 
@@ -59,9 +59,9 @@ class EntryStore:
     """The entries in the state file. Methods raise ConfigError if the disk fails."""
 
     def __init__(self, state: StateStore) -> None:
-        self._table = json_table(state, _PREFIX, Entry)
+        self._table = json_table(state, _PREFIX, PersistentEntry)
 
-    def load(self) -> dict[Key, Entry]:
+    def load(self) -> dict[Key, PersistentEntry]:
         """Read all entries; one that is not valid is left out."""
         found = {}
         for key, entry in self._table.load(_log_damage).items():
@@ -75,7 +75,7 @@ class EntryStore:
                 found[container, ifname] = entry
         return found
 
-    async def put(self, key: Key, entry: Entry | None) -> None:
+    async def put(self, key: Key, entry: PersistentEntry | None) -> None:
         """Write an entry, or delete it if ``entry`` is None."""
         await self._table.commit({":".join(key): entry})
 

@@ -29,12 +29,12 @@ from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.interfaces import logged
 from weftnet.containers.inventory import addresses_on, is_other_end_in
-from weftnet.containers.liveness.core import Observation, State
+from weftnet.containers.liveness.core import ContainerState, Observation
 from weftnet.containers.liveness.origins import Origin, OriginWatch
-from weftnet.containers.liveness.service import Liveness, Verdict
+from weftnet.containers.liveness.service import ContainerLiveness, LivenessVerdict
 from weftnet.containers.local_networks import NetworkReferences
 from weftnet.containers.persistent.default_route import has_default_route, set_default_routes
-from weftnet.containers.persistent.entries import Entry, EntryStore
+from weftnet.containers.persistent.entries import EntryStore, PersistentEntry
 from weftnet.containers.persistent.hosts_file import HostsOptions, open_hosts, rewrite
 from weftnet.containers.records import Attachment, Key, has_link
 from weftnet.containers.runtimes.description import Rename
@@ -54,7 +54,7 @@ _OF_PROCESS: Final = re.compile("/proc/([0-9]+)/ns/net")
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """What a request asks for besides the interface; the fields are those of an Entry.
+    """What a request asks for besides the interface; the fields are those of a PersistentEntry.
 
     If ``default_route`` is None, the container gets a default route only if the attachment is
     persistent.
@@ -79,8 +79,8 @@ class PersistentAttachments:
         self,
         attachments: Attachments,
         store: EntryStore,
-        entries: dict[Key, Entry],
-        liveness: Liveness,
+        entries: dict[Key, PersistentEntry],
+        liveness: ContainerLiveness,
         attaching: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
         networks: NetworkReferences | None = None,
     ) -> None:
@@ -187,7 +187,7 @@ class PersistentAttachments:
             seen = await self._origins.observe(wanted.origin, container)
         except WeftError as err:
             return f"the node cannot follow its runtime: {err}"
-        return "" if seen.state is State.RUNNING else "the node does not see its process"
+        return "" if seen.state is ContainerState.RUNNING else "the node does not see its process"
 
     async def _keep(
         self, record: Attachment, netns: Netns, mtu: int | None, wanted: Wanted, *, persists: bool
@@ -195,7 +195,7 @@ class PersistentAttachments:
         """Store the entry of an attachment that was just made, and apply it."""
         entry = self.entries.get(record.key)
         if entry is None and persists and wanted.origin is not None and not record.network:
-            entry = Entry(wanted.origin, "", ())
+            entry = PersistentEntry(wanted.origin, "", ())
         if entry is None:
             await self._host.run(self._write_hosts, record, wanted.hosts, netns)
             if wanted.default_route is not None:
@@ -276,7 +276,7 @@ class PersistentAttachments:
         )
         self._on_bridges = now
 
-    async def _on_state(self, verdict: Verdict[Key]) -> bool:
+    async def _on_state(self, verdict: LivenessVerdict[Key]) -> bool:
         key = verdict.key
         async with self._locks.hold(key[0]):
             if not verdict.is_current() or self._registry.is_changing(key[0]):
@@ -298,18 +298,20 @@ class PersistentAttachments:
     async def _reconcile(self, key: Key, seen: Observation) -> None:
         """Make an attachment match its container's state."""
         record = self._registry.get(*key)
-        if seen.state is State.GONE or record is None:
+        if seen.state is ContainerState.GONE or record is None:
             await self._end(key, record)
             return
         label = seen.name or record.label
         if label != record.label:
             await self._relabel(record, label)
         with contextlib.suppress(NetnsGoneError):  # the container has just stopped
-            if seen.state is State.RUNNING:
+            if seen.state is ContainerState.RUNNING:
                 with self._host.files.netns(f"/proc/{seen.pid}/ns/net") as netns:
                     await self._start(record, self.entries[key], netns, label)
 
-    async def _start(self, record: Attachment, entry: Entry, netns: Netns, label: str) -> None:
+    async def _start(
+        self, record: Attachment, entry: PersistentEntry, netns: Netns, label: str
+    ) -> None:
         """Restore a running container's hosts file, interface and default route.
 
         The interface and the route are restored even if the hosts file cannot be written.
@@ -321,7 +323,9 @@ class PersistentAttachments:
             await self._restore(record, entry, netns, label)
             await self._route(record, netns, wanted=entry.default_route)
 
-    async def _restore(self, record: Attachment, entry: Entry, netns: Netns, label: str) -> None:
+    async def _restore(
+        self, record: Attachment, entry: PersistentEntry, netns: Netns, label: str
+    ) -> None:
         """Create a record's interface in ``netns``, unless it is there and has this label."""
         is_there = await self._host.run(self._is_in, record, netns)
         if is_there and label == record.label and record.netns == netns.path:
@@ -385,7 +389,7 @@ class PersistentAttachments:
 
     # --- helpers ---------------------------------------------------------------------------------
 
-    async def _put(self, key: Key, entry: Entry | None) -> None:
+    async def _put(self, key: Key, entry: PersistentEntry | None) -> None:
         if entry is None:
             await self._store.put(key, None)
             del self.entries[key]

@@ -40,7 +40,7 @@ class Joined(NamedTuple):
     links: tuple[tuple[str, str], ...] = ()
 
 
-class Membership(msgspec.Struct, rename="pascal"):
+class DescribedEndpoint(msgspec.Struct, rename="pascal"):
     """A container's endpoint on a network. ``gw_priority`` is None before Docker 28."""
 
     endpoint: str = msgspec.field(default="", name="EndpointID")
@@ -70,7 +70,7 @@ class HostPort(msgspec.Struct, rename="pascal"):
 
 class _NetworkSettings(msgspec.Struct, rename="pascal"):
     sandbox_key: str = ""
-    networks: dict[str, Membership] = {}
+    networks: dict[str, DescribedEndpoint] = {}
     ports: dict[str, list[HostPort]] = {}
 
 
@@ -109,7 +109,7 @@ class Description(msgspec.Struct, rename="pascal"):
     network_settings: _NetworkSettings = msgspec.field(default_factory=_NetworkSettings)
 
     @property
-    def networks(self) -> dict[str, Membership]:
+    def networks(self) -> dict[str, DescribedEndpoint]:
         """The endpoints by the names of their networks."""
         return self.network_settings.networks
 
