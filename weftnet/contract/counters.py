@@ -21,139 +21,283 @@ class Counter(StrEnum):
         member.meaning = meaning
         return member
 
-    CAPTURED_FRAMES = "captured_frames", "frames read from the bridge port (a super-frame is one)"
-    CAPTURED_BYTES = "captured_bytes", "bytes of these frames"
+    CAPTURED_FRAMES = (
+        "captured_frames",
+        "frames that the router read from its bridge port; a GSO super-frame counts once",
+    )
+    CAPTURED_BYTES = (
+        "captured_bytes",
+        "bytes of the frames that the router read from its bridge port",
+    )
     DELIVERED_FRAMES = (
         "delivered_frames",
-        "frames written to the bridge port (each frame of a super-frame counts)",
+        "frames that the router wrote to its bridge port, counted before coalescing",
     )
-    DELIVERED_BYTES = "delivered_bytes", "bytes of these frames"
-    SENT_DATAGRAMS = "sent_datagrams", "datagrams handed to the kernel for other peers"
-    SENT_FRAMES = "sent_frames", "frames inside these datagrams"
-    SENT_BYTES = "sent_bytes", "UDP payload bytes of these datagrams"
-    RECEIVED_DATAGRAMS = "received_datagrams", "datagrams that arrived on the sleeve port"
-    RECEIVED_FRAMES = "received_frames", "frames found in datagrams of known peers"
-    RECEIVED_BYTES = "received_bytes", "UDP payload bytes that arrived"
-    RELAYED_FRAMES = "relayed_frames", "received frames passed on to another peer"
-    FLOODED_FRAMES = "flooded_frames", "copies made for broadcast, multicast and unknown unicast"
+    DELIVERED_BYTES = (
+        "delivered_bytes",
+        "bytes of the frames that the router wrote to its bridge port",
+    )
+    SENT_DATAGRAMS = ("sent_datagrams", "datagrams that the router sent to other peers")
+    SENT_FRAMES = ("sent_frames", "frames in the datagrams that the router sent to other peers")
+    SENT_BYTES = (
+        "sent_bytes",
+        "UDP payload bytes of the datagrams that the router sent to other peers",
+    )
+    RECEIVED_DATAGRAMS = (
+        "received_datagrams",
+        "datagrams that the router received on its UDP (sleeve) port",
+    )
+    RECEIVED_FRAMES = (
+        "received_frames",
+        "frames in the datagrams that the router received from known peers",
+    )
+    RECEIVED_BYTES = (
+        "received_bytes",
+        "UDP payload bytes of the datagrams that the router received",
+    )
+    RELAYED_FRAMES = (
+        "relayed_frames",
+        "frames that the router received from one peer and forwarded to another",
+    )
+    FLOODED_FRAMES = (
+        "flooded_frames",
+        "copies of broadcast, multicast and unknown unicast frames that were flooded to peers",
+    )
     FLOODED_REQUESTS = (
         "flooded_requests",
-        "ARP requests and neighbour solicitations flooded in a network above --flood-limit",
+        (
+            "ARP requests and neighbour solicitations that were flooded although the "
+            "network is above --flood-limit"
+        ),
     )
     DIRECTED_FRAMES = (
         "directed_frames",
-        "copies of ARP, neighbour discovery and multicast sent only to the hosts concerned",
+        (
+            "copies of ARP, neighbour discovery and multicast frames that were sent to "
+            "selected hosts instead of flooded"
+        ),
     )
     CONTAINED_FRAMES = (
         "contained_frames",
-        "frames for a group that were not passed on, since nobody there needs them",
+        "broadcast and multicast frames that were not forwarded because no receiver needs them",
     )
-    DUPLICATE_FRAMES = "duplicate_frames", "second copies of floods, suppressed while routes change"
-    MAC_ANSWERS = "mac_answers", "reverse ARP frames that told a sender where its destination is"
-    FRAGMENTED_FRAMES = "fragmented_frames", "IPv4 frames fragmented by this router"
-    COALESCED_FRAMES = "coalesced_frames", "received frames coalesced into super-frames"
-    TOO_BIG_ANSWERS = "too_big_answers", "ICMP and ICMPv6 too-big messages sent to containers"
-    SPECIAL_FRAMES = "special_frames", "heartbeats, fragmentation tests and PMTU probes received"
-    KEYS_RENEWED = "keys_renewed", "datagram keys of connections and direct paths that were renewed"
-    KEYS_EXPIRED = "keys_expired", "datagram keys that expired, since no renewal completed"
-    FDB_LEARNED = "fdb_learned", "MAC addresses learned for the first time"
-    FDB_MOVED = "fdb_moved", "MAC addresses that moved to another peer"
-    FDB_FULL = "fdb_full", "MAC addresses not learned because the table was full"
-    FDB_EXPIRED = "fdb_expired", "MAC addresses that aged out of the table"
+    DUPLICATE_FRAMES = (
+        "duplicate_frames",
+        "duplicates of flooded frames that were not delivered; they occur while routes change",
+    )
+    MAC_ANSWERS = (
+        "mac_answers",
+        (
+            "reverse ARP frames that were sent so that a peer learns that a "
+            "MAC address is on this host"
+        ),
+    )
+    FRAGMENTED_FRAMES = ("fragmented_frames", "IPv4 packets that the router fragmented")
+    COALESCED_FRAMES = (
+        "coalesced_frames",
+        "received frames that the router coalesced into GSO super-frames",
+    )
+    TOO_BIG_ANSWERS = (
+        "too_big_answers",
+        "ICMP Fragmentation Needed and ICMPv6 Packet Too Big errors sent to containers",
+    )
+    SPECIAL_FRAMES = (
+        "special_frames",
+        "control frames received from other routers, such as heartbeats and path MTU probes",
+    )
+    KEYS_RENEWED = (
+        "keys_renewed",
+        "renewals of the keys that encrypt the datagrams of connections and direct paths",
+    )
+    KEYS_EXPIRED = (
+        "keys_expired",
+        "encryption keys for datagrams that expired because they were not renewed in time",
+    )
+    FDB_LEARNED = ("fdb_learned", "MAC addresses that the router added to its forwarding database")
+    FDB_MOVED = ("fdb_moved", "times that a known MAC address moved to another peer")
+    FDB_FULL = (
+        "fdb_full",
+        "MAC addresses that were not learned because the forwarding database was full",
+    )
+    FDB_EXPIRED = ("fdb_expired", "MAC addresses that aged out of the router's forwarding database")
     REFUSED_SEGMENTS = (
         "refused_segments",
         "UDP GSO batches that the kernel refused; their datagrams were sent one by one",
     )
     REFUSED_JOINS = (
         "refused_joins",
-        "super-frames that the bridge port refused; their frames were written one by one",
+        (
+            "GSO super-frames that the router's bridge port refused; their "
+            "frames were written one by one"
+        ),
     )
     SOCKET_ERRORS = (
         "socket_errors",
-        "errors that were pending on the sleeve socket; it was reopened",
+        "errors on the router's UDP (sleeve) sockets, after which the sockets were reopened",
     )
     DIRECT_BATCHES = (
         "direct_batches",
-        "batches that the router's workers read from port or socket",
+        "batches of frames that the router's worker threads read from the bridge port or a socket",
     )
     DIRECT_HANDOFFS = (
         "direct_handoffs",
-        "batches whose events, such as heartbeats, the workers passed to the event loop",
+        (
+            "batches from which worker threads passed events, such as heartbeats, "
+            "to the router's event loop"
+        ),
     )
     PIPELINE_BATCHES = (
         "pipeline_batches",
-        "batches that the event loop read and sent through the pipeline's channels",
+        (
+            "batches of frames that the router's event loop read and processed, "
+            "instead of a worker thread"
+        ),
     )
     CONGESTION_MARKS = (
         "congestion_marks",
-        "frames that got the ECN mark CE, since the queue of their flow did not drain",
+        "frames marked with ECN Congestion Experienced because their flow's queue did not drain",
     )
-    DROP_SHORT_FRAME = "drop_short_frame", "captured or received frame without an Ethernet header"
+    DROP_SHORT_FRAME = ("drop_short_frame", "frame that is shorter than an Ethernet header")
     DROP_REMOTE_SOURCE = (
         "drop_remote_source",
-        "captured frame whose source MAC is known at another peer: our own injection coming back",
+        (
+            "frame from the local bridge whose source MAC address is at another peer, as when a "
+            "delivered frame comes back"
+        ),
     )
-    DROP_STP = "drop_stp", "frame to 01:80:c2:00:00:00 (spanning tree), which stays local"
-    DROP_LOCAL_DESTINATION = "drop_local_destination", "captured frame for a MAC on our own bridge"
+    DROP_STP = (
+        "drop_stp",
+        "spanning tree frame (to 01:80:c2:00:00:00), which is never forwarded to peers",
+    )
+    DROP_LOCAL_DESTINATION = (
+        "drop_local_destination",
+        "frame from the local bridge whose destination is on that same bridge",
+    )
     DROP_FLOOD_LIMIT = (
         "drop_flood_limit",
-        "request for an address without a known host, above the rate limit for floods",
+        (
+            "ARP request or neighbour solicitation for an address whose host is unknown, above "
+            "the rate limit for floods"
+        ),
     )
-    DROP_BAD_DIRECTED = "drop_bad_directed", "directed frame that is neither ARP nor IP multicast"
-    DROP_PING = "drop_ping", "frame of weft ping: malformed, misdirected, or above the rate limit"
-    DROP_NO_ROUTE = "drop_no_route", "no unicast route to the peer that owns the destination"
-    DROP_NO_ADDRESS = "drop_no_address", "the next hop has no known underlay address"
+    DROP_BAD_DIRECTED = (
+        "drop_bad_directed",
+        (
+            "frame that a peer sent to selected hosts instead of flooding it, but that is "
+            "neither ARP nor IP multicast"
+        ),
+    )
+    DROP_PING = (
+        "drop_ping",
+        "frame of weft ping that is malformed, misdirected, or above the rate limit",
+    )
+    DROP_NO_ROUTE = ("drop_no_route", "frame for a peer to which the router has no route")
+    DROP_NO_ADDRESS = ("drop_no_address", "frame whose next hop has no known underlay address")
     DROP_TOO_BIG = (
         "drop_too_big",
-        "frame with DF above the path's MTU (its sender got an ICMP error)",
+        (
+            "packet that exceeds the path's MTU and must not be fragmented; "
+            "its sender got an ICMP error"
+        ),
     )
-    DROP_TOO_BIG_FLOODED = "drop_too_big_flooded", "flooded frame with DF above one path's MTU"
-    DROP_FRAME_TOO_LONG = "drop_frame_too_long", "frame too long for any datagram"
-    DROP_BAD_OFFLOAD = "drop_bad_offload", "captured frame whose offload header is wrong or missing"
-    DROP_BAD_FRAGMENT = "drop_bad_fragment", "frame that had to be fragmented and could not be"
-    DROP_SHORT_DATAGRAM = "drop_short_datagram", "datagram too short for a sender's name"
+    DROP_TOO_BIG_FLOODED = (
+        "drop_too_big_flooded",
+        "copy of a flooded packet that exceeds one path's MTU and must not be fragmented",
+    )
+    DROP_FRAME_TOO_LONG = ("drop_frame_too_long", "frame that is too long for any datagram")
+    DROP_BAD_OFFLOAD = (
+        "drop_bad_offload",
+        "frame from the local bridge whose offload header is wrong or missing",
+    )
+    DROP_BAD_FRAGMENT = (
+        "drop_bad_fragment",
+        "packet that needed fragmentation, but could not be fragmented",
+    )
+    DROP_SHORT_DATAGRAM = (
+        "drop_short_datagram",
+        "datagram that is too short to contain the sending peer's name",
+    )
     DROP_UNKNOWN_SENDER = (
         "drop_unknown_sender",
-        "datagram from a name or address not connected to us",
+        "datagram from a peer name or address to which this node is not connected",
     )
     DROP_WRONG_ADDRESS = (
         "drop_wrong_address",
-        "unencrypted frame with a neighbour's name, from an address that is not that neighbour's",
+        (
+            "unencrypted frame that names a connected peer as its sender, but "
+            "came from another address"
+        ),
     )
-    DROP_TRUNCATED_RECORD = "drop_truncated_record", "record that runs past its datagram's end"
-    DROP_TRAILING_BYTES = "drop_trailing_bytes", "extra bytes after a datagram's last record"
-    DROP_UNKNOWN_PEER = "drop_unknown_peer", "record whose source or destination peer is not known"
-    DROP_OWN_SOURCE = "drop_own_source", "record that names ourselves as source: a forwarding loop"
-    DROP_STRAY_SPECIAL = "drop_stray_special", "special frame that was not addressed to us"
+    DROP_TRUNCATED_RECORD = (
+        "drop_truncated_record",
+        "encapsulated frame whose stated length runs past the end of its datagram",
+    )
+    DROP_TRAILING_BYTES = ("drop_trailing_bytes", "extra bytes after the last frame in a datagram")
+    DROP_UNKNOWN_PEER = (
+        "drop_unknown_peer",
+        "received frame whose source or destination peer is unknown",
+    )
+    DROP_OWN_SOURCE = (
+        "drop_own_source",
+        "received frame whose source peer is this node, which indicates a forwarding loop",
+    )
+    DROP_STRAY_SPECIAL = (
+        "drop_stray_special",
+        "control frame, such as a heartbeat, that was not meant for this router",
+    )
     DROP_SPECIAL_FLOOD = (
         "drop_special_flood",
-        "special frame above the rate limit",
+        "control frame, such as a heartbeat, above the rate limit for control frames",
     )
-    DROP_BATCH_FULL = "drop_batch_full", "no room left in the batch"
-    DROP_PATH_MTU = "drop_path_mtu", "datagram refused by the kernel as larger than the path's MTU"
-    DROP_SEND_ERROR = "drop_send_error", "datagram refused by the kernel for another reason"
-    DROP_PORT_DOWN = "drop_port_down", "frame not delivered: the bridge port is down"
-    DROP_PORT_BUSY = "drop_port_busy", "frame not delivered: the kernel had no buffer for it"
+    DROP_BATCH_FULL = (
+        "drop_batch_full",
+        "frame or datagram that did not fit into the router's buffers for one batch",
+    )
+    DROP_PATH_MTU = (
+        "drop_path_mtu",
+        "datagram that the kernel refused to send because it exceeds the path MTU",
+    )
+    DROP_SEND_ERROR = (
+        "drop_send_error",
+        "datagram that the kernel refused to send for a reason other than the path MTU",
+    )
+    DROP_PORT_DOWN = (
+        "drop_port_down",
+        "frame that was not delivered because the router's bridge port is down",
+    )
+    DROP_PORT_BUSY = (
+        "drop_port_busy",
+        "frame that was not delivered to the bridge because the kernel had no buffer for it",
+    )
     DROP_PORT_REFUSED = (
         "drop_port_refused",
-        "frame not delivered: the bridge port rejects its format",
+        "frame that was not delivered because the router's bridge port rejected its format",
     )
     DROP_PEER_BUSY = (
         "drop_peer_busy",
-        "frame not sent: the kernel's queue towards its neighbour is full",
+        "frame that was not sent because the send queue towards its next hop was full",
     )
     DROP_QUEUE_DELAY = (
         "drop_queue_delay",
-        "frame of a flow whose queue did not drain; this slows a bulk sender down, and is no fault",
+        (
+            "frame of a flow whose queue did not drain; such drops slow a bulk sender "
+            "down, and are not a fault"
+        ),
     )
-    DROP_QUEUE_FULL = "drop_queue_full", "frame of one of the longest flow queues, which were full"
+    DROP_QUEUE_FULL = (
+        "drop_queue_full",
+        "frame dropped from one of the longest flow queues because the router's queues were full",
+    )
     DROP_OVERLOAD = (
         "drop_overload",
-        "datagram, GRO batch or stray fragment: more arrived than the workers could take",
+        (
+            "datagram, GRO batch or stray fragment that was dropped because the router's "
+            "worker threads were overloaded"
+        ),
     )
     DROP_DECRYPT = (
         "drop_decrypt",
-        "datagram that failed authentication: altered, or encrypted with another key",
+        "datagram that failed authentication because it was altered or encrypted with another key",
     )
     DROP_REPLAY = (
         "drop_replay",
@@ -161,14 +305,23 @@ class Counter(StrEnum):
     )
     DROP_PLAIN_ON_ENCRYPTED = (
         "drop_plain_on_encrypted",
-        "unencrypted datagram from a neighbour with whom everything is encrypted",
+        "unencrypted datagram from a peer whose connection is encrypted",
     )
-    DROP_NONCE_EXHAUSTED = "drop_nonce_exhausted", "frame not sent: no nonce is left under the key"
+    DROP_NONCE_EXHAUSTED = (
+        "drop_nonce_exhausted",
+        "frame that was not sent because the encryption key has no unused nonce left",
+    )
     DROP_KEY_CHANGED = (
         "drop_key_changed",
-        "frame not sent: its neighbour's key changed while it was queued",
+        (
+            "frame that was not sent because the next hop's encryption key changed "
+            "while the frame was queued"
+        ),
     )
-    DROP_SOCKET_BUFFER = "drop_socket_buffer", "datagram lost in the kernel: socket buffer overflow"
+    DROP_SOCKET_BUFFER = (
+        "drop_socket_buffer",
+        "datagram that the kernel dropped because the router's socket receive buffer was full",
+    )
 
 
 #: Exported names in the order of the C enum: index ``i`` is counter ``i`` of the native code.

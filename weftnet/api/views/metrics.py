@@ -89,15 +89,23 @@ class _Node(Collector):
 
 
 def _containers(view: AttachmentsView) -> Iterator[Metric]:
-    attached = GaugeMetricFamily("weft_attachments", "Interfaces of containers.", labels=("state",))
+    attached = GaugeMetricFamily(
+        "weft_attachments",
+        "Container interfaces on this host that are attached, or whose attach is pending.",
+        labels=("state",),
+    )
     attached.add_metric(("attached",), view.attached)
     attached.add_metric(("pending",), view.pending)
     yield attached
     times = HistogramMetricFamily(
-        "weft_attach_seconds", "How long attaching and detaching took.", labels=("operation",)
+        "weft_attach_seconds",
+        "Time that it took to attach or detach a container.",
+        labels=("operation",),
     )
     failures = CounterMetricFamily(
-        "weft_attach_failures", "Containers not attached or detached.", labels=("operation",)
+        "weft_attach_failures",
+        "Failed attempts to attach or detach a container.",
+        labels=("operation",),
     )
     for operation, durations in (("attach", view.attach), ("detach", view.detach)):
         bounds = (*map(str, BUCKETS_S), "+Inf")
@@ -108,7 +116,7 @@ def _containers(view: AttachmentsView) -> Iterator[Metric]:
     yield failures
     yield _counter(
         "weft_port_repairs",
-        "Repairs of containers' ports on a bridge that another program changed.",
+        "Times that a container's bridge port was repaired after another program had changed it.",
         view.repairs,
     )
 
@@ -166,17 +174,29 @@ def _ipam(view: IpamView) -> Iterator[Metric]:
         "weave_ipam_pending_claims", "Number of pending claims.", len(known.pending_claims)
     )
     yield _gauge(
-        "weft_ipam_has_ring", "1 once the IPAM ring is initialised.", int(bool(known.entries))
+        "weft_ipam_has_ring",
+        "1 once the IPAM ring, which divides the address range among the peers, is initialised.",
+        int(bool(known.entries)),
     )
     yield _gauge(
         "weft_ipam_owned_ips",
-        "Addresses that this peer owns, allocated or free.",
+        "IP addresses in this peer's share of the allocation range, whether allocated or free.",
         sum(share.ip_count for share in known.shares if share.is_ourself),
     )
-    yield _counter("weft_ipam_commits", "Changes made durable.", view.commits)
-    yield _counter("weft_ipam_commit_failures", "Changes that the disk refused.", view.failures)
+    yield _counter(
+        "weft_ipam_commits",
+        "Changes of the address allocation that were written to the state file.",
+        view.commits,
+    )
+    yield _counter(
+        "weft_ipam_commit_failures",
+        "Changes of the address allocation that could not be written to the state file.",
+        view.failures,
+    )
     refused = CounterMetricFamily(
-        "weft_ipam_refused", "Messages of other peers not acted on, by reason.", labels=("reason",)
+        "weft_ipam_refused",
+        "IPAM messages from other peers that were ignored, refused or in conflict, by reason.",
+        labels=("reason",),
     )
     for reason, count in sorted(view.counters.items()):
         refused.add_metric((reason,), count)
@@ -185,22 +205,38 @@ def _ipam(view: IpamView) -> Iterator[Metric]:
 
 def _node(view: NodeView) -> Iterator[Metric]:
     info = GaugeMetricFamily(
-        "weft_info", "Always 1; what runs here.", labels=("version", "name", "nickname")
+        "weft_info",
+        "Always 1. The labels give this node's version, peer name and nickname.",
+        labels=("version", "name", "nickname"),
     )
     info.add_metric((view.version, view.snapshot.name.hex(":"), printable(view.snapshot.nick)), 1)
     yield info
-    yield _gauge("weft_ready", "1 when the node is ready.", int(view.is_ready))
-    yield _gauge("weft_peers", "Routers known, this one included.", len(view.membership.peers))
     yield _gauge(
-        "weft_targets", "Peers given at launch or by weft connect.", len(view.membership.targets)
+        "weft_ready",
+        "1 when the router forwards frames and no address request waits for the "
+        "IPAM ring to be initialised.",
+        int(view.is_ready),
+    )
+    yield _gauge(
+        "weft_peers",
+        "Peers that this node knows in the network, including itself.",
+        len(view.membership.peers),
+    )
+    yield _gauge(
+        "weft_targets",
+        "Peer addresses that this node was configured to connect to, at launch or by weft connect.",
+        len(view.membership.targets),
     )
     yield _counter(
         "weft_refused_connections",
-        "Connections from hosts that are neither Nodes nor in ALLOWED_PEERS.",
+        "Connections that were refused because their source is neither a Kubernetes "
+        "Node nor in ALLOWED_PEERS.",
         view.membership.refused,
     )
     family = GaugeMetricFamily(
-        "weft_warnings", "Current warnings, by code.", labels=("code", "severity")
+        "weft_warnings",
+        "Number of warnings that this node currently reports, by code and severity.",
+        labels=("code", "severity"),
     )
     found = warnings(view)
     counts = Tally(each.code for each in found)
@@ -217,8 +253,8 @@ def _peer_warnings(view: NodeView, found: Iterable[NodeWarning]) -> Metric:
     """
     family = GaugeMetricFamily(
         "weft_peer_warnings",
-        "Always 1; a current warning is about this host. An address stands in for a nickname "
-        "that is not known.",
+        "Always 1. The labels give a current warning's code and the host that it is about. If the "
+        "host's nickname is unknown, the label nickname has its address.",
         labels=(*_PEER_LABELS, "code"),
     )
     about: dict[WarningCode, set[str]] = {}
@@ -256,30 +292,50 @@ def _known_hosts(view: NodeView) -> dict[str, tuple[str, str]]:
 
 def _members(view: MembersView) -> Iterator[Metric]:
     hosts = GaugeMetricFamily(
-        "weft_members", "Hosts in the member list, by role.", labels=("role",)
+        "weft_members", "Hosts in the network's member list, by role.", labels=("role",)
     )
     for role, count in view.counts.items():
         hosts.add_metric((role,), count)
     yield hosts
-    yield _gauge("weft_members_locked", "1 when only hosts with a key connect.", int(view.locked))
-    yield _gauge("weft_tokens", "Tokens of this host that are still valid.", view.tokens)
+    yield _gauge(
+        "weft_members_locked",
+        "1 when the network is locked: only hosts whose key is in the member list may connect.",
+        int(view.locked),
+    )
+    yield _gauge(
+        "weft_tokens",
+        "Tokens that weft invite issued on this host and that are still valid.",
+        view.tokens,
+    )
 
 
 def _connections(view: NodeView) -> Iterator[Metric]:
-    mtu = _of_peer("weft_peer_mtu_bytes", "Overlay MTU: largest packet in a frame to this peer.")
+    mtu = _of_peer(
+        "weft_peer_mtu_bytes",
+        "Overlay MTU to this peer: the largest IP packet that can be sent without fragmentation.",
+    )
     pmtu = _of_peer("weft_peer_path_mtu_bytes", "Path MTU of the underlay to this peer.")
     rtt = _of_peer(
         "weft_peer_rtt_seconds",
-        "Round trip of frames to this peer; of a probe if it has no echoes.",
+        "Round-trip time to this peer, measured by echo frames, or by MTU probes if the "
+        "peer does not support echoes.",
     )
     loss = _of_peer(
-        "weft_peer_loss_ratio", "Share of recent echoes to this peer without a response."
+        "weft_peer_loss_ratio",
+        "Packet loss to this peer: the share of recent echo frames that got no response.",
     )
-    degraded = _of_peer("weft_peer_degraded", "1 when the connection is worse than it could be.")
-    key_age = _of_peer("weft_peer_key_age_seconds", "Age of the oldest key in use with this peer.")
+    degraded = _of_peer(
+        "weft_peer_degraded",
+        "1 when the path to this peer works but has a fault, such as missing "
+        "heartbeats or lost fragments.",
+    )
+    key_age = _of_peer(
+        "weft_peer_key_age_seconds",
+        "Age of the oldest encryption key that is in use with this peer.",
+    )
     cipher = GaugeMetricFamily(
         "weft_peer_cipher",
-        "Always 1; cipher of the datagrams to this peer.",
+        "Always 1. The label cipher says how datagrams to this peer are encrypted.",
         labels=(*_PEER_LABELS, "cipher"),
     )
     links: list[tuple[str, str | None, ConnectionRecord | DirectPath]] = [
@@ -308,12 +364,18 @@ def _routes(view: NodeView) -> Iterator[Metric]:
 
     In a thin mesh, idle paths are counted but not listed, since N nodes would export N² series.
     """
-    counts = GaugeMetricFamily("weft_routes", "Peers by the route to them.", labels=("route",))
+    counts = GaugeMetricFamily(
+        "weft_routes",
+        "Number of peers by how frames reach them: connection, direct, relayed, idle (a relayed "
+        "route without traffic) or unreachable.",
+        labels=("route",),
+    )
     for route, count in count_routes(view).items():
         counts.add_metric((route,), count)
     paths_to_peers = GaugeMetricFamily(
         "weft_peer_route",
-        "Always 1; the route to this peer, the next hop of a relay, and the reason for it.",
+        "Always 1. The labels say how frames reach this peer (route), which peer relays "
+        "them (via), and why (reason).",
         labels=(*_PEER_LABELS, "route", "via", "reason"),
     )
     for each in peer_paths(view):
@@ -343,9 +405,15 @@ def _peers(report: RouterReport) -> Iterator[Metric]:
 
 
 def _liveness(report: RouterReport) -> Iterator[Metric]:
-    silent = _of_peer("weft_peer_silent", "1 while the connection is silent, or held down.")
+    silent = _of_peer(
+        "weft_peer_silent",
+        "1 while the link to this peer does not respond, or is held down (kept out of "
+        "use) after a recent fault.",
+    )
     silences = CounterMetricFamily(
-        "weft_peer_silences", "Times the link to this peer fell silent.", labels=_PEER_LABELS
+        "weft_peer_silences",
+        "Times that the link to this peer stopped responding.",
+        labels=_PEER_LABELS,
     )
     for each in (*report.forwarders, *report.paths):
         labels = (each.peer.hex(":"), printable(each.nick))
@@ -357,14 +425,19 @@ def _liveness(report: RouterReport) -> Iterator[Metric]:
 def _data_path(report: RouterReport) -> Iterator[Metric]:
     counters = report.counters
     drops = CounterMetricFamily(
-        "weft_drops", "Frames and datagrams dropped, by reason.", labels=("reason",)
+        "weft_drops",
+        "Frames and datagrams that were dropped in the router's data path, by reason.",
+        labels=("reason",),
     )
     for reason in Counter:
         if reason in DROP_REASONS and reason.value in counters:
             drops.add_metric((reason.value.removeprefix("drop_"),), counters[reason.value])
     yield drops
     port = CounterMetricFamily(
-        "weft_tap_errors", "Frames that the port on the bridge did not take.", labels=("error",)
+        "weft_tap_errors",
+        "Frames that the router could not write to its bridge port, because "
+        "the port was down or busy.",
+        labels=("error",),
     )
     for reason in _PORT_ERRORS:
         if reason.value in counters:
@@ -376,26 +449,40 @@ def _data_path(report: RouterReport) -> Iterator[Metric]:
             yield _counter(f"weft_{counter.value}", help_text, counters[counter.value])
     yield _counter(
         "weft_bridge_repairs",
-        "Times the bridge or its port was set up again.",
+        "Times that the router repaired the bridge or its own port on the bridge.",
         report.bridge_repairs,
     )
-    yield _gauge("weft_macs", "MAC addresses known.", report.macs_total)
-    yield _gauge("weft_bridge_mtu_bytes", "MTU of the bridge.", report.mtu)
-    yield _gauge("weft_router_uptime_seconds", "Age of the router process.", report.uptime_s)
+    yield _gauge(
+        "weft_macs", "MAC addresses in the router's forwarding database.", report.macs_total
+    )
+    yield _gauge("weft_bridge_mtu_bytes", "MTU of the overlay's bridge on this host.", report.mtu)
+    yield _gauge(
+        "weft_router_uptime_seconds", "Time since the router process started.", report.uptime_s
+    )
 
 
 def _flow_cache(report: RouterReport) -> Iterator[Metric]:
     if (cache := report.flow_cache) is None:
         return
-    yield _gauge("weft_flow_cache_enabled", "1 while the flow cache is on.", int(not cache.reason))
-    yield _gauge("weft_flow_cache_flows", "Flows in the cache.", cache.flows)
-    yield _counter("weft_flow_cache_packets", "Packets that the cache forwarded.", cache.packets)
+    yield _gauge(
+        "weft_flow_cache_enabled",
+        "1 while the flow cache, which forwards established flows in the kernel, is on.",
+        int(not cache.reason),
+    )
+    yield _gauge(
+        "weft_flow_cache_flows", "Flows that are currently in the flow cache.", cache.flows
+    )
+    yield _counter(
+        "weft_flow_cache_packets", "Packets that the flow cache forwarded.", cache.packets
+    )
     yield _gauge(
         "weft_flow_cache_refused_ports",
-        "Containers' ports whose flows cannot be cached.",
+        "Bridge ports of containers whose flows cannot use the flow cache.",
         len(cache.refused_ports),
     )
-    peers = _of_peer("weft_peer_flow_cache", "1 when flows to and from this peer can be cached.")
+    peers = _of_peer(
+        "weft_peer_flow_cache", "1 when flows to and from this peer can use the flow cache."
+    )
     for each in (*report.forwarders, *report.paths):
         peers.add_metric((each.peer.hex(":"), printable(each.nick)), int(each.not_cached == ""))
     yield peers
@@ -416,12 +503,22 @@ def _counter(name: str, documentation: str, value: float) -> CounterMetricFamily
 def names_metrics(view: NamesView) -> Iterator[Metric]:
     """Yield the DNS metrics: first the one that Weave Net has, then Weftnet's own."""
     yield GaugeMetricFamily("weave_dns_entries", "Number of DNS entries.", value=view.own)
-    yield GaugeMetricFamily("weft_dns_names", "Names known in the network.", value=view.living)
+    yield GaugeMetricFamily(
+        "weft_dns_names",
+        "DNS entries of all hosts that this node knows, not counting deleted entries.",
+        value=view.living,
+    )
     for name, documentation in (
-        ("queries", "DNS queries."),
+        ("queries", "Queries that this node's DNS server received."),
         ("forwarded", "DNS queries forwarded to the host's resolvers."),
-        ("unanswered", "DNS queries to which no resolver responded."),
-        ("damaged", "Messages of other routers about names that could not be read."),
+        (
+            "unanswered",
+            (
+                "Forwarded DNS queries that ended in SERVFAIL, for example "
+                "because no resolver responded."
+            ),
+        ),
+        ("damaged", "Malformed messages about DNS entries that this node received from peers."),
     ):
         yield CounterMetricFamily(f"weft_dns_{name}", documentation, value=view.counters[name])
 
@@ -429,43 +526,76 @@ def names_metrics(view: NamesView) -> Iterator[Metric]:
 def host_metrics(view: HostView) -> Iterator[Metric]:
     """Yield the metrics of the host's packet filter, bridge and exposed addresses."""
     for name, documentation in (
-        ("reconciles", "Checks of the packet filter."),
-        ("restored", "Times the packet filter was put back."),
-        ("failures", "Transactions and listings that failed."),
-        ("bridge_changes", "Settings of the bridge that were set."),
-        ("loops", "Times a joined bridge was kept from making a loop."),
+        (
+            "reconciles",
+            "Times that the node compared the host's packet filter with the rules that it needs.",
+        ),
+        (
+            "restored",
+            (
+                "Times that the node restored its packet filter rules after "
+                "they were changed or removed."
+            ),
+        ),
+        ("failures", "Failed attempts to read or change the host's packet filter."),
+        (
+            "bridge_changes",
+            (
+                "Settings of the overlay's bridge that the node changed because they differed "
+                "from the required values."
+            ),
+        ),
+        (
+            "loops",
+            (
+                "Times that the node blocked a link to another bridge or LAN, because the link "
+                "would have formed a loop."
+            ),
+        ),
     ):
         yield CounterMetricFamily(f"weft_host_{name}", documentation, value=view.counters[name])
     yield GaugeMetricFamily(
-        "weft_exposed_addresses", "Addresses of the bridge.", value=len(view.exposed)
+        "weft_exposed_addresses",
+        "IP addresses that the host has on the overlay's bridge, such as those from weft expose.",
+        value=len(view.exposed),
     )
 
 
 def policy_metrics(view: PolicyView) -> Iterator[Metric]:
     """Yield the metrics of network policy."""
-    yield GaugeMetricFamily("weft_policies", "Network policies.", value=len(view.policies))
     yield GaugeMetricFamily(
-        "weft_policy_pods", "Pods of this host that policies are about.", value=view.pods
+        "weft_policies", "Network policies that this node knows.", value=len(view.policies)
+    )
+    yield GaugeMetricFamily(
+        "weft_policy_pods",
+        "Pods on this host that at least one network policy selects.",
+        value=view.pods,
     )
     yield GaugeMetricFamily(
         "weft_policy_stale_seconds",
-        "Time for which changes of network policy have not arrived; 0 while they do.",
+        "Time for which a fault has kept this node from receiving network policy updates from the "
+        "API server; 0 if there is no fault.",
         value=view.stale_s,
     )
     yield CounterMetricFamily(
-        "weft_policy_restored", "Times the rules were put back.", value=view.repairs
+        "weft_policy_restored",
+        "Times that the node restored its network policy rules after another "
+        "program had changed them.",
+        value=view.repairs,
     )
     accepted = CounterMetricFamily(
         "weft_policy_accepted_connections",
-        "New connections that a policy's rules allowed here.",
+        "New connections that this network policy allowed on this host.",
         labels=("policy",),
     )
     denied = CounterMetricFamily(
-        "weft_policy_denied_packets", "Packets that a policy stopped here.", labels=("policy",)
+        "weft_policy_denied_packets",
+        "Packets that this network policy denied on this host.",
+        labels=("policy",),
     )
     audited = CounterMetricFamily(
         "weft_policy_audited_packets",
-        "Packets that a policy would have stopped here, but for audit mode.",
+        "Packets that this network policy would have denied on this host if audit mode were off.",
         labels=("policy",),
     )
     for each in view.policies:
@@ -481,18 +611,21 @@ def policy_metrics(view: PolicyView) -> Iterator[Metric]:
 def _domain_metrics(counts: DomainCounts) -> Iterator[Metric]:
     yield GaugeMetricFamily(
         "weft_policy_domain_addresses",
-        "Pairs of domain name and address that pods of this host have learned.",
+        "Pairs of domain name and IP address that this node has learned from DNS responses to its "
+        "pods, for egress rules with domain names.",
         value=counts.entries,
     )
     yield CounterMetricFamily(
         "weft_policy_domain_evictions",
-        "Learned addresses that were forgotten early, because their pod was at its limit.",
+        "IP addresses learned for egress rules with domain names that were removed early, because "
+        "their pod had reached its limit of addresses.",
         value=counts.evicted,
     )
     packets = CounterMetricFamily(
         "weft_policy_dns_packets",
-        "Packets of DNS responses to pods under rules with domain names: read, dropped "
-        "beyond a pod's limit (over_limit), or dropped because the node took too long (late).",
+        "DNS response packets to pods that have egress rules with domain names, by result: parsed "
+        "(read), dropped because the pod exceeded a limit (over_limit), or dropped because the "
+        "node did not handle them in time (late).",
         labels=("result",),
     )
     for result in ("read", "over_limit", "late"):
