@@ -1,11 +1,11 @@
 #!/bin/sh
-# Install the Weftnet next to this script for all users of the host, or remove it again.
+# Install the Weftnet files that lie next to this script for all users of the host, or remove them again.
 #
 #   ./install.sh [install|uninstall]
 #
-# PREFIX (/usr/local) is where it goes. With DESTDIR everything is put below that directory, for a package.
-# `install` starts no node; one that runs hands over to the new release. `uninstall` first resets the node of this
-# installation, unless another installation takes it over.
+# PREFIX (default: /usr/local) is the installation directory. For a package, DESTDIR puts everything below
+# another directory. `install` starts no node, but a running node hands over to the new release. `uninstall`
+# first resets the node of this installation, unless another installation takes the node over.
 set -eu
 umask 022
 tree=$(dirname "$(readlink -f "$0")")

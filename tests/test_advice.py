@@ -1,4 +1,7 @@
-"""No advice does harm: removing a host, or changing the range, is never the first remedy."""
+"""Tests that no message or page gives harmful advice as its first remedy.
+
+Advice is harmful if it says to remove a host or to change the address range.
+"""
 
 from __future__ import annotations
 

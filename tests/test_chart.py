@@ -1,4 +1,4 @@
-"""The Helm chart's values, by the real helm; tests/kubernetes installs it."""
+"""Tests of the Helm chart's values, with the real helm. tests/kubernetes installs the chart."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each file of examples/ is accepted by what it is for."""
+"""Tests that each file in examples/ is accepted by the program that it is written for."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The manifest, and what it may do on a host; tests/kubernetes applies it."""
+"""Tests of the Kubernetes manifest and its privileges on a host. tests/kubernetes applies it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lock file fits pyproject.toml, and the scripts of a release refuse what would be wrong."""
+"""Tests that the lock file matches pyproject.toml, and that the release scripts refuse mistakes."""
 
 from __future__ import annotations
 

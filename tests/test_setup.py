@@ -1,4 +1,7 @@
-"""The set-up harms nothing. Real apt and dpkg work on stand-in packages in a root of their own."""
+"""Tests that tools/setup.sh does no harm to a machine.
+
+The real apt and dpkg work on dummy packages in a separate root directory.
+"""
 
 from __future__ import annotations
 

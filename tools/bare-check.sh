@@ -4,9 +4,9 @@
 #   tools/bare-check.sh [OPTION...] [TARGET...] [VARIABLE=VALUE...]       (default: demo test)
 #
 #   --release NAME             bookworm or trixie, for example; the default is this machine's
-#   --from clone|shallow|zip   how the committed tree gets there; the zip loses file modes and links
+#   --from clone|shallow|zip   how the committed tree is copied into the Debian; the zip loses file modes and links
 #   --user                     run make as an ordinary user, not as root
-#   --keep DIRECTORY           keep the Debian there; a later run goes on in it, with the tree as it was left
+#   --keep DIRECTORY           keep the Debian in DIRECTORY; a later run continues in it, with the tree as it was left
 #
 # The check also fails if make removes a package or enables a service. The Debian uses this machine's apt mirror,
 # apt and pip configuration, CA bundle and proxy variables. BARE_BIND names further directories that are visible

@@ -1,4 +1,5 @@
-# The user's cache of downloads and builds, which all checkouts share: docs/internals/testing.md#the-cache.
+# Scripts source this file to use the user's cache of downloads and builds, which all checkouts share.
+# Ref: docs/internals/testing.md#the-cache.
 # shellcheck shell=bash disable=SC2034
 
 cache=${WEFT_CACHE:-${XDG_CACHE_HOME:-~/.cache}/weftnet}

@@ -1,4 +1,4 @@
-# What the scripts that build share. Source it in the root of the tree.
+# Variables and functions that the build scripts share. Source this file in the root of the tree.
 #
 # ARCH, amd64 or arm64, chooses the CPU family to build for; the default is this machine's.
 # shellcheck shell=bash disable=SC2034

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Run a command as root where the programs of the CPU family ARCH start under qemu-user.
+# Run a command as root, in a namespace where programs for the CPU family ARCH run under qemu-user.
 #
 #   ARCH=arm64 tools/emulate.sh COMMAND...
 #
 # The emulator is registered in a user namespace that ends with the command, not for the whole machine.
-# That needs Linux 6.7 or later. Mounts of the command end with it, too. Run tools/setup.sh image first.
+# That needs Linux 6.7 or later. The command's mounts also disappear when it ends. Run tools/setup.sh image first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh

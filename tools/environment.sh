@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Make a Python environment with Weftnet in it, small and quick to start.
+# Create a small Python environment that contains Weftnet and starts quickly.
 #
 #   tools/environment.sh [--bundle] DIRECTORY
 #
-# It uses this machine's Python and libraries; run tools/setup.sh install first. A bundle has its own, and needs
-# only glibc of a host; run tools/setup.sh package first.
+# By default the environment uses this machine's Python and libraries; run tools/setup.sh install first. With --bundle
+# it contains its own Python and libraries, and needs only glibc from a host; run tools/setup.sh package first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Run every fuzz target, in C (libFuzzer) and in Python (Atheris), from the stored seeds.
 #
-# FUZZ_SECONDS is the total time (60), which the targets of each language share. Both languages run at
-# the same time. After a failure the script prints the command that repeats it. Run tools/setup.sh test
-# first.
+# FUZZ_SECONDS is the total time (default: 60), which is divided among the targets of each language. Both
+# languages run at the same time. After a failure, the script prints the command that reproduces the failure.
+# Run tools/setup.sh test first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 seconds=${FUZZ_SECONDS:-60}

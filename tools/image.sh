@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Build the image of a node as an OCI archive that docker load takes too: build/weftnet.tar.
+# Build the image of a node as the OCI archive build/weftnet.tar, which docker load also accepts.
 #
 #   tools/image.sh                                        based on a Debian 12 that debootstrap installs
-#   BASE=docker.io/library/debian:12-slim tools/image.sh  based on another image, local or of a registry
+#   BASE=docker.io/library/debian:12-slim tools/image.sh  based on another image, local or from a registry
 #   ARCH=arm64 tools/image.sh                             for another CPU family: build/weftnet-arm64.tar
-#   tools/image.sh /TREE                                  of an earlier release that is unpacked there: /TREE/weftnet.tar
+#   tools/image.sh /TREE                                  from an earlier release unpacked in /TREE: /TREE/weftnet.tar
 #
 # Needs root. Run tools/setup.sh image first. podman keeps its layers in the user's cache, apart from the
 # machine's other images, and its mounts in a namespace that ends with the script.

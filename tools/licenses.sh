@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Add the licences of the C libraries inside a wheel to it: tools/licenses.sh WHEEL
+# Add to a wheel the licences of the C libraries that it contains: tools/licenses.sh WHEEL
 #
-# These are the C library, which the CNI plugin is linked with statically, and the libraries that auditwheel
-# has copied in. NAME.dist-info/licenses/bundled gets the copyright file of each one's Debian package, the
-# licence texts that it refers to, and a list of the packages. CC is the compiler that built the wheel.
+# These libraries are libc, which the CNI plugin is linked with statically, and those that auditwheel has copied
+# in. NAME.dist-info/licenses/bundled gets the copyright file of each library's Debian package, the licence texts
+# that those files refer to, and a list of the packages. CC is the compiler that built the wheel.
 set -euo pipefail
 wheel=$(realpath "${1:?usage: tools/licenses.sh WHEEL}")
 cd "$(dirname "$0")/.."

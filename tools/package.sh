@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Pack one build of Weftnet, with its own Python and libraries, and print the names of the files.
+# Package one build of Weftnet, with its own Python and libraries, and print the names of the package files.
 #
 #   tools/package.sh deb|rpm|archive...
 #
-# They are build/weftnet_VERSION_ARCH.deb, build/weftnet-VERSION.CPU.rpm and build/weftnet-VERSION-linux-ARCH.tar.gz.
-# Run tools/setup.sh package first.
+# The files are build/weftnet_VERSION_ARCH.deb, build/weftnet-VERSION.CPU.rpm and
+# build/weftnet-VERSION-linux-ARCH.tar.gz. Run tools/setup.sh package first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # Build the reference CNI plugins of the image: tools/plugins.sh ROOT
 #
-# ROOT gets usr/lib/cni, and the licences in usr/share/doc/cni-plugins. Debian's plugins do not support
-# CNI 1.1.0. tools/plugins/go.mod names the plugins, their version and the Go that compiles them; any Go can
-# download that one, and checks it against Go's checksum database. ARCH chooses the CPU family.
+# The plugins go to ROOT/usr/lib/cni, and their licences to ROOT/usr/share/doc/cni-plugins. They are built here
+# because Debian's plugins do not support CNI 1.1.0. tools/plugins/go.mod names the plugins, their version and the Go
+# release that compiles them. Any Go can download that release, and checks it against Go's checksum database.
+# ARCH chooses the CPU family.
 set -euo pipefail
 root=$(realpath -m "${1:?usage: tools/plugins.sh ROOT}")
 sources=$(realpath "$(dirname "$0")/plugins")

@@ -3,8 +3,8 @@
 #
 #   tools/publish.sh [image|files]        (default: both)
 #
-# The image gets the name that the release's manifest has. REGISTRY_USER and REGISTRY_PASSWORD log in, unless
-# podman is logged in already. The files go to the release of the tag vVERSION by `gh`, which reads GH_TOKEN.
+# The image is pushed under the name in the release's manifest. Unless podman is logged in already, the script logs in
+# with REGISTRY_USER and REGISTRY_PASSWORD. `gh` uploads the files to the release of the tag vVERSION, with GH_TOKEN.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Build the overlays that the benchmarks compare Weftnet with: build/rivals/{wireguard,nebula,nebula-cert}.
 #
-# bench/rivals/go pins them, each in a module of its own, so that each gets the dependencies that its
+# bench/rivals/go pins their versions. Each program has its own Go module, so that it gets the dependencies that its
 # authors chose. The first build takes about two minutes on two cores. `python -m bench` runs this script.
 set -euo pipefail
 cd "$(dirname "$0")/.."

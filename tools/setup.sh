@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Provide everything that make targets need: tools/setup.sh TARGET...
+# Install and build everything that the given make targets need: tools/setup.sh TARGET...
 #
 # tools/setup/needs.sh lists the targets, and docs/internals/testing.md#the-set-up says what the set-up may do to a machine.
-# It prints its whole plan before it installs anything, and goes on without what only some tests need, unless
-# WEFT_NO_SKIPS=1 is set.
+# The script prints its whole plan before it installs anything. If something that only some tests need is
+# unavailable, the script continues without it, unless WEFT_NO_SKIPS=1 is set.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 : "${1:?usage: tools/setup.sh TARGET...; tools/setup/needs.sh lists them}"

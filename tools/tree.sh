@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Gather the files of an installation, laid out as below /usr/local, with the script that installs them.
+# Gather the files of an installation in the layout of /usr/local, together with the script that installs them.
 #
 #   tools/tree.sh [--bundle] DIRECTORY
 #
-# lib/weftnet is the environment of tools/environment.sh, which explains --bundle. Around it are the systemd units,
-# manual pages, completion, the Compose override, the alert rules, the dashboard, the manual and the examples.
+# lib/weftnet is the environment from tools/environment.sh, which explains --bundle. The other files are the systemd
+# units, manual pages, completion, the Compose override, the alert rules, the dashboard, the manual and the examples.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh

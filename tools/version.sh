@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Set the version, that of the Helm chart, and the image tag of every manifest: tools/version.sh NEW
+# Set Weftnet's version, the Helm chart's version, and the image tag in every manifest: tools/version.sh NEW
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Build a wheel that brings its libraries along: dist/weftnet-VERSION-*_CPU.whl.
+# Build a wheel that contains the shared libraries that it needs: dist/weftnet-VERSION-*_CPU.whl.
 #
-#   tools/wheel.sh [DIRECTORY LIBRARY]    into another directory, and without one library
+#   tools/wheel.sh [DIRECTORY LIBRARY]    write the wheel to DIRECTORY, and leave LIBRARY out
 #
-# It suits hosts with the same or a newer C library than this machine's. Run tools/setup.sh wheel first.
+# The wheel runs on hosts whose C library is at least as new as this machine's. Run tools/setup.sh wheel first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh

@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# Make what wheel, package, image and `make install` are made from, each only if its source has changed:
+# Build the inputs of the wheel, the packages, the image and `make install`, each only if its source has changed:
 #
 #   build/sdist/          the source distribution
 #   build/ARCH/run/       wheels of the dependencies, by requirements.lock
 #   build/ARCH/product/   Weftnet's wheel, built from the source distribution; it uses the system's libraries
 #
-# `tools/wheels.sh dependencies` makes only the second, and `tools/wheels.sh bundle` makes it for the Python of the
-# packages, as build/ARCH/bundle-run. Run tools/setup.sh install first, or for the bundle tools/setup.sh package.
+# `tools/wheels.sh dependencies` builds only the wheels of the dependencies. `tools/wheels.sh bundle` builds those
+# wheels for the Python that the packages contain, in build/ARCH/bundle-run.
+# Run tools/setup.sh install first, or for the bundle tools/setup.sh package.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh

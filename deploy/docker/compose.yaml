@@ -1,4 +1,4 @@
-# A Weftnet node as a container: docs/start/install.md#a-node-as-a-container
+# This file runs a Weftnet node as a container. Ref: docs/start/install.md#a-node-as-a-container
 #
 # Put the network's password into /etc/weft/password. On each host but the first, write a line such as
 # WEFT_ARGS=192.0.2.1 into the file .env next to this one. Then: docker compose up -d

@@ -1,4 +1,4 @@
-# The .deb and the .rpm. tools/package.sh sets the variables.
+# The configuration from which nFPM builds the .deb and the .rpm. tools/package.sh sets the variables.
 name: weftnet
 version: ${VERSION}
 version_schema: none

@@ -1,4 +1,4 @@
-"""A response that anybody may request costs a bounded share of the CPU time."""
+"""Tests that responses which any user may request cost a bounded share of the CPU time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Callers on the Unix socket: the kernel says who they are, whatever the socket's mode is."""
+"""Tests that the API identifies callers on its Unix socket by their kernel credentials.
+
+The permissions of the socket file do not affect the result.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Status, metrics and web UI show the path to each peer."""
+"""Tests that status, metrics and the web UI show the path to each peer."""
 
 from __future__ import annotations
 

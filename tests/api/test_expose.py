@@ -1,4 +1,4 @@
-"""``/expose`` over HTTP and the commands on top of it, with a real bridge underneath."""
+"""Tests of the HTTP route ``/expose`` and the commands that use it, with a real bridge."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The flow cache in status, report, metrics and web UI, also with a router of an older release."""
+"""Tests of how status, report, metrics and the web UI show the flow cache.
+
+They include a router of an older release, which does not report the cache.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The API over real sockets: every response of the vectors that is a router's, forms, guards."""
+"""Tests of the HTTP API over real sockets: responses, form parameters and request checks.
+
+The responses about the router are compared with those recorded from Weave Net.
+"""
 
 from __future__ import annotations
 

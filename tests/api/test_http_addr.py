@@ -1,4 +1,4 @@
-"""The list of ``--http-addr``: what it may say, what is listened on, what is left behind."""
+"""Tests of ``--http-addr``: valid values, the listening sockets, and their clean-up."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Address allocation in status, report and metrics in the original's words."""
+"""Tests that status, report and metrics show address allocation in Weave Net's words."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Metrics: the original's names and label sets, ours, and nothing where nothing is known."""
+"""Tests of the Prometheus metrics: Weave Net's names and labels, and Weftnet's own.
+
+A metric whose value is unknown must be absent.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Names over HTTP: what a real Weave Net answered, requests of ours, and the pages with names."""
+"""Tests of the HTTP routes for DNS names, and of the status pages that list names.
+
+Where Weave Net has the same route, its recorded responses are the reference.
+"""
 
 from __future__ import annotations
 

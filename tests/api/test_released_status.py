@@ -1,7 +1,7 @@
-"""Connections, paths and peers look as scripts know them from earlier releases.
+"""Tests that the status records of connections, paths and peers keep their released format.
 
 ``vectors/released_status.json`` is the recorded output for the nodes below; do not record it again.
-A record may gain keys behind the released ones.
+A record may gain keys after the released keys.
 """
 
 from __future__ import annotations

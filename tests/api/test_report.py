@@ -1,4 +1,4 @@
-"""Status texts and report of a node, against golden text and the original's keys."""
+"""Tests of a node's status texts and report, compared with golden text and Weave Net's keys."""
 
 from __future__ import annotations
 

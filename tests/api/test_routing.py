@@ -1,4 +1,4 @@
-"""Which status each error has at which endpoint, as clients know them."""
+"""Tests of the HTTP status code that each endpoint returns for each error."""
 
 from __future__ import annotations
 

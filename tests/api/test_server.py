@@ -1,4 +1,4 @@
-"""The end of the HTTP server, and of connections without a request."""
+"""Tests of the HTTP server's shutdown, and of how it closes connections that send no request."""
 
 from __future__ import annotations
 

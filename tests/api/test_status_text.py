@@ -1,4 +1,4 @@
-"""Status texts and report in every state, against what a real Weave Net 2.8.1 answered."""
+"""Tests of status texts and the report in every state, compared with Weave Net 2.8.1's."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The template language of reports: what it prints, what it refuses, what it may cost."""
+"""Tests of the template language of ``weft report``: output, errors and resource limits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The routes of the page, and the records that it shows."""
+"""Tests of the web UI's HTTP routes, and of the records that the web UI shows."""
 
 from __future__ import annotations
 

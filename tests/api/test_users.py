@@ -1,4 +1,4 @@
-"""Only root and one group change a node; every user of the host may read over TCP."""
+"""Tests that only root and one group may change a node, while any local user may read over TCP."""
 
 from __future__ import annotations
 

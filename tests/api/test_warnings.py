@@ -1,4 +1,4 @@
-"""One list of warnings for status, report, metrics and doctor."""
+"""Tests of the list of warnings that status, report, metrics and ``weft doctor`` share."""
 
 import json
 import re

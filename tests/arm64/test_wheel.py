@@ -1,4 +1,4 @@
-"""The installed wheel runs on arm64, and chooses AES-GCM there."""
+"""Tests that the installed wheel runs on arm64, and chooses AES-GCM there."""
 
 from __future__ import annotations
 

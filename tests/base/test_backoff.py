@@ -1,4 +1,4 @@
-"""Tests of the delays between attempts."""
+"""Tests of the back-off delays between retries."""
 
 import random
 

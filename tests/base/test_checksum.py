@@ -1,4 +1,4 @@
-"""The product's Internet checksum, compared with RFC 1071 and with the lab's own implementation."""
+"""Tests of Weftnet's Internet checksum, compared with RFC 1071 and the lab's implementation."""
 
 from __future__ import annotations
 

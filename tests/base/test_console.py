@@ -1,4 +1,4 @@
-"""Data that rich prints is never markup."""
+"""Tests that the console never interprets printed data as markup of the library rich."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Durations in options of Weave Net's scripts."""
+"""Tests of the parser for Go's duration syntax, which options of Weave Net use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gob against streams of Go's own encoder, and against bytes that nobody encoded."""
+"""Tests of the gob codec, with streams from Go's own encoder and with malformed input."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The HTTP client against a server that sends fixed bytes."""
+"""Tests of the HTTP client, with a server that sends fixed bytes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Rules for modules while a program is imported, and their end afterwards."""
+"""Tests of the special rules that apply during a program's imports, such as deferring SIGINT.
+
+The rules must end when the imports end.
+"""
 
 from __future__ import annotations
 

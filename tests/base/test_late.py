@@ -1,4 +1,4 @@
-"""A dependency that is wired after construction."""
+"""Tests of the holder for a dependency that is set after its user has been constructed."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Log lines: fields, quoting, JSON, rate limit."""
+"""Tests of log lines: fields, quoting, the JSON format and the rate limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Peer names against the vectors of the real program; MACs and nicknames."""
+"""Tests of peer names, compared with Weave Net's, and of MAC addresses and nicknames."""
 
 from __future__ import annotations
 

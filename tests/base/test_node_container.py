@@ -1,4 +1,4 @@
-"""Remedies in the terms of a node's container, and its commands outside of one."""
+"""Tests of how remedies are reworded for a node in a container, and of its commands."""
 
 from __future__ import annotations
 

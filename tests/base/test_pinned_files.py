@@ -1,4 +1,4 @@
-"""A process imports the release that it started with, whatever an installer does to the files."""
+"""Tests that a process keeps importing its own release while an installer replaces the files."""
 
 from __future__ import annotations
 

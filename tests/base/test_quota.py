@@ -1,4 +1,4 @@
-"""Tests of the shares of a limited resource."""
+"""Tests of the quota that divides a limited resource among its users."""
 
 from weftnet.base.quota import Quota
 

@@ -1,4 +1,4 @@
-"""Waiting for a descriptor also works in a process that has no descriptor left."""
+"""Tests that a process can wait for a descriptor even when it cannot open another descriptor."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of the background tasks that outlast their errors."""
+"""Tests of the background tasks that keep running after an error."""
 
 import contextlib
 import logging

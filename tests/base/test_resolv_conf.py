@@ -1,4 +1,4 @@
-"""Resolver files, with whatever is in them."""
+"""Tests that the parser of resolv.conf files copes with any content."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""sd_notify over real sockets: what arrives, and who is said to have sent it."""
+"""Tests of sd_notify over real sockets: the messages, and the identity of their sender."""
 
 from __future__ import annotations
 

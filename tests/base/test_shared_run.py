@@ -1,4 +1,4 @@
-"""One run of a job for all tasks that wait."""
+"""Tests that all tasks that wait for a job share one run of the job."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A process's standard error, whose reader stalls or whose disk is full."""
+"""Tests of a process's standard error when its reader stalls or its disk is full."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Text files as editors and shells of several systems save them."""
+"""Tests of reading text files with different byte order marks, encodings and line endings."""
 
 from __future__ import annotations
 

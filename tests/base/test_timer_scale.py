@@ -1,4 +1,4 @@
-"""The factor for long timers."""
+"""Tests of the factor by which tests can shorten long timers."""
 
 from __future__ import annotations
 

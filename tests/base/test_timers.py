@@ -1,4 +1,4 @@
-"""The task that waits for deadlines, and ticks."""
+"""Tests of the task that runs callbacks at their deadlines, and of rounding times to ticks."""
 
 from __future__ import annotations
 

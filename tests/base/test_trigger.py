@@ -1,4 +1,4 @@
-"""Tests of the wake-ups between tasks."""
+"""Tests of the trigger by which one task wakes another."""
 
 import anyio
 import pytest

@@ -1,4 +1,7 @@
-"""The commit is read from every shape of a checkout. tests/delivery has the archives."""
+"""Tests that the commit is read from every kind of git checkout.
+
+tests/delivery covers source archives.
+"""
 
 from __future__ import annotations
 

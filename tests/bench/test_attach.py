@@ -1,4 +1,4 @@
-"""The attach benchmark with real nodes, and with few containers."""
+"""Tests of the attach benchmark, run with real nodes and a few containers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The description of the machine in a result, and the watch over processes."""
+"""Tests of how benchmarks describe the machine and measure the activity of processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The export of the benchmark is one that explain reads."""
+"""Tests that ``weft policy explain`` can read the cluster export that the benchmark generates."""
 
 from __future__ import annotations
 

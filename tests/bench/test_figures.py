@@ -1,4 +1,4 @@
-"""Ratios, spreads and verdicts, from measurements made up for the purpose."""
+"""Tests of how ratios, spreads and met targets are computed from made-up measurements."""
 
 from __future__ import annotations
 

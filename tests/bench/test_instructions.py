@@ -1,4 +1,4 @@
-"""The count of instructions for one super-frame: reading callgrind's output, and a real run."""
+"""Tests of the benchmark that counts CPU instructions per super-frame with callgrind."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command that runs the benchmarks, with a part whose result is made up."""
+"""Tests of the command that runs the benchmarks, using a benchmark with a made-up result."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The simulated neighbours of the mesh benchmark, around a real node."""
+"""Tests of the simulated neighbours that the mesh benchmark connects to a real node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The publication of made-up results, into a copy of the performance page and a small README."""
+"""Tests of publishing made-up results into a copy of the performance page and a small README."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The real wireguard-go and Nebula in a lab. The first run builds them, with Go."""
+"""Tests that the real wireguard-go and Nebula, which benchmarks compare with, work in a lab.
+
+The first run builds both programs with Go.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The system benchmark, as short as it gets: it measures every path and the node at rest."""
+"""Tests that the shortest run of the system benchmark measures every path and the idle node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tool for requests and new connections, against a server on loopback that counts them."""
+"""Tests of the tool that measures TCP requests and new connections, against a loopback server."""
 
 from __future__ import annotations
 

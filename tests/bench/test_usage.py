@@ -1,4 +1,4 @@
-"""What processes use: a figure must be that of the measured process and of its children."""
+"""Tests that figures for CPU time and memory are those of the measured process and its children."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The benchmark of WAN lines, as short as it gets. Kernel VXLAN shows that each line is real."""
+"""Tests of the shortest run of the WAN benchmark.
+
+Measurements with kernel VXLAN confirm that each emulated line takes effect.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Taking over from Weave Net, against the real kernel: what goes, what stays, what is refused."""
+"""Tests of taking over Weave Net's devices on a real kernel: what is removed, kept or refused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bridge and port against the real kernel: created once, repaired, conflicts refused."""
+"""Tests of the bridge and the router's port on a real kernel: creation, repair and conflicts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The in-memory port behaves as a real one as far as the pipeline can see."""
+"""Tests that the in-memory port behaves like a real port towards the pipeline."""
 
 from __future__ import annotations
 

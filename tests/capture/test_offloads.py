@@ -1,4 +1,4 @@
-"""Offloads of the packet capture's veth pair: what the router can't finish is switched off."""
+"""Tests that the packet capture's veth pair has only offloads that the router can complete."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The packet socket against the real kernel: what is captured, VLAN tags, super-frames."""
+"""Tests of the packet socket on a real kernel: captured frames, VLAN tags and super-frames."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bridge and port that were renamed while no router ran are found and named again."""
+"""Tests that a bridge or port that was renamed while no router ran gets its name back."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Settings of the node's interfaces on a real kernel, and what a host has accepted without them."""
+"""Tests of the kernel settings of the node's interfaces, on a real kernel.
+
+They also cover the removal of what the host accepted before the settings were applied.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The TAP against the real kernel: opening, refusals, persistence, frames both ways."""
+"""Tests of the TAP device on a real kernel: opening, errors, persistence, reading and writing."""
 
 from __future__ import annotations
 

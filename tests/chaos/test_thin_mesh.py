@@ -1,4 +1,4 @@
-"""An encrypted thin mesh with limited floods recovers from a seeded run of faults."""
+"""Tests that an encrypted thin mesh with limited floods recovers from seeded random faults."""
 
 from __future__ import annotations
 

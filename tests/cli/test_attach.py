@@ -1,6 +1,6 @@
-"""``weft attach``, ``detach``, ``ps``, ``audit`` and the API under them, against a real daemon.
+"""Tests of ``weft attach``, ``detach``, ``ps``, ``audit`` and their API, with a real daemon.
 
-Host and daemon are in the test's own namespace, from which every process here is started.
+The test's own network namespace acts as the host. The daemon and all commands run in it.
 """
 
 from __future__ import annotations

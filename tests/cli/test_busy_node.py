@@ -1,4 +1,4 @@
-"""A command waits for a node that has no room for its connection."""
+"""Tests that a command waits while the node cannot accept another connection."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ``weft`` command as a process: exit codes, one-line errors, what it becomes."""
+"""Tests of the ``weft`` process: exit codes, one-line errors, and commands that exec a program."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands that scripts written for Weave Net use."""
+"""Tests of the commands that exist for scripts written for Weave Net."""
 
 from __future__ import annotations
 

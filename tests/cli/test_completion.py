@@ -1,4 +1,4 @@
-"""Completion by Tab in a shell; a real node is asked where one is needed."""
+"""Tests of Tab completion in a shell, with a real node where the completion queries one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``weft status connections`` on a terminal."""
+"""Tests of the table that ``weft status connections`` prints on a terminal."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Common mistakes of new users get an error that names the remedy."""
+"""Tests that common mistakes of new users get an error that names the remedy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The help of all commands: what it begins with, what it leaves out, and that it fits."""
+"""Tests of the help of all commands: its opening, what it omits, and that it fits the terminal."""
 
 from __future__ import annotations
 

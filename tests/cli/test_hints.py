@@ -1,4 +1,4 @@
-"""Hints for commands that succeed but may not do what the user meant."""
+"""Tests of the hints for commands that succeed but may not do what the user meant."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The options that ``weft kube-node`` and ``weft kube-init`` make from a pod's environment."""
+"""Tests of how ``weft kube-node`` and ``weft kube-init`` derive options from a pod's variables."""
 
 from __future__ import annotations
 

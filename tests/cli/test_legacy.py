@@ -1,4 +1,4 @@
-"""Options of the original: which are dropped with a word, which end the command with a hint."""
+"""Tests of Weave Net's obsolete options: some are ignored with a notice, others are errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a command says when the node closes its connection before the response."""
+"""Tests of a command's message when the node closes the connection before it responds."""
 
 from __future__ import annotations
 

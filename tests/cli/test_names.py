@@ -1,4 +1,4 @@
-"""``weft dns-add``, ``dns-remove``, ``dns-lookup`` and ``dns-args`` against a real daemon."""
+"""Tests of ``weft dns-add``, ``dns-remove``, ``dns-lookup`` and ``dns-args`` on a real daemon."""
 
 from __future__ import annotations
 

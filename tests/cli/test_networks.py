@@ -1,4 +1,4 @@
-"""``weft network`` and ``weft ps --all-hosts`` in front of a real API."""
+"""Tests of ``weft network`` and ``weft ps --all-hosts`` against a real API server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands that talk to a node, as processes, against a real API on real sockets."""
+"""Tests of the commands that call a node's API, run as processes against a real API server."""
 
 from __future__ import annotations
 

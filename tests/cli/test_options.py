@@ -1,4 +1,4 @@
-"""Declared options: parsing by typer and by the router, and conversion back to a command line."""
+"""Tests of declared options: parsing by typer and the router, and conversion back to arguments."""
 
 from __future__ import annotations
 

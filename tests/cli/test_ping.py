@@ -1,4 +1,4 @@
-"""``weft ping`` and ``POST /ping`` on real sockets, with given results."""
+"""Tests of ``weft ping`` and ``POST /ping`` on real sockets, with prepared ping results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands for a host, where the node runs in a container."""
+"""Tests of the commands that manage a host, when the node runs in a container or pod."""
 
 from __future__ import annotations
 

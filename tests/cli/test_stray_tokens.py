@@ -1,4 +1,7 @@
-"""A token in the wrong place gets the right command, and is not printed, stored or sent."""
+"""Tests that a join token in the wrong argument is never printed, stored or sent.
+
+The error shows the correct command instead.
+"""
 
 from __future__ import annotations
 

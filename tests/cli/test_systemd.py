@@ -1,4 +1,4 @@
-"""The units of deploy/systemd: they name commands and options that exist, and keep the promises."""
+"""Tests of the units in deploy/systemd: their settings, and the commands that they run."""
 
 from __future__ import annotations
 

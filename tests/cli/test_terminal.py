@@ -1,4 +1,4 @@
-"""Colours and headings are for terminals only."""
+"""Tests that output has colours and headings only on a terminal."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command tree: complete when it is walked, and loaded only as far as a command needs."""
+"""Tests that the command tree is complete, and that a command loads only the part that it needs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each variable of Weave Net 2.8 has its effect, or the node says that it has none."""
+"""Tests that each variable of Weave Net 2.8 takes effect, or the node says that it is ignored."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands that wait say what for, and so does the node's log."""
+"""Tests that a waiting command, and the node's log, say what the command waits for."""
 
 from __future__ import annotations
 

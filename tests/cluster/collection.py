@@ -54,7 +54,7 @@ def too_large(request: Request, revision: int) -> Response | None:
 
 
 class Collection:
-    """The objects by their keys; the methods without I/O may be called from any thread."""
+    """The objects by their keys; any thread may call the methods that do no I/O."""
 
     def __init__(self, revision: int = 100) -> None:
         self.objects: dict[str, Object] = {}

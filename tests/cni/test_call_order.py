@@ -1,4 +1,4 @@
-"""Which calls restart the time of which others, and the cause that a late one gets."""
+"""Tests of when one CNI call restarts the time-out of others, and of the cause a time-out names."""
 
 from __future__ import annotations
 

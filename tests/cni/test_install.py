@@ -1,4 +1,7 @@
-"""Files that setup-cni writes, keeps and removes: docs/reference/cni.md#installed-files."""
+"""Tests of the files that ``weft setup-cni`` writes, keeps and removes.
+
+Ref: docs/reference/cni.md#installed-files.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The netavark plugin's messages and its stub, without podman: docs/protocol/cni.md#netavark."""
+"""Tests of the netavark plugin's messages and its stub, without podman.
+
+Ref: docs/protocol/cni.md#netavark.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The decision which network a CNI configuration gets, as tables."""
+"""Table-driven tests of which network a CNI configuration selects."""
 
 from __future__ import annotations
 

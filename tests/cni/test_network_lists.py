@@ -1,4 +1,4 @@
-"""A port gets its qdisc at once only if no later plugin can need another."""
+"""Tests that a port gets its qdisc at once only if no later CNI plugin may need another qdisc."""
 
 from __future__ import annotations
 

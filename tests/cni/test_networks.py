@@ -1,4 +1,4 @@
-"""Which network a CNI configuration gets, and how long the host has those of podman."""
+"""Tests of which network a CNI configuration gets, and how long a host keeps podman's networks."""
 
 from __future__ import annotations
 

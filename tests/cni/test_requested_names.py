@@ -1,4 +1,4 @@
-"""Names of a container in what its runtime says through CNI."""
+"""Tests of how a container's DNS names are read from the runtime's CNI request."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Configurations, results, environments and frames, without a node: every rule once, any bytes."""
+"""Tests of the formats of CNI configurations, results, variables and frames, without a node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""``weft attach`` at a node that has the host's root and /proc elsewhere, as in a container."""
+"""Tests of ``weft attach`` when the node sees the host's root and /proc under other paths.
+
+This is the case for a node in a container.
+"""
 
 from __future__ import annotations
 

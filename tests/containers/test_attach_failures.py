@@ -1,4 +1,4 @@
-"""Attachment when something fails in the middle: nothing is left of it."""
+"""Tests that an attach that fails halfway leaves nothing behind."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``weft detach`` and ``weft ps`` by name: of what is attached, running, stopped or gone."""
+"""Tests of ``weft detach`` and ``weft ps`` with names of running, stopped or removed containers."""
 
 from __future__ import annotations
 

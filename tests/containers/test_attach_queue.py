@@ -1,4 +1,4 @@
-"""The order of concurrent attaches, and the flushes that they need."""
+"""Tests of the order of concurrent attaches, and of the disk flushes that they need."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Attachments as the daemon serves them: addresses, records, several at once, and failures."""
+"""Tests of the daemon's attachment service: addresses, records, concurrency and failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``weft audit`` finds fault with what is left over, and with nothing that is in order."""
+"""Tests that ``weft audit`` reports leftovers, and reports nothing that is correct."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""An address goes unannounced only if no neighbour can know it at another MAC address."""
+"""Tests of MAC addresses that are derived from a container's IP address.
+
+An IP address may go unannounced only if no neighbour can have cached another MAC address for it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Detaching: with the namespace, without it, of what Weave Net made, and of nothing."""
+"""Tests of detaching containers, with or without their namespace, including Weave Net's."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Containers that end without a detach: their addresses are free again while the node runs."""
+"""Tests that a running node frees the addresses of containers that end without a detach."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gateways on bridges that the user made stay there while containers need them."""
+"""Tests that gateway addresses stay on user-made bridges while containers need them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Attachment on real bridges: what is there afterwards, by the specification's steps."""
+"""Tests of the interfaces that an attach creates on real bridges."""
 
 from __future__ import annotations
 

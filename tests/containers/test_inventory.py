@@ -1,4 +1,4 @@
-"""Interfaces that are found without records, checked and repaired."""
+"""Tests of finding, checking and repairing container interfaces that have no record."""
 
 from __future__ import annotations
 

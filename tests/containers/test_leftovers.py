@@ -1,4 +1,7 @@
-"""Release of addresses from other IPAMs when containers are gone; a reboot ends all of them."""
+"""Tests that addresses from other IPAM plugins are released when their containers are gone.
+
+After a reboot, all containers count as gone.
+"""
 
 from __future__ import annotations
 

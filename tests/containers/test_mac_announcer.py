@@ -1,4 +1,7 @@
-"""Containers that never send are announced: now and again, and to routers that have just joined."""
+"""Tests that containers' MAC addresses are announced periodically, and when a router joins.
+
+Otherwise other routers would never learn of a container that sends nothing.
+"""
 
 from __future__ import annotations
 

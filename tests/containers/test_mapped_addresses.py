@@ -1,4 +1,7 @@
-"""Attachments with IPv6: docs/protocol/addresses.md#ipv6."""
+"""Tests of attachments with IPv6 addresses.
+
+Ref: docs/protocol/addresses.md#ipv6.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Recovery: what is found, released, adopted and repaired; crashes between any two steps."""
+"""Tests of how attachments are recovered at a node's start, after a crash at any step."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The registry of attachments: records change only through the handle of their container's lock."""
+"""Tests that an attachment's record changes only through the handle of its container's lock."""
 
 from __future__ import annotations
 

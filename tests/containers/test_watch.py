@@ -1,4 +1,4 @@
-"""Ports of containers that another program changes: checked on notification, and repaired."""
+"""Tests that the node repairs a container's port when another program changes the port."""
 
 from __future__ import annotations
 

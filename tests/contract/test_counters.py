@@ -1,4 +1,4 @@
-"""The Python list of counters is the C header's list."""
+"""Tests that the Python list of counters equals the list in the C header."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages of the control link: valid ones, and those that are refused."""
+"""Tests of which messages the link between control and router accepts and refuses."""
 
 from __future__ import annotations
 

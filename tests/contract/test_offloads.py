@@ -1,4 +1,4 @@
-"""Status lines about joined frames and UDP segments, and about their refusal."""
+"""Tests of the status lines about frame coalescing and UDP GSO, including refusals."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Control as a real process, with a router on a real socket."""
+"""Tests of control as a real process, with a router on a real socket."""
 
 from __future__ import annotations
 

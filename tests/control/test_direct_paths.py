@@ -1,4 +1,4 @@
-"""Offers and answers between the ends of a line of three simulated nodes."""
+"""Tests of the offers and answers that set up a direct path, in a line of three simulated nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The groups that a peer publishes, and the router's table of receivers."""
+"""Tests of the multicast groups that a peer publishes, and of the router's table of receivers."""
 
 from __future__ import annotations
 

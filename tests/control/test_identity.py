@@ -1,4 +1,4 @@
-"""Which name a node takes."""
+"""Tests of how a node chooses its peer name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names and endpoints that are updated for one container equal those of a full comparison."""
+"""Tests that updating one container's names and endpoints equals a full update."""
 
 from __future__ import annotations
 

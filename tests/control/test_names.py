@@ -1,4 +1,4 @@
-"""Options for names, and which names the node's containers have by themselves."""
+"""Tests of the DNS options, and of the names that containers get automatically."""
 
 from __future__ import annotations
 

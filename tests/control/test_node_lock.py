@@ -1,4 +1,4 @@
-"""The right to run a node here, where another node or a Weave Net router has it."""
+"""Tests of the lock that allows one node per host, while another node or Weave Net is running."""
 
 from __future__ import annotations
 

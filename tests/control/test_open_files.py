@@ -1,4 +1,4 @@
-"""A real control process with few open files, and clients that hold connections open."""
+"""Tests of a real control process with a low limit of open files, whose clients stay connected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where the password comes from, and that it shows nowhere."""
+"""Tests of the sources of the network password, and that no output shows the password."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Control's verdicts about a direct path from host 1 to host 3, which host 2 has introduced."""
+"""Tests of when control keeps or ends a direct path.
+
+The path leads from host 1 to host 3, and host 2 has introduced the two hosts.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Sessions of ``weft ping`` in a simulated network: targets, causes, and the load of ``--all``."""
+"""Tests of ``weft ping`` in a simulated network.
+
+They cover its targets, the reported causes of failure, and the load that ``--all`` causes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Removal of what a killed router left of its fast path and flow cache."""
+"""Tests of removing what a killed router has left of its fast path and flow cache."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The record of restarts, as the supervisor and the units write it, and the warning of a loop."""
+"""Tests of the record of process restarts, and of the warning about a crash loop."""
 
 import os
 import re

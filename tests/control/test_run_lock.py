@@ -1,4 +1,4 @@
-"""The lock of ``weft launch`` between real processes, and ``weft stop``."""
+"""Tests of the lock of ``weft launch`` between real processes, and of ``weft stop``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The warning of a file of settings that differs from the node."""
+"""Tests of the warning that the settings file differs from the running node's settings."""
 
 from __future__ import annotations
 

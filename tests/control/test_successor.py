@@ -1,4 +1,4 @@
-"""A control on standby that is activated while the control of a killed node has not ended yet."""
+"""Tests of a standby control process that is activated before the previous one has exited."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Agreement on a cipher, and keys that bind it to everything both ends said."""
+"""Tests of cipher negotiation, and of the keys that are bound to the negotiation's transcript."""
 
 from __future__ import annotations
 

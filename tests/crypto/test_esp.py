@@ -1,4 +1,4 @@
-"""Keys of IPsec associations against the specification's example and an independent HKDF."""
+"""Tests of the IPsec keys, compared with the specification's example and an independent HKDF."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Session keys against the real Weave Net 2.8.1, and what is refused."""
+"""Tests of session keys, compared with those of Weave Net 2.8.1, and of invalid handshakes."""
 
 from __future__ import annotations
 

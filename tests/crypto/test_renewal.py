@@ -1,4 +1,7 @@
-"""The exchange that renews a key. Ref: docs/protocol/members.md#key-renewal."""
+"""Tests of the message exchange that renews a key.
+
+Ref: docs/protocol/members.md#key-renewal.
+"""
 
 from __future__ import annotations
 

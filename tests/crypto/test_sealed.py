@@ -1,4 +1,4 @@
-"""The box that the pipeline uses, over two datapaths."""
+"""Tests of the box with which the pipeline encrypts and decrypts, between two data paths."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Datagram sessions: both roles, both channels, replay and exhaustion; a model as the judge."""
+"""Tests of encrypted datagram sessions, compared with a model: roles, channels, replay, nonces."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sealed TCP messages against the real Weave Net 2.8.1, and what happens to damaged ones."""
+"""Tests of encrypted TCP messages, intact and damaged, with Weave Net 2.8.1 as reference."""
 
 from __future__ import annotations
 

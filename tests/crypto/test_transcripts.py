@@ -1,4 +1,4 @@
-"""Recorded sessions of encrypted Weave Net routers: every message and every datagram is read."""
+"""Tests that every message and datagram of recorded encrypted Weave Net sessions can be read."""
 
 from __future__ import annotations
 

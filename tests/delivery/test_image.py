@@ -1,4 +1,7 @@
-"""The image of ``make image``, as podman runs it. tests/kubernetes runs it in a cluster."""
+"""Tests of the image that ``make image`` builds, run by podman.
+
+tests/kubernetes runs the image in a cluster.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The C code with musl, as on Alpine.
+"""Tests that the C code builds and runs with musl, the C library of Alpine.
 
 Debian has no Python, libsodium or OpenSSL for musl. So the Python module and the ciphers are
 compiled and linked, but not run. The programs that run here call nothing in these libraries.

@@ -1,4 +1,4 @@
-"""The source installs as source distribution, as a code host's zip archive, and by a git URL."""
+"""Tests that Weftnet installs from a source distribution, a zip archive, or a git URL."""
 
 from __future__ import annotations
 

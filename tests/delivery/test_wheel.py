@@ -1,4 +1,4 @@
-"""The wheel of ``make wheel``: its content, and a network made by it."""
+"""Tests of the wheel that ``make wheel`` builds: its content, and that it can run a network."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The workflows for the code host pass actionlint, and leave all work to make."""
+"""Tests that the code host's CI workflows pass actionlint, and only call make targets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The calls about pools and networks, and any bytes in their place."""
+"""Tests of the Docker driver's calls for address pools and networks, including malformed bodies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which subnets of a new network are Docker's choice, and which the user's."""
+"""Tests of how the driver distinguishes subnets that Docker chose from those that the user gave."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The node's creation of docker_gwbridge, and when it leaves that to Docker."""
+"""Tests of when the node creates docker_gwbridge itself, and when it leaves that to Docker."""
 
 from __future__ import annotations
 

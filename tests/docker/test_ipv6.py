@@ -1,4 +1,4 @@
-"""Pools, addresses and networks with IPv6, in the order in which Docker calls."""
+"""Tests of the Docker driver's IPv6 pools, addresses and networks, in Docker's call order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The identity of Docker's networks, in orders of calls that a real dockerd rarely makes."""
+"""Tests of how the driver identifies Docker's networks when calls arrive in unusual orders."""
 
 from __future__ import annotations
 

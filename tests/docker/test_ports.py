@@ -1,4 +1,4 @@
-"""The ports that the node forwards for Docker's containers, and their stored form."""
+"""Tests of the published ports that the node forwards for Docker, and of how they are stored."""
 
 from __future__ import annotations
 

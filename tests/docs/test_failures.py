@@ -1,4 +1,4 @@
-"""The page "When something fails" says what the rows of tests/faults check on real nodes."""
+"""Tests that the page "When something fails" matches the faults that tests/faults checks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The manual is complete and current. ``make docs`` and tests/test_house.py check its links."""
+"""Tests that the manual is complete and current.
+
+``make docs`` and tests/test_house.py check its links.
+"""
 
 from __future__ import annotations
 

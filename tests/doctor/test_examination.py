@@ -1,4 +1,7 @@
-"""weft doctor finds what is broken; clean-up leaves nothing of ours and all that is not."""
+"""Tests that ``weft doctor`` finds faults, and that clean-up removes Weftnet's state.
+
+Clean-up must leave everything that belongs to other programs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Settings of a host that hinder pods, and the reports about them."""
+"""Tests of the checks for host settings that hinder pods, and of their messages."""
 
 from __future__ import annotations
 

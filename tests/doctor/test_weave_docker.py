@@ -1,4 +1,9 @@
-"""The checks of DOCKER_HOST, and of responses that a Docker without Swarm cannot give."""
+"""Tests of the doctor's checks of DOCKER_HOST and of Docker, with prepared responses.
+
+A real Docker without Swarm cannot give some of these responses.
+
+A real Docker without Swarm cannot give these responses.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Each fault of the table on a real node: staged, diagnosed, kept over a restart, and remedied."""
+"""Tests that cause each fault of the fault table on a real node.
+
+Each fault is diagnosed, kept over a restart of the node, and then remedied.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Every stored seed, and some hundred inputs made of them, in the ordinary run."""
+"""Tests that run the fuzz targets on every stored seed, and on some hundred mutations.
+
+They are part of the ordinary test run.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The core of the bridges' addresses in random interleavings, on a model of kernel and allocator.
+"""Tests of the core that manages the bridges' addresses, under random orders of events.
+
+The kernel and the allocator are models.
 
 Between any two actions containers come and go, bridges are lost, and the node may crash.
 """

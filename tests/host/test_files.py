@@ -1,4 +1,4 @@
-"""Where the host's files and processes are seen: paths and links, in a root that is elsewhere."""
+"""Tests of resolving the host's paths and symbolic links when its root is mounted elsewhere."""
 
 from __future__ import annotations
 

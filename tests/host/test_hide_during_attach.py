@@ -1,4 +1,4 @@
-"""A gateway that is hidden while a container is being attached goes to no other container."""
+"""Tests that a gateway address that is hidden during an attach goes to no other container."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Exposed addresses on a network with an IPv6 prefix, on a real bridge."""
+"""Tests of exposed addresses in a network with an IPv6 prefix, on a real bridge."""
 
 from __future__ import annotations
 

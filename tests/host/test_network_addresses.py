@@ -1,4 +1,4 @@
-"""The host's addresses in named networks, with a real bridge, allocator and packet filter."""
+"""Tests of the host's addresses in named networks, with a real bridge, allocator and filter."""
 
 from __future__ import annotations
 

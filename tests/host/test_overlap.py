@@ -1,4 +1,4 @@
-"""Ranges that the host has routes into: found, excused, and others suggested."""
+"""Tests of the check for address ranges that overlap the host's routes, and of its suggestions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Expose, hide, restarts and repairs on a real bridge, with the records in memory."""
+"""Tests of expose, hide, restarts and repairs on a real bridge, with the records kept in memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Settings of the host: what control sets, what it only reports, and when it checks again."""
+"""Tests of the host's kernel settings: which control sets, which it reports, and when it checks."""
 
 from __future__ import annotations
 

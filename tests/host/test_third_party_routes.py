@@ -1,4 +1,4 @@
-"""Which routes of a host an overlay may collide with: those of others, not the node's own."""
+"""Tests that the overlap check considers other programs' routes, but not the node's own routes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Addresses, ranges and subnets: vectors, facts, properties."""
+"""Tests of IP addresses, ranges and subnets, by vectors, examples and properties."""
 
 from __future__ import annotations
 

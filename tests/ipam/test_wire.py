@@ -1,4 +1,4 @@
-"""Gossip and unicasts against bytes of the real program, and what hostile ones may do."""
+"""Tests of IPAM's gossip and unicast messages, with bytes from Weave Net and with hostile input."""
 
 from __future__ import annotations
 

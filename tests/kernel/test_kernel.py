@@ -1,6 +1,6 @@
-"""The data path on the kernel that Debian ships, beside this machine's own: 6.1 on Debian 12.
+"""Tests of the data path on the kernel that Debian ships (6.1 on Debian 12).
 
-A test for each scenario; one start of that kernel runs all that were chosen.
+Each scenario is one test. One boot of that kernel runs all selected scenarios.
 """
 
 from __future__ import annotations

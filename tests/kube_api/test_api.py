@@ -1,4 +1,4 @@
-"""The API client and the Node cache against a server over TLS."""
+"""Tests of the Kubernetes API client and the Node cache, against a server over TLS."""
 
 from __future__ import annotations
 

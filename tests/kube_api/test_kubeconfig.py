@@ -1,4 +1,4 @@
-"""Kubeconfigs as tools write them, and those that get a line with the cause."""
+"""Tests of reading kubeconfig files as tools write them, and of the errors for unusable files."""
 
 from __future__ import annotations
 

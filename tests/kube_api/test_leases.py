@@ -1,4 +1,4 @@
-"""The Lease client against a server over TLS."""
+"""Tests of the client for Kubernetes Leases, against a server over TLS."""
 
 from __future__ import annotations
 

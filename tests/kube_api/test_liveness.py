@@ -1,4 +1,4 @@
-"""How watches notice a dead server and a recovered one, and what they ask of it meanwhile."""
+"""Tests of how watches detect a dead or recovered API server, and what they request meanwhile."""
 
 from __future__ import annotations
 

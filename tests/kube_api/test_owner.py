@@ -1,4 +1,7 @@
-"""Whose a state is: the suspicion without the API server, and its verdict."""
+"""Tests of the check whether a node's stored state belongs to this cluster and this Node.
+
+Without the API server, the node can only suspect that the state is foreign.
+"""
 
 from __future__ import annotations
 

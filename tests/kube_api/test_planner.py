@@ -1,4 +1,8 @@
-"""Who seeds the ring, whose addresses are taken over, and what the ConfigMap holds."""
+"""Tests of the planner of a Kubernetes cluster's address allocation.
+
+The planner decides which node seeds the ring, whose addresses are taken over, and what the
+ConfigMap contains.
+"""
 
 from __future__ import annotations
 

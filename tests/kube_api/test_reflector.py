@@ -1,4 +1,4 @@
-"""The reflector: pages, events, versions, and its next request after each failure."""
+"""Tests of the list-and-watch reflector: pages, events, versions, and retries after failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which ring is the cluster's, and which side gives its own up."""
+"""Tests of how a cluster with two IPAM rings chooses one, and which nodes give up their ring."""
 
 from __future__ import annotations
 

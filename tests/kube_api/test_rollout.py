@@ -1,4 +1,7 @@
-"""The gate of an update from revision 1 to 2, on the Nodes a, b and c."""
+"""Tests of the gate that lets one Node of a rolling update go first.
+
+The update is from revision 1 to revision 2, on the Nodes a, b and c.
+"""
 
 from __future__ import annotations
 

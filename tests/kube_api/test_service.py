@@ -1,4 +1,4 @@
-"""The cluster service against an API server with faults, with a fake local node."""
+"""Tests of the cluster service, with a faulty API server and a fake local node."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Simulated clusters: nodes join, leave, restart and lose their state, and the API server fails.
+"""Tests of simulated clusters whose nodes join, leave, restart and lose their state.
 
-Whatever happens, a ring is seeded only while no live node has one, no live peer is taken over, and
-in the end no removed peer is left in the list or the ring. There is no Lease here, as if somebody
-deleted it all the time. If hosts return with old rings and etcd is restored, all end with one ring.
+The API server fails too. Whatever happens, a ring is seeded only while no live node has one, no
+live peer is taken over, and in the end no removed peer is left in the peer list or the ring. The
+simulation has no Lease, as if somebody kept deleting it. If hosts return with old rings and etcd is
+restored, all hosts end with the same ring.
 """
 
 from __future__ import annotations

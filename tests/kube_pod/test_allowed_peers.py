@@ -1,4 +1,4 @@
-"""Who may join a cluster without a password: the rule and its warnings."""
+"""Tests of which hosts may join a cluster that has no password, and of the related warnings."""
 
 from __future__ import annotations
 

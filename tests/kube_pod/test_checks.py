@@ -1,4 +1,4 @@
-"""Checks of the Nodes and of the pods' range, and their remedies in a pod's terms."""
+"""Tests of the checks of the Nodes and of the pod address range, and of their remedies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of the Leases of addresses, without I/O."""
+"""Tests of the Sans-IO logic for the Kubernetes Leases that claim addresses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""CNI files that are deleted under a running node."""
+"""Tests that a running node restores its CNI files after they were deleted."""
 
 from __future__ import annotations
 

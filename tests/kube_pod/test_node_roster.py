@@ -1,4 +1,4 @@
-"""The members of a cluster: revocation by deletion, and when a node locks and unlocks."""
+"""Tests of a cluster's member list: revocation by deleting a Node, and locking and unlocking."""
 
 from __future__ import annotations
 

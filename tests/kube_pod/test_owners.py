@@ -1,4 +1,8 @@
-"""The channel WeftLeases: a node that takes a Lease asks the address's owner in the ring."""
+"""Tests of the channel WeftLeases.
+
+A node that takes the Lease for an address uses this channel to query the peer that owns the address
+in the IPAM ring.
+"""
 
 from __future__ import annotations
 

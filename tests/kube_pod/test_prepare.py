@@ -1,4 +1,4 @@
-"""The steps of kube-init that concern the whole machine, on copies of the kernel's files."""
+"""Tests of the machine-wide steps of ``weft kube-init``, on copies of the kernel's files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The comparison of a new pod's settings with the running router."""
+"""Tests of the comparison of a new pod's settings with those of the running router."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The passwords that control gets from the Secret's directory."""
+"""Tests of how control reads passwords from the directory of the mounted Secret."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The spare and a supervisor, as real processes."""
+"""Tests of the spare process, which runs a killed node until its container restarts.
+
+The spare and the supervisor are real processes.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""From Weave Net to Weftnet, back, and again, by the commands of docs/migrate/.
+"""Tests that migrate a cluster from Weave Net to Weftnet, back, and forward again.
 
-These come before the tests that share a cluster, so that there is one cluster at a time.
+They use the commands of docs/migrate/. They run before the tests that share a cluster, so that only
+one cluster runs at a time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The pod's CPU request: on a node whose CPUs are all requested, and on one where all are used."""
+"""Tests of the pod's CPU request, on Nodes whose CPUs are all requested or all busy."""
 
 from __future__ import annotations
 

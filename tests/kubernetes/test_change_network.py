@@ -1,6 +1,7 @@
-"""From flannel and Calico to Weftnet, and on to the plugin ``bridge``, by the manual's commands.
+"""Tests that migrate from flannel and Calico to Weftnet, and on to the plugin ``bridge``.
 
-This comes before the tests that share a cluster, so that there is one cluster at a time.
+They use the manual's commands. They run before the tests that share a cluster, so that only one
+cluster runs at a time.
 """
 
 from __future__ import annotations

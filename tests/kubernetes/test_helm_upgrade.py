@@ -1,6 +1,7 @@
-"""``helm upgrade`` from release 0.3.0, with its own image and chart, under traffic.
+"""Tests of ``helm upgrade`` under traffic, from the image and chart of release 0.3.0.
 
-WEFT_ROLL_BACK=1 adds ``helm rollback``. By its name, this runs before the shared cluster starts.
+WEFT_ROLL_BACK=1 adds ``helm rollback``. The file's name sorts early, so that these tests run before
+the shared cluster starts.
 """
 
 from __future__ import annotations

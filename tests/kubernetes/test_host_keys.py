@@ -1,4 +1,7 @@
-"""The chart's value ``encryption.hostKeys``. By its name, this runs before the shared cluster."""
+"""Tests of the Helm chart's value ``encryption.hostKeys``.
+
+The file's name sorts early, so that these tests run before the shared cluster starts.
+"""
 
 from __future__ import annotations
 

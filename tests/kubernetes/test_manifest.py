@@ -1,4 +1,4 @@
-"""deploy/kubernetes as the API server sees it."""
+"""Tests of the manifests in deploy/kubernetes, applied to a real API server."""
 
 from __future__ import annotations
 

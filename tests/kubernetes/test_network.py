@@ -1,4 +1,4 @@
-"""One `kubectl apply`, and the cluster has its pod network."""
+"""Tests that one ``kubectl apply`` gives a cluster a working pod network."""
 
 from __future__ import annotations
 

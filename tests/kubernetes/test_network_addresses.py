@@ -1,4 +1,4 @@
-"""A StatefulSet with fixed addresses, in a namespace with a subnet."""
+"""Tests of a StatefulSet with fixed addresses, in a namespace that has a subnet."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Policies from a real API server; tests/upstream has the whole suites."""
+"""Tests of network policies from a real API server.
+
+tests/upstream runs the complete upstream suites.
+"""
 
 from __future__ import annotations
 

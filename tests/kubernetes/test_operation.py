@@ -1,4 +1,4 @@
-"""A cluster in operation: updates, killed containers, a lost API server, replaced nodes.
+"""Tests of a running cluster: updates, killed containers, a lost API server, replaced nodes.
 
 WEFT_API_AWAY_S and WEFT_REPLACED_NODES make two of the tests longer.
 """

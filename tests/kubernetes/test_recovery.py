@@ -1,4 +1,4 @@
-"""The manual's steps after a restore of etcd, and after a rotation of the service accounts' key."""
+"""Tests of the manual's steps after an etcd restore, and after a service account key rotation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The manual's tutorial, and then its page on Helm, on a cluster without a pod network.
+"""Tests that follow the manual's tutorial and its Helm page, on a cluster without pod network.
 
 The tests build on each other.
 """

@@ -1,4 +1,4 @@
-"""The independent decoder against bytes of the real program."""
+"""Tests of the lab's independent packet decoder, with bytes recorded from Weave Net."""
 
 from __future__ import annotations
 

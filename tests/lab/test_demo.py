@@ -1,4 +1,4 @@
-"""``weft demo`` as a user meets it. Needs root, but for its refusals."""
+"""Tests of ``weft demo`` as a user runs it. All but the tests of its errors need root."""
 
 from __future__ import annotations
 

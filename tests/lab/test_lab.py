@@ -1,4 +1,7 @@
-"""The lab on the real kernel: links, faults, references, captures. Needs root."""
+"""Tests of the lab on a real kernel: links, faults, reference networks and captures.
+
+The tests need root.
+"""
 
 from __future__ import annotations
 

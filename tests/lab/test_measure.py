@@ -1,4 +1,4 @@
-"""Reading what ping and iperf3 print."""
+"""Tests of parsing the output of ping and iperf3."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""However a lab ends, nothing of it is left. Needs root.
+"""Tests that a lab leaves nothing behind, however it ends. They need root.
 
-Each test runs a lab in a process of its own, whose environment carries a token that all
-descendants inherit: no process with it may remain. That the kernel let go of the network namespace
-too is seen by a witness: a veth whose other end sits in the lab's namespace vanishes with it.
+Each test runs a lab in a separate process. All descendants of that process inherit a token in
+their environment, and no process with the token may remain. A veth pair with one end in the lab's
+network namespace shows that the kernel has freed the namespace too, because the pair vanishes
+with the namespace.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Names, addresses, the peers file, and what the preflight says."""
+"""Tests of a lab's plan (names, addresses, the peers file) and of its preflight messages."""
 
 from __future__ import annotations
 

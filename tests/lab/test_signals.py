@@ -1,4 +1,4 @@
-"""How a signal ends a lab's work."""
+"""Tests of how a signal interrupts a lab."""
 
 from __future__ import annotations
 

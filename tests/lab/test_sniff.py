@@ -1,4 +1,4 @@
-"""Cutting super-datagrams as a NIC would, and pcap files."""
+"""Tests of the lab's sniffer: segmenting UDP GSO batches as a NIC would, and pcap files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lab's handles on running routers. Needs root."""
+"""Tests of the objects through which the lab controls running routers. They need root."""
 
 from __future__ import annotations
 

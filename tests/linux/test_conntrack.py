@@ -1,4 +1,4 @@
-"""Conntrack entries, in a network namespace of their own."""
+"""Tests of deleting conntrack entries, in a separate network namespace."""
 
 from __future__ import annotations
 

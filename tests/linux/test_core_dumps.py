@@ -1,4 +1,4 @@
-"""A crash leaves no core dump."""
+"""Tests that a crash leaves no core dump."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The usable CPUs, from files as the kernel writes them."""
+"""Tests of how the number of usable CPUs is read from the kernel's files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The loop that reacts to rtnetlink events, on the real kernel."""
+"""Tests of the loop that reacts to rtnetlink events, on a real kernel."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gratuitous ARP: the frame, the three times, and that nothing is held longer than that."""
+"""Tests of gratuitous ARP: the frame, its three transmissions, and the clean-up afterwards."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names of interfaces: validation, uniqueness, and aliases."""
+"""Tests of interface names: validation, uniqueness and aliases."""
 
 from __future__ import annotations
 

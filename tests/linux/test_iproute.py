@@ -1,4 +1,4 @@
-"""Dumps by pyroute2 on a host whose interfaces change meanwhile."""
+"""Tests that a pyroute2 dump is repeated if the host's interfaces change during the dump."""
 
 from __future__ import annotations
 

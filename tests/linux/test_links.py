@@ -1,4 +1,4 @@
-"""The decoder of links agrees with pyroute2's, for every kind of link that a node meets."""
+"""Tests that Weftnet decodes every kind of link that a node meets as pyroute2 does."""
 
 from __future__ import annotations
 

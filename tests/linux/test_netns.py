@@ -1,4 +1,4 @@
-"""Namespaces by path, process, name and descriptor; other files are refused."""
+"""Tests of opening network namespaces by path, process, name and descriptor, but no other files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The parts of control cannot use up its open files, even all at once."""
+"""Tests that the parts of control together cannot exceed the process's limit of open files."""
 
 import pytest
 

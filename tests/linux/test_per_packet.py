@@ -1,4 +1,4 @@
-"""Detection of per-packet rules, with the real packet filters in a network namespace."""
+"""Tests of detecting firewall rules that must see every packet, with real packet filters."""
 
 # ruff: noqa: E501 - one case per line
 

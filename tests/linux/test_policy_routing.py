@@ -1,4 +1,4 @@
-"""Routes and rules, reconciled in a real namespace."""
+"""Tests of reconciling routes and routing rules in a real network namespace."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The system calls that portable builds of Python lack; tests/versions runs such builds."""
+"""Tests of the wrappers for system calls that portable builds of Python lack.
+
+tests/versions runs such builds.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A Unix socket whose file ends with its process."""
+"""Tests of a Unix socket whose file disappears when its process ends."""
 
 from __future__ import annotations
 

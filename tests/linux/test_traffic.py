@@ -1,4 +1,4 @@
-"""Counters of interfaces."""
+"""Tests of reading the byte counters of interfaces."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The constants of weftnet.linux.uapi have the values that the kernel's headers give them."""
+"""Tests that the constants of weftnet.linux.uapi have the values of the kernel's headers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The addresses that a host offers to its peers, on a real kernel."""
+"""Tests of which underlay addresses a host offers to its peers, on a real kernel."""
 
 from __future__ import annotations
 

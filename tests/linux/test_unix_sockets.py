@@ -1,4 +1,4 @@
-"""Unix listeners: stale, live, non-socket and forbidden paths."""
+"""Tests of listening on Unix socket paths that are stale, in use, forbidden or not sockets."""
 
 from __future__ import annotations
 

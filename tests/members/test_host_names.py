@@ -1,4 +1,7 @@
-"""The host that a name selects, on real nodes without routers that change their nicknames."""
+"""Tests of which member a name selects when hosts change their nicknames.
+
+The nodes are real, but have no routers.
+"""
 
 from __future__ import annotations
 

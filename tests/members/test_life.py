@@ -1,6 +1,6 @@
-"""A model test of a network's life: the cores of host keys on the simulated mesh, in any order.
+"""A model test that runs the operations on host keys in any order, on the simulated mesh.
 
-The oracle knows the true order of all steps, which no host does.
+The test's oracle knows the true order of all steps. No host knows that order.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The member list: its rules, its limits, and that the order of records decides nothing."""
+"""Tests of the member list: its rules, its limits, and that the order of records is irrelevant."""
 
 from __future__ import annotations
 

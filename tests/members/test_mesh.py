@@ -1,4 +1,4 @@
-"""Host keys on the simulated mesh: handshake, replication, partitions, and migration."""
+"""Tests of host keys on the simulated mesh: handshake, replication, partitions and migration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands, on nodes with real sockets and files. The nodes have no routers."""
+"""Tests of the commands for members, on nodes that have real sockets and files but no routers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tokens as people pass them on, the inviter's table, and its decision about a newcomer."""
+"""Tests of join tokens: their text form, the inviter's table, and the admission of a new host."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table of close reasons."""
+"""Tests that the table of close reasons has a policy for every reason."""
 
 from weftnet.mesh.connection.close_reason import POLICIES, CloseReason
 

@@ -1,4 +1,4 @@
-"""The shortcut for usual connection lists gives what the general decoder gives."""
+"""Tests that the fast decoder for common connection lists agrees with the general decoder."""
 
 from __future__ import annotations
 

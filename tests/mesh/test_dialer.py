@@ -1,4 +1,7 @@
-"""Targets: when they are valid, due, suspended, forgotten; the user's text; back-off."""
+"""Tests of the dialer's targets: their syntax, and when they are dialled or forgotten.
+
+They also cover back-off, suspended targets, and the text that the user sees.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names of weaveDNS that pass a router without DNS: cached, and sent to new neighbours."""
+"""Tests that a router without DNS caches weaveDNS entries, and sends them to new neighbours."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Detection of another running router with our name, among records of our earlier runs."""
+"""Tests of detecting another running router that has this node's peer name.
+
+Records from this node's own earlier runs must not be mistaken for such a router.
+"""
 
 from __future__ import annotations
 

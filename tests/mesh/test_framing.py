@@ -1,4 +1,4 @@
-"""Frames, plain and sealed, against the vectors; limits on both sides."""
+"""Tests of plain and encrypted TCP framing and its size limits, with Weave Net's vectors."""
 
 from __future__ import annotations
 

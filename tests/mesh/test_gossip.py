@@ -1,4 +1,4 @@
-"""Surrogates, send queues, neighbours: what the vectors say and what must hold."""
+"""Tests of gossip: relaying of unknown channels, send queues, and the choice of neighbours."""
 
 from __future__ import annotations
 

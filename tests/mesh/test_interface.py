@@ -1,4 +1,4 @@
-"""Records of connections and targets, from a small simulated mesh."""
+"""Tests of the status records of connections and targets, in a small simulated mesh."""
 
 from __future__ import annotations
 

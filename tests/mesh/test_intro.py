@@ -1,4 +1,4 @@
-"""Introductions: every recorded session from both sides, and what may go wrong."""
+"""Tests of the introduction that opens a connection, with recorded sessions and with errors."""
 
 from __future__ import annotations
 

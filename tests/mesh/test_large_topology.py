@@ -1,4 +1,4 @@
-"""What keeps a large mesh cheap and safe, on simulated routers: pauses, loops, the ring's share."""
+"""Tests of the measures that keep a large mesh cheap and free of loops, on simulated routers."""
 
 from __future__ import annotations
 

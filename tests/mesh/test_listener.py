@@ -1,4 +1,4 @@
-"""The port that other routers connect to: there from the start, and again after an error."""
+"""Tests that the port for other routers is open from the start, and is reopened after an error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which of two connections to one peer stays."""
+"""Tests of which of two connections to the same peer is kept."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes on real sockets of the loopback device."""
+"""Tests of mesh nodes that connect over real sockets on loopback."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""While the password is being changed, every pair of nodes has one in common, and finds it."""
+"""Tests that any two nodes find a common password while the password is being changed."""
 
 from __future__ import annotations
 

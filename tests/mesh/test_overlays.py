@@ -1,4 +1,4 @@
-"""The overlays that we announce: only those that can do what the connection needs."""
+"""Tests that a node offers only the overlays that meet the connection's requirements."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table of peers: every recorded merge, encoding both ways, collection, short IDs."""
+"""Tests of the table of peers: recorded merges, encoding, garbage collection and short IDs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pending gives each request the response of its own peer, and forgets requests that have ended."""
+"""Tests that ``Pending`` matches responses to requests by peer, and forgets finished requests."""
 
 from __future__ import annotations
 

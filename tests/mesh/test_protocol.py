@@ -1,4 +1,4 @@
-"""Gossip envelopes against the vectors."""
+"""Tests of gossip envelopes, compared with Weave Net's vectors."""
 
 from __future__ import annotations
 

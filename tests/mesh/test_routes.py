@@ -1,4 +1,4 @@
-"""Routes against every topology of the vectors, and what must hold for any topology."""
+"""Tests of route calculation, with Weave Net's vectors and with properties of any topology."""
 
 from __future__ import annotations
 

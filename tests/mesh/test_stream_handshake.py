@@ -1,4 +1,7 @@
-"""The opening of a stream at a real mesh port. Ref: docs/protocol/paths.md#opening-a-stream."""
+"""Tests of opening a TCP stream for frames at a real mesh port.
+
+Ref: docs/protocol/paths.md#opening-a-stream.
+"""
 
 from __future__ import annotations
 

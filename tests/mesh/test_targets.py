@@ -1,4 +1,4 @@
-"""Discovered addresses: they follow the records, and each is parsed once."""
+"""Tests that discovered addresses follow the peers' records, and that each is parsed only once."""
 
 from __future__ import annotations
 

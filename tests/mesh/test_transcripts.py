@@ -1,8 +1,8 @@
-"""Recorded sessions of the real program, read by our cores to the last byte, and answered.
+"""Tests that replay recorded sessions of Weave Net against Weftnet's mesh core.
 
-One side of each recorded connection is replayed against a core that plays the other side, under the
-recorded name and keys: it has to understand every message, end with the topology that was recorded,
-and say messages of the same kinds.
+One side of each recorded connection is replayed. A core plays the other side, with the recorded
+name and keys. The core must understand every message, end with the recorded topology, and send the
+same kinds of messages as in the recording.
 """
 
 from __future__ import annotations

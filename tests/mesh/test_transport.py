@@ -1,4 +1,4 @@
-"""The socket of a connection: its ends, back-pressure, and errors of its callbacks."""
+"""Tests of a connection's socket: closing, back-pressure, and errors in its callbacks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Version 1 of the protocol: who speaks it, with whom, and what a connection is like then."""
+"""Tests of version 1 of the mesh protocol: when it is negotiated, and how it then works."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files of bbolt in every shape that Weave Net's can have, whole and damaged."""
+"""Tests of reading intact and damaged bbolt files, in every layout that Weave Net can write."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Devices of another router, as /sys shows them."""
+"""Tests of detecting another router's devices in /sys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Containers that Weave Net attached, by each of its programs: found, named, and like any other."""
+"""Tests that containers attached by any of Weave Net's programs are found, named and managed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Removal of what a stopped Weave Net left, and its order; similar rules of others stay."""
+"""Tests of removing what a stopped Weave Net left behind, while similar third-party rules stay."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The state that a rollback leaves for Weave Net. tests/runtimes has a host with Docker."""
+"""Tests of the state that a rollback writes for Weave Net.
+
+tests/runtimes covers a host with Docker.
+"""
 
 from __future__ import annotations
 

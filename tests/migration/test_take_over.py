@@ -1,4 +1,4 @@
-"""The take-over of Weave Net's state, with the records of its pods."""
+"""Tests of importing Weave Net's state, including the records of its pods."""
 
 from __future__ import annotations
 

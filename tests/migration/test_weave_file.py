@@ -1,4 +1,4 @@
-"""The state file of Weave Net: its content, and the search for it."""
+"""Tests of finding and reading Weave Net's state file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The alert rules, evaluated by promtool on test series, and the objects that carry them.
+"""Tests of the alert rules, evaluated by promtool on test series, and of their chart objects.
 
 tests/netns/node/test_alerts.py evaluates them on the metrics of real nodes.
 """

@@ -1,4 +1,4 @@
-"""Gossip about names: the real program's messages, and the cases in which we do better."""
+"""Tests of the gossip of DNS entries: Weave Net's recorded messages, and Weftnet's improvements."""
 
 from __future__ import annotations
 

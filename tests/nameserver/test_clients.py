@@ -1,4 +1,4 @@
-"""Who may query the node, on real links."""
+"""Tests of which clients may query the node's DNS server, over real links."""
 
 import socket
 import subprocess

@@ -1,4 +1,7 @@
-"""Which names a client gets, by its networks and its runtime. Ref: docs/protocol/dns.md#scopes."""
+"""Tests of which names a DNS client can resolve, depending on its networks and its runtime.
+
+Ref: docs/protocol/dns.md#scopes.
+"""
 
 import random
 from ipaddress import ip_address, ip_interface, ip_network

@@ -1,4 +1,4 @@
-"""The server in a container's namespace, with a second server in the place of Docker's."""
+"""Tests of the DNS server inside a container's namespace; a second server replaces Docker's."""
 
 from __future__ import annotations
 

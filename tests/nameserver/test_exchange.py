@@ -1,4 +1,7 @@
-"""Which servers a forwarded query reaches, when, and what its client gets: in virtual time."""
+"""Tests of which servers get a forwarded DNS query, when, and what the client receives.
+
+The tests run in virtual time.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Forwarded queries, with real servers on loopback: down, slow, or forwarding back to us."""
+"""Tests of forwarding queries to real servers on loopback that are down, slow, or forward back."""
 
 from __future__ import annotations
 

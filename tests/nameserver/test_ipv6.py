@@ -1,4 +1,4 @@
-"""Names with IPv6 addresses: responses, messages, requests by unicast, and the state file."""
+"""Tests of DNS names with IPv6 addresses: responses, gossip, unicasts and the state file."""
 
 from __future__ import annotations
 

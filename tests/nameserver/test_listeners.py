@@ -1,4 +1,4 @@
-"""The remedy for an address that cannot be served follows the kernel's error."""
+"""Tests that the remedy for a DNS address that cannot be bound matches the kernel's error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The start and end of servers inside containers."""
+"""Tests of starting and stopping the DNS servers inside containers."""
 
 from __future__ import annotations
 

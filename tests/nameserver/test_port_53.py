@@ -1,4 +1,7 @@
-"""The redirection of port 53, in a real kernel. Ref: docs/protocol/dns.md#port-53."""
+"""Tests of the redirection of port 53, in a real kernel.
+
+Ref: docs/protocol/dns.md#port-53.
+"""
 
 import functools
 import socket

@@ -1,4 +1,4 @@
-"""The names of a host's containers: who has them, when they hold, and what a file keeps of them."""
+"""Tests of the registry of this host's DNS names: their owners, lifetimes and storage."""
 
 from __future__ import annotations
 

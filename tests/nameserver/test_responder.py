@@ -1,4 +1,4 @@
-"""Responses to queries: those of the real program, and the sizes that clients can take."""
+"""Tests of DNS responses, compared with Weave Net's, and of the size limits of clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The server on real sockets: bursts, connections, and clients that behave badly."""
+"""Tests of the DNS server on real sockets: bursts, TCP connections and misbehaving clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Claims about the merge that hold for any tables, messages and orders; seeded by Hypothesis."""
+"""Property tests, by Hypothesis, of merging DNS tables with any messages in any order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The types that the type checker sees, compared with the compiled module."""
+"""Tests that the type stub of the C binding matches the compiled module."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Replay of all seeds of the C fuzz targets, under the address and undefined sanitizers."""
+"""Tests that replay all seeds of the C fuzz targets under ASan and UBSan."""
 
 from __future__ import annotations
 

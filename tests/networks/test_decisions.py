@@ -1,4 +1,4 @@
-"""Subnets, refusals, members and conflicts, on simulated hosts."""
+"""Tests of named networks on simulated hosts: subnets, refusals, members and conflicts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The service with a real allocator and state file."""
+"""Tests of the service for named networks, with a real allocator and state file."""
 
 from __future__ import annotations
 

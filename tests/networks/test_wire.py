@@ -1,4 +1,4 @@
-"""The channel WeftNetworks keeps its released format."""
+"""Tests that the gossip channel WeftNetworks keeps its released format."""
 
 from __future__ import annotations
 

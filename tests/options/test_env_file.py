@@ -1,4 +1,7 @@
-"""``weft.env`` as people type it. tests/systemd gives the same files to the real systemd."""
+"""Tests of parsing ``weft.env`` files as people write them.
+
+tests/systemd gives the same files to the real systemd.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Settings are compared by their meaning, and show no secret."""
+"""Tests that settings are compared by meaning, not by spelling, and that no secret is shown."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Announcements, and the wait for old nodes, between two nodes of a real mesh."""
+"""Tests of pod announcements between two nodes of a real mesh, and of the wait for older nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The meaning of a ClusterNetworkPolicy: tiers, order, actions, and how it fails."""
+"""Tests of the semantics of ClusterNetworkPolicy: tiers, order, actions, and invalid policies."""
 
 from __future__ import annotations
 

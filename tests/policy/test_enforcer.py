@@ -1,4 +1,4 @@
-"""The tables in a real kernel: updated, damaged by other programs, and repaired."""
+"""Tests of the policy tables in a real kernel: updates, and repairs after third-party changes."""
 
 from __future__ import annotations
 

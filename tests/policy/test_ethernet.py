@@ -1,4 +1,4 @@
-"""The paths that bypass an IPv4 filter on one Ethernet are closed for pods under a policy."""
+"""Tests that pods under a policy cannot bypass the IPv4 filter on their shared Ethernet."""
 
 from __future__ import annotations
 

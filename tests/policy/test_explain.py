@@ -1,4 +1,4 @@
-"""The results of policy queries, as the command prints them."""
+"""Tests of the output of ``weft policy explain``."""
 
 from __future__ import annotations
 

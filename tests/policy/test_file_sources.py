@@ -1,4 +1,4 @@
-"""``--file`` finds the files that ``kubectl apply -f`` finds."""
+"""Tests that ``--file`` finds the same files as ``kubectl apply -f``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Objects in files get the API server's defaults, and are refused where it refuses them."""
+"""Tests that objects in files get the API server's defaults and validation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files of any kind are read, or refused by one line that names the cause and its place."""
+"""Tests that any policy file is either read, or refused in one line with the cause and position."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ways around a filter that IPv6 adds are closed in a real kernel, with port security off."""
+"""Tests that pods cannot bypass a policy by IPv6, in a real kernel with port security off."""
 
 from __future__ import annotations
 

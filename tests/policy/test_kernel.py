@@ -1,4 +1,4 @@
-"""The compiled rules do in a real kernel what the evaluator says.
+"""Tests that the compiled rules in a real kernel agree with the policy evaluator.
 
 ``WEFT_POLICY_ROUNDS`` sets the number of random sets of policies (64), ``WEFT_POLICY_SEED`` the
 first seed.

@@ -1,4 +1,4 @@
-"""Which pod has an address: by the API, by announcements, and by this node's own records."""
+"""Tests of mapping addresses to pods, from the API server, announcements and the node's records."""
 
 from __future__ import annotations
 

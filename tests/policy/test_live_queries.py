@@ -1,4 +1,4 @@
-"""Queries on a node, with an API server for the Services."""
+"""Tests of policy queries on a running node, with an API server that supplies the Services."""
 
 from __future__ import annotations
 

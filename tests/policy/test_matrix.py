@@ -1,4 +1,4 @@
-"""The matrix and its changes, against the evaluator and as they are printed."""
+"""Tests of the connectivity matrix and its changes: agreement with the evaluator, and output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The meaning of a NetworkPolicy, case by case."""
+"""Tests of the semantics of NetworkPolicy, case by case."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The addresses that only pods have, by the ring and the records of the Nodes."""
+"""Tests of how the IPAM ring and the Nodes' records show which addresses only pods can have."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Announcements and ``policy.state`` between today's code and the real code of release 0.2."""
+"""Tests that announcements and ``policy.state`` work with the real code of release 0.2."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pods with the same policies share their selections, and each still gets its own rules."""
+"""Tests that pods with the same policies share selections, and each still gets the right rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``explain`` and ``matrix`` with IPv6 ends, and where the families differ."""
+"""Tests of ``weft policy explain`` and ``matrix`` with IPv6 and mixed-family endpoints."""
 
 from __future__ import annotations
 

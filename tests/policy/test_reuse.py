@@ -1,4 +1,7 @@
-"""What happens to the rights and connections of an address, with an API server and a kernel."""
+"""Tests of what happens to the access and connections of an address when another pod reuses it.
+
+The tests use an API server and a real kernel.
+"""
 
 from __future__ import annotations
 

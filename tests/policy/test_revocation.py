@@ -1,4 +1,7 @@
-"""Established connections end when policies no longer allow them: real sockets, bridge and NAT."""
+"""Tests that established connections end when policies no longer allow them.
+
+The sockets, the bridge and NAT are real.
+"""
 
 from __future__ import annotations
 

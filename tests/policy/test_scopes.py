@@ -1,4 +1,4 @@
-"""Which pods a node watches, and what happens while that changes."""
+"""Tests of which pods a node watches for its policies, and of changes to that set."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The enforcement against an API server and a real kernel, without a whole node."""
+"""Tests of policy enforcement with an API server and a real kernel, but without a whole node."""
 
 from __future__ import annotations
 

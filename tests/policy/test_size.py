@@ -1,4 +1,4 @@
-"""Rules grow in line with the policies, and one namespace cannot take more than its share."""
+"""Tests that rules grow in proportion to the policies, and that no namespace exceeds its share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An address without a known pod gets no more rights than any pod would."""
+"""Tests that an address without a known pod gets no more access than any pod would."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A new pod starts only under the policies that existed at its creation."""
+"""Tests that a new pod starts only once the policies that existed at its creation are enforced."""
 
 from __future__ import annotations
 

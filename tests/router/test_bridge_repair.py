@@ -1,4 +1,4 @@
-"""BridgeRepair notices changes of a real bridge and repairs them by itself."""
+"""Tests that ``BridgeRepair`` notices changes of a real bridge, and repairs them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The router's end of the control link, against a real Unix socket."""
+"""Tests of the router's end of the control link, over a real Unix socket."""
 
 from __future__ import annotations
 

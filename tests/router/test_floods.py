@@ -1,4 +1,4 @@
-"""The router's queries, and their times."""
+"""Tests of the multicast membership queries that the router sends, and of their timing."""
 
 from __future__ import annotations
 

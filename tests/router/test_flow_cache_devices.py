@@ -1,4 +1,7 @@
-"""The flow cache's devices in a real kernel: an update by notifications equals a full one."""
+"""Tests that updating the flow cache's devices from notifications equals a full update.
+
+The tests use a real kernel.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A connection replaces another one, or a direct path, at one end before the other."""
+"""Tests of keys while a new connection replaces a connection or direct path, one end at a time."""
 
 from __future__ import annotations
 

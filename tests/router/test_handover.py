@@ -1,4 +1,4 @@
-"""Handover from one router to the next, over a real socket."""
+"""Tests of the handover from one router process to its successor, over a real socket."""
 
 from __future__ import annotations
 

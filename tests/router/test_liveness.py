@@ -1,4 +1,7 @@
-"""Two real data paths exchange echoes over a simulated wire. Ref: docs/protocol/echoes.md."""
+"""Tests of link failure detection by echoes, between two real data paths on a simulated link.
+
+Ref: docs/protocol/echoes.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Real data paths in a full mesh judge lossy lines. Ref: docs/protocol/echoes.md#loss."""
+"""Tests of how real data paths in a full mesh detect and avoid lossy links.
+
+Ref: docs/protocol/echoes.md#loss.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Snapshots and deltas become tables; what contradicts itself is refused and changes nothing."""
+"""Tests of how the router builds its tables from control's snapshots and deltas.
+
+An inconsistent message is refused, and changes nothing.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the router reports about a neighbour that has moved, or whose link is lossy."""
+"""Tests of what the router reports about a neighbour that has moved, or whose link is lossy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""State that stays applied while a control is down: whose, and for how long."""
+"""Tests of which state a router retains while a control process is down, and for how long."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The router's command line: good values, and one line for each bad one."""
+"""Tests of the router's command line: valid values, and a one-line error for each invalid value."""
 
 from __future__ import annotations
 

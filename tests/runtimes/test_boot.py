@@ -1,7 +1,7 @@
-"""A host that boots with podman's containers, several times, each time after a loss of power.
+"""Tests of a host with podman containers that boots several times, each time after a power loss.
 
-podman starts those of ``--restart always`` once and never again, as its podman-restart.service does
-at boot, here in the same moment as the node.
+At boot, podman-restart.service makes a single attempt to start the containers that have ``--restart
+always``. The tests make that attempt at the moment when the node starts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""containerd with its CRI plugin, as a kubelet drives it."""
+"""Tests of Weftnet under containerd's CRI plugin, which is driven as a kubelet would drive it."""
 
 from __future__ import annotations
 

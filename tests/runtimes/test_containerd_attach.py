@@ -1,4 +1,4 @@
-"""Pods of a containerd with a network of its own, attached by hand under each of their names."""
+"""Tests of ``weft attach`` for containerd's pods on another network, by each of their names."""
 
 from __future__ import annotations
 

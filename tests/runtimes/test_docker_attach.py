@@ -1,4 +1,4 @@
-"""Containers of a real Docker that are attached by hand, through all kinds of restarts."""
+"""Tests that ``weft attach`` of a real Docker's containers survives all kinds of restarts."""
 
 from __future__ import annotations
 

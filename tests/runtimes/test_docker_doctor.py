@@ -1,4 +1,4 @@
-"""weft doctor on hosts with Docker: each kind of network is well, and a flushed ruleset is not."""
+"""Tests that ``weft doctor`` accepts each kind of Docker network, but not a flushed ruleset."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Docker's networks on two hosts with a real dockerd each.
+"""Tests of Docker networks on two hosts that each run a real dockerd.
 
 Ref: docs/guides/docker.md, docs/protocol/docker.md.
 """

@@ -1,4 +1,4 @@
-"""The events of a real Docker, from before its first start and across its death."""
+"""Tests of following a real Docker's events, from before its first start and across its death."""
 
 from __future__ import annotations
 

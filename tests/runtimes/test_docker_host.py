@@ -1,4 +1,4 @@
-"""Docker's networks beside the host's other programs: VPNs, bridges and firewalls.
+"""Tests of Docker networks next to the host's other programs: VPNs, bridges and firewalls.
 
 Ref: docs/protocol/docker.md#addresses, #published-ports.
 """

@@ -1,4 +1,4 @@
-"""Docker's networks on two hosts, of which one gets its prefix late, and the other loses IPv4.
+"""Tests of Docker networks on two hosts; one gets its IPv6 prefix late, and the other loses IPv4.
 
 Ref: docs/guides/ipv6.md#docker-and-podman, docs/protocol/docker.md#ipv6.
 """

@@ -1,4 +1,6 @@
-"""A dockerd whose mounts the node does not see, as in Ubuntu's snap; and waits that do not end.
+"""Tests of a dockerd whose mounts the node cannot see, as in Ubuntu's snap.
+
+They also cover waits for a container that Docker never describes.
 
 Ref: docs/protocol/docker.md#dockers-mount-namespace, #recovery.
 """

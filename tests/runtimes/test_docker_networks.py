@@ -1,4 +1,4 @@
-"""Compose projects on two hosts, through an upgrade, restarts, a lost state file and a rollback.
+"""Tests of Compose projects on two hosts through an upgrade, restarts, lost state and a rollback.
 
 Ref: docs/guides/docker.md#more-networks, docs/protocol/docker.md#networks.
 """

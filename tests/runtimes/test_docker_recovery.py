@@ -1,4 +1,4 @@
-"""The Docker driver when the node or dockerd dies, and after Weave Net's plugin.
+"""Tests of the Docker driver after the node or dockerd dies, and after Weave Net's plugin.
 
 Ref: docs/protocol/docker.md#recovery.
 """

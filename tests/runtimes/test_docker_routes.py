@@ -1,6 +1,6 @@
-"""Gateways, published ports and overlapping subnets of Docker's containers.
+"""Tests of gateways, published ports and overlapping subnets of Docker's containers.
 
-The second host stands for the LAN. Servers and clients are sockets of the test, opened in the
+The second host represents the LAN. Servers and clients are sockets of the test, opened in the
 containers' namespaces.
 
 Ref: docs/protocol/docker.md#routes, #published-ports.

@@ -1,4 +1,6 @@
-"""A container's fixed address wins over a host's own, and the host's containers go on working.
+"""Tests that a host gives up its own address when a container needs it as a fixed address.
+
+The host's containers must keep working.
 
 Ref: docs/protocol/packet-filter.md#moves-of-the-hosts-address.
 """

@@ -1,4 +1,4 @@
-"""The output that the guides show for a network of two hosts and one container of Docker."""
+"""Tests that the guides show the real output for two hosts and one Docker container."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""podman 5 with the driver weave, on two hosts of a mesh: docs/guides/podman.md."""
+"""Tests of podman 5 with the netavark driver weave, on two hosts of a mesh.
+
+Ref: docs/guides/podman.md.
+"""
 
 from __future__ import annotations
 

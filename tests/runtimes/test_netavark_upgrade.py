@@ -1,4 +1,4 @@
-"""A podman host is upgraded to networks by name, and then shares them with a Docker host."""
+"""Tests of a podman host that is upgraded to named networks, and shares them with a Docker host."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nomad with the configuration and the job of docs/guides/cni.md, next to a Docker host."""
+"""Tests of Nomad with the configuration and job of docs/guides/cni.md, next to a Docker host."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""podman with the CNI back end and runc, on two hosts of a mesh."""
+"""Tests of podman with the CNI back end and runc, on two hosts of a mesh."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A podman without its API service, followed by a node with the limits of its systemd unit."""
+"""Tests of ``weft attach`` for containers of a podman that runs without its API service.
+
+The node has the restrictions of its systemd unit.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Today's node on the state of 0.3.0 to 0.5.0: after a reboot, and under running containers.
+"""Tests that a current node starts on the state of releases 0.3.0 to 0.5.0.
+
+The node starts after a reboot, or while containers are running.
 
 tests/state/record.py has the commands that made this state.
 """

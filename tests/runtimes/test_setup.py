@@ -1,4 +1,4 @@
-"""``weft setup-cni`` for a node whose bridge has another name."""
+"""Tests of ``weft setup-cni`` for a node whose bridge does not have the default name."""
 
 from __future__ import annotations
 

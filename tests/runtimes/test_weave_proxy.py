@@ -1,4 +1,7 @@
-"""What Weave Net's proxy and Swarm plugin left in a real Docker is named, with the remedy."""
+"""Tests that leftovers of Weave Net's proxy and Swarm plugin in a real Docker are reported.
+
+Each report must name the remedy.
+"""
 
 from __future__ import annotations
 

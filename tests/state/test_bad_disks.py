@@ -1,4 +1,4 @@
-"""The state file on a real disk that is full or read-only, and later works again."""
+"""Tests of the state file on a real disk that is full or read-only, and later works again."""
 
 import contextlib
 import subprocess

@@ -1,4 +1,4 @@
-"""Changes that wait together share a flush, and each keeps its own outcome."""
+"""Tests that concurrent changes share one disk flush, and that each gets its own result."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The state of earlier releases opens whole.
+"""Tests that the stored state of earlier releases loads completely.
 
 ``stored/`` has a dump of each released format, and whole state directories (see ``record.py``).
 Beside each directory, a JSON file has the values that today's loaders must return.

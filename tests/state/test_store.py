@@ -1,4 +1,4 @@
-"""The state file: what it keeps, who may open it, and what it refuses."""
+"""Tests of the state file: what it stores, who may open it, and what it refuses."""
 
 from __future__ import annotations
 

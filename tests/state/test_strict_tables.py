@@ -1,4 +1,4 @@
-"""State files that move between machines with newer and older versions of SQLite."""
+"""Tests of state files that move between machines with newer and older versions of SQLite."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A table stores exactly its prefix, key and text, and leaves other settings alone."""
+"""Tests that a table stores exactly its prefix, key and text, and leaves other settings alone."""
 
 from __future__ import annotations
 

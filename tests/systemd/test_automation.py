@@ -1,4 +1,4 @@
-"""The playbook, the cloud-init file and the backup of the manual, on booted hosts."""
+"""Tests of the manual's Ansible playbook, cloud-init file and backup steps, on booted hosts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The build that deb, rpm and archive share needs nothing of a host but RHEL 9's C library."""
+"""Tests that the build in the deb, rpm and archive needs only RHEL 9's C library from a host."""
 
 from __future__ import annotations
 

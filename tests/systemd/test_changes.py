@@ -1,4 +1,4 @@
-"""A node under its units takes new settings by a handover, and stays a service of systemd."""
+"""Tests that a node under systemd applies new settings by a handover, and stays a service."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The tutorial and examples/compose, with the package's and Docker's own units, and real Compose.
+"""Tests of the tutorial and examples/compose, with real Compose, Docker and systemd units.
 
-All tests share two hosts. The tutorial comes first, since it needs them without nodes, and then
-the guide that needs them without networks.
+All tests share two hosts. The tutorial runs first, since it needs hosts without nodes. The guide
+that needs hosts without networks runs next.
 """
 
 from __future__ import annotations

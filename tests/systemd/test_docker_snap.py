@@ -1,4 +1,7 @@
-"""The node's hardened units next to a dockerd that runs as Ubuntu's snap does, without snapd."""
+"""Tests of the node's hardened units next to a dockerd that runs like Ubuntu's snap.
+
+The tests do not use snapd.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The examples of the manual, taken from their pages, on hosts with the Debian package.
+"""Tests that run the examples from the manual's pages, on hosts with the Debian package.
 
 A test prepares what its page takes for granted, runs the commands, and checks the output or the
 effect that the page promises.

@@ -1,8 +1,8 @@
-"""The image as a node under Docker's own unit, as its guide says. The tests build on each other.
+"""Tests of the image as a node under Docker, following its guide. The tests build on each other.
 
 The first host has neither weft nor Python, and uses ``docker run``. The second begins with a
-packaged node, and replaces it by the shipped Compose file. Both have the newest Docker: the
-``--privileged`` of 20.10 fails on a host that lacks any capability, as these do.
+packaged node, and replaces it by the shipped Compose file. Both have the newest Docker, because
+``--privileged`` fails in Docker 20.10 if the host lacks any capability, and these hosts lack some.
 """
 
 from __future__ import annotations

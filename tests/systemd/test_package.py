@@ -1,4 +1,4 @@
-"""A bare Debian 12 and 13 with the same package, in use over reboots and to the end.
+"""Tests of the package on a minimal Debian 12 and 13, from installation over reboots to removal.
 
 A test begins with hosts on which nothing was launched yet, and resets what it has launched.
 """

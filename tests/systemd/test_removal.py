@@ -1,4 +1,4 @@
-"""A removal resets the node of its own installation, and leaves every other one as it is."""
+"""Tests that removing an installation resets only the node that belongs to that installation."""
 
 from __future__ import annotations
 

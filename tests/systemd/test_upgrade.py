@@ -1,4 +1,4 @@
-"""Each form of the package replaces an installed one under traffic, and can be removed again."""
+"""Tests that each package format upgrades an installation under traffic, and can be removed."""
 
 from __future__ import annotations
 

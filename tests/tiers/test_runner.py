@@ -1,4 +1,4 @@
-"""The runner's summary, and that the tiers together run every test once."""
+"""Tests of the test runner's summary, and that the tiers together run every test once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults that need attention, and changes."""
+"""Tests of the web UI's lists of faults that need attention and of changes."""
 
 from __future__ import annotations
 

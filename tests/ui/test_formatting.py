@@ -1,4 +1,4 @@
-"""Numbers and names for people."""
+"""Tests of how the web UI formats numbers and names."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table of hosts: each host once, with its entry in the member list, release and relay."""
+"""Tests of the web UI's table of hosts: one row per host, with membership, release and relay."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Places of hosts and of their labels."""
+"""Tests of where the web UI's picture of the network places hosts and their labels."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Traffic from counters."""
+"""Tests of how the web UI computes traffic rates from counters."""
 
 from __future__ import annotations
 

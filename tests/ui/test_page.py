@@ -1,4 +1,4 @@
-"""The page in a real browser, in front of a real API with networks of 3, 30 and 300 hosts."""
+"""Tests of the web UI in a real browser, with a real API and networks of 3, 30 and 300 hosts."""
 
 from __future__ import annotations
 

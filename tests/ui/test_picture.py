@@ -1,4 +1,7 @@
-"""The picture as a file: well-formed, the same as on the page, whatever hosts are called."""
+"""Tests that the network's picture as a file is well-formed, and equals that in the web UI.
+
+This must be true whatever the hosts' names are.
+"""
 
 from __future__ import annotations
 

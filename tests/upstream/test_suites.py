@@ -1,4 +1,7 @@
-"""Upstream's suites, each on a cluster of its own. Their logs stay in build/upstream."""
+"""Tests that run the upstream Kubernetes test suites, each on a cluster of its own.
+
+Their logs stay in build/upstream.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The tests of tests/runtimes with the newest Docker; ``make test-ci`` has Debian's, the oldest.
+"""Runs the tests of tests/runtimes with the newest Docker.
 
-No distribution that the set-up uses packages this engine, so it is built from its Go module, once.
+``make test-ci`` runs them with Debian's Docker, the oldest. No distribution that the set-up uses
+packages the newest engine, so it is built once from its Go module.
 """
 
 from __future__ import annotations

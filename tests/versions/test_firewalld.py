@@ -1,4 +1,8 @@
-"""firewalld 2, of Debian 13: with a table that others may change, as before 2.2, and without."""
+"""Tests of Weftnet next to firewalld 2 of Debian 13.
+
+They run both with a firewalld table that other programs may change, as before 2.2, and with a table
+that they may not change.
+"""
 
 from __future__ import annotations
 

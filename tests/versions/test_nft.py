@@ -1,8 +1,8 @@
-"""Both ends of the range of nft, and the image's nft next to each, with the real programs.
+"""Tests of the oldest and the newest supported nft, and of the image's nft next to each of them.
 
-Debian has no suite with 1.0.2. The old end is therefore Debian 11's 0.9.8, which has the same
-limits that matter here, unless WEFT_OLDEST_NFT names a directory with another ``nft``. The new end
-is that of Debian unstable; delete build/versions to update it.
+Debian has no suite with 1.0.2. The oldest version is therefore Debian 11's 0.9.8, which has the
+same limits that matter here, unless WEFT_OLDEST_NFT names a directory with another ``nft``. The
+newest version is that of Debian unstable; delete build/versions to update it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""The tests of the netavark driver with podman 6; ``make test-ci`` runs them with podman 5.
+"""Runs the tests of the netavark driver with podman 6; ``make test-ci`` uses podman 5.
 
-The programs are the newest of Debian's sid and experimental, so their move to sid changes nothing.
+The programs are the newest from Debian's sid and experimental, so the tests keep working when the
+packages move from experimental to sid.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The oldest and the newest Python, as portable builds, with the newest dependencies."""
+"""Tests of Weftnet on portable builds of the oldest and the newest supported Python.
+
+The dependencies are in their newest versions.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A test for each check of tests/vm/inside.py and containers.py; one boot for each module."""
+"""Tests that run the checks of tests/vm/inside.py and containers.py in a virtual machine.
+
+Each check is one test. The machine boots once for each of the two modules.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Build the image's command nft below ROOT: tools/nft/build.sh ROOT
+# Build the image's `nft` command, and install it below ROOT: tools/nft/build.sh ROOT
 #
 # The command runs Debian's unchanged program, which the Containerfile puts at /usr/lib/nft/nft, with the
 # library of compat.c. Needs libnftnl-dev. ARCH chooses the CPU family.

@@ -1,4 +1,5 @@
-# Programs in other versions than Debian's: the packages of conda-forge that $prefixes lists.
+# This part of tools/setup.sh installs the conda-forge packages that $prefixes lists. They provide programs in other
+# versions than Debian's.
 # shellcheck shell=bash disable=SC2154
 
 micromamba=2.9.0

@@ -1,4 +1,5 @@
-# Debian packages: those of $required and $optional are installed, those of $unpacked go to build/packages.
+# This part of tools/setup.sh installs the Debian packages in $required and $optional, and unpacks the packages in
+# $unpacked into build/packages.
 # shellcheck shell=bash disable=SC2154
 
 to_install=()

@@ -1,4 +1,4 @@
-# What each target of tools/setup.sh needs.
+# This part of tools/setup.sh lists what each target needs.
 # shellcheck shell=bash disable=SC2034,SC2154
 
 # Debian packages. NAME:PROGRAM is not needed where that program exists, wherever it came from.

@@ -1,4 +1,4 @@
-# The packager nFPM. Debian 12 lacks it, so it is built from its Go module.
+# This part of tools/setup.sh builds the packager nFPM from its Go module, because Debian 12 lacks it.
 # shellcheck shell=bash disable=SC2154
 
 nfpm_version=v2.48.0

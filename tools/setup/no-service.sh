@@ -1,8 +1,8 @@
 #!/bin/sh
-# Take the place of the programs by which Debian's packages enable and start their services.
+# This script replaces the programs with which Debian's packages enable and start their services.
 #
-# Only the set-up's own run of dpkg has it on its PATH, under each of their names. Unlike a policy-rc.d, it
-# also keeps services from starting at the next boot, and an interrupted set-up leaves nothing behind.
+# It is on the PATH, under each of those programs' names, only while the set-up runs dpkg. Unlike a policy-rc.d, this
+# script also keeps services from starting at the next boot, and leaves nothing behind if the set-up is interrupted.
 [ "${0##*/}" = deb-systemd-helper ] || exit 0
 for word; do
     shift

@@ -1,4 +1,4 @@
-# The plan that the set-up prints before it acts, and what it does when something cannot be had.
+# This part of tools/setup.sh prints the plan before the set-up acts, and handles requirements that are unavailable.
 # shellcheck shell=bash
 
 plan=()

@@ -1,4 +1,4 @@
-# The virtual environments of $venvs, and this tree in .venv.
+# This part of tools/setup.sh creates the virtual environments that $venvs lists, and installs this tree into .venv.
 #
 # Packages come from the index that this machine's pip is configured for, in the versions and with the hashes
 # of requirements.lock.

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Give a user who cannot install packages Debian's compiler and Python: build/toolchain has their commands.
+# Unpack Debian's compiler and Python for a user who cannot install packages. Their commands go to build/toolchain.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 source tools/common.sh

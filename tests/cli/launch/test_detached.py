@@ -1,4 +1,4 @@
-"""``weft launch --detach`` without systemd, and the options that it keeps for systemd."""
+"""Tests of ``weft launch --detach`` without systemd, and of the options it stores for systemd."""
 
 from __future__ import annotations
 

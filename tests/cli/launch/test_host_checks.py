@@ -1,4 +1,4 @@
-"""A host on which a node cannot work is refused in one line, before anything is changed."""
+"""Tests that a launch on an unsuitable host fails with one line, before it changes anything."""
 
 from __future__ import annotations
 

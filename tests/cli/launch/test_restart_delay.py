@@ -1,4 +1,4 @@
-"""The delays before a dead child is restarted."""
+"""Tests of the delay before the supervisor restarts a child process that has died."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which options a launch uses and stores, and what it prints about them."""
+"""Tests of which options a launch uses and stores, and what it prints about them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The supervisor over real processes: start, deaths, order of the stop, signals, watchdog."""
+"""Tests of the supervisor with real processes: start, crashes, stop order, signals, watchdog."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The supervisor's watchdog over real processes: what counts as a hang, and what does not."""
+"""Tests of what the supervisor's watchdog treats as a hang, with real processes."""
 
 from __future__ import annotations
 

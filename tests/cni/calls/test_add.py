@@ -1,4 +1,7 @@
-"""ADD of weave-net, row for row: docs/reference/cni.md#configuration, docs/protocol/cni.md#add."""
+"""Tests of the CNI command ADD of the plugin weave-net.
+
+Ref: docs/reference/cni.md#configuration, docs/protocol/cni.md#add.
+"""
 
 from __future__ import annotations
 

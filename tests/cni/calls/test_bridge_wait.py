@@ -1,4 +1,4 @@
-"""A container that starts while its node does: the bridge appears at some moment."""
+"""Tests of a container that starts while its node is still creating the bridge."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""VERSION, CHECK, STATUS and GC, row for row: docs/protocol/cni.md#other-commands."""
+"""Tests of the CNI commands VERSION, CHECK, STATUS and GC.
+
+Ref: docs/protocol/cni.md#other-commands.
+"""
 
 from __future__ import annotations
 

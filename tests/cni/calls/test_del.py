@@ -1,4 +1,7 @@
-"""DEL, row for row: docs/protocol/cni.md#del."""
+"""Tests of the CNI command DEL.
+
+Ref: docs/protocol/cni.md#del.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Other IPAM plugins, and weave-ipam behind other plugins.
+"""Tests of weave-net with other IPAM plugins, and of weave-ipam with other network plugins.
 
-Source of truth: docs/protocol/cni.md#other-ipam-plugins.
+Ref: docs/protocol/cni.md#other-ipam-plugins.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A node that has no descriptor left keeps its CNI socket, and serves the waiting calls later."""
+"""Tests that a node without free descriptors keeps its CNI socket, and serves the calls later."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A disk that is full: code 5 for ADD, 11 for a DEL that cannot even be written down."""
+"""Tests of CNI error codes on a full disk: 5 for ADD, and 11 for a DEL that cannot be recorded."""
 
 from __future__ import annotations
 

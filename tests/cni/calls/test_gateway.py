@@ -1,4 +1,4 @@
-"""Gateways of several networks and bridges: whichever has the first container, all are served."""
+"""Tests of gateways of several CNI networks and bridges, whichever gets its container first."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""host-local: by itself, inside weave-net, file for file beside the reference's (section 10)."""
+"""Tests of the built-in IPAM plugin host-local, alone and inside weave-net.
+
+Its files are compared with those of the reference plugin.
+"""
 
 from __future__ import annotations
 

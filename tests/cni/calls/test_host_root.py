@@ -1,4 +1,4 @@
-"""host-local's files and other plugins where the host's root is mounted somewhere."""
+"""Tests of host-local and other plugins when the node sees the host's root under another path."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Other plugins' containers that end without a DEL: it is carried out in their runtime's place."""
+"""Tests that the node performs the DEL when a container of another plugin ends without one."""
 
 from __future__ import annotations
 

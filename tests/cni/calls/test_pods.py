@@ -1,4 +1,4 @@
-"""Pods that are gone without a DEL: found by the list of sandboxes, and released."""
+"""Tests that the node releases pods that ended without a DEL, by polling the list of sandboxes."""
 
 from __future__ import annotations
 

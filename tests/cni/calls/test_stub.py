@@ -1,4 +1,4 @@
-"""The stub alone: what it does when control hangs, misbehaves or is down; and any bytes."""
+"""Tests of the CNI stub alone: when control hangs, misbehaves or is down, and with random input."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The calls of the real Weave Net 2.8.1, in their order, against ours.
+"""Tests that replay CNI calls recorded from Weave Net 2.8.1, and compare the results.
 
-What the specification changed is named in CHANGED; everything else has to be the same: exit status,
-addresses with prefix length, gateway, MTU, whether there is a default route.
-Origin: tests/vectors/cni_samples.json.
+CHANGED lists the intended differences. Everything else must be the same: exit status, addresses
+with prefix length, gateway, MTU, and whether there is a default route. The recording is
+tests/vectors/cni_samples.json.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The core under seeded interleavings of containers, an unreliable source, and node crashes."""
+"""Tests of the core that detects ended containers, under seeded random orders of events.
+
+The source of container states is unreliable, and the node crashes.
+"""
 
 from __future__ import annotations
 

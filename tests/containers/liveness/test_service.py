@@ -1,4 +1,4 @@
-"""The shell: its timers, and sources that hang or fail."""
+"""Tests of the service that detects ended containers: timers, and queries that hang or fail."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Containers that others attach, with addresses from here: a runtime says when they have ended."""
+"""Tests of how the node learns from a runtime that a container has ended.
+
+These containers have addresses from the node, but another program attached them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the node keeps of a persistent attachment, and how it finds the container again."""
+"""Tests of how the node stores a persistent attachment, and finds its container again."""
 
 from __future__ import annotations
 

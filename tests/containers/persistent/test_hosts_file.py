@@ -1,4 +1,4 @@
-"""The changes to a container's hosts file."""
+"""Tests of the node's changes to a container's /etc/hosts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The node's requests to a runtime under a socket unit. tests/systemd has the real ones."""
+"""Tests of the node's requests to a container runtime that systemd starts by socket activation.
+
+tests/systemd covers the real runtimes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The stream of a runtime's events. tests/runtimes/test_docker_events.py has a real Docker's."""
+"""Tests of reading a container runtime's event stream.
+
+tests/runtimes/test_docker_events.py uses a real Docker.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names of containers, read from the responses of Docker and podman."""
+"""Tests of reading containers' DNS names from the responses of Docker and podman."""
 
 from __future__ import annotations
 

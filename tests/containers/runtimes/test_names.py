@@ -1,4 +1,4 @@
-"""Which container a name means: the order in which runtimes are asked, and what is said of them."""
+"""Tests of resolving a name to a container: the order of the runtimes, and the error messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Which connections get ESP. Ref: docs/protocol/sleeve.md#the-router-or-esp."""
+"""Tests of which connections use ESP.
+
+Ref: docs/protocol/sleeve.md#the-router-or-esp.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The offer of the fast datapath follows the kernel. Ref: sleeve.md#choice-of-the-overlay."""
+"""Tests that a node offers the fast path to its peers only while its kernel supports the path.
+
+Ref: docs/protocol/sleeve.md#choice-of-the-overlay.
+"""
 
 from __future__ import annotations
 

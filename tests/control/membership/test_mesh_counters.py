@@ -1,4 +1,4 @@
-"""The counters of the mesh reach ``weft report``."""
+"""Tests that the mesh's counters appear in ``weft report``."""
 
 from __future__ import annotations
 

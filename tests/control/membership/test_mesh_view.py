@@ -1,4 +1,4 @@
-"""The records of peers that are cached between two requests."""
+"""Tests that the status records of peers are cached until they change."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Warnings about peers, and about recent events."""
+"""Tests of the warnings about peers and about recent events in the mesh."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The addresses in a node's record follow those of its host."""
+"""Tests that the addresses that a node publishes follow the addresses of its host."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which changes of the host's routes replace a connection, among real mesh cores.
+"""Tests of which changes of the host's routes replace a connection, with real mesh cores.
 
 Ref: docs/protocol/mesh.md#changes-of-the-hosts-routes.
 """

@@ -1,4 +1,4 @@
-"""The peers file: what is taken, what is refused and with which words."""
+"""Tests of the peers file: accepted content, and the error messages for invalid content."""
 
 from __future__ import annotations
 

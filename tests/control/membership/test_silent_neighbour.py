@@ -1,4 +1,4 @@
-"""Control of a node whose router has found its only neighbour silent."""
+"""Tests of how control reacts when the router reports that its only neighbour is silent."""
 
 from __future__ import annotations
 

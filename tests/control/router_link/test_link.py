@@ -1,4 +1,4 @@
-"""The control link with a busy router."""
+"""Tests of the link between control and router while the router is busy."""
 
 from __future__ import annotations
 

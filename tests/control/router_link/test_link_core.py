@@ -1,4 +1,4 @@
-"""Control's end of the control link without I/O, and the deltas that it sends."""
+"""Tests of the Sans-IO core of control's link to the router, and of the deltas that it sends."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rules of the family bridge and of ebtables that drop frames between containers."""
+"""Tests of how the node handles nftables bridge and ebtables rules that drop containers' frames."""
 
 from __future__ import annotations
 

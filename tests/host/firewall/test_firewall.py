@@ -1,4 +1,4 @@
-"""The packet filter in a real kernel: installed, damaged, repaired, beside other programs'."""
+"""Tests of installing and repairing the packet filter in a real kernel, next to other rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Listings of third-party rules, as any version of nft may print them."""
+"""Tests of parsing the listings of third-party rules, as any version of nft may print them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A kernel without a part of nftables loses only the feature that needs that part."""
+"""Tests that a kernel without some part of nftables loses only the feature that needs the part."""
 
 from __future__ import annotations
 

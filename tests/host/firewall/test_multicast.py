@@ -1,4 +1,4 @@
-"""The multicast rules next to br_netfilter, in a saved ruleset, and after an upgrade."""
+"""Tests of the multicast rules: with br_netfilter, in a saved ruleset, and after an upgrade."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The sets for isolated networks, as networks and containers come and go."""
+"""Tests of the nftables sets for isolated networks, as networks and containers come and go."""
 
 from __future__ import annotations
 

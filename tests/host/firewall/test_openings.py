@@ -1,4 +1,7 @@
-"""Where the node's rules go among the operator's, and which of those it names."""
+"""Tests of where the node inserts its accept rules among the operator's rules.
+
+They also cover which of the operator's rules the node names in its messages.
+"""
 
 from __future__ import annotations
 

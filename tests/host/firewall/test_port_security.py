@@ -1,4 +1,4 @@
-"""Port security against frames whose source address is not that of their port."""
+"""Tests that port security drops frames whose source address does not belong to their port."""
 
 from __future__ import annotations
 

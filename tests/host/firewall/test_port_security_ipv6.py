@@ -1,4 +1,4 @@
-"""Port security against IPv6 frames that a container builds itself, through a real bridge."""
+"""Tests of port security on a real bridge, with IPv6 frames that a container crafts itself."""
 
 from __future__ import annotations
 

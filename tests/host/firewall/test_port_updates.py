@@ -1,4 +1,4 @@
-"""Updates of the bridge family's table as containers come and go, in a real kernel."""
+"""Tests of updates of the nftables bridge table as containers come and go, in a real kernel."""
 
 from __future__ import annotations
 

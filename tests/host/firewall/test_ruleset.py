@@ -1,4 +1,7 @@
-"""The transactions as data: their content for each desired state, and no third-party table."""
+"""Tests of the nftables transactions that are generated for each desired state, without a kernel.
+
+The transactions must not touch a third-party table.
+"""
 
 from __future__ import annotations
 

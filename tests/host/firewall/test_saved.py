@@ -1,4 +1,4 @@
-"""A node's rules: saved and loaded by the host's tools, and next to the kernel's hooks."""
+"""Tests of a node's rules when the host's tools save and reload them, and of chain priorities."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Third-party chains that drop the overlay's traffic, whoever may change them."""
+"""Tests of how the node handles third-party chains that drop the overlay's traffic."""
 
 from __future__ import annotations
 

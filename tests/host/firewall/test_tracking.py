@@ -1,4 +1,4 @@
-"""VXLAN without connection tracking, where nothing on the host needs it."""
+"""Tests that VXLAN packets bypass connection tracking unless the host's rules need it."""
 
 from __future__ import annotations
 

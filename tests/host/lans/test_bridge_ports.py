@@ -1,4 +1,4 @@
-"""Ports of a real bridge that lead elsewhere, and what becomes of them."""
+"""Tests of how the ports of a real bridge that lead to other bridges or LANs are tracked."""
 
 from __future__ import annotations
 

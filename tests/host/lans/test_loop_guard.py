@@ -1,4 +1,7 @@
-"""Hosts that join LANs to one network, without kernel or clock: loops end, LANs stay joined."""
+"""Tests of the loop guard for hosts that join LANs to the overlay, without kernel or clock.
+
+Every loop must be broken, and every LAN must stay joined.
+"""
 
 from __future__ import annotations
 

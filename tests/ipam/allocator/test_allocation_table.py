@@ -1,4 +1,4 @@
-"""The compact allocation table against a plain dict, with rollback."""
+"""Tests that the compact allocation table behaves like a plain dict with rollback."""
 
 from __future__ import annotations
 

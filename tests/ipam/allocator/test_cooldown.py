@@ -1,4 +1,4 @@
-"""On Kubernetes, a freed address has a cooldown, and is not reused while others are free."""
+"""Tests that on Kubernetes a freed address is not reused during its cooldown if others are free."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Donations between peers, and invalid messages."""
+"""Tests of how peers donate address space to each other, and of invalid messages."""
 
 from __future__ import annotations
 

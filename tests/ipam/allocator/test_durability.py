@@ -1,4 +1,4 @@
-"""Nothing is sent before it is stored; what cannot be stored is rolled back."""
+"""Tests that the allocator stores each change before announcing it, and rolls back if it cannot."""
 
 from __future__ import annotations
 

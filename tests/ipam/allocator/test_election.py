@@ -1,4 +1,4 @@
-"""The election of the seeds: who decides, when, and with how many messages."""
+"""Tests of the election of the peers that seed the IPAM ring: voters, timing and messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Before a take-over, the reachable peers are queried for their rings (#3190, #3632)."""
+"""Tests that a node queries the reachable peers for their rings before it takes over addresses.
+
+Ref: Weave Net's issues #3190 and #3632.
+"""
 
 from __future__ import annotations
 

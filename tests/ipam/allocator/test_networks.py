@@ -1,4 +1,4 @@
-"""Allocation around and inside of named networks, and of addresses that were claimed before."""
+"""Tests of allocation inside and outside named networks, and of earlier claims."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Addresses outside the range that two hosts use are noticed by both (#3003, #687)."""
+"""Tests that two hosts that use the same address outside the range both notice the conflict.
+
+Ref: Weave Net's issues #3003 and #687.
+"""
 
 from __future__ import annotations
 

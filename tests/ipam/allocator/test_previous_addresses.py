@@ -1,4 +1,4 @@
-"""An ident that comes back gets its previous address."""
+"""Tests that a container ID that returns gets its previous address if that is still free."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Cases seen with a real Weave Net peer: denials, timeouts, space taken over meanwhile."""
+"""Tests of situations that were seen with real Weave Net peers.
+
+They include denied claims, time-outs, and space that another peer has taken over meanwhile.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Requests of users: addresses, claims, ended containers; facts of Weave's own tests."""
+"""Tests of requests to allocate, claim and free addresses, including Weave Net's test cases."""
 
 from __future__ import annotations
 

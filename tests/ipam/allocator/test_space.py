@@ -1,4 +1,4 @@
-"""Space and its ranges against the real program and against sets."""
+"""Tests of a peer's record of free and used addresses, compared with Weave Net and sets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A start without a ring: who seeds it, and when, so that there is never a second one."""
+"""Tests of which node seeds the IPAM ring, and when, so that a second ring never arises."""
 
 from __future__ import annotations
 

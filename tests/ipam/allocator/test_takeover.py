@@ -1,4 +1,4 @@
-"""Peers that die, are taken over or leave, and what is in use there."""
+"""Tests of what happens to the addresses of peers that die, leave or are taken over."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The reasons for which requests wait, with names, and the remedies."""
+"""Tests of the messages that say why an address request waits, for which peers, and what to do."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Deltas that are lost, repeated or reordered never give an address two owners."""
+"""Tests that lost, repeated or reordered deltas of the ring never give an address two owners."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Paxos safety: one value is decided, and it never changes."""
+"""Tests that Paxos decides one value, and that the value never changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The election against runs of the real program, message by message."""
+"""Tests that compare the Paxos election with recorded runs of Weave Net, message by message."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Properties and facts of ring and merge."""
+"""Tests of the IPAM ring and its merge, by examples and by properties."""
 
 from __future__ import annotations
 

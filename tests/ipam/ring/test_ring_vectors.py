@@ -1,4 +1,4 @@
-"""The ring against states of the real program."""
+"""Tests that compare the IPAM ring with states recorded from Weave Net."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""IPAM's tables: what is committed is what is loaded, in the order in which it came."""
+"""Tests that IPAM's database tables load exactly what was committed, in the same order."""
 
 from __future__ import annotations
 

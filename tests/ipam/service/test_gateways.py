@@ -1,4 +1,4 @@
-"""An address that containers have as gateway stays reserved, though the bridge released it."""
+"""Tests that a gateway address that the bridge released stays reserved while containers use it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The host's side with the real allocator and its state file: what the two have to agree on."""
+"""Tests that the host's addresses agree with the real allocator and its state file."""
 
 from __future__ import annotations
 

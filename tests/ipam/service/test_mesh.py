@@ -1,4 +1,4 @@
-"""Nodes that share a range, as a user sees them: commands, refusals, dead and drained peers."""
+"""Tests of nodes that share an address range: commands, errors, and dead or drained peers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ranges that are ours, followed by changes, against the ring's own reckoning."""
+"""Tests that the incrementally updated list of this peer's ranges equals the list from the ring."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Address allocation by real control processes: killed, without disk, without range, left alone."""
+"""Tests of address allocation by real control processes.
+
+The processes are killed, have no working disk or no range, or are left without peers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The service over a real state file: what is promised is kept, what fails changes nothing."""
+"""Tests of the IPAM service on a real state file: allocations last, failures change nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Options of address allocation: what is understood, and what is refused with which words."""
+"""Tests of the options of address allocation: valid values, and the errors for invalid values."""
 
 from __future__ import annotations
 

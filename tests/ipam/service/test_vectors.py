@@ -1,4 +1,4 @@
-"""The session with a real Weave Net 2.8.1 in the vectors, replayed at two nodes of ours."""
+"""Tests that replay a recorded IPAM session of Weave Net 2.8.1 against two Weftnet nodes."""
 
 from __future__ import annotations
 

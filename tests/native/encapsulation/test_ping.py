@@ -1,4 +1,7 @@
-"""Pings through the data paths of three routers in a line. Ref: docs/protocol/echoes.md#pings."""
+"""Tests of pings through the data paths of three routers in a line.
+
+Ref: docs/protocol/echoes.md#pings.
+"""
 
 from __future__ import annotations
 

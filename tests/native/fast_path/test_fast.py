@@ -1,6 +1,7 @@
-"""Tests of the fast path's BPF programs on this kernel.
+"""Tests of the fast path's BPF programs on this machine's kernel.
 
-One host is both ends: its neighbour has a loopback address, so what leaves arrives here.
+One host acts as both ends. Its neighbour has a loopback address, so the host receives every
+packet that it sends.
 """
 
 from __future__ import annotations

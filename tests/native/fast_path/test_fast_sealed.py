@@ -1,6 +1,6 @@
 """Tests of the fast path between encrypted neighbours: no frame may pass unencrypted.
 
-A mark on the datagrams stands for ESP, so the kernel needs no IPsec.
+A mark on the datagrams replaces ESP, so the kernel needs no IPsec.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Which UDP the fast path leaves to the router, and when a flow returns to the kernel."""
+"""Tests of which UDP flows the fast path leaves to the router, and when it takes them back."""
 
 from __future__ import annotations
 

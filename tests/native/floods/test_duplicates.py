@@ -1,4 +1,4 @@
-"""Floods that arrive by several trees, and unicast that comes back, while routes change."""
+"""Tests of duplicate floods, and of unicast frames that come back, while routes change."""
 
 from __future__ import annotations
 

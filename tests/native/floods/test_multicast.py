@@ -1,4 +1,4 @@
-"""Multicast goes to the hosts with listeners, which IGMP and MLD show."""
+"""Tests that multicast is sent to the hosts that have listeners according to IGMP and MLD."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""ARP requests and neighbour solicitations go to the address's host, and are flooded in doubt."""
+"""Tests that ARP requests and neighbour solicitations go only to the host that has the address.
+
+They are flooded if that host is uncertain.
+"""
 
 from __future__ import annotations
 

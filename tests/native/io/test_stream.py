@@ -1,4 +1,4 @@
-"""Datagrams over real TCP sockets on loopback.
+"""Tests of sending datagrams over real TCP sockets on loopback.
 
 Ref: docs/protocol/paths.md#datagrams-on-a-stream.
 """

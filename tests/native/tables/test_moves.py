@@ -1,4 +1,4 @@
-"""A MAC address that has moved here is taken over; one that comes by a loop is not."""
+"""Tests that the FDB accepts a MAC address that has moved here, unless a loop brought it."""
 
 from __future__ import annotations
 

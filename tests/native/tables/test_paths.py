@@ -1,4 +1,4 @@
-"""Frames on direct paths. Peer 1 is a neighbour, and peers 2 and 3 are behind it."""
+"""Tests of frames on direct paths. Peer 1 is a neighbour, and peers 2 and 3 are behind it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The flow queues on the test's own clock: order, fairness, CoDel, fragments, throttled links."""
+"""Tests of the flow queues on a simulated clock: order, fairness, CoDel, fragments, slow links."""
 
 from __future__ import annotations
 

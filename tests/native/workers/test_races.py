@@ -1,4 +1,7 @@
-"""Eight workers under ThreadSanitizer. The program and its checks are in stress.c."""
+"""Test that eight worker threads run without a data race under ThreadSanitizer.
+
+The program and its checks are in stress.c.
+"""
 
 from __future__ import annotations
 

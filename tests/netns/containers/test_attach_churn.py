@@ -1,4 +1,4 @@
-"""Control is killed while containers come and go: nothing is left over, nothing held twice."""
+"""Test that killing control while containers come and go leaks and duplicates nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bursts of CNI calls on a node whose disk is slow, and which may open few files."""
+"""Tests of bursts of CNI calls on a node with a slow disk or a low limit of open files."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The work for a container's start and end does not depend on the number of the host's containers.
+"""Tests that starting or ending a container costs the same however many containers the host has.
 
-The work is counted as the calls of functions in the real processes, on the container's host and on
-another one. To decode a netlink message or a record takes dozens of calls.
+The cost is the number of function calls in the real processes, on the container's host and on
+another host. Decoding one netlink message or record takes dozens of calls.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Containers with IPv6 on running nodes: by command, by CNI and by the HTTP API.
+"""Tests of attaching containers with IPv6 to running nodes, by command, CNI and the HTTP API.
 
-The first host gives both families, the second only IPv6.
+The first host assigns IPv4 and IPv6 addresses, the second only IPv6 addresses.
 """
 
 from __future__ import annotations

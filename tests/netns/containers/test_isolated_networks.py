@@ -1,4 +1,4 @@
-"""Isolated networks with real nodes, which limit floods and have the fast path."""
+"""Tests of isolated networks, with real nodes that limit floods and use the fast path."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The host's server gives each container the names of its networks. Ref: docs/guides/dns.md."""
+"""Tests that the host's DNS server gives each container the names of that container's networks.
+
+Ref: docs/guides/dns.md.
+"""
 
 from tests.netns.containers.names import (
     FOREIGN,

@@ -1,4 +1,4 @@
-"""Networks by name for ``weft attach`` and CNI, on two hosts; the second gives only IPv6."""
+"""Tests of named networks with ``weft attach`` and CNI, on two hosts; the second has only IPv6."""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""Containers find each other by name: real clients on three hosts, deaths, a replaced Weave Net.
+"""Tests that containers find each other by name, with real DNS clients on three hosts.
 
-Source of truth: docs/guides/dns.md, docs/protocol/dns.md,
-docs/internals/testing.md#weave-nets-smoke-tests (rows 200 to 295).
+The tests include deaths and the replacement of Weave Net.
+
+Ref: docs/guides/dns.md, docs/protocol/dns.md, docs/internals/testing.md#weave-nets-smoke-tests
+(rows 200 to 295).
 """
 
 from __future__ import annotations

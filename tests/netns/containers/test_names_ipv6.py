@@ -1,6 +1,6 @@
-"""Names with IPv6: a dual-stack host and an IPv6-only one, with a legacy peer between them.
+"""Tests of DNS on a dual-stack host and an IPv6-only host, with a legacy peer between them.
 
-Source of truth: docs/guides/ipv6.md#dns, docs/protocol/dns.md#ipv6.
+Ref: docs/guides/ipv6.md#dns, docs/protocol/dns.md#ipv6.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Networks that two hosts create at once, or while they cannot reach each other."""
+"""Tests of named networks that two hosts create simultaneously, or during a partition."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Networks by name on two hosts that are connected only through a node of an earlier release."""
+"""Tests of named networks on two hosts that are connected only by a node of an earlier release."""
 
 from __future__ import annotations
 

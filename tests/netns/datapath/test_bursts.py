@@ -1,4 +1,4 @@
-"""Bursts of fragmented datagrams at a host's own slow uplink, by UDP and over TCP."""
+"""Tests of bursts of fragmented datagrams on a host's slow uplink, with frames over UDP and TCP."""
 
 from __future__ import annotations
 

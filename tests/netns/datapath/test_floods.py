@@ -1,6 +1,7 @@
-"""Above --flood-limit a host gets no frame that is not its concern, and all else works as below.
+"""Tests that above --flood-limit a host gets only the frames it needs, and all else still works.
 
-The tests share six nodes. The last has no container, and watches what reaches it all the same.
+The tests share six nodes. The last node has no container, and records which frames reach it.
+
 Ref: docs/protocol/floods.md.
 """
 

@@ -1,4 +1,4 @@
-"""The router between hosts that use IPv6: narrow paths, and neighbours of both families.
+"""Tests of the router on an IPv6 underlay: paths with a small MTU, and neighbours of both families.
 
 Ref: docs/protocol/sleeve.md#mtu-of-a-path.
 """

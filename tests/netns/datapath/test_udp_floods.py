@@ -1,4 +1,4 @@
-"""UDP keeps its order and loses nothing while a flow changes between kernel and router.
+"""Tests that a UDP flow is neither reordered nor lost while it moves between kernel and router.
 
 Ref: docs/design/datapath.md, "Floods of UDP".
 """

@@ -1,4 +1,4 @@
-"""Whole routers under bulk traffic: their TAP queues, and the backlog for a slow uplink."""
+"""Tests of whole routers under bulk traffic: TAP queues, and the backlog for a slow uplink."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members on whole nodes that are renamed, replaced, or launched with other options.
+"""Tests of member hosts that are renamed, replaced, or launched with other options.
 
 Ref: docs/guides/members.md. tests/members/test_host_names.py has the rules for names.
 """

@@ -1,4 +1,4 @@
-"""Host keys on whole nodes: joining, revoking, and the way from a password and back.
+"""Tests of host keys on whole nodes: joining, revoking, and migrating from a password and back.
 
 Ref: docs/protocol/members.md. tests/members has the admins, the partitions and the limits.
 """

@@ -1,4 +1,4 @@
-"""Today's nodes on the members, tokens and networks by name that 0.4.0 and 0.5.0 have stored.
+"""Tests that current nodes load the members, tokens and named networks stored by 0.4.0 and 0.5.0.
 
 tests/state/record.py has the commands that made this state.
 """

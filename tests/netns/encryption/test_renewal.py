@@ -1,6 +1,8 @@
-"""Key renewal between whole nodes, every three seconds. Ref: docs/protocol/members.md#key-renewal.
+"""Tests of key renewal between whole nodes, which renew every three seconds.
 
 The second host has a connection to the first, and a direct path to the third.
+
+Ref: docs/protocol/members.md#key-renewal.
 """
 
 from __future__ import annotations

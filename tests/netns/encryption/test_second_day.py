@@ -1,4 +1,4 @@
-"""Host keys on whole nodes, when things happen again: reruns, hosts that leave, other releases.
+"""Tests of host keys in later operation: repeated commands, hosts that leave, and other releases.
 
 Ref: docs/guides/members.md. tests/members/test_life.py has all orders of these steps.
 """

@@ -1,4 +1,7 @@
-"""Changes under cached flows have the effect that they have without the cache, within a second."""
+"""Tests that a change of the host's rules or devices affects cached flows within a second.
+
+The effect must be the same as without the flow cache.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Connections to a Service end and idle as usual, although conntrack has missed most packets.
+"""Tests that cached connections to a Service close and time out as usual.
+
+Conntrack misses most packets of a cached connection.
 
 The hosts have kube-proxy's rule that drops INVALID packets.
 """

@@ -1,4 +1,4 @@
-"""A container in the path of a flow gets each of its packets, as it does without the cache.
+"""Tests that a container in a flow's path gets every packet, as it does without the flow cache.
 
 The flows are those from pod a to b and c. The container ``wall`` is on h1, next to a and b.
 """

@@ -1,4 +1,4 @@
-"""The flow cache with what devices have: offloads, traffic shaping, and other programs' filters."""
+"""Tests of the flow cache on devices with offloads, traffic shaping or other programs' filters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The differential test of the flow cache on this machine's kernel."""
+"""Tests that random changes have the same effect with and without the flow cache.
+
+The tests use this machine's kernel.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Idle connections keep no busy one out of the cache, and are forgotten with their entry."""
+"""Tests that idle connections are evicted from the flow cache, so that busy connections fit in."""
 
 from __future__ import annotations
 

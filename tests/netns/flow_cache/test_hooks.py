@@ -1,4 +1,4 @@
-"""No frame is lost when a port gets the flow cache's programs, or loses them."""
+"""Tests that no frame is lost while the flow cache adds or removes its programs on a port."""
 
 from __future__ import annotations
 

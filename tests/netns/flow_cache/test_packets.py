@@ -1,4 +1,4 @@
-"""What the flow cache does to single packets: their headers, their order, and forged ones."""
+"""Tests of single packets in the flow cache: their headers, their order, and forged packets."""
 
 from __future__ import annotations
 

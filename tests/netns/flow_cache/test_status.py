@@ -1,4 +1,4 @@
-"""What a running node shows of its flow cache, and what a reset leaves of it."""
+"""Tests of what a running node reports about its flow cache, and what remains after a reset."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A network's gateway moves between each host and one holder, with floods limited."""
+"""Tests that neighbour caches follow a network's gateway address while floods are limited.
+
+The address changes between being on every host and being on a single host.
+"""
 
 from __future__ import annotations
 

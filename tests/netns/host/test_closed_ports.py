@@ -1,4 +1,7 @@
-"""The doctor names what closes the node's ports. Real packets confirm each verdict and remedy."""
+"""Tests that ``weft doctor`` names the firewall rule that closes the node's ports.
+
+Real packets confirm each diagnosis and each remedy.
+"""
 
 from __future__ import annotations
 

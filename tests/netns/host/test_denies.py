@@ -1,4 +1,7 @@
-"""The operator's denies hold for containers, and only defaults are lifted: by real packets."""
+"""Tests with real packets that the operator's deny rules still apply to containers.
+
+The node overrides only a firewall's default policies.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Isolated networks in a real kernel: who gets which frame, and what the host routes."""
+"""Tests of isolated networks in a real kernel: who gets each frame, and what the host routes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A whole node on a host whose nft crashes, or where others have made what is hard to read."""
+"""Tests of a whole node on a host with a crashing nft, or odd third-party rules and routes."""
 
 from __future__ import annotations
 

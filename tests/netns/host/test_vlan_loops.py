@@ -1,11 +1,11 @@
-"""Two hosts that join a LAN which passes only frames with a VLAN tag.
+"""Tests of two hosts that join a LAN which passes only frames with a VLAN tag.
 
 ::
 
     container ══ weave ══ lan ── lan0 ───────── lan0 ── lan ══ weave
                    └──────────── vethwe-bridge ────────────────┘
 
-A cable stands for the two routers, since they carry every frame.
+A veth pair replaces the two routers, since the routers would forward every frame.
 """
 
 from __future__ import annotations

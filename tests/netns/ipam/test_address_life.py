@@ -1,4 +1,4 @@
-"""The lives of addresses on a whole node: that of the bridge, and those of containers that end."""
+"""Tests that a whole node keeps gateway addresses reserved, and frees those of dead containers."""
 
 from __future__ import annotations
 

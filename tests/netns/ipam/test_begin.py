@@ -1,4 +1,4 @@
-"""Tests of the first division of the address range among running nodes.
+"""Tests of how running nodes initialise the IPAM ring.
 
 Ref: docs/internals/testing.md#weave-nets-smoke-tests, rows 340, 350, 380;
 docs/protocol/addresses.md#initialising-the-ring.

@@ -1,4 +1,4 @@
-"""Test that the work of operators gives no address twice and leaves no host disconnected.
+"""Test that operators' actions never allocate an address twice or leave a host disconnected.
 
 For a longer run: WEFT_OPERATORS_S=1800, with WEFT_OPERATORS_SEED=... for other random choices.
 tests/sim/ipam/test_operators.py does the same with simulated hosts.

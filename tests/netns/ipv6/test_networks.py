@@ -1,6 +1,6 @@
-"""Containers with both families, and networks without any IPv4 address.
+"""Tests of dual-stack containers, and of networks without any IPv4 address.
 
-Source of truth: docs/guides/ipv6.md.
+Ref: docs/guides/ipv6.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""A prefix is added to a running network, node by node.
+"""Tests of adding an IPv6 prefix to a running network, node by node.
 
-Source of truth: docs/guides/ipv6.md#add-ipv6-to-a-running-network.
+Ref: docs/guides/ipv6.md#add-ipv6-to-a-running-network.
 """
 
 from __future__ import annotations

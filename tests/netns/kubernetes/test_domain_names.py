@@ -1,7 +1,7 @@
-"""Egress by domain name on a whole node, with resolvers and servers in its pods.
+"""Tests of egress rules with domain names on a whole node, with resolvers and servers in pods.
 
 All of 198.18.0.0/16 is routed to the pod "world". A name such as ``7.a.example`` has the address
-198.18.0.7. A probe is one datagram, so it tells whether an address is allowed at that very moment.
+198.18.0.7. A probe is one datagram, so it shows whether an address is allowed at that very moment.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A pod's node that restarts on a full or a read-only disk: only new pods wait."""
+"""Tests that only new pods have to wait when a node restarts on a full or read-only disk."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Host keys in a cluster: its Nodes and a ConfigMap are the member list."""
+"""Tests of host keys in a cluster, where the Nodes and a ConfigMap form the member list."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster whose Nodes, API server and pods have only IPv6."""
+"""Tests of a cluster whose Nodes, API server and pods have only IPv6."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A large cluster with a node of release 0.3, which knows only the ConfigMap."""
+"""Tests of a large cluster with a node of release 0.3, which knows only the ConfigMap."""
 
 from __future__ import annotations
 

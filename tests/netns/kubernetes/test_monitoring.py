@@ -1,4 +1,4 @@
-"""A real Prometheus that scrapes real nodes by the PodMonitor, and runs the dashboard's queries."""
+"""Tests that a real Prometheus scrapes nodes by the PodMonitor, and runs dashboard queries."""
 
 from __future__ import annotations
 

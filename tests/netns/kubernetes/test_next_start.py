@@ -1,4 +1,7 @@
-"""What would show only at a node's next start: a changed Secret, and missing privileges."""
+"""Tests that an Event reports problems that would otherwise show only at a node's next start.
+
+The problems are a changed Secret and missing privileges.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Network policy on whole nodes: from the first packet, on every node, whatever is unreachable."""
+"""Tests that whole nodes enforce network policy from the first packet, and during outages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Network policy is never late: whole nodes against an oracle, on a cluster's bad days."""
+"""Tests that no packet passes that network policy denies, even while the cluster has faults.
+
+The nodes are whole nodes, and an oracle decides which packets are denied.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Network policy on whole nodes whose pods have both families, next to a node of release 0.2."""
+"""Tests of network policy on whole nodes with dual-stack pods, next to a node of release 0.2."""
 
 from __future__ import annotations
 

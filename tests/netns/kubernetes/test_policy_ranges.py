@@ -1,4 +1,4 @@
-"""A rule for all pods, on whole nodes: no list of pods, and no access for what is no pod."""
+"""Tests that a rule for all pods needs no list of pods, and admits only pods, on whole nodes."""
 
 from __future__ import annotations
 

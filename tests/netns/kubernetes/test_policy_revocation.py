@@ -1,4 +1,4 @@
-"""Whole nodes end the connections that policies no longer allow."""
+"""Tests that whole nodes end the connections that policies no longer allow."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When a pod of the DaemonSet is Ready: on standby next to the old one, and on its own."""
+"""Tests of when a pod of the DaemonSet is Ready, both on standby next to the old pod and alone."""
 
 from __future__ import annotations
 

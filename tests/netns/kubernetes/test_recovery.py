@@ -1,4 +1,4 @@
-"""A cluster's bad days: two rings, a refused account, and a slow API server."""
+"""Tests of a cluster's recovery from two IPAM rings, a refused account, and a slow API server."""
 
 from __future__ import annotations
 

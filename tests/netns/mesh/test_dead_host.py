@@ -1,4 +1,4 @@
-"""A host that dies without closing its connections."""
+"""Tests of a host that dies without closing its connections."""
 
 from __future__ import annotations
 

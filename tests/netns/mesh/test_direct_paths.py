@@ -1,4 +1,7 @@
-"""Direct paths between hosts that cannot connect to each other. Ref: docs/protocol/paths.md."""
+"""Tests of direct paths between hosts that cannot connect to each other.
+
+Ref: docs/protocol/paths.md.
+"""
 
 from __future__ import annotations
 

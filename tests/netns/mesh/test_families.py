@@ -1,4 +1,4 @@
-"""Real nodes on hosts with IPv4, IPv6 or both, also next to a node of an earlier release."""
+"""Tests of real nodes on hosts with IPv4, IPv6 or both, including a node of an earlier release."""
 
 from __future__ import annotations
 

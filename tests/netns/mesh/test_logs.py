@@ -1,4 +1,7 @@
-"""What healthy nodes log at the default level. Ref: docs/operate/monitoring.md#logs."""
+"""Tests of what healthy nodes log at the default level.
+
+Ref: docs/operate/monitoring.md#logs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""``weft ping`` between real nodes. Ref: docs/reference/scripting.md#weft-ping."""
+"""Tests of ``weft ping`` between real nodes.
+
+Ref: docs/reference/scripting.md#weft-ping.
+"""
 
 from __future__ import annotations
 

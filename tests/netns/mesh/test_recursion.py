@@ -1,4 +1,7 @@
-"""No datagram of a router leaves by its own bridge. Ref: docs/protocol/paths.md."""
+"""Tests that a router never sends its datagrams into the overlay through its own bridge.
+
+Ref: docs/protocol/paths.md.
+"""
 
 from __future__ import annotations
 

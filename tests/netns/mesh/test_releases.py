@@ -1,4 +1,4 @@
-"""A node of every release and one of today's code in one network.
+"""Tests that nodes of every release and a node of the current code form one network.
 
 Ref: docs/reference/compatibility.md#releases.
 """

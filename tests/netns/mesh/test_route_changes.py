@@ -1,6 +1,8 @@
-"""Frames follow the host's routes. Ref: docs/protocol/mesh.md#changes-of-the-hosts-routes.
+"""Tests that frames follow changes of the host's routes.
 
-tests/kernel has the same for ESP.
+tests/kernel has the same tests for ESP.
+
+Ref: docs/protocol/mesh.md#changes-of-the-hosts-routes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Real nodes give up silent links within seconds. Ref: docs/protocol/echoes.md."""
+"""Tests that real nodes route around links that stop responding, within seconds.
+
+Ref: docs/protocol/echoes.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Frames over TCP between real nodes. Ref: docs/protocol/paths.md#frames-over-tcp."""
+"""Tests of frames over TCP between real nodes.
+
+Ref: docs/protocol/paths.md#frames-over-tcp.
+"""
 
 from __future__ import annotations
 

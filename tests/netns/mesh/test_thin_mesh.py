@@ -1,4 +1,4 @@
-"""A thin mesh of real nodes, three of them of release 0.2.0.
+"""Tests of a thin mesh of real nodes, three of which run release 0.2.0.
 
 Ref: docs/guides/peers.md#large-networks.
 

@@ -1,4 +1,4 @@
-"""Hosts with a public link and a trusted LAN or VPN.
+"""Tests of which link frames take between hosts that have a public link and a trusted LAN or VPN.
 
 Ref: docs/protocol/mesh.md#choice-of-the-trusted-path.
 """

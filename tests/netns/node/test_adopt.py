@@ -1,6 +1,6 @@
 """Tests of a node that replaces a Weave Net router, whose links and rules are still there.
 
-It refuses to start at first, and takes them over with ``--adopt``. Ref:
+The node refuses to start at first, and takes the links and rules over with ``--adopt``. Ref:
 docs/protocol/packet-filter.md#layout; docs/protocol/addresses.md#start.
 """
 

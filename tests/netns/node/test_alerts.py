@@ -1,4 +1,4 @@
-"""The shipped alert rules, evaluated on the metrics of real nodes of which one has a fault."""
+"""Tests of the shipped alert rules on the metrics of real nodes, one of which has a fault."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``weft launch --detach`` and ``weft set`` change a running node without systemd.
+"""Tests that ``weft launch --detach`` and ``weft set`` change a running node without systemd.
 
 tests/systemd/test_changes.py has the same under the units.
 """

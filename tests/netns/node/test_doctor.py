@@ -1,4 +1,4 @@
-"""weft doctor next to real nodes: faults that no list of causes has, and healthy oddities."""
+"""Tests of ``weft doctor`` on real nodes, with faults of unknown cause and harmless oddities."""
 
 from __future__ import annotations
 

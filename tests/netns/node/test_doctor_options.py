@@ -1,4 +1,4 @@
-"""weft doctor judges the node by its stored and running options, not by its own defaults."""
+"""Tests that ``weft doctor`` uses the node's stored and running options, not its own defaults."""
 
 from __future__ import annotations
 

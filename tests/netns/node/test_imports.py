@@ -1,4 +1,7 @@
-"""A node loads a library or a subsystem only when it uses it. bench/node_start has the figures."""
+"""Tests that a node loads a library or a subsystem only when it uses it.
+
+bench/node_start has the measurements.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Status shows the processes that have crashed, and warns only of repeated crashes."""
+"""Tests that status shows the processes that have crashed, and warns only of repeated crashes."""
 
 import signal
 

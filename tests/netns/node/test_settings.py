@@ -1,4 +1,4 @@
-"""A node without systemd keeps its options and its password, and its processes dump no core."""
+"""Tests that a node without systemd keeps its options and password, and writes no core dump."""
 
 from __future__ import annotations
 

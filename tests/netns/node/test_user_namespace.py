@@ -1,6 +1,6 @@
-"""Nodes in a user namespace, as in an unprivileged container of Proxmox, LXC or Incus.
+"""Tests of nodes in a user namespace, as in an unprivileged container of Proxmox, LXC or Incus.
 
-A process with threads cannot enter one, so each test runs its function in a new process.
+A process with threads cannot enter a user namespace, so each test runs in a new process.
 
 Ref: docs/operate/requirements.md#system-containers.
 """

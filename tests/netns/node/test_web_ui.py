@@ -1,4 +1,6 @@
-"""The page of a real cluster: five hosts, of which one was killed, one is slow, and few addresses.
+"""Tests of the web UI of a real cluster of five hosts.
+
+One host was killed, one host is slow, and the cluster has few addresses.
 
 With WEFT_PICTURE=docs/ui.png the test also makes the picture of docs/operate/monitoring.md#web-ui.
 """

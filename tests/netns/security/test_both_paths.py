@@ -1,4 +1,4 @@
-"""Every option, guard and repair that concerns frames on the underlay, on sleeve and on VXLAN.
+"""Tests that each option, check and repair for frames on the underlay works on sleeve and on VXLAN.
 
 The table is in docs/design/datapath.md#the-same-rules-on-both-paths. tests/kernel has its column
 for ESP. Each host has a public link with the default route, and a private one that is routed by

@@ -1,4 +1,4 @@
-"""The table of SECURITY.md: a test for each column, run for each mode."""
+"""Tests of the table in SECURITY.md: one test for each column, run in each security mode."""
 
 from __future__ import annotations
 

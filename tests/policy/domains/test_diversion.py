@@ -1,4 +1,4 @@
-"""What the kernel does with responses, with and without a reader."""
+"""Tests of the kernel rules that divert DNS responses to the node, with and without a reader."""
 
 from __future__ import annotations
 

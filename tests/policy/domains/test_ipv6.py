@@ -1,4 +1,4 @@
-"""Responses of both families, by both families: from the kernel's queue to the sets."""
+"""Tests that A and AAAA records, received over IPv4 or IPv6, reach the nftables sets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What pods learn, for how long, and what outlasts a restart."""
+"""Tests of the addresses learned from pods' DNS responses: lifetime, limits and persistence."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whose responses count, and when a response passes."""
+"""Tests of which DNS responses the node learns from, and when it lets a response reach the pod."""
 
 from __future__ import annotations
 

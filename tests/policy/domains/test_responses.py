@@ -1,4 +1,4 @@
-"""Which addresses a DNS response gives, and how responses are found in packets."""
+"""Tests of extracting DNS responses from packets, and addresses from DNS responses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node says when rules with domain names cannot work; pods start all the same."""
+"""Tests of the warnings when rules with domain names cannot work. Pods must still start."""
 
 from __future__ import annotations
 

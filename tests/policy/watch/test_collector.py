@@ -1,4 +1,4 @@
-"""The exchange of denials: who gets them, and what it costs a large cluster."""
+"""Tests of how nodes send policy denials to the watching nodes, and the cost in a large cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What audit mode has let pass, in ``weft policy list`` and in the metrics."""
+"""Tests that ``weft policy list`` and the metrics count the packets that audit mode allowed."""
 
 from __future__ import annotations
 

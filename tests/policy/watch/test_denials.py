@@ -1,4 +1,4 @@
-"""From the kernel's log to a node's list of denials."""
+"""Tests of how a node turns the kernel's log of denied packets into its list of denials."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The view of the cluster across a relay, and who gets it by HTTP, the command and the web UI."""
+"""Tests of watching a cluster's denials across a relay, by HTTP, by command and in the web UI."""
 
 from __future__ import annotations
 

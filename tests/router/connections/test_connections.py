@@ -1,4 +1,4 @@
-"""A connection's datagrams keep to its family, whose overhead sets the MTU; keys expire."""
+"""Tests of the router's connections: their IP family, the resulting MTU, and key expiry."""
 
 from __future__ import annotations
 

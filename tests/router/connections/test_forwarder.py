@@ -1,4 +1,4 @@
-"""The datagram side of one connection, by the rows of the protocol page.
+"""Tests of the forwarder, which is the datagram side of one connection.
 
 Ref: docs/protocol/sleeve.md#life-of-a-connection.
 """

@@ -1,4 +1,4 @@
-"""Key renewal between two real data paths, one message at a time."""
+"""Tests of key renewal between two real data paths, one message at a time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The search for the path MTU against paths that drop what is too large, and what is not.
+"""Tests of the path MTU search, on paths that drop oversized packets and on lossy paths.
 
 Ref: docs/protocol/sleeve.md#search-for-the-mtu.
 """

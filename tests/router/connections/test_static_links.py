@@ -1,4 +1,4 @@
-"""Path MTUs: the arithmetic, and what is set when the kernel's answer changes."""
+"""Tests of the MTU of static links: its calculation, and updates when the path MTU changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A router's side of a stream. Ref: docs/protocol/paths.md#the-end-of-a-stream."""
+"""Tests of the router's side of a TCP stream for frames.
+
+Ref: docs/protocol/paths.md#the-end-of-a-stream.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The bridge's MTU by ``--mtu auto`` on hosts with IPv4, IPv6 or both."""
+"""Tests of the bridge MTU that ``--mtu auto`` chooses on hosts with IPv4, IPv6 or both."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Two ends of a direct path on a simulated underlay. Ref: docs/protocol/paths.md."""
+"""Tests of both ends of a direct path, on a simulated underlay.
+
+Ref: docs/protocol/paths.md.
+"""
 
 from __future__ import annotations
 

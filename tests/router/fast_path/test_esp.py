@@ -1,4 +1,4 @@
-"""Encrypted neighbours whose frames the kernel forwards: by ESP, in this order, or not at all."""
+"""Tests that the kernel forwards frames to encrypted neighbours only by ESP, once keys are set."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Whose frames the kernel may forward: never those of an encrypted connection, not for a moment."""
+"""Tests of which neighbours' frames the kernel may forward by plain VXLAN.
+
+It must never forward those of an encrypted connection, not even for a moment.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which paths VXLAN may take, on kernels that can and cannot bind its source address."""
+"""Tests of which paths VXLAN may use, on kernels that can and cannot bind its source address."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Heartbeats over VXLAN, row by row.
+"""Tests of the heartbeats over VXLAN.
 
 Ref: docs/protocol/sleeve.md#vxlan-heartbeats.
 """

@@ -1,4 +1,4 @@
-"""The signs of a narrower path, from a real kernel."""
+"""Tests of how the router learns from a real kernel that a path's MTU has fallen."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Channels: direct when idle, queued when not, in order always; the pool is the only limit."""
+"""Tests of the channels between pipeline stages, which always keep batches in order.
+
+A channel calls an idle stage directly, and queues batches for a busy stage. Only the size of the
+batch pool limits the queue.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The sleeve sockets over IPv6 and in both families at once, on the real kernel."""
+"""Tests of the sleeve sockets with IPv6, and with both IP families at once, on a real kernel."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``--pkt-debug``: what is said of each frame, and that it is bounded, and nothing without it."""
+"""Tests of ``--pkt-debug``: each frame's log line, the log's limit, and no logging by default."""
 
 from __future__ import annotations
 

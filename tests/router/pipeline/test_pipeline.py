@@ -1,4 +1,4 @@
-"""Both pipelines without a kernel: work left behind, a full socket, events, a port that fails."""
+"""Tests of both pipelines without a kernel: unfinished work, a full socket, events, port errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The reader: who gets turns, when it stops watching, and when it starts again."""
+"""Tests of the pipeline's reader: the order of its reads, and when it pauses and resumes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The sleeve socket as a stage sees it: refusals, waiting for room, what the kernel dropped."""
+"""Tests of the sleeve socket: send errors, waiting for buffer space, and drops in the kernel."""
 
 from __future__ import annotations
 

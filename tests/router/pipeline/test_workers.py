@@ -1,7 +1,7 @@
-"""The workers: order, their number, events, errors, and their start and stop.
+"""Tests of the router's worker threads: frame order, their number, events, errors, start and stop.
 
-Two routers on real loopback sockets; a datagram socket pair stands for each one's bridge port, and
-its far end plays the bridge.
+Two routers use real loopback sockets. A datagram socket pair replaces each router's bridge port,
+and the pair's other end plays the bridge.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""A project's life on two hosts against the runtime's bridges on one: docs/guides/networks.md.
+"""Tests that a Compose project behaves on two Weftnet hosts as on one host with ordinary bridges.
 
-``WEFT_SEEDS=1,2,3`` runs the whole life of other projects. Odd seeds are dual stack.
+``WEFT_SEEDS=1,2,3`` runs the whole life cycle of other random projects. Odd seeds are dual stack.
+
+Ref: docs/guides/networks.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tests of clusters with random faults: no address is allocated twice, and none is lost.
 
-:mod:`tests.sim.ipam.test_rules` shows that they notice errors. For more runs:
+:mod:`tests.sim.ipam.test_rules` shows that these tests detect errors. For more runs:
 ``WEFT_IPAM_LIVES=5000 pytest tests/sim/ipam/test_lives.py``.
 """
 

@@ -1,4 +1,4 @@
-"""Containers that ask for IPv6 addresses in clusters that have lost nodes: none is given twice."""
+"""Tests that no IPv4 or IPv6 address is allocated twice in clusters that have lost nodes."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Tests of the work of operators: no two running containers have one address.
+"""Tests that no actions of operators give two running containers the same address.
 
-In the end the cluster is whole again. For more runs: ``WEFT_IPAM_LIVES=1000 pytest
+In the end the cluster must have recovered. For more runs: ``WEFT_IPAM_LIVES=1000 pytest
 tests/sim/ipam/test_operators.py``.
 """
 

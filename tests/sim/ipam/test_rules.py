@@ -1,7 +1,7 @@
-"""Tests of the simulations: each fails if a rule of the merge is disabled.
+"""Tests that the IPAM simulations detect errors: each must fail if a rule of the merge is disabled.
 
-Others show that the simulations contain what their plans say: Weave Net nodes that end themselves,
-nodes of ours that refuse messages and lose ranges.
+Further tests show that the planned events really occur in the simulations: Weave Net nodes exit,
+and Weftnet nodes refuse messages and lose ranges.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Allocators on a thin mesh whose hosts join, die and return: no address is given twice."""
+"""Tests that no address is allocated twice on a thin mesh whose hosts join, die and return."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names of containers over hours, deaths, partitions and restarts, in virtual time."""
+"""Tests of containers' DNS names over simulated hours with deaths, partitions and restarts."""
 
 from __future__ import annotations
 

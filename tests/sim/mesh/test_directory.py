@@ -1,4 +1,7 @@
-"""The channel WeftPeers: every node learns every record, also across legacy peers and faults."""
+"""Tests that all nodes learn all records of the channel WeftPeers.
+
+Neither legacy peers nor faults may prevent this.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hosts with IPv4, IPv6 or both: which family a pair takes, and what legacy peers get to see."""
+"""Tests of which IP family two hosts connect by, and which addresses legacy peers get to see."""
 
 from __future__ import annotations
 

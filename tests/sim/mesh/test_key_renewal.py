@@ -1,4 +1,4 @@
-"""The key of a connection's TCP stream, over hours."""
+"""Tests of renewing the key of a connection's TCP stream, over hours of virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The channel WeftNetworks: all nodes get all records, at little cost, whatever fails.
+"""Tests that all nodes get all records of the channel WeftNetworks cheaply, whatever fails.
 
 test_table.py has the tests of the replicated table that do not depend on networks.
 """

@@ -1,4 +1,7 @@
-"""Frames and gossip get around silent links and hung relays. Ref: docs/protocol/echoes.md."""
+"""Tests that frames and gossip are routed around silent links and hung relays.
+
+Ref: docs/protocol/echoes.md.
+"""
 
 from __future__ import annotations
 

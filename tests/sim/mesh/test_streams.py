@@ -1,4 +1,4 @@
-"""Which connections get a stream, among real mesh cores and planners.
+"""Tests of which connections get a TCP stream for frames, with real mesh cores and planners.
 
 Only the routers are simulated: a connection is up while UDP passes or it has a stream.
 Ref: docs/protocol/paths.md#when-a-stream-is-opened.

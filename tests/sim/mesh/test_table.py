@@ -1,4 +1,4 @@
-"""The replicated table of the mesh, used with a channel, a feature and a codec of this file's own.
+"""Tests of the mesh's replicated table, with a channel, a feature and a codec defined in this file.
 
 The part before the first test is all that a new user of the table has to write.
 """

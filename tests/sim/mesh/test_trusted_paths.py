@@ -1,4 +1,4 @@
-"""Hosts with a public address and one on a private LAN: which of the two a pair takes."""
+"""Tests of whether two hosts connect by their public addresses or by those on a private LAN."""
 
 from __future__ import annotations
 

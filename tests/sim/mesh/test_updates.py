@@ -1,4 +1,7 @@
-"""Records go from their origin to all neighbours. Ref: docs/protocol/mesh.md#topology-triggers."""
+"""Tests that topology records travel from their origin to all neighbours.
+
+Ref: docs/protocol/mesh.md#topology-triggers.
+"""
 
 from __future__ import annotations
 

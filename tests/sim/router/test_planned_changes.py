@@ -1,4 +1,4 @@
-"""Planned changes of the topology lose and double no frame."""
+"""Tests that planned changes of the topology neither lose nor duplicate a frame."""
 
 from __future__ import annotations
 

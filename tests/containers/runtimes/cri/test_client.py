@@ -1,4 +1,7 @@
-"""Runtimes that are down, hang or send bad responses: a short error, within the timeout."""
+"""Tests of the CRI client with runtimes that are down, hang, or send bad responses.
+
+Each case must give a short error within the time-out.
+"""
 
 from __future__ import annotations
 

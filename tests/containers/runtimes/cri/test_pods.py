@@ -1,4 +1,4 @@
-"""The choice of a pod by name or id, and where its namespace is, from what runtimes say."""
+"""Tests of finding a pod by name or ID, and its network namespace, in a runtime's CRI responses."""
 
 from __future__ import annotations
 
