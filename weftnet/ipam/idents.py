@@ -1,4 +1,4 @@
-"""This module names the special idents, which IPAM uses for addresses of no container.
+"""This module names the special idents that IPAM uses for addresses that no container has.
 
 An *ident* is the name under which an address is allocated. Usually it is a container's ID. The
 bridge's own addresses have the ident ``weave:expose``. A request with the ident ``_`` is anonymous,

@@ -32,8 +32,9 @@ from weftnet.ipam.address import ADDRESS_MAX, Cidr
 
 _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
 _ADDRESS: Final = re.compile(r"\b\d+\.\d+\.\d+\.\d+(?:/\d+)?")
-#: Minimum size of an ``ip_range`` from which hosts take their own addresses. A smaller one is left
-#: to the containers.
+#: An ``ip_range`` is the part of a network's subnet that is meant for automatic addresses. Hosts
+#: take their own addresses from it only if it has at least this size. A smaller one is left to the
+#: containers.
 _RANGE_MIN: Final = 32
 
 
@@ -50,7 +51,7 @@ def host_pool(subnet: IPv4Network, ip_range: IPv4Network | None) -> IPv4Network:
 
 
 def ring_address_of(address: Address) -> IPv4Address:
-    """Return the last 32 bits of an address, which match it to a ring address of the same ident.
+    """Return the last 32 bits of an address, by which its ring address is found among an ident's.
 
     The function does not need the IPv6 prefix, so a ring address can be found and freed even after
     the network's prefix has changed.
@@ -212,7 +213,7 @@ class AddressMapping(msgspec.Struct, frozen=True):
     def not_among(
         self, addresses: Iterable[Interface], held: Collection[IPv4Address]
     ) -> list[Interface]:
-        """Return those of ``addresses`` that need a ring address which is not in ``held``."""
+        """Return those of ``addresses`` that have a ring address, if that is not in ``held``."""
         ring_addresses = ((address, self.ring_address(address)) for address in addresses)
         return [
             address

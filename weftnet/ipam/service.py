@@ -14,10 +14,11 @@ status are taken from memory, and never wait for the disk.
 When a request returns, its changes are durable. If the task that waits for a request is cancelled,
 the request is withdrawn. It then leaves no record, unless it had already been granted.
 
-Requests take and return the types of :mod:`ipaddress`. They translate between the addresses of
-custom subnets and *ring addresses*, which the allocator records (:mod:`weftnet.ipam.mapping`). The
-methods with ``ring`` in their names do not translate, because Weave Net's HTTP API uses ring
-addresses. An *ident* is the name under which an address is allocated, such as a container's ID.
+Requests take and return the types of :mod:`ipaddress`. The allocator records only addresses of the
+allocation range, called *ring addresses*. So requests translate the addresses of *custom subnets*,
+which lie outside that range (:mod:`weftnet.ipam.mapping`). The methods with ``ring`` in their names
+do not translate, because Weave Net's HTTP API uses ring addresses. An *ident* is the name under
+which an address is allocated, such as a container's ID.
 
 Ref: docs/protocol/addresses.md#requests.
 """
@@ -318,8 +319,8 @@ class IpamService:
     def check_subnet(self, ident: str, subnet: IPv4Network) -> None:
         """Check that an interface of ``ident`` may have this subnet.
 
-        :meth:`allocate` cannot make this check, because it accepts a part of an isolated network as
-        that network's ``ip_range``.
+        :meth:`allocate` cannot make this check. It has to accept a part of an isolated network's
+        subnet, because the network may allocate only from such a part (its ``ip_range``).
 
         Raises:
             OutOfBoundsError: the subnet is only a part of an isolated network, and ``ident`` has no

@@ -62,9 +62,10 @@ class StoredIpam(msgspec.Struct, frozen=True):
 
     - ``allocations`` are in the order of their first commit, and can be iterated only once.
     - ``drained`` is true if the node allocates no addresses until it is resumed.
-    - ``fixed`` are the addresses whose last use began with a claim, oldest first. It is None if no
-      such list has been stored.
-    - ``cooldown`` are the ranges that were in their cooldown at the last commit.
+    - ``fixed`` are the addresses that their last user asked for explicitly (by a *claim*), oldest
+      first. It is None if no such list has been stored.
+    - ``cooldown`` are the ranges that, at the last commit, had been freed so recently that they
+      were to be allocated last (:mod:`weftnet.ipam.allocator.cooldown`).
     """
 
     identity: Identity | None = None

@@ -101,7 +101,7 @@ class RingState(msgspec.Struct, frozen=True):
 class GossipState(msgspec.Struct, frozen=True):
     """A peer's state. ``now`` is its wall clock in seconds; peers are 48-bit numbers.
 
-    ``paxos`` None means that the peer has a ring or does not vote.
+    If ``paxos`` is None, the peer has a ring or does not vote.
     """
 
     now: int = 0

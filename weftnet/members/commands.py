@@ -222,7 +222,7 @@ class MemberCommands:
         return [each for each in dict.fromkeys(found) if _is_public(each[0])][:_RELAYS_MAX]
 
     def _first_keyless(self) -> Keyless:
-        """Return which hosts may connect without a key at first: none, if this host is alone."""
+        """Return which hosts a new network admits without a key: none, if this host is alone."""
         mesh = self._mesh
         others = {*mesh.peers.names(), *self._service.node.owners(), *mesh.cached_addresses()}
         if others <= {mesh.options.name} and not mesh.count_other_configured_peers():
@@ -263,7 +263,7 @@ class MemberCommands:
     async def revoke(self, texts: Sequence[str], *, gone: bool = False) -> ChangeOutcome:
         """Revoke members, and wait until the remaining members have confirmed the revocation.
 
-        With ``gone``, a name that a new host has taken over selects the former host.
+        With ``gone``, a name that both a former host and its replacement have selects the former.
         """
         roster, names = self._as_admin, self._names
         members = roster.list

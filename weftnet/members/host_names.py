@@ -112,8 +112,8 @@ class HostNames:
     ) -> Host:
         """Find a host by its peer name, one of its nicknames, or the beginning of its key.
 
-        Only the first of ``groups`` that has a match counts. With ``gone``, a name that a new host
-        has taken over selects the former host.
+        Only the first of ``groups`` that has a match counts. With ``gone``, a name that both a
+        former host and its replacement have selects the former host.
 
         Raises:
             ConfigError: no host matches, or several do.
@@ -168,7 +168,8 @@ class HostNames:
             return down if is_replaced and not any(map(self.is_renamed, listed)) else matches
         if len(listed) > 1:  # One of these hosts may have failed too recently to be unreachable.
             return matches
-        # Either the command is being repeated, or the host has left voluntarily.
+        # No unreachable member matches. So the host that is gone has been revoked by an earlier run
+        # of the same command, or has left voluntarily.
         if revoked := [each for each in ended if self._was_revoked_as(wanted, each)]:
             return [max(revoked, key=lambda one: self._members.revocations[one.key].at)]
         return ended if ended and not any(map(self.is_renamed, ended)) else matches

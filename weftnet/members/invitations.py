@@ -1,4 +1,4 @@
-"""The inviter's table of the tokens that it has made. Sans-IO.
+"""The table of the tokens that this host has made as an *inviter*, for new hosts to join. Sans-IO.
 
 Only the inviter knows a token, and it stores only the hash of the secret. So one clock decides when
 a token expires, and one counter decides when it is used up. The member list records the uses and
@@ -47,10 +47,11 @@ class End(enum.StrEnum):
 class Invitation(msgspec.Struct, frozen=True):
     """What the inviter stores about a token. ``made_at`` and ``expires_at`` are Unix time.
 
-    ``uses`` is the number of remaining uses. ``since`` is the epoch of the inviter's appointment as
-    an admin. ``invited`` and ``revoked_digest`` are the member list's time and its digest of the
-    revoked keys when the token was made. ``is_cancelled`` is set whenever ``end`` is, because
-    release 0.4 does not read ``end``.
+    ``uses`` is the number of remaining uses. ``since`` is the *epoch* (the version of the list of
+    admins) in which the inviter was appointed an admin. ``invited`` and ``revoked_digest`` are the
+    member list's time and its digest of the revoked keys when the token was made. ``end`` says why
+    the token is no longer valid. ``is_cancelled`` is set whenever ``end`` is, because release 0.4
+    does not read ``end``.
     """
 
     hash: bytes

@@ -140,7 +140,7 @@ class JoinClient:
     async def run(self, key: PrivateKey, *, patient: bool) -> Admitted | None:
         """Present the token, and return the inviter's response.
 
-        Without ``patient``, try each address only once, and return None if all of them fail.
+        Unless ``patient`` is set, try each address only once, and return None if all of them fail.
 
         Raises:
             ConfigError: the inviter is unreachable or refuses, ``check`` refuses, or a new key

@@ -1,8 +1,9 @@
 """The decisions of a host that is given a token: whether to join, and what to store then. Sans-IO.
 
 The host decides by its own state, and applies each token only once. A token does not take the host
-out of a network that has other members, with two exceptions: one of these members has made a new
-root key, or the network is unlocked and the inviter is a peer.
+out of a network that has other members, with two exceptions. The first is that the inviter is one
+of these members and has made a new root key. The second is that the inviter is already a peer and
+the network is *unlocked*, that is, also accepts hosts without a listed key.
 
 :mod:`weftnet.members.join_client` makes the connections, and :mod:`weftnet.members.admission` is
 the inviter's side.
@@ -90,7 +91,8 @@ def _judge_member(token: Token, known: Stored, *, is_of_peer: bool) -> Verdict:
     if _is_of(token, members):
         return Verdict.IGNORE if token.stamp == members.stamp else Verdict.ASK
     is_of_member = members.owner(token.inviter) is not None
-    # One mesh has two root keys if the first 'weft invite' was run on two of its hosts.
+    # One mesh has two root keys if the first 'weft invite' was run on two of its hosts. The host
+    # may then change from one member list to the other.
     is_rival = is_of_peer and members.admins.keyless is not Keyless.NONE
     if not token.network:
         # A token of release 0.4 names no network. Only its inviter knows if the root key is new.

@@ -1,6 +1,7 @@
 """The member list: the signed records of one network, and the members that they define. Sans-IO.
 
-The same records give the same members, in whatever order they are merged. The rules are:
+The same records give the same members, in whatever order they are merged.
+:mod:`weftnet.members.records` defines the *root key*, *admins* and *epochs*. The rules are:
 
 - Among the root key's records, the one with the highest epoch, and then the highest ID, names the
   admins. Its older records are kept. Therefore someone who uses the root key on an outdated list
@@ -88,7 +89,8 @@ class MemberList:
         #: Records that no longer count: admissions whose admin was removed, and revocations that
         #: the root key has overridden. They are kept for a warning, and are not replicated.
         self.lapsed: tuple[Admit | Revoke, ...] = ()
-        #: The root key's latest record, with the revocations and the lock of its other records.
+        #: The root key's latest record, corrected by the revocations in the root key's other
+        #: records, and by their latest decision on locking the network.
         self.admins = self._latest
         #: Members by name and key, each as an :class:`Admin` or an :class:`Admit`.
         self.members: dict[tuple[bytes, bytes], Host] = {}
@@ -354,7 +356,7 @@ def _terms(roots: Iterable[Admins]) -> set[_Term]:
 
 
 def _corrected(roots: list[Admins]) -> Admins:
-    """Return the first record, without admins that any record revokes, and with the latest lock."""
+    """Return the first record, minus admins that any record revokes, with the last ``keyless``."""
     revoked = {each.revoked.key for each in roots if each.revoked is not None}
     order = list(Keyless)
     # If two records have set ``keyless`` in the same epoch, the stricter value wins.

@@ -64,7 +64,7 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Admin(Host, frozen=True):
-    """An admin that was appointed in the epoch ``since``.
+    """An admin that was appointed in the epoch ``since`` (see :class:`Admins`).
 
     Admissions that it signed during an earlier appointment do not count.
     """

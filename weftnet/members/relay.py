@@ -129,7 +129,7 @@ class Relay(UnicastOnly):
         if (roster := self._roster()) is None or source not in self._mesh.peers:
             return
         ident = source, flight.session
-        # A session is taken out of the table until its request has a response.
+        # Take the session out of the table. It stays out while a request awaits its response.
         tls = self._sessions.pop(ident, None) or new_session(roster.key, client=False)
         try:
             message = tls.receive(bytearray(flight.records))

@@ -4,7 +4,8 @@ A node floods new records to all its neighbours. It does not use a broadcast rou
 that a record revokes may be a relay on that route. Nodes also compare digests of their lists, on
 each new connection and in the periodic gossip, and then exchange the records that differ.
 
-In a network with a password, a node without a list adopts the first unlocked list that it receives.
+In a network with a password, a node without a list adopts the first list that it receives, provided
+that this list is *unlocked*: it still lets hosts connect by the password alone.
 
 Ref: docs/protocol/members.md#replication.
 """
@@ -52,7 +53,8 @@ log = logging.getLogger(__name__)
 class Digest(msgspec.Struct, frozen=True, tag="digest"):
     """The digests of the list that the peer ``source`` has; also the channel's periodic gossip.
 
-    ``extra`` is the digest of the extra records. Release 0.4 does not send it.
+    ``extra`` is the digest of the *extra* records, which release 0.4 does not know (see
+    :mod:`weftnet.members.member_list`). That release does not send this field.
     """
 
     source: Name
@@ -97,7 +99,10 @@ class Update(msgspec.Struct, frozen=True, tag="update"):
 
 
 class Check(msgspec.Struct, frozen=True, tag="check"):
-    """A request to send :class:`Confirm` once this epoch and the records ``ids`` are enforced."""
+    """A request to send :class:`Confirm` once the receiver enforces certain records.
+
+    These are the root key's record with the version ``epoch``, and the records ``ids``.
+    """
 
     epoch: Annotated[int, msgspec.Meta(ge=0)]
     ids: Annotated[bytes, msgspec.Meta(max_length=ID_LEN * CHECKED_MAX)] = b""

@@ -2,9 +2,10 @@
 
 In the handshake, each end shows *credentials*: the root key's latest record, and its own admission.
 A peer's credentials may name newer admins than this host's list does. Such a record is not merged
-at once. When an admin is removed, its admissions are signed again, and without those new records
-all the hosts that it admitted would stop being members. So the credentials are kept aside, where
-they admit that peer until the rest of the list has arrived.
+at once, because it may remove an admin. Another admin has then signed the removed admin's
+admissions again. Until those new records arrive, the hosts that the removed admin admitted would
+not count as members. So the credentials are kept apart from the list, and admit only that peer
+until the rest of the list has arrived.
 
 Ref: docs/protocol/members.md#credentials, docs/protocol/members.md#changes-of-admins.
 """
@@ -156,7 +157,7 @@ class SignedRoster:
         return msgspec.msgpack.encode(_Credentials(*members.select(found)))
 
     def credentials_of(self, key: bytes) -> bytes:
-        """Encode the credentials of the member with this key. An admin's have no admission."""
+        """Encode the credentials of the member with this key. Admins need no admission in them."""
         member = self.list.owner(key)
         found = [one for one, entry in self.list.entries(Admit) if entry is member]
         return msgspec.msgpack.encode(_Credentials(self.list.signed_admins, tuple(found)))
@@ -202,7 +203,7 @@ class SignedRoster:
 
     @property
     def since(self) -> int:
-        """The epoch in which this host was appointed an admin; 0 if it is not an admin."""
+        """The version (*epoch*) of the list of admins that appointed this host; 0 if no admin."""
         admin = self.list.admin(self.key.public)
         return 0 if admin is None or admin.key in self.list.left else admin.since
 
@@ -313,8 +314,9 @@ class SignedRoster:
         documented = [each for each in invited if each.key in dropped]
         documented += [each for each in gone if each.key not in admitted]
         records = self.signed(Admit, kept, now).records + self.signed(Revoke, revoked, now).records
-        # Someone who stole the admin's key may have signed up to its limit. So spend at most half
-        # of this host's remaining revocations on those that only document.
+        # Someone who stole the admin's key may have signed SIGNED_MAX records, and revoking them
+        # all would exhaust this host's own limit. So spend at most half of this host's remaining
+        # revocations on the optional ones in `documented`.
         records += self._sign(Revoke, documented[: (self.room(Revoke) - len(revoked)) // 2], now)
         rest = tuple(each for each in members.admins.admins if each.key != admin.key)
         by_root = Host(admin.name, admin.nick, admin.key) if revoke else None

@@ -197,7 +197,7 @@ class MemberService:
                 pass
 
     def names(self) -> HostNames:
-        """Return the current names of the listed hosts, and have changed nicknames stored."""
+        """Return the current names of the listed hosts; schedule storing any changed nicknames."""
         assert self.roster is not None
         members, mesh = self.roster.list, self.node.mesh
         if (renamed := HostNames(members, mesh, self._renamed).renamed()) != self._renamed:
@@ -348,7 +348,8 @@ class MemberService:
         roster, mesh = self.roster, self.node.mesh
         if roster is not None and roster.key.public in roster.list.left:
             return True
-        # After a name collision, this host may be a clone. It must not make the original leave.
+        # After a name collision, this host may be a clone with another host's key. Its record of
+        # leaving would end that host's membership too.
         if roster is None or not mesh.is_member or mesh.now() < self._collided_at + _REFUSED_S:
             return False
         change = roster.leave(mesh.options.name, mesh.options.nick)

@@ -150,7 +150,7 @@ def lapsed_admissions(roster: SignedRoster) -> list[Host]:
 def warnings(
     roster: SignedRoster, mesh: Mesh, names: HostNames | None = None
 ) -> Iterator[NodeWarning]:
-    """Yield the warnings about this host's membership, the lock, and lapsed records."""
+    """Yield warnings about this host's membership, locking, and records that no longer count."""
     members, names = roster.list, names or HostNames(roster.list, mesh)
     if not mesh.is_member:
         yield _not_a_member(roster, mesh)
@@ -212,8 +212,8 @@ def warnings(
 def _limits(roster: SignedRoster, own: PeerName) -> Iterator[NodeWarning]:
     for kind, what in RECORD_NAMES.items():
         if (used := SIGNED_MAX - roster.room(kind)) >= _LARGE * SIGNED_MAX:
-            # Removing the admin helps only with admissions. Its successor would have to sign all
-            # the revocations again, and would then be as close to the limit.
+            # Removing the admin helps only with admissions. The admin that takes over would have to
+            # sign all the revocations again, and would then be just as close to the limit.
             shrink = f"; 'weft admin remove {own}' there drops the records of hosts that have left"
             yield NodeWarning(
                 WarningCode.MEMBER_LIST_LARGE,

@@ -102,7 +102,7 @@ def replace_key(files: KeyFiles) -> PrivateKey:
 
 
 def make_next_key(files: KeyFiles) -> PrivateKey:
-    """Make the key that will replace a revoked key after its admission. Raises ConfigError."""
+    """Make the key that replaces a revoked one once the inviter admits it. Raises ConfigError."""
     key = PrivateKey.generate()
     # Store the key first: the inviter may admit it, and the response may then be lost.
     key_files.write(files.next_key, key.to_pem())

@@ -59,8 +59,9 @@ class Token(msgspec.Struct, frozen=True):
     ``addresses`` are IP addresses and ports of the inviter or of other members.
 
     A token of release 0.4 lacks the following fields. ``network`` has the first bytes of the public
-    root key. ``stamp`` is :attr:`MemberList.stamp` of the inviter's list. ``peer`` is the inviter's
-    peer name. ``names`` are further places to dial, as ``HOST:PORT``.
+    root key. ``stamp`` is a digest of all that has ended a membership in the inviter's list
+    (:attr:`MemberList.stamp`). ``peer`` is the inviter's peer name. ``names`` are further places to
+    dial, as ``HOST:PORT``.
     """
 
     inviter: bytes

@@ -11,8 +11,8 @@ must find each other too. So the addresses of neighbours are kept:
 A node with few connections may need more than its neighbours to find all parts of the mesh. So the
 addresses of other peers, which it knows from gossip, are kept too.
 
-A neighbour that is connected in a trusted subnet has a second address, its *fallback*, which is
-dialled whenever its first address is.
+A neighbour that is connected at an address in ``--trusted-subnets`` has a second address outside
+them, its *fallback*. Whenever the first address is dialled, the fallback is dialled too.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class AddressCache:
     def lost(
         self, known: Container[PeerName], now: float, *, alone: bool
     ) -> dict[str, PeerName | None]:
-        """Return the cached addresses to dial, with their peers: those of peers not in ``known``.
+        """Return the cached addresses of the peers that are not in ``known``, each with its peer.
 
         ``alone`` means that no peer is reachable. The previous run's addresses are then included.
         """

@@ -208,7 +208,7 @@ class MeshCore:
                 self._ready.discard(ident)
 
     def bytes_to_send(self, ident: int, now: float) -> bytes:
-        """Return the next bytes of a connection; call this when its socket has taken the last."""
+        """Return a connection's next bytes; call this once its socket took the previous ones."""
         connection = self._connections.get(ident)
         if connection is None:
             return b""
@@ -277,7 +277,8 @@ class MeshCore:
         self.address_cache.forget_peers(roster.former)
         for connection in self.connections():
             peer = connection.peer
-            # The new list may have the peer's key too, but the handshake used the former root key.
+            # If the list has another root key, close the connection even if the list has the peer's
+            # key, because the handshake checked the peer against the former root key.
             if is_other and (peer is None or connection.speaks_keys):
                 self._close(connection, Closure(CloseReason.NOT_A_MEMBER, _OTHER_LIST), now)
             elif peer and (closure := self.keys.refusal(connection, peer.name)):
@@ -294,7 +295,7 @@ class MeshCore:
         else:
             self._close(connection, Closure(CloseReason.JOIN_ANSWERED), now)
 
-    # --- the overlay's side of a connection ------------------------------------------------------
+    # --- the overlay's (data path's) side of a connection ----------------------------------------
 
     def send_overlay_control(
         self, ident: int, overlay: str, kind: int, data: bytes, now: float
@@ -341,7 +342,7 @@ class MeshCore:
     def overlay_silent(
         self, ident: int, now: float, *, silent: bool, held_down: bool = False
     ) -> None:
-        """Withdraw or restore an established connection; see :meth:`SilentLinks.set`."""
+        """Route frames around a connection, or over it again; see :class:`SilentLinks`."""
         if (connection := self._connections.get(ident)) is not None:
             self._silent.set(connection, now, silent=silent, held_down=held_down)
             if silent:
@@ -441,7 +442,7 @@ class MeshCore:
             self._close(connection, connection.end_of_stream(), now)
 
     def detach(self, ident: int) -> None:
-        """Forget an inbound connection that has turned out to be a stream, before its handshake."""
+        """Forget an inbound connection that is meant for frames (see :mod:`.stream_handshake`)."""
         self._connections.pop(ident, None)
         self.newcomers.forget(ident)
         self._timers.cancel(ident)
@@ -500,7 +501,8 @@ class MeshCore:
     def _is_joining(self, peer: PeerName) -> bool:
         """Return whether this node is just joining a thin mesh that ``peer`` is already part of.
 
-        In that case, ``peer`` does not need this node's copy of the topology.
+        In a *thin* mesh, each node connects to only a few peers. If the result is True, ``peer``
+        does not need this node's copy of the topology.
         """
         if not self.thin.is_thin or any(map(self.routes.frame_hop, self.peers.ourself.neighbours)):
             return False

@@ -18,16 +18,18 @@ half. It grows up to six seconds if the dial failed, the passwords differ, or th
 aborted. It grows up to six minutes if the peer refused or closed the connection.
 
 A configured peer is not dialled while the peer that last responded at its address is a neighbour,
-by whichever address. If no peer has responded at that address yet, the address counts as reached if
-a neighbour offers it, or had it in the previous run. It is still dialled like a cached address,
-since it may belong to another host.
+even if that neighbour is connected at another address. If no peer has responded at the configured
+address yet, the address counts as reached if a neighbour announces it as its own, or had it in the
+previous run. Since the address may belong to another host, it is still dialled, but only like a
+*cached* address: one that is remembered from an earlier connection (:mod:`.address_cache`).
 
 At its connection limit, a node dials only the cached addresses of unreachable peers, which heals a
 partition. All other addresses are held back, without a timer, until the node is below the limit.
 The address of a peer that is at its own limit is held back likewise.
 
 For a peer with both IPv4 and IPv6, :mod:`weftnet.mesh.targets` decides which address is dialled
-when. In a thin mesh, :mod:`weftnet.mesh.thin.thin_mesh` chooses the targets instead of discovery.
+when. In a *thin* mesh, where each node connects to only a few peers, the targets are not chosen by
+discovery but by :mod:`weftnet.mesh.thin.thin_mesh`.
 
 Ref: docs/protocol/mesh.md#dialling.
 """
@@ -256,7 +258,7 @@ class Dialer:
         return family_of(addr) in self.families
 
     def lost(self, now: float) -> dict[str, str]:
-        """Return the configured peers that were reached but are long down, with the last error."""
+        """Map each configured peer that was reached, but has long been down, to its last error."""
         found: dict[str, str] = {}
         for text, since in self._down_since.items():
             if (
@@ -391,8 +393,9 @@ class Dialer:
 
         ``cached`` are the addresses of unreachable peers, with their names if those are known.
         ``full`` is the error text of the connection limit, or None below that limit. ``thin`` is
-        None in a full mesh. If ``slow_above`` is not None, dialling starts slowly. That applies to
-        configured peers only if there are more of them than ``slow_above``.
+        None in a full mesh. If ``slow_above`` is not None, connections are limited to FIRST_DIALS
+        at first, and that limit then grows. It applies to configured peers only if there are more
+        of them than ``slow_above``.
         """
         own = list(own)
         valid: set[str] = set()
@@ -448,7 +451,7 @@ class Dialer:
     def _hold_refusing(
         self, waiting: dict[str, Target], valid: set[str], refusing: set[str], now: float
     ) -> None:
-        """Take the addresses of full peers out of ``waiting``, and unblock all other held ones."""
+        """Take peers at their connection limit out of ``waiting``; unblock other held targets."""
         self._unblock((self._held & valid) - refusing, now)
         self._held = refusing
         for addr in refusing:
@@ -509,7 +512,7 @@ class Dialer:
         The topology has only IPv4 addresses, but these are proven to work, even behind NAT. So the
         IPv4 addresses that a peer offers are used only if the topology has none. There is one
         exception. If a peer has trusted subnets, the topology may have only its address in those.
-        So the first of its several IPv4 addresses is used too.
+        So if such a peer offers several IPv4 addresses, the first of them is used too.
         """
         usable = list(filter(self.is_usable, reversed(record.addrs)))
         if not has_proven:
@@ -524,7 +527,7 @@ class Dialer:
         """Return, for each ``valid`` address, the same peer's addresses of the other family.
 
         If datagrams did not reach an address, its substitutes of the other family are first added
-        to ``valid``, and where it applies to ``configured``.
+        to ``valid``. If the address is in ``configured``, they are added there too.
         """
         groups: list[Iterable[str]] = []
         for addr in list(valid):
@@ -583,7 +586,7 @@ class Dialer:
         attempts: list[Attempt] = []
         earliest: float | None = None
         busy = sum(target.state is TargetState.ATTEMPTING for target in self.targets.values())
-        # Handle the leading family first, since its attempts decide when the other family is due.
+        # Handle the preferred IP family first, since its attempts decide when the other one is due.
         for addr, target in sorted(waiting.items(), key=lambda each: self.choice.follows(*each)):
             if (due := self.choice.due(addr, self.targets, now)) is None:
                 continue
@@ -641,7 +644,7 @@ class Dialer:
         return None if target is None else target.peer
 
     def _note_second_addrs(self, own: list[DialerConnection], sought: set[str]) -> set[str]:
-        """Return the ``sought`` addresses that seem to be neighbours'; count them as reached."""
+        """Return the ``sought`` addresses that seem to belong to neighbours; mark them reached."""
         if not sought:
             return set()
         near = {one.peer for one in own}

@@ -1,8 +1,9 @@
 """The detection of another running router that has this node's peer name. Sans-IO.
 
-Topology records with this node's name and another UID also arrive after a restart, from the node's
-previous run. Their versions stop growing, since no router writes new ones. But if another running
-router has the same name, each of the two raises its version above the other's. So its versions grow
+Each run of a router has a random UID. Topology records with this node's name and another UID do not
+prove a duplicate, because after a restart they also arrive from the node's previous run. The
+versions of those records stop growing, since no router writes new ones. But if another running
+router has the same name, each of the two raises its version above the other's. So the versions grow
 for as long as both routers run. Weave Net does not report this fault.
 
 Ref: docs/protocol/mesh.md#peer-registration, docs/protocol/mesh.md#records-about-ourselves.

@@ -57,7 +57,7 @@ class Close:
 
 @dataclass(slots=True, frozen=True)
 class ConnectionAdded:
-    """A new connection to a neighbour, whose overlays may now start.
+    """A new connection to a neighbour, whose overlays (data paths, like ``sleeve``) may now start.
 
     ``key`` is the session key for datagrams. It is None if datagrams are unencrypted, because there
     is neither a password nor host keys, or because both ends trust the path. ``transcript`` is the
@@ -125,7 +125,7 @@ class DirectoryChanged(msgspec.Struct, frozen=True):
 
 
 class NeighbourSuspected(msgspec.Struct, frozen=True):
-    """A neighbour that another peer has found silent, or that has found us silent."""
+    """A neighbour from which another peer gets no more datagrams, or that gets none from us."""
 
     conn: int
     peer: PeerName

@@ -1,7 +1,8 @@
 """The choice, for each connection, between host keys and the earlier protocol. Sans-IO.
 
-A locked network uses only protocol version 3, which has host keys. While a network is unlocked,
-member lists may differ or be missing, so no connection may depend on them:
+A *locked* network accepts only hosts whose key is in the member list. So it uses only protocol
+version 3, which has host keys. While a network is unlocked, member lists may differ or be missing,
+so no connection may depend on them:
 
 - If a dialer's key is refused, or it refuses the other end's key, it dials again at once without
   host keys.

@@ -96,8 +96,8 @@ class Mesh:
     def change_passwords(self, password: bytes, old: bytes | None) -> None:
         """Replace the passwords of an encrypted mesh; abort connections whose peer proved neither.
 
-        A peer that sends no proofs has to dial again. Frames continue meanwhile, since the routers
-        retain an aborted connection.
+        A peer that does not support proofs of a password has to dial again. Frames continue
+        meanwhile, since both routers keep the data path of an aborted connection for a while.
         """
         core = self._core
         assert core.options.password, "encryption begins only with a new run"
@@ -273,7 +273,7 @@ class Mesh:
         """Load the addresses of peers that the previous run stored."""
         self._core.address_cache.load(addrs, fallbacks)
 
-    # --- overlays --------------------------------------------------------------------------------
+    # --- overlays: the data paths, such as sleeve and fastdp -------------------------------------
 
     def prefer_overlay(self, overlay: str, *, encrypted_too: bool) -> None:
         """Offer ``overlay`` first on new connections whose datagrams are unencrypted.

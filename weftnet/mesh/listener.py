@@ -54,7 +54,7 @@ class Listener:
     def __init__(self, address: Address) -> None:
         """Listen on ``address``, an IP address of this host and a port.
 
-        anyio's own listener cannot do this: it fails while the host has no IPv4 address yet.
+        anyio's own listener is not used, since it fails while the host has no IPv4 address yet.
 
         Raises:
             OSError: the address or the port is not available.

@@ -1,8 +1,8 @@
 """The resolution of the peers that the user gives by address or by host name.
 
 A name that does not exist is an error at once. But while the host boots, the resolver may not
-respond yet. Such a peer is kept without an address, and :mod:`weftnet.mesh.outgoing` has its name
-looked up again.
+respond yet. A peer whose lookup gets no response is kept without an address, and
+:mod:`weftnet.mesh.outgoing` requests the lookup again later.
 """
 
 from __future__ import annotations

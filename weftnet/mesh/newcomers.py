@@ -82,8 +82,8 @@ class Newcomers:
         self._timers = timers
         self._out = out
         self._is_recursive = is_recursive
-        #: The inbound connections that are in their handshake, undecided or guests, each with the
-        #: host that it counts against.
+        #: The inbound connections that are not admitted, each with the host that it counts against.
+        #: They are in their handshake, await a decision, or are guests that only get the topology.
         self._unadmitted: dict[int, str] = {}
         #: For each new connection that waits for the probe of an old one, the old one's number.
         self._undecided: dict[int, int] = {}
@@ -136,7 +136,8 @@ class Newcomers:
         if (refused := self._refusal(connection, features)) is not None:
             self._core.close(connection, refused, now)
             if refused.reason is CloseReason.OURSELF:
-                # Close the other end too. It is also ours, and would not learn the reason.
+                # This node has dialled itself. Close the connection's other end too, which would
+                # otherwise not learn the reason.
                 for other in list(self._core.connections.values()):
                     if other.conn_id == features.conn_id and not other.registered:
                         self._core.close(other, refused, now)
@@ -156,7 +157,7 @@ class Newcomers:
         self._admit(connection, features, now)
 
     def decide(self, now: float) -> None:
-        """Admit or refuse the connections whose predecessor has responded or closed."""
+        """Decide on each waiting connection once the old one, probed for it, responds or closes."""
         for ident, probed in list(self._undecided.items()):
             connection = self._core.connections.get(ident)
             other = self._core.connections.get(probed)

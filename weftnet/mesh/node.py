@@ -4,6 +4,9 @@
 acts on its events. The writer asks the core for more bytes only when a socket has taken the last
 ones. So a slow neighbour gets merged gossip, and costs no extra memory.
 
+The mesh port also accepts *streams*: TCP connections for frames, whose dialer presents a *ticket*
+(:mod:`weftnet.mesh.stream_handshake`).
+
 Events that this module does not handle go to the owner's ``handler``. They are delivered in order,
 on the event loop's thread.
 

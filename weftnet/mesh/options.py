@@ -27,13 +27,13 @@ class MeshOptions(MeshSettings):
     node with a password requires a version that encrypts the introduction, and a node without a
     password speaks any version.
 
-    ``overlays`` are this node's overlays in order of preference. ``features`` are further keys for
-    its introduction. Connections are numbered from ``first_conn`` on. ``short_id`` is the first
-    short ID to claim, or None for a random one.
+    ``overlays`` are this node's data paths in order of preference. ``features`` are further keys
+    for its introduction. Connections are numbered from ``first_conn`` on. ``short_id`` is the first
+    short ID (the peer's number in VXLAN datagrams) to claim, or None for a random one.
 
     Besides ``conn_limit`` connections, there are at most ``handshakes_max`` inbound and
-    ``dials_max`` outbound connections that are not admitted yet. The mesh is thin if it has more
-    than ``full_mesh_limit`` peers; with a limit of 0 it is never thin.
+    ``dials_max`` outbound connections that are not admitted yet. With more than ``full_mesh_limit``
+    peers the mesh is *thin*: each node connects to only a few. With a limit of 0 it is never thin.
     """
 
     name: PeerName

@@ -35,7 +35,8 @@ _FEW_CONNECTIONS: Final = 8
 #: Delay between gossip and the next evaluation while all peers are neighbours.
 _NOTHING_TO_DIAL_S: Final = 2.0
 #: Delay between gossip and the next evaluation in a thin mesh, if only other peers' connections
-#: have changed. Such a change rarely affects a successor.
+#: have changed. Such a change rarely affects the *successors*, the few peers that this node
+#: connects to in a thin mesh (:mod:`weftnet.mesh.thin.thin_mesh`).
 _SAME_PEERS_S: Final = 1.0
 
 

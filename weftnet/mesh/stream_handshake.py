@@ -4,8 +4,9 @@
     dialer      HEADER ticket
     acceptor    ACCEPTED
 
-Each end waits for the other end's part. So neither control process reads a byte that is meant for
-its router process, to which it then passes the socket.
+The *ticket* identifies the stream to the acceptor. Each end's control process performs the
+handshake, and then passes the socket to its router process. Each end waits for the other end's part
+before it sends more, so neither control process reads a byte that is meant for the router.
 
 Ref: docs/protocol/paths.md#opening-a-stream.
 """

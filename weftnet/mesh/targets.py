@@ -3,7 +3,8 @@
 *Discovery* finds the addresses at which other peers reach the peers that this node is not connected
 to. These addresses are in the topology records, which list tens of thousands of connections in a
 large mesh. So each address of a record is parsed only once, and records are read only after a
-change. In a thin mesh, only the addresses of a few peers are looked up, and nothing is cached.
+change. In a *thin* mesh, where each node connects to only a few peers, only the addresses of those
+few are looked up, and nothing is cached.
 
 A peer is *full* if it has refused a connection because of its connection limit. It counts as full
 until its record shows fewer connections. Each refused connection changes this node's record, after
@@ -11,10 +12,11 @@ which all nodes recalculate their routes. So a full peer is not dialled again wh
 through other peers.
 
 A peer may have both IPv4 and IPv6. Its addresses of the two families are *rivals*, and one family
-*leads*. That is IPv4, since legacy peers see only IPv4 connections, unless datagrams did not reach
-the peer over IPv4. The other family *follows*: it is dialled after an attempt of the leader has
-failed, or has had no response for 0.3 s (as in RFC 8305). The follower is never dialled by its own
-timer alone. Otherwise chance would decide by which family a returning peer is reached.
+*leads*. The leader is normally IPv4, since Weave Net and releases before 0.3.0 see only IPv4
+connections. IPv6 leads if datagrams did not reach the peer over IPv4. The other family *follows*:
+it is dialled after an attempt of the leader has failed, or has had no response for 0.3 s (as in
+RFC 8305). The follower is never dialled by its own timer alone. Otherwise chance would decide by
+which family a returning peer is reached.
 
 Ref: docs/protocol/mesh.md#dialling, docs/protocol/mesh.md#choice-of-targets,
 docs/protocol/mesh.md#connection-limit, docs/protocol/mesh.md#choice-of-the-family.

@@ -91,7 +91,7 @@ class MeshSocket(asyncio.BufferedProtocol):
             return
         if self._dead_check is None and (silent_s := self.silent_s()) > KEEP_ALIVE_S[0] + 1:
             # The host has missed a keep-alive probe. This write would restart the kernel's
-            # time-out, so end the connection at the original deadline.
+            # time-out, so set a timer that ends a dead connection at the original deadline.
             wait_s = max(DEAD_HOST_S - silent_s, 0) + 1
             self._dead_check = self._loop.call_later(wait_s, self._end_if_dead)
         self._transport.write(data)

@@ -1,10 +1,10 @@
 """The moving of connections into the trusted subnets, and out of them when they fail. Sans-IO.
 
-If a neighbour is connected by another path, this node dials it at its addresses in the trusted
-subnets. The rule for duplicate connections then keeps the new connection if both ends trust it.
-Such an address is only a hint. It may be unreachable, or belong to another machine at a site that
-uses the same private subnet. So the present connection stays open meanwhile, and a failure causes
-no warning.
+In a *trusted subnet* (``--trusted-subnets``), hosts exchange frames unencrypted. If a neighbour is
+connected by another path, this node dials it at its addresses in the trusted subnets. The rule for
+duplicate connections then keeps the new connection if both ends trust it. Such an address is only a
+hint. It may be unreachable, or belong to another machine at a site that uses the same private
+subnet. So the present connection stays open meanwhile, and a failure causes no warning.
 
 When datagrams are lost in a trusted subnet, the neighbour is dialled at a *fallback*, which is one
 of its other addresses. That attempt repeats the ID of the failing connection, and so replaces it.

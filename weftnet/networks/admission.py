@@ -94,7 +94,8 @@ def admit(
 def default_gateway(custom: IPv4Network) -> IPv4Address | None:
     """Return the default gateway of a custom subnet; None if the subnet is too small for one.
 
-    It is the first host address, as on a runtime's bridge network, since users' files rely on that.
+    It is the first host address, as on a runtime's bridge network. Users' configuration files rely
+    on that address.
     """
     return custom[1] if custom.prefixlen < _PREFIX_LEN_MAX else None
 

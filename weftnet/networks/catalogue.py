@@ -105,8 +105,8 @@ class Catalogue:
 
         An open network wins over an isolated one, and otherwise the older network wins.
         """
-        # A node of an earlier release joins a network with the same creation time, but drops its
-        # IPv6 subnet. The variant with the IPv6 subnet must win.
+        # A node of an earlier release that joins a network copies its creation time, but drops its
+        # IPv6 subnet. That makes two networks of equal age. The one with the IPv6 subnet must win.
         ranked = sorted(
             self.claims, key=lambda one: (one.isolated, self.created(one), not one.subnet6, one)
         )
@@ -193,8 +193,9 @@ class Catalogue:
             known.append(Range(network.subnet.range.end - 1, network.subnet.range.end))
             for start, end in known:
                 foreign.remove(start, min(end, network.subnet.range.end))
-            # The ranges of a conflicting network are foreign. During a partition, both networks may
-            # have borrowed addresses from the same share of the ring.
+            # The ranges of a conflicting network are foreign, even if they were removed above.
+            # During a partition, both networks may have borrowed addresses from the same part of
+            # the ring.
             foreign = foreign.joined(
                 RangeSet(self._of_rivals(network)).clipped(network.subnet.range)
             )

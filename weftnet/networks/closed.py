@@ -18,7 +18,10 @@ from weftnet.networks.service import NetworkService
 
 
 class ClosedAddresses:
-    """The ring addresses of these containers on all hosts. ``changed`` is emitted on a change."""
+    """The addresses of these containers on all hosts, in the IPv4 form that the IPAM ring records.
+
+    ``changed`` is emitted on a change.
+    """
 
     def __init__(self, service: NetworkService, default_subnet: IPv4Network) -> None:
         self.addresses: frozenset[IPv4Address] = frozenset()

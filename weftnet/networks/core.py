@@ -17,6 +17,9 @@ This package uses these terms:
 - If networks conflict in name or subnet, one is the *winner*. A *loser* takes no new containers.
 - An *earlier* node knows no networks: it runs an earlier release or Weave Net. While there is such
   a node, a host *remembers* each open network that it removes, since that node may still have it.
+- The *ring* is IPAM's table of which peer owns which part of the address range. A *custom subnet*
+  lies outside that range. A block of the range, its *slot*, represents the subnet's *window* in the
+  ring (:mod:`weftnet.base.custom_subnets`).
 
 Ref: docs/protocol/networks.md.
 """
@@ -127,8 +130,8 @@ class LocalUsage:
                 del self._interfaces[addr]
         if addresses:
             self._attached[key] = addresses
-        # An IPv4 and an IPv6 address can have the same ring address. IPv4 is listed first, and its
-        # prefix length must win, so go through the list backwards.
+        # An interface's IPv4 and IPv6 address can correspond to the same address in the ring. IPv4
+        # is listed first, and its prefix length must win, so go through the list backwards.
         for addr, prefix_len in reversed(addresses):
             self._interfaces[addr] = key, subnet_of(addr, prefix_len)
         return self._classify(addr for addr, _ in (*before, *addresses))
@@ -500,6 +503,7 @@ class NetworkCore:
             self._earlier_ranges_changed()
         if self._dispossessed:
             # If 'weft rmpeer' ran on an earlier node, it has removed the peer only from the ring.
+            # So this node deletes that peer's records.
             self._dispossessed = {
                 peer
                 for peer in self._dispossessed & self.table.origins(durable=True)
@@ -564,7 +568,8 @@ class NetworkCore:
             if (subnet := self.catalogue.update(host, each, exists=exists)) is not None:
                 self._stale_subnets.add(subnet)
                 if isinstance(each, Claim) and not self._needs_ranking:
-                    # While there is a conflict, any claim matters: its description names the hosts.
+                    # During a conflict, rank again after any claim, because the conflict's
+                    # description names the hosts.
                     is_needed = host == self.name or bool(self.catalogue.lost_to)
                     self._needs_ranking = is_needed or self.catalogue.standing(each) != standing
 

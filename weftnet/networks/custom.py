@@ -2,7 +2,7 @@
 
 This module keeps the node's address plan up to date with these subnets. It also checks for address
 conflicts in them, which the IPAM ring cannot prevent. :mod:`weftnet.base.custom_subnets` defines
-the terms *slot* and *window*.
+the terms *slot* and *window*. A *ring address* is an address of the range, as the ring records it.
 
 Ref: docs/protocol/networks.md#custom-subnets.
 """

@@ -85,7 +85,7 @@ class NetworkService:
         self._saved_earlier = stored.earlier
         self._saved = Notification()
         self._has_mesh_started = False
-        #: The owner of each token of the ring, to detect which changes move a range.
+        #: The owner of each range of the ring, by its first address, to detect when a range moves.
         self._tokens: dict[int, int] = {}
         space = Space(cidr_of(addresses.universe), cidr_of(addresses.default_subnet))
         has_path = (lambda _: False) if node is None else node.has_path
@@ -272,6 +272,7 @@ class NetworkService:
         self._has_mesh_started = True
         if self._node is not None:
             # The previous run may have ended before it received its share of a network's subnet.
+            # So request the missing shares again.
             self._node.ipam.allocator.shares.renew()
         self._work.set()
 
@@ -294,7 +295,7 @@ class NetworkService:
             await self._work.wait(None if deadline == math.inf else deadline - self._mesh.now())
 
     async def until_stored(self) -> None:
-        """Wait up to STORED_S until all records are stored, so that status survives a crash."""
+        """Wait up to STORED_S until all records are stored, so a crash loses none that we show."""
         with anyio.move_on_after(STORED_S):
             while not self._saver.last_error and (self._is_unsaved() or self._writing.locked()):
                 self._saver.request()

@@ -20,7 +20,8 @@ from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.ring.ring import Ring
 
 PREFIX_LEN: Final = 22
-#: The slot of a custom subnet is as large as the subnet, but no larger than this prefix length.
+#: A *custom subnet* lies outside the address range, and a block of the range, its *slot*,
+#: represents it in the IPAM ring. The slot is as large as the subnet, but at most a /20.
 _SLOT_PREFIX_LEN: Final = 20
 #: A small address range is divided into 16 subnets, but into none smaller than a /29.
 _SLOT_BITS: Final = 4
@@ -107,7 +108,8 @@ def choose(
             bool(ring) and available.count_in(where) < size // 2,
             space.default != space.universe and default.overlaps(where),
             # A node that knows no networks allocates addresses of the default network from its
-            # ranges, and does not report them as foreign addresses.
+            # ranges, and does not report them. So other nodes could not tell these addresses from
+            # those of the new network's containers.
             of_earlier.count_in(where) > 0,
             busy.count_in(where) > 0,
         )
@@ -130,9 +132,9 @@ def _slots(name: str, universe: Cidr, length: int) -> Iterator[Cidr]:
 def _first_allocations(ring: Ring, default: Range, size: int) -> Iterator[Range]:
     """Yield the addresses that each peer allocates first for the default network.
 
-    These are at the start of the peer's first large range. Small ranges are shares of named
-    networks, and are skipped. Otherwise the share of the first host that creates a network would
-    make a second host choose another subnet for the same name.
+    These are at the start of the peer's first large range. Small ranges are the peer's parts of
+    named networks' subnets, and are skipped. Otherwise, once one host had created a network and got
+    its part of the subnet, a second host would choose another subnet for the same name.
     """
     yield Range(default.start, default.start + 1)
     pieces: dict[int, list[Range]] = {}

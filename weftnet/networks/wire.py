@@ -32,7 +32,7 @@ NO_WINDOW: Final = Cidr(0, 0)
 
 
 class Kind(enum.IntEnum):
-    """The kinds of records. Claims and usages are durable; endpoints expire with their host."""
+    """The kinds of records. Claims and usages stay while their host is down; endpoints expire."""
 
     CLAIM = 1
     USAGE = 2

@@ -241,7 +241,7 @@ class Allocator:
         return ring_name(self._context.state.ring.seeds)
 
     def prescribe_ring(self, name: str) -> None:
-        """Name the ring that this node adopts in place of any separately seeded ring.
+        """Name the ring that this node adopts if its own ring was seeded separately from that one.
 
         If ``name`` is "", two nodes with different rings decide by themselves which ring survives.
         """
@@ -316,7 +316,7 @@ class Allocator:
 
     @property
     def contested(self) -> Collection[int]:
-        """The host's own addresses that containers have asked for.
+        """The host's own addresses in isolated networks that containers have asked for.
 
         For each address, the caller must either free it or call :meth:`keep`.
         """
@@ -372,8 +372,8 @@ class Allocator:
         """Set the addresses that Kubernetes Leases grant to this node.
 
         A claim of such an address succeeds without the consent of its owner in the ring. If the
-        address maps to True, it is still requested from its owner afterwards, for the sake of peers
-        that do not read Leases.
+        address maps to True, it is still requested from its owner afterwards, so that peers that do
+        not read Leases learn that the address is taken.
         """
         if leased != self._context.state.leased:
             self._context.state.leased = leased
@@ -451,7 +451,7 @@ class Allocator:
         self._retry_if(self._peer_states.on_state(data, None, now), now)
 
     def on_delta(self, source: PeerName, data: bytes, now: float, *, is_unicast: bool) -> None:
-        """Handle a delta that ``source`` has sent or broadcast, or its digest."""
+        """Handle ring entries (a *delta*) or a ring digest that ``source`` sent or broadcast."""
         self._donations.note_message_from(int(source))
         if len(data) == DIGEST_LEN and data == self.encode_digest():
             return
@@ -518,7 +518,7 @@ class Allocator:
         self._retry_if(is_due, now)
 
     def _end_hold_down(self, now: float) -> None:
-        """End the hold-downs that are due; serve waiting peers first, and then local requests."""
+        """Release ranges whose :mod:`.hold_down` is over; serve peers first, then this host."""
         requests = self._context.hold_down.expire(now)
         if requests is None:
             return

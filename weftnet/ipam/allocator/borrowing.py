@@ -59,7 +59,7 @@ def _of_lenders(
         if entry.peer in lenders and entry.free and piece.overlaps(pool):
             run = Range(max(piece.start, pool.start), min(piece.end, pool.end))
             used = max(piece.size - entry.free, 0)
-            # If the piece extends beyond the subnet, its count includes other networks' addresses.
+            # If the piece extends beyond the subnet, `used` also counts other networks' addresses.
             runs.append((run, used if subnet.covers(piece) else min(used, run.size // 3)))
     for run, used in sorted(runs, key=lambda one: one[1] - one[0].size):
         # Predict the order in which the owner allocates. In an `ip_range` that order is ascending.

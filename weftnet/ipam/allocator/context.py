@@ -28,7 +28,7 @@ class AddressState(NamedTuple):
     - ``piece`` is the address's piece of the ring; ``owner`` and ``nick`` identify its owner.
     - ``user`` is the nickname of a reachable peer that uses the address without owning it.
     - ``used`` are the addresses of the same /24 that this node has allocated.
-    - ``cooling_down`` are the addresses of the same /24 that are in their cooldown on this node.
+    - ``cooling_down`` are those of the same /24 that this node freed recently (:mod:`.cooldown`).
     """
 
     piece: Range
@@ -108,7 +108,8 @@ class Context(msgspec.Struct):
     def usable_in(self, subnet: Range) -> int:
         """Count this node's free addresses in a subnet that it can allocate without restriction.
 
-        Addresses that are excluded, reserved, fixed or in their cooldown do not count.
+        These do not count: addresses that :meth:`excluded_from` returns, reserved addresses,
+        addresses whose last use began with a claim, and recently freed ones (:mod:`.cooldown`).
         """
         avoided = self.excluded_from(subnet).joined(self.state.fixed.ranges.clipped(subnet))
         avoided = avoided.joined(
@@ -152,7 +153,7 @@ class Context(msgspec.Struct):
         return self.seed_if_decided(now)
 
     def hold_down_new_ring(self, now: float) -> None:
-        """Hold down our part of a new ring, so that other hosts can claim what they use."""
+        """Delay allocation from our part of a new ring, so that hosts can claim what they use."""
         if self.options.stale_s and self.peers.known:
             owned = self.state.ring.owned_joined(self.state.peer)
             self.hold_down.begin(owned, now + NEW_RING_S)

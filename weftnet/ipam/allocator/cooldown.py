@@ -2,8 +2,8 @@
 
 Other nodes may still attribute the address to the pod that had it. The quarantine of
 :mod:`weftnet.ipam.allocator.space` is not enough for that case, because it neither survives a
-restart nor prevents a donation to another peer. The cooldown is only a hint, so a rollback does not
-undo its changes.
+restart nor prevents a donation to another peer. The cooldown is only a hint, so it is not restored
+when the allocator rolls back a failed commit.
 
 Ref: docs/protocol/addresses.md#cooldown.
 """

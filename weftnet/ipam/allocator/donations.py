@@ -36,7 +36,8 @@ REFILL_S: Final = 0.5
 REFILL_SINGLE_S: Final = 0.02
 #: The minimum interval between log lines saying that no peer has free addresses.
 LOG_INTERVAL_S: Final = 60.0
-#: Number of free addresses that a node keeps in each of its networks while another peer has more.
+#: A node keeps this number of free addresses in each of its networks, and denies requests for them
+#: while a third peer has more free addresses to donate.
 RESERVE: Final = 4
 #: A peer that repeats a denied request within this time has found no other donor.
 _REPEAT_S: Final = 3 * REQUEST_TIMEOUT_S
@@ -60,8 +61,8 @@ class Donations:
         self._refused: dict[tuple[Range, int], float] = {}
         #: Address → the owner that denied our claim for it.
         self.denied: dict[int, int] = {}
-        #: The requests that were denied to keep a reserve, each with the time until which a
-        #: repetition is granted.
+        #: The requests that were denied to keep a reserve, by peer and range. If the peer repeats
+        #: its request before the given time, the request is granted.
         self._deferred: dict[tuple[int, Range], float] = {}
         self._buckets: dict[tuple[int, bool], float] = {}
         self._logged_no_donor: dict[Range, float] = {}
@@ -164,7 +165,7 @@ class Donations:
         return bool(overdue)
 
     def topology_changed(self) -> None:
-        """Forget the missing responses of peers that have left, so that they can return afresh."""
+        """Forget that departed peers failed to respond, so that they are not lost on returning."""
         for peer in {*self._awaited, *self._silent} - self._context.peers.known.keys():
             self.note_message_from(peer)
 
@@ -295,7 +296,7 @@ class Donations:
         """Return the range to donate to a peer, or None.
 
         An address that peers announce as in use is normally not donated. But if only the requesting
-        peer uses the address, that peer gets it, unless the address is in hold-down.
+        peer uses the address, that peer gets it, unless the address is in :mod:`.hold_down`.
         """
         if wanted.size > 1:
             return self._block_for(source, wanted, now)
@@ -308,8 +309,9 @@ class Donations:
     def _block_for(self, source: int, wanted: Range, now: float) -> Range | None:
         """Choose a donation outside of other networks and reserved ranges.
 
-        Fixed addresses, addresses in their cooldown and the last ``RESERVE`` addresses of a network
-        are donated only if the requesting peer has no better donor.
+        Three kinds of address are donated only if the requesting peer has no better donor: those
+        whose last use began with a claim (*fixed* ones), recently freed ones (:mod:`.cooldown`),
+        and the last ``RESERVE`` addresses of a network.
         """
         context, state = self._context, self._context.state
         others, network = context.subnets.others_in(wanted), context.subnets.around(wanted)
@@ -317,8 +319,8 @@ class Donations:
         kept = others.joined((*state.fixed.ranges.clipped(wanted), *state.cooldown.at(now)))
         is_member = network is not None and state.name in network.hosts
         if network is not None and not is_member and state.space.first_used([wanted]) is None:
-            # Donate a whole free run. That adds no tokens to the ring when other hosts reuse the
-            # subnet of an earlier network.
+            # Donate a whole run of free addresses, not half of it. When other hosts reuse the
+            # subnet of an earlier network, such a donation adds no entries to the ring.
             runs = state.space.spare_runs(wanted, kept)
             block = max(runs, key=lambda run: run.size, default=None)
         else:

@@ -11,9 +11,9 @@ from seeding a separate ring by itself:
 - If the user's number gives a quorum of one although there are configured peers, the node waits
   until such a peer votes or some time has passed. Start scripts for Kubernetes cause this case,
   because they do not count the node itself (docs/protocol/addresses.md#quorum).
-- If the number is guessed, all reachable participants are counted too for the first
-  ``REACHABLE_S``. The first node of a cluster has no configured peers, and would otherwise decide
-  alone while the other nodes agree without it.
+- If the number is guessed, all reachable peers that allocate addresses (*participants*) are counted
+  too, for the first ``REACHABLE_S`` seconds. The first node of a cluster has no configured peers,
+  and would otherwise decide alone while the other nodes agree without it.
 - If the number is guessed and the node found addresses in use at its start, it waits for peers even
   if none is configured. The node was part of a network before, so its peers will connect, and the
   first of them probably has a ring.
@@ -186,7 +186,7 @@ class Election:
         return self.elector and bool(self.paxos.known) and self.paxos.think()
 
     def seeds(self) -> tuple[int, ...] | None:
-        """Return the agreed seeds; None before there is a consensus."""
+        """Return the peers among which the range is to be divided; None before a consensus."""
         found = self.paxos.consensus()
         return None if found is None or not found[1] else seeds_of(found[1])
 

@@ -101,7 +101,7 @@ class EventBuffer:
     def send_state(self, peer: PeerName | None, ranges: list[Range] | None = None) -> None:
         """Send our state to one peer or to all, at most once in a batch.
 
-        With ``ranges``, peers that read deltas get only these parts of the ring.
+        With ``ranges``, peers that accept parts of the ring (*deltas*) get only these parts.
         """
         if (message := self._open.states.get(peer)) is None:
             message = self._open.states[peer] = _StateFor(peer)

@@ -1,10 +1,11 @@
 """A hold-down keeps free addresses from being allocated while another host may still use them.
 
-A range is *held down* for a few seconds if this node got it by a take-over, from a host that
-leaves, or from an old state file. Another host may have taken over the same range at the same
-moment, may have been granted the range since, or may run containers with addresses in it. During
-the hold-down such hosts send their rings and claim the addresses that they use. Only afterwards
-does this node allocate or donate from the range. Peers' requests for it are deferred until then.
+A range is *held down* for a few seconds if this node took it over from a dead peer, got it from a
+host that leaves, or owns it according to an old state file. Another host may have taken over the
+same range at the same moment, may have been granted the range since, or may run containers with
+addresses in it. During the hold-down such hosts send their rings and claim the addresses that they
+use. Only afterwards does this node allocate or donate from the range. Peers' requests for the range
+are deferred until then.
 
 Addresses that other hosts announce as in use (:mod:`weftnet.ipam.allocator.outside`) are likewise
 neither allocated nor donated, for as long as they are announced.
@@ -22,8 +23,8 @@ from weftnet.ipam.rangeset import RangeSet
 
 #: The hold-down time: a few round trips, and one retry by a peer whose message was lost.
 HOLD_DOWN_S: Final = 5.0
-#: The remaining hold-down of ranges from an old state file once a peer's ring has arrived: peers
-#: claim the addresses that they use as soon as they are connected.
+#: When a peer's ring arrives, the hold-down of ranges from an old state file is cut to this time.
+#: That is enough, because peers claim the addresses that they use as soon as they are connected.
 AFTER_RING_S: Final = 1.0
 #: The hold-down of a newly seeded ring: the other hosts may have had a ring before, and lost their
 #: state.

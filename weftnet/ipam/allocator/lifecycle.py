@@ -244,7 +244,7 @@ class Lifecycle:
     def shutdown(self, request: int, now: float, *, persistent: bool) -> None:
         """Stop allocating, and hand all of our ranges to another peer soon.
 
-        With ``persistent`` the node stays drained across restarts, until :meth:`resume`.
+        With ``persistent`` the node allocates nothing even after a restart, until :meth:`resume`.
         """
         context = self._context
         if persistent:

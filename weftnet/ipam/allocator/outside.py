@@ -23,9 +23,10 @@ A message, big-endian, is the whole list of one peer::
     | form 1 | process run, 64 | number, 64      | address, 32     | …      ascending, unique
     +--------+-----------------+-----------------+-----------------+----
 
-The first byte gives the message's form. Form 3 lists the IPv6 addresses that users have chosen and
-that have no ring address, with 128 bits each. A process sends form 3 only if it has had such an
-address, and earlier releases ignore it. A peer that leaves sends the single byte 2.
+The first byte gives the message's form. Form 1 lists IPv4 addresses. Form 3 lists, with 128 bits
+each, the IPv6 addresses that users have chosen and that have no *ring address*, that is, no
+corresponding IPv4 address in the ring. A process sends form 3 only if it has had such an address,
+and earlier releases ignore it. A peer that leaves sends the single byte 2.
 
 "Process run" is the random ID of the sender's process, and "number" is a sequence number: of two
 lists from one process, the list with the higher number is newer. A list is repeated every minute,
@@ -224,8 +225,9 @@ class OutsideLists:
         self._announce_at = (
             now + ANNOUNCE_S * self._rng.uniform(0.9, 1.1) if self._announced else None
         )
-        # Do not start the pause for a list that reaches no peer, as at the node's start. The pause
-        # would delay the next list until after a peer's hold-down has ended.
+        # Do not start the pause of SPACING_S after a list that reaches no peer, as at the node's
+        # start. The next list would come too late: a peer's hold-down would have ended, and that
+        # peer could allocate an address that is in use here.
         if self._peers.known:
             self._new_peer_list_from = now + SPACING_S
 

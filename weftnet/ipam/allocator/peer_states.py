@@ -1,5 +1,8 @@
 """This module processes the rings, deltas and election votes that other peers send.
 
+A *delta* is a few entries of a ring. A ring's *seeds* are the peers among which the range was first
+divided, so two rings with different seeds were initialised separately.
+
 A peer's ring is accepted even if it takes away addresses that are in use on this host, because the
 peer that changed the ring last knows more than an old state file does. The containers keep their
 addresses, and this node claims each address from its new owner. Weave Net instead refuses such a

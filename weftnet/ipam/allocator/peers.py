@@ -38,7 +38,7 @@ class PeerRegistry:
         self._gossiped: dict[int, str] = {}
         #: Those peers in ``_gossiped`` whose nickname comes from the topology.
         self._seen: set[int] = set()
-        #: Peers that are about to leave, with the process run in which they announced it.
+        #: Peers that are about to leave, each with the ID of the process that announced this.
         self._leaving: dict[int, int] = {}
 
     def set_topology(self, peers: Iterable[KnownPeer], owners: set[int]) -> bool:
@@ -124,7 +124,7 @@ class PeerRegistry:
         return len(self.known.keys() & self._gossiped.keys())
 
     def is_live(self, node: NodeId) -> bool:
-        """Return whether a participant of the election exists, with the same process run."""
+        """Return whether a voter is still in the mesh, and has not restarted since it voted."""
         found = self.known.get(node.name)
         return node == self._node or (found is not None and found.uid == node.uid)
 

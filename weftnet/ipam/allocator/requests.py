@@ -51,7 +51,8 @@ ANONYMOUS: Final = "_"
 #: Maximum number of attempts to claim an address from an unreachable owner. The attempts are
 #: REQUEST_TIMEOUT_S apart.
 _TRIES_MAX: Final = 5
-#: Minimum time that an allocation waits for a donation before it takes an address in its cooldown.
+#: Minimum time that an allocation waits for a donation before it takes a recently freed address
+#: (see :mod:`.cooldown`).
 _DONOR_WAIT_S: Final = 1.0
 #: If the ring has this many entries, addresses with a Kubernetes Lease are only announced, and not
 #: requested from their owners. Each request may add two entries, and entries are never removed.
@@ -255,8 +256,8 @@ class Requests:
         )
         if (network := self._context.subnets.around(where)) is not None:
             whole = subnet_of(network)
-            # Avoid the addresses that users like to choose. In an `ip_range` that is unnecessary,
-            # because an `ip_range` is meant for automatic addresses.
+            # Avoid the addresses that users like to choose. That is unnecessary in an `ip_range`,
+            # the part of a subnet that the user has set aside for automatic addresses.
             if subnet == whole or ident == NETWORK_IDENT:
                 first = unlikely_fixed([Range(addr, addr + 1) for addr in given], whole.range)
                 free = state.space.fresh_runs(where, now, avoided)
@@ -410,7 +411,7 @@ class Requests:
         return True
 
     def keep(self, addr: int, reason: str, now: float) -> None:
-        """Refuse all claims of a contested address, because the host cannot give it up."""
+        """Refuse all claims of one of the host's own addresses, which the host cannot give up."""
         self._donations.end_contest(addr, now)
         for pending in list(self.claims.values()):
             if pending.cidr is not None and pending.cidr.addr == addr:

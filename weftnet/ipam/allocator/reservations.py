@@ -19,8 +19,8 @@ class Reservations:
     """A set of reserved ranges, which may overlap.
 
     Unless the reservations are ``exclusive``, a request for a subnet that lies inside a reserved
-    range is still served from that range. Nodes that do not use Leases allocate the addresses of a
-    Kubernetes namespace in this way.
+    range is still served from that range. A node that does not use Kubernetes Leases makes such a
+    request to give a pod one of the addresses that are reserved for the pod's namespace.
     """
 
     def __init__(self, ranges: Iterable[Range] = (), *, exclusive: bool = False) -> None:

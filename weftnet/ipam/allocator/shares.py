@@ -25,7 +25,8 @@ from weftnet.ipam.options import Mode
 #: factor is generous, because each donation may add two entries to the ring.
 _FACTOR: Final = 4
 _REQUESTS_MAX: Final = 4
-#: Minimum number of free addresses in the default subnet that a peer must have to be asked early.
+#: A part of the default subnet is requested in advance only from a peer that has at least this
+#: number of free addresses there.
 _SPARE_MIN: Final = 64
 _LEFT_MAX: Final = 1024
 
@@ -44,7 +45,7 @@ class Shares:
         self._pools: dict[Range, set[Range]] = {}
         #: Maps the subnet of each network of this host to its number of foreign addresses.
         self._foreign: dict[Range, int] = {}
-        #: The subnets whose foreign addresses are requested at the next tick.
+        #: The subnets whose foreign addresses are requested at the allocator's next periodic tick.
         self._incomplete: set[Range] = set()
         #: The subnets of this host's former networks, the oldest first.
         self._left: dict[Range, None] = {}
@@ -86,8 +87,9 @@ class Shares:
     def tick(self) -> None:
         """Schedule requests for foreign addresses, which a node of an earlier release may own.
 
-        This waits for a tick, because a joining host gets its share before its record of the
-        network arrives here. Until then, its share looks foreign.
+        The requests wait for a tick because of hosts that are just joining the network. Such a host
+        gets its share before this node learns that the host has the network. Until then, that share
+        looks foreign.
         """
         for subnet in filter(self._foreign.get, self._incomplete):
             self.wanted.setdefault(subnet, 1)
@@ -119,9 +121,10 @@ class Shares:
                 free = context.free_of_peers(where)
                 rich = {peer for peer, count in free.items() if count > limit}
                 if sent:
-                    # Also ask peers that do not have the network. Our first request arrives before
-                    # the record of a new network, so its donor keeps half of the subnet. The
-                    # network would then depend on a host that is not part of it.
+                    # Also ask peers that do not have the network. Our first request reached its
+                    # donor before the record of the new network did, so the donor kept half of the
+                    # subnet. Without this request, the network would depend on a host that is not
+                    # part of it.
                     others = free.keys() - set(map(int, network.hosts))
                     rich.update(filter(context.peers.reachable, others))
                 if not rich or sent == _REQUESTS_MAX:

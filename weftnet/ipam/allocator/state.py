@@ -37,7 +37,8 @@ _NO_CHANGE: Final = IpamChange()
 _NOWHERE: Final = Range(0, 0)
 #: Maximum number of blocks that are compared to choose a donation. Fragmented space has many more.
 _BLOCKS_MAX: Final = 256
-#: Maximum number of fixed addresses that are remembered: twice the number of ports of a bridge.
+#: Maximum number of FixedAddresses that are remembered: twice the number of interfaces that a Linux
+#: bridge can have.
 FIXED_MAX: Final = 2048
 
 
@@ -114,7 +115,7 @@ class LocalState:
         self._owed_tokens: set[int] = set()
         #: The value of ``drained`` that still has to be written to the store, or None.
         self.owed_drained: bool | None = None
-        # Maps a piece's token to the change of its free count since the last seal.
+        # Maps a piece's first address (its *token*) to the change of its free count since `seal`.
         self._touched: dict[int, int] = {}
         # True if the free addresses of all our pieces have to be counted again.
         self._touched_all = False
@@ -149,8 +150,9 @@ class LocalState:
         for piece in ring.owned_joined(self.peer):
             self.space.add(piece)
         if stored.fixed is None:
-            # Earlier releases stored no list. But a claim from another peer transfers exactly one
-            # address, so our pieces of one address were probably claimed.
+            # Earlier releases stored no list of fixed addresses. But claiming an address from
+            # another peer transfers exactly that address, so our pieces of size 1 were probably
+            # claimed.
             self.fixed = FixedAddresses(one.start for one in ring.owned(self.peer) if one.size == 1)
         else:
             self.fixed = FixedAddresses(filter(self.universe.contains, stored.fixed))
@@ -386,7 +388,7 @@ class LocalState:
         self._touched[token] = self._touched.get(token, 0) + change
 
     def _report_free(self) -> None:
-        """Update the free counts of our pieces, so that a version rises only once per commit."""
+        """Update our pieces' free counts. Doing so once per commit raises each version once."""
         ring = self.ring
         if self._touched_all:
             for index, entry in enumerate(ring.entries):
@@ -474,7 +476,8 @@ class LocalState:
         merged = self.ring
         self._restore_ring()
         # Keep other peers' new entries only if our own pieces are unchanged. If some entries were
-        # kept and others undone, a piece could lack its end token and swallow the next piece.
+        # kept and others undone, the entry that ends a piece could be missing. That piece would
+        # then extend over the next piece.
         if merged.seeds != self.ring.seeds or merged.owned(self.peer) != self.ring.owned(self.peer):
             return False
         known = set(self.ring.entries)

@@ -87,7 +87,7 @@ class NamedSubnets:
         return found
 
     def intruded_by(self, address: Cidr) -> NamedNetwork | None:
-        """Return the isolated network that contains ``address`` but has another prefix length."""
+        """Return the isolated network around ``address``, if their prefix lengths differ."""
         if _widened(*address) in self._isolated:
             return None
         return self.around(Range(address.addr, address.addr + 1))

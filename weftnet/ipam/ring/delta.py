@@ -2,8 +2,9 @@
 
 A ring entry has only the first address of its piece, the *token*; the piece ends at the next token.
 If a peer merged an entry but lacked the next token, the piece would swallow the following piece.
-Therefore a delta also names the end of each piece, and is merged only if each end is a token
-afterwards. Even if deltas are lost or reordered, no piece becomes larger than the sender knew it.
+Therefore a delta also names the end of each piece, and is merged only if the merged ring would have
+a token at each of these ends. So even if deltas are lost or reordered, no piece becomes larger than
+it was in the sender's ring.
 
 A *digest* lets two peers compare their rings. It is encoded as a delta without entries, whose ring
 ID is a hash that also covers all tokens, owners and versions. If the receiver's digest differs, the

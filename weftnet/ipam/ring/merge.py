@@ -1,8 +1,9 @@
 """This module merges another peer's ring into ours, so that all peers converge on the same ring.
 
 Each entry of the ring assigns a piece of the range to a peer, and is keyed by the piece's first
-address, its *token*. For each token, the entry with the higher version wins. Three more rules are
-named as in the protocol's description:
+address, its *token*. For each token, the entry with the higher version wins. Rings are merged only
+if they have the same *seeds*, the peers among which the range was first divided. Three more rules
+have the same names here as in the protocol's description:
 
 - R1: A merge is a conflict if and only if this node would lose an address that is in use. To find
   out, the merge computes the whole result on a copy, and compares the ranges that this node owns

@@ -1,21 +1,23 @@
 """The rules by which a new connection is admitted or refused. Sans-IO.
 
 Duplicates. When two peers dial each other at the same time, they have two connections for a moment,
-and both ends keep the one with the lower UID. Minutes later, this rule would be wrong. By then a
-second connection means that the peer has lost the first, has restarted, or is another router with
-the same name. So before a new connection is refused, the old one is *probed* with a heartbeat. The
-response is the TCP acknowledgement, which any peer's kernel sends. If none arrives in time, the new
-connection stays. Received data does not count as a response, since a kernel retransmits the last
-bytes of a dead process. No probe is needed if the dialer repeats the old connection's ID, which
-means that it has given that connection up.
+and both ends keep the one with the lower UID. This rule would be wrong for a second connection that
+arrives minutes after the first. Such a connection means that the peer has lost the first, has
+restarted, or is another router with the same name. So before a new connection is refused, the old
+one is *probed* with a heartbeat. The response is the TCP acknowledgement, which any peer's kernel
+sends. If none arrives in time, the new connection stays. Received data does not count as a
+response, since a kernel retransmits the last bytes of a dead process. No probe is needed if the
+dialer repeats the old connection's ID, which means that it has given that connection up.
 
 The connection limit. At the limit, a new peer becomes a *guest* for a short time. It gets the
 topology, so that it can dial other peers, and its own messages are ignored. If it comes back and no
-other peer has admitted it, this node closes a connection to a peer that it can reach indirectly.
+other peer has admitted it, this node makes room: it closes a connection to a peer that it can also
+reach indirectly.
 
-Counting inbound connections. One host can use every address of a /64, so unknown IPv6 addresses are
-counted by their /64. The address of a known peer is counted by itself, since hundreds of peers may
-share a subnet with each other and with an attacker.
+Counting inbound connections. The limits on inbound connections apply to each host. One host can use
+every address of a /64, so unknown IPv6 addresses are counted by their /64. The address of a known
+peer has a count of its own, since hundreds of peers may share a subnet with each other and with an
+attacker.
 
 Ref: docs/protocol/mesh.md#duplicate-connections,
 docs/protocol/mesh.md#connection-limit, docs/protocol/mesh.md#transport.
@@ -37,7 +39,8 @@ from weftnet.mesh.endpoints import host_of, subscriber_of
 from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peers import Peers
 
-#: Within this time after a message, a second connection of the same process is a simultaneous dial.
+#: If the same process opens a second connection within this time after a message on the first, both
+#: ends are assumed to have dialled simultaneously.
 RECENT_S: Final = 1.0
 #: Time-out of the probe of an old connection. It is long enough for retransmissions.
 PROBE_TIMEOUT_S: Final = 3.0

@@ -26,7 +26,10 @@ _TEXT_LEN_MAX: Final = 300
 
 
 class CloseReason(enum.StrEnum):
-    """A reason with its default text. Compare with ``is``, since a peer may send the same text."""
+    """A reason, whose value is its default text.
+
+    Compare with ``is``, since ``==`` would also match the same text sent by a peer.
+    """
 
     SOCKET_ERROR = "socket error"
     END_OF_STREAM = "EOF"
@@ -157,7 +160,7 @@ class CloseNotice(msgspec.Struct, frozen=True):
 
     - ``full``: the sender is at its connection limit, so a later attempt may succeed.
     - ``silent``: datagrams are lost, so the receiver should try the other IP family.
-    - ``surplus``: the thin mesh does not need the connection.
+    - ``surplus``: the mesh is thin (each node has few neighbours), and does not need this link.
     - ``replaced``: another connection between the same two routers stays.
     """
 

@@ -92,9 +92,10 @@ class Connection:
     ``accept_new``, the other end may be a peer that is not known yet. ``trusts`` is True if
     ``addr`` lies in a trusted subnet.
 
-    With ``is_second``, this connection is meant to replace an open one; with ``is_upgrade`` too,
-    one without host keys. ``expected`` is the neighbour that was dialled at another of its
-    addresses. ``on_queued`` is called whenever a message or gossip is added to :attr:`queue`.
+    With ``is_second``, this connection is meant to replace an open one. If ``is_upgrade`` is set
+    too, the open one lacks host keys. ``expected`` is set if an existing neighbour was dialled at
+    another of its addresses, and names that neighbour. ``on_queued`` is called whenever a message
+    or gossip is added to :attr:`queue`.
     """
 
     def __init__(
@@ -152,12 +153,13 @@ class Connection:
         self.probed_at = -math.inf
         #: While the connection is pending: the time at which its datagrams count as lost.
         self.silent_at = math.inf
-        #: True while an established connection is withdrawn, since its datagrams have stopped.
+        #: True while an established connection's datagrams have stopped, so that routes avoid it.
         self.is_silent = False
         self._end_at: tuple[float, Closure] | None = None
         self._intro = intro
         self._passwords = intro.passwords
-        #: The peer's latest proofs of a password. This node may get that password only later.
+        #: The peer's latest proofs of a password. They are kept, since this node may be given that
+        #: password only later.
         self._proofs: tuple[bytes, ...] = ()
         self._done: IntroDone | None = None
         self._read_deadline = now + HEADER_TIMEOUT_S
@@ -180,7 +182,7 @@ class Connection:
 
     @property
     def offered(self) -> tuple[str, ...]:
-        """The overlays that we offer to the other end."""
+        """The overlays (data paths, such as ``sleeve``) that we offer to the other end."""
         return self._intro.features.overlays or ()
 
     @property
@@ -319,7 +321,7 @@ class Connection:
     def add_overlay_control(self, overlay: str, kind: int, data: bytes) -> bool:
         """Queue a control message for the other end's overlay; return False if the queue is full.
 
-        ``kind`` is the sub-tag.
+        ``kind`` is the type of the message within the overlay, its *sub-tag*.
         """
         if self.compatible:
             return self.queue.add_message(kind, data)
@@ -406,7 +408,7 @@ class Connection:
         if self.close_notice is not None:
             notice = self.close_notice
             reason = CloseReason.REPLACED if notice.replaced else CloseReason.CLOSED_BY_PEER
-            if notice.is_timeout:  # This process has hung, but the peer's router still forwards.
+            if notice.is_timeout:  # We had hung. The peer's router goes on, so treat it as aborted.
                 reason = CloseReason.END_OF_STREAM
             return Closure(reason, f"closed by the peer: {notice.reason}")
         return Closure(CloseReason.END_OF_STREAM, REFUSED if self.received_at is None else "")

@@ -39,8 +39,8 @@ class ConnectionFactory:
         self._address_cache = address_cache
         self._rng = rng
         self._on_queued = on_queued
-        #: Additional overlays that are offered first: on connections whose datagrams are
-        #: unencrypted, and on connections whose datagrams are encrypted.
+        #: Additional overlays (data paths) that are offered first. The first attribute applies to
+        #: connections whose datagrams are unencrypted, and the second to those with encrypted ones.
         self.unencrypted_overlays: tuple[str, ...] = ()
         self.sealed_overlays: tuple[str, ...] = ()
 

@@ -1,7 +1,7 @@
 """The feature map, with which two peers introduce themselves: its encoding, parsing and checks.
 
 It is a map of strings, and unknown keys are ignored. The checks run in this order: required keys,
-flavour of names, name, short ID, trust, UID, connection ID. The error texts are Weave Net's.
+format of peer names, name, short ID, trust, UID, connection ID. The error texts are Weave Net's.
 
 Ref: docs/protocol/mesh.md#features, vectors ``handshake.json``.
 """

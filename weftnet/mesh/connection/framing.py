@@ -6,7 +6,7 @@ In version 2 and later:
     | length (4, BE) | body (length bytes)       |   body = tag and payload, or the box around them
     +----------------+---------------------------+
 
-The length limit applies to the body as it is sent, that is, after sealing, and in both directions.
+The length limit applies in both directions, to the body as it is sent: after encryption (sealing).
 
 Version 1 has one gob stream in each direction for the whole life of the connection. The stream has
 the feature map first, and then one byte slice for each body. Weave Net has no length limit there;

@@ -172,8 +172,8 @@ class Intro:
     ``old_password`` is accepted as well. Without ``keys``, a new key pair is made. ``versions`` are
     the lowest and the highest version that we speak. ``key_terms`` are needed if these include 3.
 
-    As the dialer, we send our features only to an end that has the feature ``required``. An end
-    without it would add the unusable connection, perhaps in place of a good one.
+    As the dialer, we send our features only if the other end has the feature ``required``. An end
+    that lacks it would accept a connection that we cannot use, and might drop a good one for it.
     """
 
     def __init__(

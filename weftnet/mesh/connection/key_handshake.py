@@ -5,8 +5,9 @@
       Hello(name, credentials)         ────▶      decides
       decides                          ◀────      Hello(name, credentials), or with a refusal
 
-The acceptor shows its credentials only to a member. A host that has no credentials yet sends the
-secret of a token instead, whether it is the dialer or the acceptor. It gets its credentials in the
+*Credentials* are the signed records that prove a host's membership. The acceptor shows its
+credentials only to a member. A host that has no credentials yet sends the secret of a token from
+``weft invite`` instead, whether it is the dialer or the acceptor. It gets its credentials in the
 response. :class:`Roster` is the interface through which the handshake uses the member list.
 
 Ref: docs/protocol/members.md#handshake.
@@ -33,9 +34,9 @@ _Text = Annotated[str, msgspec.Meta(max_length=TEXT_LEN_MAX)]
 
 
 class Keyless(enum.StrEnum):
-    """Which hosts without a listed key may connect, by the earlier versions of the protocol."""
+    """Which hosts without a listed key may connect, using a protocol version before 3."""
 
-    #: The network is locked.
+    #: No such host may connect: the network is *locked*.
     NONE = "none"
     PASSWORD = "password"
     #: Any host may connect, even without a password and thus unencrypted.

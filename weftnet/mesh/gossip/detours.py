@@ -6,8 +6,9 @@ reroute (RFC 5714).
 
 A node keeps a copy of each message that a neighbour has to forward, and then sends the neighbour a
 request. If the neighbour responds, the copies are dropped. Otherwise the neighbour is *stalled*,
-and the copies take a source route, which cannot loop. Echoes could not detect this fault, since a
-router process answers them even while its control process hangs.
+and the copies take a source route, which cannot loop. Echoes, the probes between neighbours' router
+processes, could not detect this fault. A router process answers them even while its control
+process, which forwards gossip, hangs.
 
 Ref: docs/protocol/echoes.md#detours-of-gossip.
 """
@@ -42,11 +43,11 @@ WAIT_S: Final = 1.0
 #: Maximum by which the time-out is extended for a neighbour whose responses have been slow.
 ALLOWANCE_S: Final = 8.0
 _HALF_LIFE_S: Final = 60.0
-#: Minimum interval between two requests to one neighbour. If a timer fires later than this, this
-#: node itself has paused, and the response may be waiting unread.
+#: Minimum interval between two requests to one neighbour. Also, if a timer fires late by more than
+#: this, this node itself has paused, and the response may be waiting unread.
 PACE_S: Final = 0.25
-#: Minimum interval between two requests if only broadcasts are kept and the link is not silent. A
-#: request after each broadcast would triple the number of messages on all nodes.
+#: Minimum interval between two requests if only broadcasts are kept and the link's datagrams still
+#: pass. A request after each broadcast would triple the number of messages on all nodes.
 BROADCAST_PACE_S: Final = 10.0
 KEPT_MAX: Final = 32
 PAYLOAD_LEN_MAX: Final = 1024 * 1024

@@ -2,9 +2,11 @@
 
     digest ──differs──▶ buckets ──▶ records, and own buckets ──still differ──▶ records
 
-Two nodes that agree need only one message of a few bytes, however many records they have. A node
-whose records were repaired then compares with all its partners, so the repair spreads as far as the
-loss did. :mod:`weftnet.mesh.gossip.table` uses :class:`Buckets` too.
+Records are divided into *buckets*, each with a checksum (its *sum*), and the digest covers all of
+them. So two nodes that agree need only one message of a few bytes, however many records they have.
+A node's *partners* are the peers that it compares digests with. A node whose records were repaired
+then compares with all its partners, so the repair spreads as far as the loss did.
+:mod:`weftnet.mesh.gossip.table` uses :class:`Buckets` too.
 
 Ref: docs/protocol/mesh.md#repair-of-records.
 """
@@ -87,7 +89,7 @@ def _hash(record: Record) -> int:
 
 
 class Digests:
-    """The comparisons of digests that this node takes part in. ``records`` are other peers'."""
+    """The comparisons of digests that this node takes part in; ``records`` are of other peers."""
 
     def __init__(
         self,
@@ -138,7 +140,7 @@ class Digests:
             response = Message(buckets=self.hashed.sums())
         elif len(message.buckets) == SUMS_LEN and message.buckets != self.hashed.sums():
             records = [one for _, some in self.hashed.differing(message.buckets) for one in some]
-            if len(records) > RECORDS_MAX:  # The receiver compares again if any record is new.
+            if len(records) > RECORDS_MAX:  # Send some. If any is new, the receiver compares again.
                 records = self._rng.sample(records, RECORDS_MAX)
             response = Message(
                 tuple(msgspec.Raw(each.encoded) for each in records),
@@ -169,8 +171,8 @@ class Digests:
     def _partners(self) -> list[PeerName]:
         """List the peers to compare digests with.
 
-        These are the neighbours that compare digests. For each connected group of neighbours that
-        do not, two peers behind that group are added.
+        These are the neighbours that support the comparison. Neighbours that do not support it only
+        relay. For each connected group of such relays, two peers behind that group are added.
         """
         ourself = self._peers.ourself
         found = set(filter(self._takes_part, ourself.neighbours))

@@ -5,11 +5,12 @@ The directory has one record for each peer. A *legacy peer* runs Weave Net or a 
 unicasts, and no gossip between neighbours:
 
 - A node broadcasts its record when the record changes.
-- Broadcasts are lost while routes change. So nodes compare digests afterwards, and periodically.
+- Broadcasts are lost while routes change. So afterwards, and periodically, nodes compare digests of
+  their records and *repair* any difference (:mod:`weftnet.mesh.gossip.digests`).
 - A node that lacks many records asks its nearest peers for all records, until one peer responds.
 - A node that lacks few records asks their owners. A peer that never responds counts as legacy.
 
-A record is valid while the topology has its peer with the same UID.
+A record is valid while the topology has its peer with the same UID, so a restart invalidates it.
 
 Ref: docs/protocol/mesh.md#peer-information.
 """
@@ -194,7 +195,7 @@ class Directory(WithoutGossip):
             self._announce(now)
             self._joined_at = now + JOINED_S
         if self._compare_at == math.inf:
-            # Wait for a new peer's broadcast, which costs less than a repair at every node.
+            # Let a new peer's broadcast arrive first, which costs less than a repair at every node.
             self._compare_at = now + COMPARE_S + (JOINED_S if has_grown else 0.0)
 
     def compare(self, now: float) -> None:

@@ -152,7 +152,8 @@ def in_local_time(
     """Convert tombstones to local time if the sender's clock is off by more than CLOCK_SKEW_MAX_S.
 
     The sender's clock is ``skew_s`` ahead. A converted time is not exact, so it never replaces the
-    ``known`` time of the same deletion. Otherwise it would be relayed as an update again and again.
+    ``known`` time of the same deletion. Otherwise the entry would look changed each time that it
+    arrived, and would be relayed again and again.
     """
 
     def shifted(name: Name, state: State) -> State:

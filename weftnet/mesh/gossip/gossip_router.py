@@ -47,7 +47,7 @@ ROUND_MAX_S: Final = 2.0
 _MESSAGES_MAX: Final = 4096
 
 SURROGATES_MAX: Final = 64
-#: Maximum number of connections of a *leaf*: a neighbour that gets every update of the topology.
+#: A neighbour with at most this number of connections is a *leaf*, and gets every topology update.
 LEAF_CONNECTIONS_MAX: Final = 8
 #: Average limit of the bytes that a :class:`WholeGossiper` sends in one round of periodic gossip.
 ROUND_BYTES: Final = 256_000
@@ -268,7 +268,10 @@ class GossipRouter:
             self._choose(channel, source, exclude, data)
 
     def send_backups(self) -> None:
-        """Send a few neighbours a backup copy of the records that their origins sent to them."""
+        """Send a few neighbours backup copies of topology records that they should have got.
+
+        These records were not forwarded, because their owners send them to those neighbours.
+        """
         for name, data in self.topology.take_backups(self._rng).items():
             self._queue(CHANNEL, data, [name])
 

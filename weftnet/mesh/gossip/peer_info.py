@@ -55,13 +55,14 @@ class PeerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     digests: bool = False
     #: The names of the neighbours with which the peer exchanges frames over TCP.
     streams: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=STREAMS_MAX)] = ()
-    #: The public root key, and the peer's own host key. Both are set only in an unlocked network.
+    #: The public root key, and the peer's own host key. Both are set only in an *unlocked* network,
+    #: which also accepts hosts whose key is not in the member list.
     root: _Key = b""
     key: _Key = b""
     #: See docs/protocol/mesh.md#records-of-nodes. It is left out if the record has no room for it.
     pods: bytes = b""
-    #: The concatenated names of peers that have left the topology, but that this peer still reaches
-    #: by retained connections. The list is truncated to fit the record.
+    #: The concatenated names of peers that have left the topology, but to which this peer's router
+    #: still forwards frames after the TCP connection ended. The list is cut to fit the record.
     retained: bytes = b""
     #: The peer's release, from 0.6.0 on. It is only displayed, since nodes decide by features.
     release: str = ""

@@ -6,8 +6,9 @@ with a complete example; :mod:`weftnet.networks.core` is a user in the product.
 
 A node broadcasts each change. Broadcasts can be lost while routes change, so after each change a
 node also compares digests with its two *partners* until the digests agree. The partners are the
-reachable peers with the feature that come before and after the node in the order of names. A node
-that finds a difference *pulls* the records of the buckets that differ:
+reachable peers with the feature that come before and after the node in the order of names. Records
+are divided into *buckets*, each with a checksum (its *sum*). A node that finds a difference *pulls*
+the records of the buckets whose sums differ. This is called a *repair*:
 
     compare:  A ── digest, ask ──▶ B ── digest ──▶ A
     pull:     A ── sums of its buckets ──▶ B ── records, digest ──▶ A
@@ -41,7 +42,7 @@ from weftnet.mesh.topology.departures import Departures
 from weftnet.mesh.topology.routes import NAME_ORDER
 
 MESSAGE_LEN_MAX: Final = 4 * 1024 * 1024
-#: Delay between a change of the topology and the survey of the peers. Changes come in bursts.
+#: Delay between a change of the topology and :meth:`Replication.survey`. Changes come in bursts.
 SURVEY_S: Final = 0.1
 #: Delay between a change of the table and the comparison, so that the broadcast can arrive first.
 COMPARE_S: Final = 2.0
@@ -185,7 +186,7 @@ class Replication(WithoutGossip, Generic[_Value]):
         self.capable = {
             name: info.uid for name, info in infos.items() if self._feature in info.features
         }
-        # A peer that has sent no information counts as unaware only if frames reach it. Otherwise
+        # A peer that has sent no information is put in `unaware` only if frames reach it. Otherwise
         # a partition may be the reason for its silence.
         silent = filter(mesh.routes.frame_hop, mesh.legacy_peers())
         self.unaware = {*infos, *silent}.intersection(others).difference(self.capable)
@@ -238,7 +239,7 @@ class Replication(WithoutGossip, Generic[_Value]):
     def _has_caught_up(self) -> bool:
         if self._awaited() or self.unknown - self._caught_up:
             return False
-        # Wait for routes to the new peers too, since the user's decision may depend on them.
+        # Wait for routes to the new peers too, since the caller's decision may depend on them.
         return all(map(self._mesh.routes.frame_hop, self.capable.keys() - self._caught_up))
 
     def _awaited(self) -> list[PeerName]:
@@ -372,7 +373,7 @@ class Replication(WithoutGossip, Generic[_Value]):
         if self._pull is not None and now >= self._pull.until:
             self._pull = None
         if self._pull is None and self._was_repaired:
-            # Other peers may have missed the same broadcast, so give them a reason to pull.
+            # Other peers may have missed the same broadcast. Our digest makes them pull.
             self._was_repaired = False
             some = self._rng.sample(list(self.capable), min(_FAN_OUT, len(self.capable)))
             for peer in dict.fromkeys((*self._partners, *some)):

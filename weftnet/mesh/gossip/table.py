@@ -11,9 +11,11 @@ after other nodes have deleted its records, and a wrong clock does no harm.
 The owner chooses which kinds are *durable*. A durable record stays while its origin is
 unreachable, and the owner stores it on disk. Other records expire after their origin has left.
 
-Tombstones do not count in the sums of the buckets, so each node may evict them at any time. A
-repair sends a tombstone with its bucket, whose sum differs as long as the other node still has the
-deleted record.
+Records are divided into *buckets*, each with a checksum (its *sum*). In a *repair*, two nodes
+compare their sums and send each other the buckets that differ. A *tombstone*, the marker of a
+deleted record, does not count in the sums, so each node may evict tombstones at any time. A
+deletion still spreads: as long as the other node has the deleted record, the bucket's sum differs,
+and a repair sends the tombstone with that bucket.
 
 Ref: docs/protocol/networks.md#records, docs/protocol/networks.md#versions.
 """
@@ -116,7 +118,8 @@ class Table(Generic[_Value]):
     """The copy of a table that the node ``ourself`` has. ``clock`` returns the seconds since 1970.
 
     ``on_change`` is called with the previous version of a record, if any, and with the new version.
-    It is called for this node's own records too, and must then have the replication polled.
+    It is called for this node's own records too. In that case it must arrange for a call of
+    ``Replication.poll``, which broadcasts the change.
     ``on_limit`` is called only once: with the origin of the first record that exceeds a limit.
     """
 
@@ -176,8 +179,8 @@ class Table(Generic[_Value]):
     ) -> None:
         """Replace this node's records of one kind by ``values``, which are given by key.
 
-        If ``replaced`` is given, only records with these keys can be deleted; otherwise every
-        record that is not in ``values`` is. A record gets a new version only if its value changes.
+        Records that are not in ``values`` are deleted. If ``replaced`` is given, that applies only
+        to the records with these keys. A record gets a new version only if its value changes.
         """
         announced = self._announced.setdefault(kind, {})
         before_keys = announced.keys() if replaced is None else announced.keys() & replaced

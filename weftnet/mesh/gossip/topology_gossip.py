@@ -1,5 +1,7 @@
 """The gossip channel of the topology: which peers' records go to which neighbours. Sans-IO.
 
+The *origin* of a record is the peer that the record describes, and that wrote it.
+
 Ref: docs/protocol/mesh.md#merging-updates, docs/protocol/mesh.md#sending-gossip.
 """
 
@@ -21,10 +23,11 @@ from weftnet.mesh.topology.routes import NAME_ORDER
 
 #: Maximum number of other peers' records in one round of periodic gossip.
 PART_RECORDS: Final = 64
-#: Delay after which two neighbours get a backup copy of a record that its origin sent to them.
+#: If a record was not forwarded because its origin sends it itself, two neighbours get a backup
+#: copy after this delay.
 BACKUP_DELAY_S: Final = 1.0
-#: If at most this number of neighbours is shared with a record's origin, they get the record at
-#: once, since leaving it to the origin would save little.
+#: If this node shares at most this number of neighbours with a record's origin, it forwards the
+#: record to them at once, since relying on the origin would save little.
 _COMMON_FEW: Final = 4
 _UPDATE_BYTES: Final = 1024 * 1024
 
@@ -78,8 +81,8 @@ class TopologyGossiper:
     the origin's connections may be dead, so :meth:`take_backups` later supplies a few copies.
 
     An update about a peer is held back while no connection leads to that peer. Weave Net forwards
-    such updates. There, the last record of a dead peer circulates for ever, since each router drops
-    the peer and then takes its record for a new one.
+    such updates. So in Weave Net, the last record of a dead peer circulates for ever: each router
+    drops the peer, and then treats the same record as new when it arrives again.
     """
 
     def __init__(self, peers: Peers, updates_all: Callable[[PeerName], bool]) -> None:
@@ -128,7 +131,8 @@ class TopologyGossiper:
             lacking = self._peers.ourself.neighbours - senders
             common = lacking & origin.neighbours
             # If a few of the origin's connections are not established, they may be dead, so do not
-            # rely on them. If many are not, the origin is only starting or stopping.
+            # rely on them. If many are not, the origin is only starting or stopping, and its
+            # connections still deliver gossip.
             if len(common - origin.neighbours_established) <= _COMMON_FEW:
                 common &= origin.neighbours_established
             if len(common) > _COMMON_FEW and self._updates_all(name):

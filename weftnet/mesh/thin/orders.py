@@ -1,6 +1,7 @@
 """The four circular orders of all peers, in each of which a node connects to the next peer.
 
-A peer's position in an order is the SHA-256 of the order's number and the peer's name.
+The orders decide who connects to whom in a thin mesh (:mod:`weftnet.mesh.thin.thin_mesh`). A peer's
+position in an order is the SHA-256 of the order's number and the peer's name.
 
 Ref: docs/protocol/mesh.md#thin-mesh.
 """

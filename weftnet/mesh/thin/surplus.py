@@ -1,8 +1,9 @@
 """The choice of the connections that a thin mesh closes, and its channel ``WeftThin``. Sans-IO.
 
-Each end announces what it needs a connection for, whenever that changes. A connection is closed
-only if neither end needs it for the mesh. So it stays open while the two ends see different
-topologies or have different limits, instead of being closed by one end and redialled by the other.
+In a *thin* mesh, each node keeps connections to only a few peers. Each end announces what it needs
+a connection for, whenever that changes. A connection is closed only if neither end needs it for the
+mesh. So it stays open while the two ends see different topologies or have different limits, instead
+of being closed by one end and redialled by the other.
 
 Ref: docs/protocol/mesh.md#surplus-connections.
 """

@@ -3,16 +3,17 @@
     peers ─▶ Orders ─▶ Successors ─▶ targets for the dialer
                             └─ with ConfiguredPeers ─▶ our need of each connection ─▶ Surplus
 
-In each of four circular orders, the node connects to its *successor*: the next peer that it can
-reach. A peer that cannot be dialled is skipped. The node dials that peer again now and then, and
-meanwhile keeps its connection to the peer after it.
+In a *thin* mesh, each node connects to only a few peers. All peers are arranged in four circular
+orders (:mod:`.orders`). In each order, the node connects to its *successor*: the next peer that it
+can reach. A peer that cannot be dialled is skipped. The node dials that peer again now and then,
+and meanwhile keeps its connection to the peer after it.
 
 Some peers are never thin, because of their release or their options. They take no part in the
 orders. They dial all peers, and none of their connections is closed.
 
 A thousand nodes may have the same configured peer, or each node may have all others as configured
-peers. Such a peer is *relayed*: it counts as connected while it is in the topology, and is dialled
-only when it is not.
+peers. Connecting to all of these would overload a node. So such a configured peer is *relayed*: it
+counts as connected while it is in the topology, and is dialled only when it is not.
 
 Ref: docs/protocol/mesh.md#configured-peers-in-a-thin-mesh,
 docs/protocol/mesh.md#successors, docs/protocol/mesh.md#thin-mesh.
@@ -57,9 +58,10 @@ CACHED_PER_ORDER: Final = 8
 #: The first and the longest pause before an address that has failed is dialled again.
 RETRY_S: Final = 10.0
 RETRY_MAX_S: Final = 600.0
-#: Time after which a pending connection is skipped. It allows for a try of the other family.
+#: Time after which a peer is skipped if its connection is not established. The time suffices to try
+#: the other IP family.
 PENDING_S: Final = 2 * SILENT_S
-#: Maximum number of peers in one order that are tried, and that are examined.
+#: Two limits on the peers in one order: how many are tried, and how many are examined.
 _TRIES_MAX: Final = 8
 _WALK_MAX: Final = 256
 #: After this many failures in an order, only peers that another node has dialled are tried.
@@ -67,7 +69,10 @@ _BLIND_TRIES: Final = 2
 
 
 class ConfiguredPeers:
-    """The configured peers in a thin mesh. If they exceed ``limit``, none need be a neighbour."""
+    """The configured peers in a thin mesh.
+
+    If there are more of them than ``limit``, the node does not have to be connected to any of them.
+    """
 
     def __init__(self, peers: Peers, local: LocalPeer, dialer: Dialer, limit: int) -> None:
         #: The configured peers that are not to be dialled.
@@ -85,7 +90,7 @@ class ConfiguredPeers:
         self.relayed |= {text: name for text, each in self._neighbours.items() if each == name}
 
     def added(self, texts: Iterable[str]) -> None:
-        """Have these configured peers dialled again, since the user has just given them."""
+        """Dial these configured peers again, since the user has just given them."""
         for text in texts:
             self.relayed.pop(text, None)
 

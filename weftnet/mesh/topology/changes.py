@@ -1,8 +1,9 @@
 """The scheduling of the work that follows a change of the topology. Sans-IO.
 
-That work is to send updates to the neighbours, to collect unreachable peers, and to calculate new
-routes. Each task is deferred a little, so that several changes cause it only once. In a large mesh,
-routes are costly, so each calculation is followed by a pause. Meanwhile gossip uses the old routes.
+That work is to send updates to the neighbours, to *collect* (remove) unreachable peers, and to
+calculate new routes. Each task is deferred a little, so that several changes cause it only once. In
+a large mesh, routes are costly, so each calculation is followed by a pause. Meanwhile gossip uses
+the old routes.
 
 The loss of an established connection is urgent, since frames may be lost until all peers know of
 it. As in RFC 8405, the first loss after a quiet time is handled at once, and only further losses
@@ -168,7 +169,10 @@ class TopologyChanges:
             self._paused_until = now + min(PAUSE_FACTOR * cpu_s, PAUSE_MAX_S)
 
     def check_short_id(self, now: float) -> None:
-        """Replace a lost short ID, if a legacy peer next to us needs one."""
+        """Choose a new short ID (see :mod:`.peers`) if ours is lost and a neighbour needs one.
+
+        Only a neighbour that runs Weave Net or a release before 0.3.0 does.
+        """
         if self._peers.next_to_legacy_peer and self._peers.replace_lost_short_id():
             self.update_soon(now)
             self.recalculate_soon(now)  # The router process gets short IDs with the routes.

@@ -1,7 +1,7 @@
 """The grace period for which a peer's DNS names and endpoints stay after it leaves the topology.
 
 A peer that has left the topology may still be reachable for frames: while its control process
-restarts, and for as long as a direct path or a retained connection works.
+restarts, and for as long as a direct UDP path works, or the data path of an ended connection does.
 """
 
 from __future__ import annotations

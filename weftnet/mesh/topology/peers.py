@@ -11,11 +11,11 @@ The table keeps these rules:
 - A peer to which no chain of connections leads is *collected* (removed), unless one of this node's
   connections refers to it.
 
-A *short ID* is a random 12-bit number that identifies a peer in VXLAN datagrams. Only the fast path
-uses short IDs; sleeve does not. If several peers claim the same number, the one with the lowest
-name owns it, and the others choose a new one. In a large mesh, a node chooses a new one only if it
-has a legacy peer as a neighbour. To other peers, the kernel can forward on direct paths, which need
-no short ID.
+A *short ID* is a random 12-bit number that identifies a peer in VXLAN datagrams. Only the kernel's
+fast path uses short IDs; sleeve does not. If several peers claim the same number, the one with the
+lowest name owns it, and the others choose a new one. In a large mesh, a node chooses a new one only
+if a neighbour is a *legacy peer*, which runs Weave Net or a release before 0.3.0. To other peers,
+the kernel can forward on direct paths, which need no short ID.
 
 Ref: docs/protocol/mesh.md#short-ids, vectors ``peer_names.json``,
 docs/protocol/mesh.md#peer-registration, docs/protocol/mesh.md#topology; vectors
@@ -123,9 +123,10 @@ class Peers:
         self.identities = 0
         #: Number of merged records that have withdrawn an established connection.
         self.losses = 0
-        #: During a drain, this node's connections in their real state; otherwise None.
+        #: While :meth:`set_draining` is in effect, our connections in their real state; else None.
         self._drained: Connections | None = None
-        #: The peers that merged records have newly reported as silent. The reader clears this set.
+        #: The peers whose datagrams have stopped, as merged records newly report. The reader of
+        #: this set clears it.
         self.suspects: set[PeerName] = set()
         self._reached: tuple[int, frozenset[PeerName]] = (-1, frozenset())
         self._rng = rng

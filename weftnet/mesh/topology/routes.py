@@ -141,15 +141,16 @@ def broadcast_routes(
     The result is empty for a source that cannot reach us. ``leading_to`` is the attribute of the
     graph's :class:`LinkIndex`, if the caller has one.
 
-    In the tree of a source, a neighbour is our child unless the tree has already reached it when it
-    is our turn. So the source must be nearer to us than to the neighbour. It must also be nearer to
-    us than to the neighbour's *rivals*: the peers that lead to it and have lower names than ours.
+    The tree of a source is built breadth-first. A neighbour is our child unless the search has
+    reached it before the search processes this node. So the source must be nearer to us than to the
+    neighbour. It must also be nearer to us than to the neighbour's *rivals*: the peers that have a
+    connection to the neighbour and have lower names than ours.
     """
     if leading_to is None:
         leading_to = LinkIndex().update(graph.neighbours).leading_to
     direct = leading_to.get(ourself, _NO_PEERS) | {ourself}
-    # Take the shortcut only in a dense graph. At the hub of a star, each spoke lacks nearly all of
-    # the hub's neighbours, and the bit masks below are faster.
+    # Take the shortcut only in a dense graph. If we are the hub of a star, the shortcut would check
+    # nearly all of our neighbours for each spoke, and the bit masks below are faster.
     dense = len(direct) ** 2 <= 2 * sum(map(len, graph.neighbours.values()))
     if dense and all(name in direct or not ends for name, ends in graph.neighbours.items()):
         return _routes_of_adjacent_sources(graph, ourself, leading_to)
@@ -193,8 +194,9 @@ def _routes_of_adjacent_sources(
 def _targets_as_near_as_us(
     graph: Graph, leading_to: Adjacency, targets: dict[PeerName, int]
 ) -> dict[PeerName, int]:
-    """Return, for each peer that reaches us, the bits of the targets that are no farther from it.
+    """Map each peer that reaches us to the bits of the targets that are as near to it as we are.
 
+    Nearer targets count too. The ``targets`` are this node, its neighbours and their rivals.
     The bits spread against the direction of the connections, one hop in each round. A peer is
     finished in the round in which our own bit reaches it. So only a few rounds touch each peer,
     however long the paths are.

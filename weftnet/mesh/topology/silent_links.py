@@ -18,7 +18,7 @@ from weftnet.mesh.topology.routes import NAME_ORDER, RouteTable
 
 
 class SilentLinks:
-    """The silent connections of this node, and the suspects that other peers report.
+    """The silent connections of this node, and the *suspects*: peers that others find silent.
 
     Events go into ``out``.
     """

@@ -14,7 +14,8 @@ DRAIN_S: Final = 1.0
 def can_be_bypassed(peers: Peers) -> bool:
     """Return whether any two neighbours lack a direct link, but have a route that avoids this node.
 
-    If not, draining this node gains nothing, as in a full mesh or at the hub of a star.
+    If not, it is useless to move relayed frames to other routes before this node stops. That is the
+    case in a full mesh, and at the hub of a star.
     """
     ourself = peers.ourself.name
     left = _linked(peers, ourself)
