@@ -1,7 +1,7 @@
 """This module takes over a host from a Weave Net router that has stopped (``--adopt``).
 
-The bridge, its addresses and the containers' veth pairs stay in use. Only the devices that
-connected the bridge to the Weave Net router are removed, and the caller then creates its own port:
+The bridge, its addresses and the containers' veth pairs stay in use. The caller creates its own
+bridge port after this module has removed the devices that connected the bridge to Weave Net:
 
 - ``vethwe-bridge`` is one end of a veth pair. Weave Net either read the other end with a packet
   socket, or made it a port of an Open vSwitch datapath. The pair and the datapath are removed.

@@ -64,8 +64,8 @@ def check_name_conflicts(layout: BridgeLayout) -> None:
     """
     with RouteSocket() as host:
         port = find_device(host, layout.port)
-        # If the port is already our TAP, a device with the name of Weave Net's datapath is
-        # harmless: it gets no frames from the containers.
+        # If the port is already our TAP, a device that is named like Weave Net's Open vSwitch
+        # datapath is harmless: it gets no frames from the containers.
         has_our_tap = port is not None and port.kind == "tun"
         if not has_our_tap and find_device(host, FAST_DATAPATH) is not None:
             raise CaptureError(
@@ -124,10 +124,10 @@ def ensure_bridge(layout: BridgeLayout) -> list[str]:
             # Once the MTU is set explicitly, the kernel no longer derives it from the ports' MTUs.
             host.one(req.set_mtu(bridge.index, bridge.name, layout.mtu))
         if bridge.bridge_options.get(BridgeOption.MCAST_SNOOPING):
-            # With snooping on and a querier present, multicast would not reach the router's port.
+            # With IGMP snooping on and a querier present, multicast would miss the router's port.
             host.one(req.set_bridge(bridge.index, bridge.name, BridgeOption.MCAST_SNOOPING, 0))
         if bridge.bridge_options.get(BridgeOption.VLAN_FILTERING):
-            # Containers may use any VLAN, but no VLANs are configured on the ports.
+            # VLAN filtering would drop the containers' tagged frames: the ports have no VLANs set.
             host.one(req.set_bridge(bridge.index, bridge.name, BridgeOption.VLAN_FILTERING, 0))
             changed.append("VLAN filtering off")
         changed += _configure_interface(bridge)
@@ -164,7 +164,7 @@ def ensure_port(layout: BridgeLayout) -> list[str]:
                 options = {setting.attribute: setting.value for setting in wrong}
                 host.one(req.set_port(port.index, port.name, options))
             changed += [f"{layout.port}: {setting.words}" for setting in wrong]
-        # These changes are not reported, because a bridge port receives no IP packets itself.
+        # Do not report these changed sysctls as repairs: a bridge port receives no IP packets.
         _configure_interface(port)
         if not port.up:
             host.one(req.set_up(port.index, port.name))
@@ -220,7 +220,7 @@ def _ensure_packet_end(host: RouteSocket, mtu: int) -> list[str]:
 def _configure_interface(link: Link) -> list[str]:
     """Set an interface's neighbour cache timers, and make it ignore router advertisements.
 
-    Return the changes to settings that had allowed router advertisements.
+    Return the changes that were needed to make the interface ignore router advertisements.
     """
     for family in ("ipv4", "ipv6"):
         for key, value in NEIGHBOUR_TIMING:

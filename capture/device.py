@@ -20,8 +20,8 @@ class FramePort(Protocol):
     kind: str
     #: Name of the network interface that is a port of the bridge.
     interface: str
-    #: Mask of the GSO types (WN_COALESCE_…) of the super-frames that may be written to the port.
-    #: The kernel may still refuse such a super-frame.
+    #: Mask of the kinds (WN_COALESCE_…) of super-frames, that is GSO packets, that may be written
+    #: to the port. The kernel may still refuse such a super-frame.
     gso_types: int
 
     def fileno(self) -> int:

@@ -19,7 +19,8 @@ from weftnet.native.fast import FastMaps
 def no_vxlan(port: int, vxlan_port: int) -> str:
     """Return the reason why the kernel cannot forward frames over VXLAN, or "" if it can.
 
-    ``port`` is the node's UDP port for the sleeve, and ``vxlan_port`` is its port for VXLAN.
+    ``port`` is the node's UDP port for the sleeve (the router's own encapsulation), and
+    ``vxlan_port`` is its port for VXLAN.
     """
     if index_of(VXLAN.format(vxlan_port)):
         # A router has already used the fast path on this host. Skip the check, so that the
@@ -30,8 +31,8 @@ def no_vxlan(port: int, vxlan_port: int) -> str:
         maps = FastMaps()
         with RouteSocket() as host:
             try:
-                # Use the sleeve's port number. Even while the device is down, it would conflict
-                # with another VXLAN device on the real VXLAN port.
+                # Give the test device the sleeve's port number. With the real VXLAN port, it would
+                # conflict with any other VXLAN device on that port, even while it is down.
                 hook = Hook(create_vxlan(host, name, port).index, name, Side.INGRESS)
                 hook.attach(host, maps.hooks[1])
             finally:
@@ -44,7 +45,8 @@ def no_vxlan(port: int, vxlan_port: int) -> str:
 def no_ipsec() -> str:
     """Return the reason why the kernel cannot encrypt with IPsec, or "" if it can."""
     try:
-        # A router tags its security associations with its port, so port 0 cannot affect them.
+        # A router tags its security associations with its UDP port. This check uses port 0 as its
+        # tag, and so cannot affect the associations of a router.
         ipsec = Ipsec(0)
         try:
             ipsec.test_support()

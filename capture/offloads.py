@@ -3,8 +3,8 @@
 Containers send frames whose checksum or segmentation is still to be done. With a TAP, the router
 declares which of these offloads it supports, and the kernel does the remaining work. A veth pair,
 however, accepts every frame, even a frame that a virtio-net header cannot describe: SCTP with its
-CRC32c, a tunnel in a super-frame, or a UDP super-frame before Linux 6.2. For such a frame the
-packet socket returns an error or a wrong checksum.
+CRC32c, a tunnel in a super-frame (a GSO packet), or a UDP super-frame before Linux 6.2. For such a
+frame the packet socket returns an error or a wrong checksum.
 
 These features are therefore switched off on the bridge's port, so that the kernel does the work
 before the frame enters the veth pair. Ref: ethtool(8), virtio_net.h.

@@ -1,4 +1,4 @@
-"""This module adds a multi-queue TAP beside the router's port, so that workers can read at once.
+"""This module adds a multi-queue TAP beside the router's port, so that workers read in parallel.
 
 The port itself must keep its single queue: it is persistent, ``IFF_MULTI_QUEUE`` cannot be changed
 on an existing TAP, and an earlier release could not open a TAP with that flag after a rollback.
@@ -28,8 +28,8 @@ from weftnet.linux.settings import sysctl
 from weftnet.native import ffi, lib
 
 _FLAGS: Final = pytun.IFF_VNET_HDR | pytun.IFF_MULTI_QUEUE
-#: Fail if the TAP exists. Without this flag, our first queue would be added to the TAP of a
-#: predecessor that is still handing over.
+#: Makes the open fail if the TAP exists. Without this flag, our first queue would be added to the
+#: TAP of the previous router, which keeps running until its handover to us is complete.
 _EXCLUSIVE: Final = uapi.IFF_TUN_EXCL
 #: The usual values of ``net.core.default_qdisc``. On a TAP, these qdiscs never delay a frame.
 _DEFAULT_QDISCS: Final = (*tc.NO_QUEUE, "pfifo_fast", "fq_codel", "fq")
@@ -125,8 +125,8 @@ class TapQueues:
             self._close_queues()
             code = err.errno or 0
             raise CaptureError("open TAP", TAP_QUEUES, os.strerror(code), code) from err
-        # Disable IPv6, or the router would take the host's neighbour discovery on this TAP for
-        # frames from the bridge.
+        # Disable IPv6. Otherwise the host would send neighbour discovery on this TAP, and the
+        # router would mistake those packets for frames from the bridge.
         sysctl.ensure(sysctl.NET / "ipv6" / "conf" / TAP_QUEUES / "disable_ipv6", "1")
         if (link := find_link(host, TAP_QUEUES)) is not None:
             self._index = link.index

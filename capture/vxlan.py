@@ -40,7 +40,7 @@ class FastDevices:
 
     ``hooks`` are the descriptors of the programs for outgoing and for incoming frames. In a
     handover, ``upcalls`` is the predecessor's open TAP; otherwise it is None. ``prepare`` is called
-    with the :attr:`indices` before the programs are attached and replace those of a predecessor.
+    with the :attr:`indices` first. Only then are the programs attached, replacing a predecessor's.
 
     Raises:
         PlatformError: the kernel refused a request. The devices and hooks are removed again.
@@ -142,7 +142,11 @@ class FastDevices:
 
 
 def remove_fast_devices(udp_port: int, port: str) -> None:
-    """Remove the VXLAN device, and the program on the bridge's ``port``. Raises NetlinkError."""
+    """Remove the VXLAN device, and the program on the bridge port named ``port``.
+
+    Raises:
+        NetlinkError: the kernel refused.
+    """
     with RouteSocket() as host:
         remove_vxlan(host, VXLAN.format(udp_port))
         if (link := find_link(host, port)) is not None:

@@ -10,8 +10,8 @@ acceptor's offer.
 
 The feature maps are encrypted and authenticated with the session key, which cannot be computed
 without the password. A third party can therefore neither remove an offer nor insert one. In
-addition, the key of every cipher except secretbox is derived from the whole handshake. Two ends
-that saw different handshakes have different keys, and cannot decrypt each other's datagrams.
+addition, the key of every cipher except secretbox is derived from the whole handshake. If the two
+ends saw different handshakes, they get different keys and cannot decrypt each other's datagrams.
 
 Ref: docs/protocol/sleeve.md#ciphers; RFC 5869 (HKDF).
 """

@@ -52,7 +52,7 @@ _LABEL: Final = b"weftnet key renewal 1"
 
 
 class Kind(enum.IntEnum):
-    """The first byte of a renewal message. Direct paths use the lower values for their messages."""
+    """The first byte of a renewal message. Lower values belong to the messages of direct paths."""
 
     REQUEST = lib.WN_RENEWAL_KIND_MIN
     RESPONSE = enum.auto()
@@ -146,7 +146,7 @@ class Renewal:
 
     @property
     def expires_at(self) -> float:
-        """The time at which the oldest accepted key expires. The caller must close the channel."""
+        """The time when the oldest accepted key expires. The caller must then close the channel."""
         return min(key.made_at for key in self.accepted) + LIFETIME_S if self.agreed else math.inf
 
     @property

@@ -60,8 +60,8 @@ def set_key(
     nothing. To turn encryption off, pass ``Cipher.NONE`` and an empty key.
 
     If the connection replaces an earlier connection or direct path to the same neighbour, pass the
-    forwarder that was used until now as ``former``. It is either ``forwarder`` itself, or the
-    forwarder of the direct path, which this call clears. The former key stays valid until
+    forwarder that was used until now as ``former``. That is either ``forwarder`` itself, or the
+    forwarder of the direct path; this call clears the latter. The former key stays valid until
     :meth:`Datapath.forget_former` is called, because the two ends never switch at the same instant.
 
     Raises:

@@ -116,7 +116,8 @@ def declarations() -> str:
     """Return the contents of the headers in the form that cffi reads.
 
     Comments and preprocessor lines are removed. The values of constants become ``...``, which makes
-    cffi ask the compiler for them. Named lengths of array arguments are removed too.
+    cffi ask the compiler for them. Where an array argument has a named constant as its length, that
+    length is removed too.
     """
     text = "".join((NATIVE / "include" / name).read_text(encoding="utf-8") for name in HEADERS)
     text = re.sub(r"/\*.*?\*/", "", text, flags=re.DOTALL)

@@ -1,8 +1,8 @@
 """This module wraps the main objects of the C data path: batches, routing tables and the datapath.
 
 Each wrapper owns its C memory and frees it. The attribute ``c`` is the raw pointer, which the
-pipeline's stages pass to C in one call for each batch. The methods in this module are not on the
-path of frames; they configure the datapath and read its state.
+pipeline's stages pass to C in one call for each batch. The methods in this module do not forward
+frames; they configure the datapath and read its state.
 
 Ref: native/include/weft_datapath.h.
 """
@@ -79,7 +79,7 @@ class Batch:
         self.c: Any = ffi.gc(handle, lib.wn_batch_free)
         #: True if the last decapsulation ran out of room (WN_MORE), and must be called again.
         self.more_frames = False
-        #: The same for the last encapsulation.
+        #: True if the last encapsulation ran out of room, and must be called again.
         self.more_relay = False
 
     def reset(self) -> None:
@@ -93,7 +93,7 @@ class Batch:
         return int(lib.wn_batch_errno(self.c))
 
     def redirect(self, addr: str, port: int, ttl: int = 0) -> None:
-        """Address the batch's messages to ``addr`` instead of their forwarder's address.
+        """Address the batch's outgoing datagrams to ``addr`` instead of their forwarder's address.
 
         A ``ttl`` of 0 selects the socket's default.
         """
@@ -141,7 +141,7 @@ class Tables:
         _check(lib.wn_tables_set_peer(self.c, peer, name), "peer")
 
     def set_neighbour(self, peer: int, forwarder: int, *, overlaps: bool = False) -> None:
-        """Assign a neighbour's forwarder, and accept datagrams that name it as their sender.
+        """Assign a neighbour's forwarder, and accept datagrams that name the neighbour as sender.
 
         ``overlaps`` means that, after a change of routes, the neighbour floods on both the old and
         the new broadcast tree and suppresses the duplicates (native/src/floods/duplicates.c).
@@ -159,7 +159,7 @@ class Tables:
         _check(lib.wn_tables_set_unicast(self.c, peer, forwarder), "unicast route")
 
     def set_parent(self, source: int, forwarder: int) -> None:
-        """Forward the floods of the peer ``source`` only if they arrive from this forwarder."""
+        """Forward the floods of the peer ``source`` only if they arrive through this forwarder."""
         _check(lib.wn_tables_set_parent(self.c, source, forwarder), "parent")
 
     def set_broadcast(self, source: int, forwarders: Sequence[int]) -> None:
@@ -171,7 +171,10 @@ class Tables:
 
 
 class Datapath:
-    """The FDB, the current tables, the forwarders and the counters. This class is thread-safe."""
+    """The shared state of forwarding: the FDB, the current tables, the forwarders and the counters.
+
+    The FDB (forwarding database) maps MAC addresses to peers. This class is thread-safe.
+    """
 
     __slots__ = ("c",)
 
@@ -225,7 +228,7 @@ class Datapath:
         """Set the overlay MTU of a forwarder, which is the length of the longest inner IP packet.
 
         ``overhead`` is the number of bytes that encapsulation adds over IPv4; pass this value for
-        IPv6 too. ``stack_frag`` means that the underlay passes IP fragments.
+        an IPv6 underlay too. ``stack_frag`` means that the underlay passes IP fragments.
         """
         _check(lib.wn_forwarder_set_mtu(self.c, forwarder, mtu, overhead, stack_frag), "mtu")
 
@@ -262,7 +265,7 @@ class Datapath:
 
     @property
     def refused_gso_types(self) -> int:
-        """The GSO types (WN_COALESCE_) that the port refused and has not accepted since."""
+        """The GSO types (WN_COALESCE_) that the bridge port refused and has not accepted since."""
         return int(lib.wn_datapath_refused_gso_types(self.c))
 
     def counters(self) -> list[int]:

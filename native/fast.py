@@ -32,7 +32,7 @@ class Vnis(NamedTuple):
 
     @classmethod
     def of_short_ids(cls, ours: int, theirs: int) -> Vnis:
-        """Return the VNIs of a connection between two peers with these short IDs."""
+        """Return the VNIs of a connection, given the short IDs (12-bit numbers) of its peers."""
         return cls(ours * SHORT_IDS + theirs, theirs * SHORT_IDS + ours)
 
 
@@ -142,7 +142,8 @@ class FastMaps:
 
         With an ``mtu`` of 0, only heartbeats pass. ``source`` is our address, and is used only if
         :attr:`binds` is true. With ``sealed``, only packets that arrived by ESP are accepted. With
-        ``packed``, UDP flows of a high rate are left to the router, which packs their datagrams.
+        ``packed``, UDP flows of a high rate are left to the router, which packs several of their
+        frames into one datagram.
         """
         ends = addr_to_c(addr), addr_to_c(source if self.binds else "")
         if lib.wn_fast_set_peer(self.c, peer, *ends, *vnis, mtu, sealed, packed) < 0:
@@ -153,9 +154,9 @@ class FastMaps:
         self.set_peer(peer, "", Vnis(0, 0), 0)
 
     def set_echoes(self, uid: int, peer: int | None) -> None:
-        """Let the kernel respond to echoes with this UID and count them for ``peer``.
+        """Let the kernel respond to echoes (liveness probes) with this connection UID.
 
-        If ``peer`` is None, the kernel stops doing so.
+        The kernel counts these echoes for ``peer``. If ``peer`` is None, it stops responding.
         """
         lib.wn_fast_set_echoes(self.c, uid, lib.WN_PEER_NONE if peer is None else peer)
 

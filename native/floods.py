@@ -78,9 +78,10 @@ class FloodTable:
         lib.wn_floods_watch(self._datapath.c, -1 if eventfd is None else eventfd)
 
     def take_claims(self) -> tuple[int, ...]:
-        """Return and forget our ring addresses that were seen with an unexpected MAC address.
+        """Return and forget our IP addresses that were seen with an unexpected MAC address.
 
-        The expected MAC address is the one that this host derives from the IP address.
+        These are IPv4 addresses in this node's part of the allocation range. The expected MAC
+        address is the one that this host derives from the IP address.
         """
         found = ffi.new("uint32_t[]", lib.WN_CLAIMS_MAX)
         return tuple(found[0 : lib.wn_claims_take(self._datapath.c, found)])

@@ -73,7 +73,10 @@ class FlowMaps:
         lib.wn_flows_remove_port(self.c, index)
 
     def set_uplink(self, peer: int, *, hooked: bool) -> None:
-        """Set whether the uplink to a peer has the programs, so that its flows can be cached."""
+        """Set whether the programs are attached to the host's interface towards a peer.
+
+        Only then can the flows to and from that peer be cached.
+        """
         lib.wn_flows_set_uplink(self.c, peer, hooked)
 
     def take_reports(self, max_reports: int) -> dict[bytes, int]:

@@ -41,7 +41,10 @@ class PathTable:
         self._used = ffi.new("wn_path_use[]", lib.WN_PEERS_MAX)
 
     def watch(self, eventfd: int | None) -> None:
-        """Set the eventfd that is written when a peer needs a path; at most once a second each."""
+        """Set the eventfd that is written when a peer needs a path.
+
+        It is written at most once a second for each peer.
+        """
         lib.wn_paths_watch(self._datapath.c, -1 if eventfd is None else eventfd)
 
     def take_wanted(self) -> list[int]:

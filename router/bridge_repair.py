@@ -4,7 +4,7 @@ A netlink socket reports each change of a link, except the changes of containers
 reports each IPv6 router advertisement that the kernel has accepted. After such an event, a thread
 checks the whole layout and repairs it. The kernel does not report a changed sysctl, so the check
 also runs twice a minute. If the router's port was deleted, it is created again and given to the
-pipelines.
+pipelines, which forward the frames (:mod:`weftnet.router.pipeline`).
 """
 
 from __future__ import annotations
@@ -90,7 +90,8 @@ def open_port(layout: BridgeLayout, buffer_bytes: int) -> FramePort:
 class BridgeRepair:
     """Watches the host's links, and restores the bridge and the router's port to ``layout``.
 
-    ``rewatch`` is called after each check, so that the readers register their descriptors again.
+    ``rewatch`` is called after each check, so that the code that reads frames can register its
+    descriptors with the event loop again.
     ``on_repair`` is called with a description of each repair, and the number of repairs so far.
     """
 
@@ -137,8 +138,8 @@ class BridgeRepair:
     async def _repair(self) -> None:
         changed = await run_in_thread(self._repair_blocking)
         changed += await run_in_thread(self._repair_more)
-        # The event loop stops watching a descriptor that reported an error. A packet socket reports
-        # one when its interface was down for a moment.
+        # The event loop stops watching a descriptor that reported an error, as a packet socket does
+        # when its interface was down for a moment. So register the descriptors again.
         self._rewatch()
         if changed:
             self.repairs += 1

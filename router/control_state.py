@@ -3,6 +3,9 @@
 The peer table, the connections, the direct paths and the kernel's fast path must change together
 and in a fixed order, or a frame could leave unencrypted. All changes of the peer table therefore go
 through :class:`ControlState`.
+
+A *retained* connection stays in use after its TCP side has ended (:mod:`weftnet.router.retention`).
+A *held* route stays in use after control has replaced it (:mod:`weftnet.router.held_routes`).
 """
 
 from __future__ import annotations
@@ -30,8 +33,8 @@ from weftnet.router.fast_path.fast_path import FastPathRef
 from weftnet.router.held_routes import RoutingState
 from weftnet.router.peer_table import PeerTable
 
-#: Maximum wait for convergence before a handover. It is a little longer than a connection without
-#: echoes is retained (:mod:`weftnet.router.retention`).
+#: Maximum time that a handover waits for control to have all its connections again. It is a little
+#: longer than RETENTION_S, for which a connection is retained if its neighbour supports no echoes.
 _CONVERGE_S: Final = 15.0
 
 log = logging.getLogger(__name__)
@@ -77,8 +80,8 @@ class ControlState:
     def apply_first(self, snapshot: Snapshot) -> None:
         """Apply the first snapshot on a new control link. Raises the same errors as :meth:`apply`.
 
-        An applied connection that the snapshot lacks is retained, provided that it has a
-        :class:`~weftnet.contract.ipc.PathGrant` by which control can check it later. This matters
+        A connection that is in use but missing from the snapshot is retained, provided that it has
+        a :class:`~weftnet.contract.ipc.PathGrant` by which control can check it later. This matters
         after a handover, when control does not name the connections that the predecessor retained.
         """
         granted = (each.peer for each in self._table.applied.connections.values() if each.grant)
@@ -140,7 +143,10 @@ class ControlState:
         self._report_retained(repeat=False)
 
     def _report_retained(self, *, repeat: bool) -> None:
-        """Report the changed persistent connections to control. With ``repeat``, report all."""
+        """Report the retained connections that persist, as far as they have changed, to control.
+
+        With ``repeat``, report all of them.
+        """
         table, before = self._table, self._reported
         self._reported = {}
         for name, peers in table.behind_persistent().items():

@@ -4,7 +4,7 @@ The router starts in this order:
 
 1. Bind the sleeve's UDP port, and check for conflicting devices. Either step may fail, and the host
    is then still unchanged.
-2. Wait for control's first snapshot.
+2. Wait for control's first *snapshot*, the message with all peers, connections and routes.
 3. Set up the bridge and the router's port on it, and begin to forward frames.
 
 From then on the router needs control only for changes. In a handover
@@ -98,7 +98,8 @@ from weftnet.router.running import Running
 from weftnet.router.settings import parse
 
 log = logging.getLogger(__name__)
-#: Maximum time for draining. It is well below the time after which the supervisor kills a router.
+#: Maximum time that :class:`Drainer` waits. It is well below the time after which the supervisor
+#: kills a router that was asked to stop.
 _DRAIN_MAX_S: Final = 2.5
 
 
@@ -148,7 +149,8 @@ class Router:
         self._box = SealedBox(self._datapath)
         # The bridge port outlives its router. If the port already exists, this is a restart.
         restarted_at = time.monotonic() if index_of(PORT) else -math.inf
-        # The connections need the table, and the table's retention asks the connections.
+        # The connections need the table, and the table's Retention must query the connections. So
+        # Retention gets a reference that is filled in later.
         connections = Late[SleeveConnections]("the sleeve connections")
         retention = Retention(lambda name: connections.get().responds(name), restarted_at)
         self._table = PeerTable(self._datapath, retention, partial(is_recursive, settings.bridge))
@@ -299,7 +301,7 @@ class Router:
         self._datapath.set_port_mtu(min(mtu, layout.port_mtu))
         upcalls = None if self._handover is None else self._handover.upcalls
         tap = None if upcalls is None else HandedTap(upcalls)
-        # Do not cancel here. Whatever is opened must reach Running, which closes it.
+        # Do not cancel here. Whatever is opened must be passed to Running, which closes it.
         with anyio.CancelScope(shield=True):
             await self._open_fast_path(layout, tap)
         if tap is not None and isinstance(self._fast.current, NoFastPath):
@@ -372,7 +374,8 @@ class Router:
         converged = partial(self._state.wait_until_converged, self._link)
         successor = await wait_for_successor(self._settings, converged)
         # Drain first, so that relayed frames take a detour instead of waiting for the handover.
-        # That is safe only if all neighbours hold their routes to us, as earlier releases do not.
+        # That is safe only if all neighbours keep their old routes to us for a while after a
+        # change (``overlaps``). Earlier releases do not.
         if all(each.overlaps for each in self._table.applied.connections.values()):
             await self.drain()
         self._successor = successor

@@ -66,7 +66,7 @@ class DatapathEvents:
                     "kernel refuses UDP segments; datagrams are sent one by one",
                     extra=kv(addr=event.addr, err=event.err),
                 )
-                # A lower path MTU may be the reason why the kernel refused the GSO batch.
+                # The kernel refused a batch for UDP GSO, perhaps because the path MTU has fallen.
                 self._connections.refresh_kernel_mtu(event.forwarder)
 
     def handle_vxlan_heartbeat(self, fast: FastPath, event: Event) -> None:

@@ -1,8 +1,9 @@
 """The router's part of limiting floods: it connects control with ``native/src/floods``.
 
-Control's settings and its table of receivers go to the C code. The multicast listeners and the
-claimed addresses that the C code has snooped go to control. Nothing here runs for each frame: the
-C code reports only changes, and is polled at most every 50 ms.
+Control's settings and its table of receivers (which peer needs which broadcasts) go to the C code.
+In return, control gets what the C code has snooped: the multicast listeners, and the *claims*,
+which are addresses of this node that were seen with an unexpected MAC address. Nothing here runs
+for each frame: the C code reports only changes, and is polled at most every 50 ms.
 
 The router finds the multicast listeners on its own bridge with an IGMP query and an MLD query. Both
 are built to lose the querier election against any real querier. The IGMP query comes from 0.0.0.0,
@@ -45,7 +46,7 @@ from weftnet.native.floods import FloodTable, Snooped
 
 #: Interval between two rounds of queries (see :class:`Querier`).
 INTERVAL_S: Final = 125
-#: Minimum pause between a round and an early round that a listener's leave has caused.
+#: Minimum pause before an early round, which begins because a listener has left its group.
 PAUSE_S: Final = 5.0
 #: The Max Response Time of our queries.
 RESPONSE_S: Final = 1
@@ -119,7 +120,8 @@ class Querier:
     def listener_left(self, now: float) -> None:
         """Begin the next round early, to find out whether the group has other listeners."""
         if not self._queries and self.deadline != math.inf:
-            # The round must begin after the leave, and the data path counts in whole seconds.
+            # The round must begin after the leave. Add a second, as the data path's clock has only
+            # whole seconds.
             earliest = max(now + 1, self.queried_at + _ROBUSTNESS * STEP_S + PAUSE_S)
             self.deadline = min(self.deadline, earliest)
 

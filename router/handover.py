@@ -2,7 +2,7 @@
 
 The running router, the *predecessor*, listens on a Unix socket next to control's socket. The new
 router, the *successor*, connects to it and sends its address, port, bridge and kind of capture. The
-predecessor waits until its peer table has converged, stops forwarding, and hands over:
+predecessor waits until control has all its connections, then stops forwarding and hands over:
 
 - its open descriptors: the UDP sockets and TAPs, in which frames queue meanwhile;
 - its peers, connections, direct paths, MAC addresses and multicast listeners;
@@ -16,8 +16,8 @@ A successor with another data format, address, port, bridge or kind of capture g
 predecessor then exits, and the successor starts as after a normal restart.
 
 The handover also works with releases that lack IPv6. As a successor, such a release gets neither
-the IPv6 sockets nor the connections that use them. If it is the predecessor, the successor opens
-the IPv6 sockets itself.
+the IPv6 sockets nor the connections that use them. If such a release is the predecessor, the
+successor opens the IPv6 sockets itself.
 """
 
 from __future__ import annotations
@@ -93,8 +93,8 @@ class HandoverData(msgspec.Struct, frozen=True):
 
     #: The number by which control identifies the router.
     instance: int
-    #: The applied state. It has the current key of each connection, which is all that a release
-    #: without key renewal needs.
+    #: The peers, connections and routes in use. They include the current key of each connection,
+    #: which is all that a release without key renewal needs.
     state: Snapshot
     #: The sequence numbers that each key has used, by connection number.
     used: dict[int, Progress]
@@ -279,7 +279,7 @@ def _without_ipv6(state: Snapshot) -> Snapshot:
 async def wait_for_successor(
     settings: RouterOptions, converged: Callable[[], Awaitable[None]]
 ) -> Successor:
-    """Wait until a router asks to replace this router, then await ``converged``, and return it."""
+    """Wait until a router asks to replace this one. Await ``converged``, and return that router."""
     path = _path(settings)
     try:
         listener = await anyio.create_unix_listener(path, mode=0o600)

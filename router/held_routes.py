@@ -3,18 +3,19 @@
 This is make-before-break. Routers never change their routes at the same instant, so frames would be
 lost in between. Each router therefore *holds* its previous routes:
 
-- Floods also go to their previous next hops, for HOLD_S. The old broadcast tree thus stays complete
-  until the new tree is complete. Receivers suppress the second copy of a frame.
+- Floods also go to their previous next hops, for HOLD_S. The old *broadcast tree*, along which a
+  peer's floods reach all peers, thus stays complete until the new tree is complete. Receivers
+  suppress the second copy of a frame.
 - Unicast frames take their new next hop. If that neighbour still has the old routes, it may send a
   frame back to us (a *U-turn*). Such a frame then takes the previous next hop.
 - If control has no route to a peer any more, the peer keeps its last routes for RETENTION_S. Its
   router may still forward while its control restarts, as in the graceful restart of RFC 3623. That
-  timer is stopped while any router reaches the peer over a retained connection
-  (:mod:`weftnet.router.retention`).
+  timer is stopped while any router reaches the peer over a *retained* connection, one that stays
+  in use after its TCP side has ended (:mod:`weftnet.router.retention`).
 
 A route is held only if its next hop follows these rules too (``ConnectionSpec.overlaps``), or is
 reached over a retained connection. Any other neighbour cannot suppress duplicates. So it gets a
-flood by a held route only if no current tree leads to it.
+flood by a held route only if it would not get that flood by a current tree.
 
 Ref: docs/protocol/sleeve.md#changes-of-routes.
 """
@@ -109,7 +110,7 @@ class HeldRoutes:
         self._returned_at: dict[bytes, float] = {}
         #: The time at which each neighbour got its direct route.
         self._direct_at: dict[bytes, float] = {}
-        #: The peers whose held routes and floods did not age in the last call of :meth:`apply`.
+        #: The peers whose held routes and floods had their timers stopped in the last ``apply``.
         self._persistent: AbstractSet[bytes] = frozenset()
         #: Control's last broadcast routes.
         self._trees: tuple[BroadcastRoute, ...] = ()
@@ -135,7 +136,7 @@ class HeldRoutes:
             relayed: the retained neighbours that we reached through a relay before, for example
                 because UDP is blocked. They keep their last route.
             persistent: the peers whose routers forward without their control. Routes to these peers
-                and through them do not age.
+                and through them do not expire.
         """
         self._now, self.deadline = now, math.inf
         usable = {name for name, each in state.connections.items() if each.overlaps} | retained
@@ -215,7 +216,7 @@ class HeldRoutes:
     def _move_to(self, via: dict[bytes, bytes], usable: AbstractSet[bytes]) -> dict[bytes, bytes]:
         """Apply the next hops in ``via``, and return the alternate next hops for U-turns.
 
-        A move to a neighbour that is still warming up is postponed, which changes ``via`` in place.
+        A move to a new neighbour is postponed for its WARM_UP_S, which changes ``via`` in place.
         """
         waiting: dict[bytes, bytes] = {}
         for dst, hop in via.items() - self._via.items():
@@ -238,8 +239,8 @@ class HeldRoutes:
             for dst, held in self._moved.items()
             if dst in via and held.neighbour in usable and self._is_ahead(_hold_end(held.since))
         }
-        # Drop U-turns to lost peers. Two routers may hold routes through each other, and no update
-        # from control would end that loop.
+        # Drop frames that come back to us for a peer to which control has no route. Two routers may
+        # hold routes through each other, and no update from control would end that loop.
         dropped = dict.fromkeys(self._lost, b"")
         return dropped | previous | waiting
 

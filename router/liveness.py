@@ -1,8 +1,9 @@
 """Detects dead and lossy links by echo requests, in the manner of BFD (RFC 5880).
 
 The state machine is in native/src/echoes/. This module drives it with a timer, and sends its
-requests. A *link* is one forwarder with one overlay: the sleeve side or the VXLAN side of a
-connection or direct path. The link's owner calls :meth:`Liveness.watch`, and acts on its state.
+requests. A *link* is the sleeve side or the VXLAN side of a connection or direct path. It is
+identified by the index of the peer's forwarder in the data path, and by its *overlay* (sleeve or
+VXLAN). The link's owner calls :meth:`Liveness.watch`, and acts on the link's state.
 
 Each *tick* of the timer is one call into C for all links. Ticks run on the main event loop, because
 that loop must act on a change of state anyway. While the loop is busy, no link's time-out advances.
@@ -49,7 +50,7 @@ class LinkStatus(NamedTuple):
     #: The share of echo requests that were lost; None if it is not known yet.
     loss: float | None
     is_lossy: bool
-    #: The link is held down only because of its loss.
+    #: The link is held down (kept out of use) only because of its loss.
     is_held_for_loss: bool
     #: Both ends have announced that they have no frames for each other.
     is_idle: bool
@@ -62,7 +63,7 @@ class Liveness:
 
     def __init__(self, datapath: Datapath, udp: DatagramSocket, box: Box) -> None:
         #: Emitted with a forwarder index when one of its links has a new state, or when the
-        #: forwarder's use has changed.
+        #: forwarder has become idle or active, or has sent a long frame.
         self.changed = Signal[[int]]()
         #: The packet socket for VXLAN echo requests; -1 until the fast path has started.
         self._vxlan_fd = -1
@@ -105,7 +106,7 @@ class Liveness:
             lib.wn_link_set_transit(self._datapath.c, forwarder, forwarder in self._transit)
 
     def hold(self, forwarder: int, hold_s: float) -> None:
-        """Hold a connection down for ``hold_s``. Its first response after that brings it back."""
+        """Keep a connection out of use for ``hold_s``, and after that until its next response."""
         lib.wn_link_hold(self._datapath.c, forwarder, round(hold_s * 1000))
         self.changed.emit(forwarder)
 

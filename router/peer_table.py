@@ -1,16 +1,16 @@
 """Builds the C data path's forwarding tables from the state that control sends. Sans-IO.
 
 The data path refers to peers by small indices. Each known peer has a *peer index*, and each
-neighbour also has a *forwarder index*. An index never changes while its peer is known, because FDB
-entries and forwarders store it. A change of the state builds new tables, and swaps them in
-atomically.
+neighbour also has a *forwarder index*, which selects the state for sending datagrams to it. An
+index never changes while its peer is known, because FDB entries and forwarders store it. A change
+of the state builds new tables, and swaps them in atomically.
 
 There are two states. The *desired* state is what control has sent. The *applied* state, by which
 frames are forwarded, is the desired state with these additions:
 
-- connections that were lost with a control process, ours or a neighbour's
+- *retained* connections, whose TCP side ended with a control process, ours or a neighbour's
   (:mod:`weftnet.router.retention`);
-- recently replaced routes (:mod:`weftnet.router.held_routes`);
+- *held* routes, which were replaced recently (:mod:`weftnet.router.held_routes`);
 - *pinned* peers, which stay known because we have a direct path to them.
 
 An update takes two steps. :meth:`PeerTable.plan` checks it and computes the states to apply, and
@@ -89,7 +89,10 @@ class Neighbour(msgspec.Struct, frozen=True):
 
 
 class SnapshotFlags(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of the whole node from control's last snapshot. A delta never changes them."""
+    """The settings of the whole node from control's last snapshot (its complete state).
+
+    A delta, which has only the changes since the previous update, never changes these settings.
+    """
 
     #: The network has a password or host keys.
     is_encrypted: bool = False
@@ -144,7 +147,7 @@ class PeerTable:
         #: The peers to which we have a direct path. They keep their index even while they are
         #: missing from the desired state.
         self.pinned: dict[bytes, PeerSpec] = {}
-        #: The pinned peers whose release suppresses duplicates of flooded frames.
+        #: The pinned peers whose Weftnet version suppresses duplicates of flooded frames.
         self.deduplicating: set[bytes] = set()
         #: The sequence number of control's last update; -1 before the first snapshot.
         self.seq = -1
@@ -219,7 +222,8 @@ class PeerTable:
     def behind_persistent(self) -> dict[bytes, tuple[bytes, ...]]:
         """Return, for each persistent connection, the peers that only this connection keeps known.
 
-        These are the peers that are routed through it but are missing from the desired state.
+        A persistent connection is one that stays retained for as long as its neighbour responds.
+        It keeps known the peers that are routed through it but are missing from the desired state.
         """
         behind: dict[bytes, list[bytes]] = {name: [] for name in self.retention.persistent}
         for route in self._applied.unicast if behind else ():
@@ -271,7 +275,7 @@ class PeerTable:
     def _without_revoked(self, state: RoutingState) -> RoutingState:
         gone = self.revoked & state.known.keys()
         for name in gone:
-            # The name may be admitted again with a new key, and must not get its old connection.
+            # The peer may be admitted again with a new key, and must not get its old connection.
             self.retention.drop(name)
         return state.without(gone) if gone else state
 
@@ -456,8 +460,9 @@ class PeerTable:
         """Route over direct paths to the pinned peers to which control has no working route.
 
         Our own floods go over such a path, and so does unicast if there is no other route at all.
-        A held route or a route of last resort may lead through a dead relay. In that case floods
-        take both that route and the path, provided that the peer suppresses the duplicates.
+        A held route, or a route of last resort (over a silent connection), may lead through a dead
+        relay. In that case floods take both that route and the path, provided that the peer
+        suppresses the duplicates.
         """
         unrouted = self.pinned.keys() - state.connections.keys()
         unrouted -= {route.dst for route in self._desired.unicast if not route.last_resort}

@@ -30,8 +30,8 @@ from weftnet.router.pipeline.udp import SleeveSocket
 
 #: Status shows a wrong source address of a neighbour's frames for at most this long.
 _WRONG_ADDR_SHOWN_S: Final = 60.0
-#: Status stops showing it sooner if an echo response from the right address arrives this long
-#: after the last frame from the wrong address.
+#: Status stops showing the wrong address sooner if an echo response from the right address arrives
+#: this long after the last frame from the wrong address.
 _WRONG_ADDR_OVER_S: Final = 10.0
 _GIVEN_UP: Final = {
     LinkState.SILENT: "silent: echo requests get no response",

@@ -3,16 +3,17 @@
 When a neighbour's control process ends, its TCP connections end too, but its router can still
 exchange datagrams with ours. Such a connection is *retained* for RETENTION_S, or until a new
 connection replaces it, and :mod:`weftnet.router.held_routes` keeps the routes over it. A connection
-that the mesh has closed as surplus or as a duplicate is retained too, because frames need it until
+that the mesh has closed as unneeded or as a duplicate is retained too, because frames need it until
 the routes have moved. A connection that was closed because of a fault ends at once.
 
 If the neighbour still responds to echo requests after RETENTION_S, the connection *persists*. It
 then stays until a new connection replaces it, its heartbeats time out, or control ends it
 (:mod:`weftnet.control.paths.keeper`).
 
-For PREFERRED_S after the loss, and again after a new connection, the direct route to the neighbour
-takes precedence over control's detour. During these times the other peers have not yet converged,
-and a detour could loop. A link that control had already taken out of the routes is never preferred.
+When a connection is lost, control computes a detour to the neighbour. But the other peers do not
+have their new routes yet, so that detour could loop. For PREFERRED_S after the loss, and again
+after a new connection, the direct route therefore takes precedence over the detour. A link that
+control had already taken out of the routes is never preferred.
 
 A restart of this node's own control is handled in the same way. The new process names no
 connections at first, so the connections of the old process are retained.
@@ -35,8 +36,8 @@ import msgspec
 from weftnet.contract.ipc import BroadcastRoute, ConnectionSpec, PeerSpec, UnicastRoute
 from weftnet.router.held_routes import RETENTION_S, HeldRoutes, RoutingState
 
-#: A neighbour announces a change within a second, and the other peers then need time to compute
-#: their new routes.
+#: How long the direct route is preferred. A neighbour announces a change within a second, and the
+#: other peers then need time to compute their new routes.
 PREFERRED_S: Final = 2.0
 
 
@@ -165,14 +166,15 @@ class Retention:
             connection = connections.setdefault(name, retained.connection)
             if connection is not retained.connection and retained.replaced_at is None:
                 if connection.overlaps and now >= retained.preferred_until:
-                    # The detour works by now, but the new connection is not yet established.
+                    # The detour works by now, whereas the new connection is not yet established.
+                    # So do not prefer the direct route a second time.
                     retained.was_direct = False
                 retained.replaced_at = now
                 if retained.may_persist:  # Allow time for the new connection to get its routes.
                     retained.may_persist, retained.until = False, now + RETENTION_S
             if connection.overlaps and not retained.connection.overlaps:
-                # During an upgrade, the neighbour's new control process runs for a while with the
-                # old router, which does not support overlapping routes.
+                # During an upgrade, the neighbour's new control process runs for a while with its
+                # previous router, which cannot use old and new routes at once (``overlaps``).
                 connections[name] = msgspec.structs.replace(connection, overlaps=False)
         return msgspec.structs.replace(desired, known=known, connections=connections)
 

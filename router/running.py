@@ -51,8 +51,8 @@ from weftnet.router.pipeline.workers import Workers
 log = logging.getLogger(__name__)
 
 OpenFastPath = Callable[[BridgeLayout], Awaitable[None]]
-#: Time to wait before a MAC address counts as moved to this host. If the same frame arrives from
-#: the overlay meanwhile, it has come through a loop, and the address has not moved.
+#: Time to wait before a MAC address counts as moved to this host. If a copy of its first frame
+#: arrives from the overlay meanwhile, there is a loop, and the address has not moved.
 COPY_WAIT_S: Final = 0.2
 
 

@@ -7,7 +7,8 @@ and carries out its actions on the UDP socket, the C data path and the control l
 runs on the main event loop.
 
 *Special frames* are the frames that routers address to each other, such as heartbeats and MTU
-tests. Each one is sent in a batch of its own, and is encrypted like any other frame.
+tests. Each one is sent in a batch of its own, and is encrypted like any other frame. *Echoes* are
+the special frames that check whether a neighbour is alive (:mod:`weftnet.router.liveness`).
 
 Ref: docs/protocol/sleeve.md#special-frames, docs/protocol/sleeve.md#life-of-a-connection,
 docs/protocol/sleeve.md#sending-frames, docs/protocol/sleeve.md#mtu-of-a-path.
@@ -75,8 +76,8 @@ _ETH_ZEROS: Final = bytes(lib.WN_ETH_LEN)
 #: How long we remember that a neighbour's last connection never worked over UDP. This is longer
 #: than control's pause before it dials a peer again.
 _UNREACHED_S: Final = 600.0
-#: If a router has at most this many neighbours and uses any relay, it probes all neighbours
-#: continuously, not only the relays.
+#: If a router has at most this many neighbours and uses any of them as a relay, it probes all
+#: neighbours continuously, not only the relays.
 _FEW_NEIGHBOURS: Final = 16
 #: A router without support for echoes mistakes an echo request for an MTU test. It then sends this
 #: acknowledgement (kind and data) over TCP.
@@ -161,12 +162,18 @@ class SleeveConnections:
             on_change(name)
 
     def get(self, name: bytes) -> SleeveConnection | None:
-        """Return the mesh connection to a neighbour; None for a static link or an unknown peer."""
+        """Return the mesh connection to a neighbour.
+
+        Return None for an unknown peer, and for a static link (a neighbour from a peers file).
+        """
         return self._connections.get(name)
 
     @property
     def has_pending(self) -> bool:
-        """True while any connection, other than one on standby, is still being established."""
+        """True while any connection is still being established.
+
+        A connection on standby, which waits without a time-out for blocked UDP, does not count.
+        """
         forwarders = (sleeve.forwarder for sleeve in self._connections.values())
         states = {each.state for each in forwarders if not each.standby}
         return bool(states & {State.WAITING, State.PENDING})
@@ -227,7 +234,7 @@ class SleeveConnections:
                 sleeve.keys.take_over(keys[name])
             if self._table.applied.connections[name].fast:
                 # The neighbour keeps sending by ESP until it misses our VXLAN heartbeats. This
-                # router would create no security association for a new key, so delay the renewal.
+                # router will not install a renewed key for ESP, so delay the renewal until then.
                 sleeve.keys.paused_until = now + 2 * SILENT_S
             self._run_actions(name, sleeve, now)
 
@@ -431,7 +438,8 @@ class SleeveConnections:
             sleeve.forwarder.control(HEARTBEAT_ACK, b"", now)
         self._run_actions(name, sleeve, now)
         if on and sleeve.reported.is_given_up:
-            # End the hold-down. It was caused by UDP, and says nothing about the stream.
+            # Let the link be used again at once. Its hold-down, the pause after a failure, was
+            # caused by UDP and says nothing about the stream.
             self.liveness.hold(sleeve.index, 0)
         elif not on:
             self.liveness.suspect(sleeve.index)
@@ -460,7 +468,8 @@ class SleeveConnections:
     def _choose_transit(self) -> None:
         """Choose the links that are probed continuously, even while they have no frames.
 
-        These are the links to relays, and the retained connections that persist.
+        These are the links to relays, and the connections that stay in use indefinitely after
+        their TCP side has ended (*persistent* in :mod:`weftnet.router.retention`).
         """
         routes, persistent = self._table.applied.unicast, self._table.retention.persistent
         if routes is self._routes and persistent == self._persistent:

@@ -13,8 +13,9 @@ A received heartbeat counts only if it has the connection's UID. We acknowledge 
 the neighbour keeps sending fast heartbeats, it has missed the acknowledgement, and we repeat it.
 
 A probe of the current MTU accompanies each slow heartbeat. Its acknowledgement over TCP also gives
-the round-trip time. While no long frames are sent, this probe and the repeated fragmentation test
-are postponed, as RFC 8899 allows.
+the round-trip time. A *fragmentation test*, a very long frame without DF, checks from time to time
+whether the underlay passes IP fragments. While no long frames are sent, the probe and the
+repetitions of this test are postponed, as RFC 8899 allows.
 
 The connection stays open as long as heartbeats or echo responses arrive. Echoes
 (:mod:`weftnet.router.liveness`) take a broken connection out of the routes long before it fails
@@ -66,8 +67,8 @@ ACK_AGAIN_S: Final = 3.0
 FRAG_TEST_S: Final = 300.0
 #: Time from a lost fragmentation test to the next test. It doubles with each further loss.
 FRAG_AGAIN_S: Final = 1.0
-#: Minimum wait for the first acknowledgement of an MTU test. A peer that has just joined is slow,
-#: because it serves all its neighbours at once.
+#: Minimum wait for the first acknowledgement of an MTU test. A peer that has just joined responds
+#: slowly, because it sets up the connections to all its neighbours at once.
 FIRST_MTU_ACK_S: Final = 0.5
 #: Maximum number of one neighbour's tests that we acknowledge per second.
 ACKS_PER_S: Final = 50
@@ -412,7 +413,8 @@ class Forwarder:
         if is_established or (self.standby and not self.on_stream):
             self._heartbeat_at = self._next_slow_heartbeat(now)
         else:
-            age_s = now - self._began_at  # Waiting for the age doubles the interval each time.
+            # Wait for as long as the connection has existed, which doubles the interval each time.
+            age_s = now - self._began_at
             self._heartbeat_at = now + min(max(age_s, FIRST_RETRY_S), FAST_HEARTBEAT_S)
         if is_established and self.addr and not self.on_stream:
             self._actions.append(ReadKernelMtu())
@@ -433,7 +435,7 @@ class Forwarder:
         self._actions.append(SendSpecial(lib.WN_HEARTBEAT_LEN, df=True, uid=self.uid))
 
     def _test_fragments(self, now: float) -> None:
-        # A test of so many fragments is easily lost, so only repeated losses count as a problem.
+        # The test has dozens of fragments and is easily lost, so only repeated losses count.
         if self._frag_silent_since is None:
             self._frag_silent_since = now
             self._frag_backoff.reset()
@@ -455,7 +457,7 @@ class Forwarder:
                 # The kernel fragments by its own, larger path MTU, so its fragments are lost too.
                 self._test_fragments(now)
         sizes = list(self.path.take_tests())
-        if sizes:  # Time only the first test. A second one is just its small companion.
+        if sizes:  # Time only the first test. A second one is the small test that accompanies it.
             again = self._probed is not None and self._probed[0] == sizes[0]
             self._probed = (sizes[0], None if again else now)
         for size in sizes:

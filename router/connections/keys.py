@@ -4,8 +4,8 @@
 messages in special frames, and gives its keys to the C data path. The two routers renew the key
 between themselves. Control takes no part, and never learns a renewed key.
 
-During a renewal a forwarder has two keys. It sends with the *current* key, and also accepts
-datagrams that were encrypted with the *spare* key.
+A *forwarder* is the data path's state for one peer. During a renewal it has two keys. It sends with
+the *current* key, and also accepts datagrams that were encrypted with the *spare* key.
 
 Ref: docs/protocol/members.md#key-renewal.
 """

@@ -5,7 +5,7 @@ datagram. A size is tested by sending a frame of that size, which the neighbour 
 
 The starting point is the kernel's path MTU. If that value falls, we use it at once and test it
 afterwards. If it rises, we test it first. When a test gets no ack, a binary search finds the
-largest size that does.
+largest size that gets one.
 
 A test without an ack was either too large or lost by chance. So it is repeated together with a
 *small test*, which fits any path. A size counts as too large when :data:`PROOFS` small tests were
@@ -14,8 +14,8 @@ acked and the large test was not. If no test is acked at all, the path is down, 
 That rule alone could mistake loss for a size limit, because a policer or a radio link drops long
 packets more often than short ones. The mistake would last: containers keep an MTU from an ICMP
 error for ten minutes. So a result below the MTU in use must be *confirmed*: tests of that size must
-be acked, while tests of one byte more never are. Only a real size limit has such a sharp edge. The
-confirmation replaces the fallback to a base MTU in RFC 8899.
+be acked, and no test that is one byte longer may be acked. Only a real size limit has such a sharp
+edge. The confirmation replaces the fallback to a base MTU in RFC 8899.
 
     IDLE ──heartbeat──▶ PROBING ──────no ack──────▶ SEARCHING ──▶ CONFIRMING ──▶ IDLE
       │                                                 ▲
@@ -47,9 +47,9 @@ MTU_MIN: Final = 68
 PACKET_MAX: Final = 65535
 #: The sizes of the small tests. They are used in turn, so that a late ack matches no newer test.
 SMALL: Final = range(MTU_MIN, MTU_MIN + 64)
-#: A size counts as too large after this many acks of small tests without an ack of that size.
+#: A size counts as too large if it is still not acked after this many small tests were acked.
 PROOFS: Final = 6
-#: A lower MTU is confirmed after this many acks of that size without an ack of one byte more.
+#: A lower MTU is confirmed after this many acks of that size, if no longer test was acked.
 CONFIRMATIONS: Final = 16
 #: The path counts as down after this many rounds without any ack. The wait doubles each round.
 TRIES_MAX: Final = 8
@@ -94,9 +94,9 @@ class _Phase(enum.Enum):
 class PathMtu:
     """The overlay MTU of one connection. The caller sends the tests that :meth:`take_tests` yields.
 
-    Until the first ack arrives, a test is repeated only after ``initial_wait_s``. During that time
-    a small test accompanies even the first attempt. Its ack ends the long wait, so the wait does
-    not delay the detection of a black hole.
+    Until the first ack arrives, a test is repeated only after the long wait ``initial_wait_s``.
+    During that time a small test accompanies even the first attempt. The ack of the small test ends
+    the long wait, which therefore does not delay the detection of a black hole.
     """
 
     def __init__(self, overhead: int, initial_wait_s: float = 0.0) -> None:
@@ -224,7 +224,8 @@ class PathMtu:
     def _test(self, now: float, *, small: bool) -> None:
         self._tests.append(self._candidate)
         is_confirming = self._phase is _Phase.CONFIRMING
-        # Send the smaller test second, so that a token bucket never favours it.
+        # Send the smaller test second. If it went first, a policer's token bucket could let it
+        # pass and then drop the larger test, which would look like a size limit.
         if small or is_confirming:
             size = self._good if is_confirming else SMALL[self._small_sent % len(SMALL)]
             self._small_sent += 1

@@ -9,8 +9,8 @@ This module also probes UDP meanwhile, and ends the stream as soon as it is no l
 
 Control opens a stream and passes the socket to the router. From then on the stream belongs to the
 neighbour, not to one mesh connection, so frames keep flowing while the control process at either
-end restarts. But if the new mesh connection has other addresses, a route has changed, and the
-stream is closed.
+end restarts. But if the new mesh connection has other IP addresses than the old one, a route must
+have changed, and the stream is closed.
 
 Ref: docs/protocol/paths.md#frames-over-tcp.
 """
@@ -191,7 +191,7 @@ class Streams:
         if kind == STREAM_LEAVE:
             log.info("UDP works again; frames leave TCP", extra=kv(peer=PeerName(name)))
             stream.phase = Phase.LEAVING
-            # Set the MTU of UDP before any frame takes UDP.
+            # Switch the forwarder to UDP's MTU before any frame is sent over UDP.
             self._forwarders.use_stream(name, now, on=False)
             self._native.use(stream.index, sends=False)
         elif kind == STREAM_RETIRE:

@@ -46,8 +46,8 @@ def uplinks(host: str, bridge: str) -> list[UnderlayPath]:
     """Return the interfaces through which datagrams may leave. All have the same IP family.
 
     If ``host`` is given, the result is the interface with that address. Otherwise it is every
-    interface that has a route, except the overlay's own ``bridge``. IPv4 routes count, unless they
-    lead only to this host's containers and virtual machines. In that case IPv6 routes count.
+    interface that has a route, except the overlay's own ``bridge``. The IPv4 routes are used,
+    unless they lead only to this host's containers and virtual machines; then the IPv6 routes are.
     """
     with RouteSocket() as netlink:
         links = {link.index: link for link in all_links(netlink) if link.name != bridge}
@@ -72,7 +72,7 @@ def _routed(netlink: RouteSocket, links: Mapping[int, Link]) -> tuple[Family, se
 
 
 def _outward(routes: Iterable[KernelRoute], links: Mapping[int, Link]) -> set[int]:
-    """Return the interfaces whose routes lead to other hosts, unlike that of ``docker0``."""
+    """Return the interfaces whose routes lead to other hosts. ``docker0``, for one, is left out."""
     wired = {link.bridge for link in links.values() if link.kind not in _GUEST_PORTS}
     found: set[int] = set()
     for route in routes:

@@ -40,9 +40,9 @@ from weftnet.router.connections.path_mtu import PathMtu
 _FRAME: Final = struct.Struct("!14xQBBH")
 FRAME_LEN: Final = _FRAME.size
 
-#: The TTL of the first requests. They open a mapping in our own NAT, and expire just behind it.
-#: They must not reach the peer's NAT before the peer has sent. A NAT that accepts unsolicited
-#: datagrams would let them occupy the port, and would map the peer's datagrams to another port.
+#: The TTL of the first requests. They open a mapping in our own NAT, and expire just beyond it.
+#: They must not reach the peer's NAT before the peer has sent its own requests. A NAT that accepts
+#: unsolicited datagrams would give the port to our requests, and map the peer to another port.
 PUNCH_TTL: Final = 2
 #: The time for which requests have that TTL. The answerer needs longer, because the offerer begins
 #: only when the answer has reached it.
@@ -52,8 +52,8 @@ ANSWERER_PUNCH_S: Final = 1.0
 RETRY_S: Final = 0.2
 #: Probing fails after this long.
 PROBING_S: Final = 5.0
-#: Probing fails after this long if the path is the only route to its peer, and so cannot be offered
-#: again. A mesh connection survives an outage of the same length.
+#: Probing fails after this long if the path is the only route to its peer, so that no new offer
+#: could reach the peer. A mesh connection survives an outage of the same length.
 ONLY_ROUTE_PROBING_S: Final = 60.0
 #: After the first response, the offerer waits this long for a response from a better address.
 CHOICE_S: Final = 0.25
@@ -63,8 +63,8 @@ REPROBE_S: Final = 1.0
 HEARTBEAT_S: Final = scaled(10.0)
 #: Without echoes, frames are relayed again when a request has had no response for this long.
 SILENT_S: Final = 1.25
-#: With echoes, that time-out is longer, but still needed. Echoes may return although the peer has
-#: replaced the path, or although only the peer's kernel still runs.
+#: With echoes, this longer time-out replaces SILENT_S. It is still needed, because echoes may
+#: return although the peer has replaced the path, or although only the peer's kernel still runs.
 UNANSWERED_S: Final = 10.0
 #: A path closes after this long without frames.
 IDLE_S: Final = scaled(120.0)

@@ -79,7 +79,8 @@ _KEPT_S: Final = 120.0
 POLL_S: Final = 0.5
 _GIVEN_UP: Final = "the direct path is silent, or was a moment ago"
 _LOSSY: Final = "the direct path loses many packets"
-#: A path ends when its peer has been missing from the topology this long, unless control keeps it.
+#: A path ends when its peer has been missing from the topology (control's list of all peers) for
+#: this long, unless control decides to keep the path.
 ABSENT_S: Final = scaled(60.0)
 _STRAY: Final = COUNTER_NAMES.index(Counter.DROP_STRAY_SPECIAL)
 _EXPIRED: Final = COUNTER_NAMES.index(Counter.KEYS_EXPIRED)
@@ -140,13 +141,13 @@ class HandedPath(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class OpenedPath:
-    """An open path. ``terms`` is what the two control processes agreed, ``peer`` the peer index."""
+    """An open path. ``terms`` has what both control processes agreed on; ``peer`` is an index."""
 
     terms: OpenPath
     peer: int
     path: Path
     vxlan: PathVxlan
-    #: None if the path is unencrypted. The key in ``terms`` is only a random placeholder.
+    #: None if the path is unencrypted. The key in ``terms`` is not the real key, but a placeholder.
     keys: ForwarderKeys | None
     #: The source address of our datagrams.
     source: str = ""
@@ -348,7 +349,10 @@ class DirectPaths:
         return entry.applied.usable and not self.liveness.state(entry.forwarder).is_given_up
 
     def _reprobe(self) -> None:
-        """Re-read the kernel's path MTU for the paths that use VXLAN, which see no EMSGSIZE."""
+        """Re-read the kernel's path MTU for the paths that use VXLAN.
+
+        The kernel sends their frames itself, so the router gets no EMSGSIZE when the MTU falls.
+        """
         now = time.monotonic()
         for entry in [each for each in self.opened.values() if not each.vxlan.off_reason(now)]:
             entry.path.read_kernel_mtu(now)
@@ -444,7 +448,7 @@ class DirectPaths:
     def _flush(self, entry: OpenedPath, now: float) -> None:
         """Apply a path's state to the data path, and then send the messages that announce it."""
         path, name = entry.path, entry.terms.peer
-        if path.has_echoes:  # Echoes and duplicate suppression came with the same release.
+        if path.has_echoes:  # Every release that supports echoes also suppresses duplicates.
             self._table.deduplicating.add(name)
         self._follow_echoes(entry, now)
         self._apply(entry)

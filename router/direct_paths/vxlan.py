@@ -1,8 +1,8 @@
 """The fast path (VXLAN) for a direct path.
 
 It differs from the fast path of a mesh connection in two ways. The two ends choose their VNIs
-instead of deriving them from short IDs. And since a direct path has no TCP connection, VXLAN
-heartbeats are acknowledged by a flag in the path's messages.
+instead of deriving them from their short IDs (12-bit peer numbers). And since a direct path has no
+TCP connection, VXLAN heartbeats are acknowledged by a flag in the path's messages.
 
 Ref: docs/protocol/paths.md#the-fast-path.
 """

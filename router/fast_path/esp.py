@@ -5,8 +5,8 @@ Three measures prevent that, and each would be enough alone:
 
 - The kernel forwards no frames before both ends have security associations.
 - An IPsec policy makes the kernel drop datagrams for which there is no association.
-- A BPF program on the underlay's interfaces, the *guard*, drops unencrypted VXLAN to such a
-  neighbour (:mod:`weftnet.linux.guards`). It is attached first and removed last.
+- A BPF program on the underlay's interfaces, the *guard*, drops unencrypted VXLAN to a neighbour
+  that uses ESP (:mod:`weftnet.linux.guards`). It is attached first and removed last.
 
 No frame is accepted unencrypted either. An inbound policy drops such a frame. So do the fast path's
 BPF programs, which require the mark that the inbound association sets.
@@ -161,8 +161,9 @@ class EspManager:
     def remove_inherited(self, connections: Iterable[ConnectionSpec], now: float) -> None:
         """Remove the predecessor's associations, once INHERITED_S has passed.
 
-        Their keys could decrypt all traffic that was sent with them, so they must not stay. But a
-        Weave Net neighbour may use them for as long as the handed-over connection lasts.
+        Their keys could decrypt all traffic that was sent with them, so they must not stay. The
+        exception is a Weave Net neighbour, which may use them until the handed-over connection
+        ends; its associations stay until then.
         """
         if self.ipsec is None or not self._inherited or now < self._inherited_until:
             return
@@ -194,8 +195,8 @@ class EspManager:
         """Create the inbound association for a neighbour, and return the new link.
 
         ``direction`` leads from us to the neighbour; a source of "" lets the kernel choose.
-        ``names`` are our peer name and the neighbour's. ``guard`` attaches the guard to the
-        interface with an index, and returns whether that worked.
+        ``names`` are our peer name and the neighbour's. ``guard`` takes an interface index,
+        attaches the guard to that interface, and returns whether that worked.
 
         Raises:
             NetlinkError: the interface towards the neighbour has no guard, or the kernel refused.
@@ -220,7 +221,7 @@ class EspManager:
         return self.ipsec.is_required(Direction(addr, ""), inbound=True)
 
     def give_up(self, name: bytes, conn: int, reason: str) -> None:
-        """Stop using ESP for a neighbour. The router encrypts until this connection ends."""
+        """Stop using ESP for a neighbour. Until this connection ends, the router encrypts."""
         self._given_up[name] = conn, reason
 
     def take_over(self, connections: Iterable[ConnectionSpec]) -> None:

@@ -105,7 +105,7 @@ class NoFastPath:
     def should_retry(self) -> bool:
         """Whether opening the fast path should be tried again.
 
-        If only IPsec is lacking, that is of use only while some connection asks for ESP.
+        If only IPsec is lacking, a retry is useful only while some connection asks for ESP.
         """
         connections = self._table.applied.connections.values()
         return not self._lacks_ipsec or any(map(_wants_esp, connections))
@@ -238,8 +238,8 @@ class FastPath:
             self._reconnect(name, entry, "the kernel stopped forwarding for this peer")
 
     def _reconnect(self, name: bytes, entry: _Entry, reason: str) -> None:
-        # Weave Net keeps sending by the flows in its kernel until its routes change. Closing the
-        # connection forces such a change.
+        # A Weave Net router keeps sending VXLAN, by the flow entries in its kernel, until its
+        # routes change. Closing the connection forces such a change.
         self._emit(OverlayFailed(name, entry.connection.conn, reason))
 
     def offer(self, changed: Iterable[bytes] | None = None) -> None:
@@ -276,7 +276,8 @@ class FastPath:
         try:
             if entry is None:
                 entry = self._links[name] = self._begin(neighbour, sleeve, now)
-            # Keep no outdated record: the first record contains the key from the handshake.
+            # Always replace the stored ConnectionSpec. The first one contains the key from the
+            # handshake, which must not stay in memory.
             entry.connection = neighbour.connection
             if entry.esp is not None and sleeve.keys is not None:
                 entry.esp.update(sleeve.keys.renewal, neighbour.connection.fast_offer)
@@ -354,7 +355,8 @@ class FastPath:
             return "it is encrypted, and one end does not offer ESP"
         if not neighbour.connection.fast:
             return "the peer does not offer the fast path"
-        # A link with ESP is only paused during a TCP stream. Its keys could not be installed again.
+        # While frames take a TCP stream, a link with ESP is paused instead of ended, because its
+        # keys could not be installed a second time.
         if sleeve.forwarder.on_stream and not (name in self._links and self._links[name].esp):
             return _ON_STREAM
         if sleeve.forwarder.state is not State.ESTABLISHED:
@@ -383,7 +385,7 @@ class FastPath:
             return
         if entry.esp is not None:
             if not event.by_esp or event.addr != entry.direction.target:
-                return  # The IPsec policy covers only that one address.
+                return  # The IPsec policy covers only the link's own address.
         elif not entry.connection.trusts(event.addr):
             entry.untrusted = event.addr
             return
@@ -416,7 +418,7 @@ class FastPath:
     async def _watch_host(self) -> None:
         groups = uapi.RTMGRP_TC | ADDRESS_GROUP
         # A host's routes may change all the time. So a route event does not trigger a check, but
-        # waits in its own socket for the next one.
+        # waits in the socket ``routing`` until the next check reads it.
         with route_events(groups | ROUTING_GROUPS) as routing, route_events(groups) as events:
             self._route_refusals.clear()
             await events.watch(partial(self._check_host, routing), interval_s=SLOW_HEARTBEAT_S)
@@ -430,7 +432,8 @@ class FastPath:
                     entry.link.probe(time.monotonic())
         connections = self._table.applied.connections.values()
         self.kernel.esp_manager.remove_inherited(connections, time.monotonic())
-        # Never reuse a result for ESP. It also depends on the guards, whose changes cause no event.
+        # Discard the cached route checks of encrypted connections every time. They also depend on
+        # the guards (the BPF programs that drop unencrypted VXLAN), whose changes cause no event.
         valid = set() if routing.discard() else {each.conn for each in connections if not each.key}
         self._route_refusals = {
             key: refusal for key, refusal in self._route_refusals.items() if key[0] in valid
@@ -470,7 +473,8 @@ class FastPath:
         echoes = self._echoes(entry)
         is_suspect = echoes.state.is_given_up and entry.link.state is FastState.UP
         entry.link.set_idle(echoes.is_idle and not is_suspect, time.monotonic())
-        # Update the kernel first, because it addresses our heartbeats by the neighbour's entry.
+        # Update the kernel's map first, because the BPF program takes the destination of our
+        # heartbeats from the neighbour's entry there.
         self._program_kernel(name, entry)
         for action in entry.link.take_actions():
             match action:
@@ -488,8 +492,8 @@ class FastPath:
         if entry.link.mtu and entry.connection.bridge_loses:
             self._connections.limit(name, entry.link.mtu)
         is_up = entry.link.state is FastState.UP and not self._is_on_stream(name)
-        # Keep watching a link that is on hold. Otherwise a single heartbeat would bring back a link
-        # that echoes have taken out of use.
+        # Keep sending echoes on a link that is on hold. Otherwise a single heartbeat would bring
+        # back a link that the echoes have found broken.
         is_watched = is_up or entry.link.state is FastState.ON_HOLD
         uid = entry.link.uid if is_watched and entry.connection.echoes else None
         self._connections.liveness.watch(entry.forwarder, uid, FAST)
@@ -506,8 +510,8 @@ class FastPath:
             mtu,
             source=entry.direction.source,
             sealed=entry.esp is not None,
-            # With ``packed``, the kernel leaves bursts of small UDP packets to the router. That is
-            # no gain for Weave Net, whose sleeve is slow, or where ESP was explicitly requested.
+            # With ``packed``, the kernel leaves bursts of small UDP packets to the router. Do not
+            # set it for Weave Net, whose sleeve is slow, or if ESP was explicitly requested.
             packed=entry.esp is None and not entry.connection.bridge_loses,
         )
         entry.programmed = programmed

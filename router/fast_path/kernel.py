@@ -130,7 +130,8 @@ class KernelPath:
         def pass_up(vxlan: int, port: int, upcall: int) -> None:
             """Start the programs so that they queue all frames in the TAP, and forward none.
 
-            This must precede the hooks, since a hook without its program would drop frames.
+            Call this before the hooks are attached. Until the programs are started, a hook would
+            drop frames.
             """
             maps.start(lib.WN_PEER_NONE, vxlan, port, upcall, port_mtu, host)
 
@@ -174,7 +175,7 @@ class KernelPath:
         return self.conflict not in ("", before)
 
     def guard(self, interface: int) -> bool:
-        """Attach the guards if this interface has none; return whether the interface now has one.
+        """Attach the guards if this interface has none; return whether it has a guard afterwards.
 
         Raises:
             NetlinkError: the kernel refused.
@@ -200,7 +201,8 @@ class KernelPath:
         trusted subnets. VXLAN must then never leave from another source address.
         """
         source, addr = direction.source, direction.target
-        # The kernel would still send VXLAN from a lost address, and through any interface.
+        # If the host has lost the source address, the kernel would still send VXLAN from that
+        # address, and through any interface.
         if source and not is_local(source):
             return f"this host has lost the connection's address {source}"
         try:
@@ -213,8 +215,9 @@ class KernelPath:
                 return f"{link.name} has an ingress qdisc or no IPv4 address, so ESP has no guard"
         except PlatformError:  # Without a route, the sleeve cannot send frames either.
             return ""
-        # The program behind a TUN device gets VXLAN in single segments, but gets the sleeve's GSO
-        # batches whole. So the sleeve is faster there, except for Weave Net's, which has no GSO.
+        # The program behind a TUN device reads VXLAN packet by packet, but reads a whole GSO batch
+        # of the sleeve at once. So the sleeve is faster there, unless the neighbour is a Weave Net
+        # router, whose sleeve has no GSO.
         if link is not None and link.kind == "tun" and not weave_net:
             return f"the path leads through the TUN device {link.name}, where the sleeve is faster"
         return ""

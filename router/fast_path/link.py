@@ -6,7 +6,7 @@ This *link* runs beside the connection's sleeve side (:mod:`weftnet.router.conne
 It only decides whether the kernel may forward frames. While the link is not up, all frames go over
 the sleeve.
 
-A VXLAN heartbeat is as long as the longest packet, so a path whose MTU is too low never comes up.
+A VXLAN heartbeat is as long as the longest packet, so the link stays down if the path MTU is lower.
 Each end acknowledges the first heartbeat over TCP. While a link is trying, it sends *fast*
 heartbeats, two per second. The neighbour replies to them at once, so the links of a restarted
 router are up again within a second. When heartbeats stop arriving, we notify the neighbour, because
@@ -50,7 +50,7 @@ OVERDUE_S: Final = scaled(4.0)
 IDLE_HEARTBEAT_S: Final = scaled(120.0)
 
 #: Minimum interval before we repeat our acknowledgement. A neighbour that still sends fast
-#: heartbeats after this time has missed it.
+#: heartbeats after this time has missed the acknowledgement.
 ACK_AGAIN_S: Final = 3.0
 #: Time that a probed neighbour has for its reply. It replies to the second of our fast heartbeats.
 PROBE_S: Final = 3.0
@@ -183,7 +183,8 @@ class FastLink:
     def probe(self, now: float) -> None:
         """Request a heartbeat from the neighbour now, because the path may have been blocked.
 
-        The link goes on hold without a reply. So do not call this for a Weave Net router.
+        If no reply comes, the link goes on hold. So do not call this for a Weave Net router, which
+        never replies.
         """
         if self.state is FastState.UP:
             self._run_timeout(now, runs=True)

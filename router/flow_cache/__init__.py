@@ -1,1 +1,4 @@
-"""The flow cache: BPF programs forward established flows past bridge, packet filter and VXLAN."""
+"""The flow cache: BPF programs forward established flows directly.
+
+Their packets bypass the bridge, the packet filter and the VXLAN device.
+"""

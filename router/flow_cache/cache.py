@@ -2,12 +2,12 @@
 
 This module loads the programs, and runs the tasks that keep them attached to their devices
 (:mod:`weftnet.router.flow_cache.devices`) and that add and remove flows
-(:mod:`weftnet.router.flow_cache.flows`). Nothing here runs for each packet. No task wakes up while
-the map has no flows and no device changes.
+(:mod:`weftnet.router.flow_cache.flows`). Nothing here runs for each packet. As long as the BPF map
+has no flows and the devices stay unchanged, no task wakes up.
 
 A *per-packet rule* of the host's packet filter, such as ``limit``, must see every packet of a flow.
-Such a rule for IPv4 turns the cache off. A rule for IPv6 excludes only IPv6 flows and neighbours,
-and the IPv6 rules are checked only while there are such flows or neighbours.
+Such a rule for IPv4 turns the cache off. Such a rule for IPv6 excludes only IPv6 flows and the
+neighbours that are reached over IPv6. The IPv6 rules are checked only while there are any of these.
 
 Ref: native/bpf/flows.bpf.c; docs/design/flow-cache.md.
 """
@@ -48,13 +48,13 @@ log = logging.getLogger(__name__)
 _PAUSE_S: Final = 0.25
 #: Polling interval while a new port waits for its container's first packets.
 _NEW_PORTS_S: Final = 0.25
-#: Polling interval while flows are cached, for changes without a notification such as tcx links.
+#: Polling interval while flows are cached. Some changes, as of tcx links, cause no notification.
 _ACTIVE_S: Final = 0.5
 #: Polling interval while no flow is cached, but some device is left out of the cache.
 _REFUSED_S: Final = 5.0
 #: Interval at which flows are checked for being idle or ended.
 _EXPIRE_S: Final = 1.0
-#: The first and the longest pause after the kernel refused the programs, which is usually final.
+#: First and longest pause after the kernel has refused the programs. A refusal is usually final.
 _RETRY_S: Final = (1.0, 3600.0)
 #: Number of flows that are handled before other tasks get a turn.
 _BATCH: Final = 64

@@ -18,7 +18,7 @@ _EVENT_LEN: Final = 8192
 
 
 class Changes(msgspec.Struct):
-    """What has changed since the last update. If ``everything`` is set, all must be read again.
+    """What has changed since the last update. ``everything`` says to read all devices again.
 
     ``links`` has the indices of the devices whose attributes have changed. ``filters`` has the
     indices of the devices whose qdiscs or filters have changed. ``qdiscs`` has each change of a

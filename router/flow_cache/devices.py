@@ -1,7 +1,7 @@
-"""Attaches the flow cache's BPF programs to containers' ports and to uplinks.
+"""Attaches the flow cache's BPF programs to containers' bridge ports and to the host's uplinks.
 
-Cached packets bypass the qdiscs and filters of other programs. So a device that has any is left
-out, and this module records the reason for status.
+Cached packets bypass the qdiscs and filters of other programs. So a device that has such a qdisc or
+filter is left out of the cache, and this module records the reason for ``weft status``.
 
 A new port gets the programs once its container has sent some data, or after half a minute.
 Containers that end sooner thus cost nothing.
@@ -45,7 +45,10 @@ _ETHERNET_ADDRESS_LEN: Final = len("00:00:00:00:00:00")
 
 
 class Bypass:
-    """A device whose ingress side cached packets skip, or both sides if ``skips_egress``."""
+    """A device that cached packets bypass.
+
+    They skip its ingress side. If ``skips_egress`` is set, they skip its egress side too.
+    """
 
     def __init__(self, index: int, name: str, *, skips_egress: bool) -> None:
         self.index = index
@@ -242,7 +245,7 @@ class Devices:
         }
 
     def _read_ports(self, netlink: RouteSocket, changes: Changes) -> dict[int, Link | None]:
-        """Read the links that may have changed. None means: not a container's port."""
+        """Read the links that may have changed. A link that is no container's port maps to None."""
         # Read a link after a tc event too, since the link's attributes name its root qdisc.
         indexes = changes.links | changes.filters
         if not indexes and not changes.everything:
@@ -312,7 +315,7 @@ class Devices:
         return device.container_end != end or device.has_failed or device.hooks.has_tcx_changed()
 
     def _read_end(self, netlink: RouteSocket, device: _Device) -> None:
-        """Read the container's end of a port. Its notifications reach only the container."""
+        """Read the container's end of a port. The host gets no notification of its changes."""
         if (link := device.link) is None:
             return
         device.delivered = self._maps.delivered_bytes(link.index)

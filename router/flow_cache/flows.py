@@ -1,7 +1,7 @@
 """Decides which flows enter the flow cache and when they leave, and keeps conntrack correct.
 
 The BPF programs report busy flows, and this module adds them to the kernel's map. Cached packets
-bypass conntrack, and conntrack never finds a TCP window again once it has missed packets. So an
+bypass conntrack, and once conntrack has missed packets, it cannot track the TCP window again. So an
 idle TCP connection stays in the map as *dormant*. Its packets take the ordinary path, but the
 programs still track the connection until it ends. This module corrects the connection's conntrack
 entry from the state that the programs have tracked.
@@ -114,7 +114,7 @@ class Flows:
         known = self._cached.get(key)
         if known is not None and known.reply == entry.reply and self._maps.read(key) is not None:
             return
-        # Remove both directions. After a flush, conntrack may see the flow with its ends swapped.
+        # Remove both directions. After a flush of conntrack, client and server may be swapped.
         for each in (key, entry.reply):
             self._remove(each)
         if len(self._cached) + len(self._dormant) >= FLOWS_MAX:
@@ -177,13 +177,14 @@ class Flows:
         """Correct a connection's conntrack entry. Remove the flow if the entry is gone."""
         try:
             entry = self._conntrack.find(key)
-            # An entry that is not liberal belongs to a later connection between the same ports.
+            # We made the flow's entry liberal (it accepts packets outside of the TCP window). An
+            # entry that is not liberal belongs to a later connection between the same ports.
             if entry is not None and entry.is_liberal and entry.reply == flow.reply:
                 # Read the state last, to leave a new SYN the least time to arrive in between.
                 state = flow.state = self._maps.read(key)
                 if state is not None and key in self._cached:
-                    # Do not shorten the time-out for unacknowledged data. The ACK may bypass
-                    # conntrack through the cache, and would then not restore the long time-out.
+                    # conntrack has a shorter time-out while data is unacknowledged. Do not apply
+                    # it: the ACK may bypass conntrack, and would not restore the long time-out.
                     state = msgspec.structs.replace(state, is_unacknowledged=False)
                 wanted = entry if state is None else _corrected(entry, state)
                 self._conntrack.loosen(entry, wanted)

@@ -81,7 +81,7 @@ class Channel:
 
 
 class Pool:
-    """The free batches of a pipeline. It is a LIFO, so that a batch is still in the CPU cache."""
+    """The free batches of a pipeline. The latest is reused first, while it is in the CPU cache."""
 
     def __init__(self, size: int) -> None:
         self._free = [Batch() for _ in range(size)]

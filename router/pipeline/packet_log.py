@@ -8,7 +8,8 @@
 On a captured frame, ``flood`` means that the frame goes to every peer, and no peer is named. On an
 injected frame, it means that the frame is also forwarded to other peers. A GSO super-frame is
 logged as one line. Two kinds of drop appear only in the counters: data that was dropped before it
-became a frame, such as a datagram that cannot be decrypted, and one of several copies of a frame.
+became a frame, such as a datagram that cannot be decrypted, and the drop of a single copy of a
+frame that goes to several peers.
 
 With this option, all frames go through the pipelines instead of the worker threads. The log is
 slow, but its cost is bounded: beyond LINES_PER_S, frames are only counted.

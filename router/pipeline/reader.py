@@ -74,9 +74,9 @@ class Reader:
     def _on_readable(self, source: Source) -> None:
         """Poll a readable source.
 
-        When traffic is light, one frame is read and forwarded before any further system call. Such
-        a call would delay the frame's receiver if that runs on the same CPU. A source that is
-        readable again within BUSY_S counts as busy, and reads whole batches.
+        When traffic is light, one frame is read and forwarded, and no second read is tried. That
+        system call would delay the receiving application if it runs on the same CPU. A source that
+        is readable again within BUSY_S counts as busy, and reads whole batches.
         """
         burst = time.monotonic() - self._last_s < BUSY_S
         poll = Poll.EMPTY

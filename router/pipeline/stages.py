@@ -4,7 +4,7 @@ Egress:   capture → Lookup → Encapsulate → Seal → Send → Recycle
 Ingress:  receive → Open → Decapsulate → Deliver → Encapsulate → Seal → Send → Recycle
 
 Seal encrypts and Open decrypts. The ingress pipeline continues after Deliver in order to relay
-frames to other peers.
+frames to other peers. A *message* is one outgoing datagram, or several that use UDP GSO.
 
 Encapsulate and Decapsulate may run out of room in a batch, and then leave work in it (WN_MORE).
 Recycle returns such a batch to that stage. By then the batch's earlier messages have been sent, so
@@ -234,7 +234,10 @@ class Decapsulate(_Immediate):
 
 
 class Deliver(_Immediate):
-    """The stage that coalesces segments and writes frames to the bridge. Relayed frames go on."""
+    """The stage that coalesces segments and writes frames to the bridge.
+
+    It passes the frames that must be relayed to the next stage.
+    """
 
     def __init__(self, datapath: Datapath, port_ref: PortRef, out: Channel) -> None:
         self._datapath = datapath
@@ -253,7 +256,8 @@ class Deliver(_Immediate):
 class Recycle(_Immediate):
     """The last stage. It returns a batch to the stage that left work in it, or else to the pool.
 
-    The channels of those stages are built after this stage, and so are ``Late``.
+    The channels of those stages are built after this stage, so they are given as ``Late``
+    references, which are filled in later.
     """
 
     def __init__(self, pool: Pool, encapsulate: Late[Channel], decapsulate: Late[Channel]) -> None:
@@ -264,7 +268,8 @@ class Recycle(_Immediate):
     def work(self, batch: Batch) -> bool:
         """Return the batch to the stage that left work in it, or else to the pool.
 
-        Relaying must finish first, because unpacking more datagrams overwrites the frame table.
+        Encapsulate comes before Decapsulate, because unpacking more datagrams would overwrite the
+        frames that are still to be relayed.
         """
         if batch.more_relay:
             self._encapsulate.get().send(batch)

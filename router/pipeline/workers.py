@@ -132,7 +132,8 @@ class Workers:
         self._limit = self._find_limit()
         if not self._needs_tap_queues or self._port_ref.port.kind != "tap":
             return
-        # The threads still read other descriptors, which ensure() might close. Wait for a restart.
+        # If the threads still read earlier TAP queues, ensure() might close those under them. So
+        # wait until the threads have restarted.
         if self._tap_fds != self._tap_queues.fds:
             return
         count = min(math.ceil(self._limit / _WORKERS_PER_QUEUE), lib.WN_TAP_QUEUES_MAX)
