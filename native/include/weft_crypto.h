@@ -23,7 +23,7 @@
 #define WN_SEALED_MIN 30 /* length of a sealed datagram without records */
 #define WN_KEY_LEN 32
 #define WN_SEQUENCE_BITS 63
-#define WN_WINDOW_BITS 20 /* a window has 2^20 datagrams, which also share one GCM subkey */
+#define WN_WINDOW_BITS 20 /* a replay window has 2^20 datagrams, which also share one GCM subkey */
 
 enum { WN_CIPHER_NONE = 0, WN_CIPHER_SECRETBOX = 1, WN_CIPHER_GCM = 2 };
 
@@ -55,7 +55,8 @@ int wn_datagram_seal(int cipher, const uint8_t key[32], int sender_dialled, uint
 int wn_datagram_open(int cipher, const uint8_t key[32], int sender_dialled, uint8_t *data, size_t len);
 
 /* ---- keys in the caller's memory (docs/protocol/members.md#key-renewal) ------------------------------ */
-#define WN_RENEWAL_KIND_MIN 6 /* lowest first byte of a renewal message; an MTU test has a lower byte there */
+/* The lowest first byte of a renewal message. An MTU test of the same length has a lower value in that byte. */
+#define WN_RENEWAL_KIND_MIN 6
 void wn_key_random(uint8_t key[32]);
 void wn_key_public(uint8_t out[32], const uint8_t secret[32]);
 /* Compute out = HMAC-SHA256(key, context | X25519(secret, their_public)). Return WN_ERR_RANGE if `their_public` is a
@@ -67,7 +68,7 @@ int wn_key_derive(uint8_t out[32], const uint8_t key[32], const uint8_t secret[3
 void wn_message_seal(uint8_t *box, const uint8_t *message, size_t len, const uint8_t nonce[24], const uint8_t key[32]);
 int wn_message_open(uint8_t *message, const uint8_t *box, size_t len, const uint8_t nonce[24], const uint8_t key[32]);
 
-/* ---- keys of forwarders ---------------------------------------------------------------------------------- */
+/* ---- keys of forwarders; a forwarder sends datagrams to one peer (weft_datapath.h) ----------------------- */
 typedef struct wn_session_info {
     uint8_t cipher;
     uint8_t outbound;
@@ -96,12 +97,13 @@ int wn_forwarder_set_spare_key(wn_datapath *dp, uint16_t forwarder, const uint8_
 /* Swap the current key and the spare key, each with its sequence numbers and replay windows. Messages that are already
  * queued are sealed with the new current key. Return WN_ERR_RANGE if there is no spare key. */
 int wn_forwarder_swap_keys(wn_datapath *dp, uint16_t forwarder);
-/* Advance the next sequence number of one channel. Return WN_ERR_RANGE if `next` would move it backwards. */
+/* Advance the next sequence number of one channel: the datagrams with DF, or those without. Return WN_ERR_RANGE if
+ * `next` would move it backwards. */
 int wn_forwarder_set_sequence(wn_datapath *dp, uint16_t forwarder, int df, uint64_t next);
 int wn_forwarder_get_session(wn_datapath *dp, uint16_t forwarder, wn_session_info *out);
-/* Continue the session of another process, which had the same key and no longer uses it. No sequence number is sent
- * twice, and none that the other process received is accepted again. Return WN_ERR_RANGE if the forwarder has no
- * session, or if it has already used higher numbers than those in `from`. */
+/* Continue the session (key, sequence numbers and replay windows) of another process, which no longer uses it. No
+ * sequence number is sent twice, and none that the other process received is accepted again. Return WN_ERR_RANGE if the
+ * forwarder has no session, or if it has already used higher numbers than those in `from`. */
 int wn_forwarder_resume(wn_datapath *dp, uint16_t forwarder, const wn_session_info *from);
 
 /* ---- stages -------------------------------------------------------------------------------------------------- */

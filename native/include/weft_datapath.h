@@ -4,9 +4,9 @@
  *   Ingress: wn_udp_recv  -> (open) -> wn_decap -> wn_coalesce -> wn_port_write [-> wn_encap -> wn_udp_send]
  *
  * If the batch has no room for all results, a stage adds WN_MORE to the count that it returns. The caller then passes
- * the results to the next stage, and calls the first stage again with the same batch.
+ * the results to the next stage, and calls the unfinished stage again with the same batch.
  *
- * native/src/base/batch.h shows what a batch contains.
+ * native/src/base/batch.h shows what a batch contains, and explains the terms message, inject and receive slot.
  */
 #ifndef WEFT_DATAPATH_H
 #define WEFT_DATAPATH_H
@@ -48,7 +48,7 @@ int wn_tables_set_peer(wn_tables *tables, uint16_t peer, const uint8_t name[6]);
 int wn_tables_set_neighbour(wn_tables *tables, uint16_t peer, uint16_t forwarder);
 int wn_tables_set_unicast(wn_tables *tables, uint16_t peer, uint16_t forwarder);
 /* Declare that this neighbour floods on the old and the new broadcast tree at once after a change of routes, and that
- * it suppresses duplicates; see floods/duplicates.c. */
+ * it suppresses duplicates; see floods/duplicates.c. A peer's broadcast tree is how its floods reach all peers. */
 int wn_tables_set_overlaps(wn_tables *tables, uint16_t peer);
 /* Set the alternate next hop for frames to `peer` that arrive from their usual next hop. With WN_FORWARDER_NONE, such
  * frames are dropped. */
@@ -92,8 +92,8 @@ int wn_forwarder_set_source(wn_datapath *dp, uint16_t forwarder, const wn_addr *
  * address is accepted in addition to the sleeve's. For an encrypted neighbour, an IPsec policy must admit only
  * ESP from this address. */
 int wn_forwarder_set_vxlan(wn_datapath *dp, uint16_t forwarder, const wn_addr *addr);
-/* Set the overlay MTU of the path to a neighbour. `overhead` is the value for IPv4 in both families, since UDP payloads
- * are limited to mtu + overhead - 28. `stack_frag` says that the underlay passes IP fragments. */
+/* Set the overlay MTU of the path to a neighbour. Pass IPv4's `overhead` even for IPv6, since UDP payloads are limited
+ * to mtu + overhead - 28 in both families. `stack_frag` says that the underlay passes IP fragments. */
 int wn_forwarder_set_mtu(wn_datapath *dp, uint16_t forwarder, uint32_t mtu, uint32_t overhead, int stack_frag);
 int wn_forwarder_clear(wn_datapath *dp, uint16_t forwarder);
 /* Set the bridge's MTU; 0 means no limit. A longer received IP packet is fragmented, or its sender gets an
@@ -135,7 +135,7 @@ enum {
 };
 typedef struct wn_event {
     uint8_t kind;      /* WN_EVENT_ */
-    uint8_t special;   /* WN_SPECIAL_ of a special frame */
+    uint8_t special;   /* WN_SPECIAL_ kind of a special frame: one that routers address to each other */
     uint8_t all_zero;  /* fragmentation test: all bytes of the frame are zero */
     uint8_t by_esp;    /* VXLAN heartbeat: it arrived by ESP, so it is authentic */
     uint8_t by_stream; /* special frame: it arrived over TCP, so `addr` is unset */
@@ -161,7 +161,7 @@ typedef struct wn_frame_info {
     uint16_t src_peer, dst_peer;
     uint16_t drop; /* the counter of the reason for dropping the frame; 0xffff: not dropped */
     uint8_t deliver, flood, relay;
-    uint8_t targets; /* number of peers that get a group frame which is not flooded */
+    uint8_t targets; /* number of peers that get a broadcast or multicast frame which is not flooded */
     uint8_t gso_type;
     uint16_t gso_size;
     uint8_t received;               /* 1: from another peer; 0: from the bridge */
@@ -212,7 +212,7 @@ int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s);
 int wn_coalesce(wn_datapath *dp, wn_batch *batch, uint32_t gso_types);
 
 /* ---- MAC addresses that have moved here; see tables/moves.c ------------------------------------------- */
-/* Start to keep the first frames of such addresses, and write to this eventfd when there are some. -1 stops that. */
+/* Start to keep the first frames of such addresses, and write to this eventfd when a frame is kept. -1 stops this. */
 void wn_moves_watch(wn_datapath *dp, int fd);
 /* Replace the contents of a batch by the kept frames, as if they had just been captured. */
 void wn_moves_take(wn_datapath *dp, wn_batch *batch);
@@ -238,8 +238,8 @@ int wn_port_write(wn_datapath *dp, wn_batch *batch, int fd);
  * on the socket. */
 int wn_udp_recv(wn_datapath *dp, wn_batch *batch, int fd, uint32_t max_slots);
 /* Send all messages. Return WN_OK, or WN_ERR_AGAIN if a socket would block; call again when it is writable. If the
- * kernel refuses a GSO batch, its datagrams are sent one by one. A neighbour whose datagrams find the shared socket
- * full gets per-peer sockets. While these are full too, its datagrams are dropped. */
+ * kernel refuses a GSO batch, its datagrams are sent one by one. If the shared socket is full, the neighbour gets its
+ * own (per-peer) sockets. While these are full too, the neighbour's datagrams are dropped. */
 int wn_udp_send(wn_datapath *dp, wn_batch *batch, const wn_sockets *sockets);
 /* Open the two sockets of a family, bound to `addr` or, if that is unset, to the wildcard address; see io/udp.c. Store
  * the descriptors in `sockets`. On failure, store -1, set *err to errno, and return WN_ERR_SYSCALL. */

@@ -12,14 +12,14 @@
 
 /* Must equal the value in fast_maps.h. */
 #define WN_ECHO_LEN 32
-/* The usual interval between two ticks, and the shorter interval while a request has to be repeated. */
+/* The usual interval between two ticks (calls of wn_echoes_tick), and the shorter one while a request is repeated. */
 #define WN_ECHO_TICK_MS 250
 #define WN_ECHO_RETRY_MS 100
 
 /* Frames up to this length pass any path, so they are no reason to probe the path's MTU. */
 #define WN_LONG_FRAME_LEN 512
 
-/* A link is a forwarder together with one of these overlays. */
+/* A link is identified by a forwarder, which sends datagrams to one peer, and by one of these overlays. */
 enum { WN_BY_SLEEVE = 0, WN_BY_VXLAN = 1, WN_OVERLAYS = 2 };
 enum { WN_LINK_UNKNOWN = 0, WN_LINK_ALIVE = 1, WN_LINK_SILENT = 2, WN_LINK_HELD = 3 };
 
@@ -28,10 +28,10 @@ int wn_link_watch(wn_datapath *dp, uint16_t forwarder, int overlay, uint64_t uid
 int wn_link_unwatch(wn_datapath *dp, uint16_t forwarder, int overlay);
 /* Set whether a forwarder's sleeve is probed even while it has no frames. */
 int wn_link_set_transit(wn_datapath *dp, uint16_t forwarder, int is_transit);
-/* Probe both links of a forwarder at the next tick, with the shorter time-out. Any thread may call this. */
+/* Probe both links of a forwarder at the next tick, and shorten their time-out. Any thread may call this. */
 int wn_link_suspect(wn_datapath *dp, uint16_t forwarder);
-/* Hold a forwarder's sleeve down for `hold_ms`, and after that until a response arrives. This replaces any
- * hold-down in progress. */
+/* Hold a forwarder's sleeve down, that is, keep frames off it: for `hold_ms`, and after that until a response arrives.
+ * This replaces any hold-down in progress. */
 int wn_link_hold(wn_datapath *dp, uint16_t forwarder, uint32_t hold_ms);
 typedef struct wn_link_status {
     uint32_t state;        /* WN_LINK_ */

@@ -33,8 +33,9 @@ int wn_fast_hook(const wn_fast *fast, int hook);
 /* Return 1 if this kernel lets the programs set and read the local address of a datagram (Linux 6.0 and later). If it
  * does not, the arguments `host` and `source` of the functions below must be unset. */
 int wn_fast_binds(const wn_fast *fast);
-/* Start forwarding. `ourself` is our peer index; `vxlan`, `port` and `upcall` are interface indices; `port_mtu` is the
- * bridge's MTU. If `host` is set, datagrams are accepted only at that local address. */
+/* Start forwarding. `ourself` is our peer index. `vxlan`, `port` and `upcall` are the interface indices of the VXLAN
+ * device, the router's bridge port and the TAP for upcalls (see wn_fast_read). `port_mtu` is the bridge's MTU. If
+ * `host` is set, datagrams are accepted only at that local address. */
 int wn_fast_start(wn_fast *fast, uint16_t ourself, uint32_t vxlan, uint32_t port, uint32_t upcall, uint32_t port_mtu,
                   const wn_addr *host);
 /* Stop forwarding: frames from the bridge go to the router, and datagrams that arrive are dropped. */
@@ -42,13 +43,13 @@ void wn_fast_stop(wn_fast *fast);
 /* Let the kernel forward frames to and from a neighbour at `addr`. `source` is our address; if it is unset, the
  * kernel chooses. `mtu` is the length of the longest IP packet to forward; with 0, only heartbeats pass. With
  * `sealed`, only frames that arrived by ESP are accepted. With `packed`, UDP flows of a high rate are left to the
- * router, which packs their datagrams. */
+ * router, which packs several of their frames into one datagram. */
 int wn_fast_set_peer(wn_fast *fast, uint16_t peer, const wn_addr *addr, const wn_addr *source, uint32_t vni_in,
                      uint32_t vni_out, uint32_t mtu, int sealed, int packed);
 /* Drop unencrypted VXLAN datagrams to this IPv4 address and UDP port; port 0 ends the block. Return WN_ERR_RANGE if the
  * address is not IPv4. */
 int wn_fast_guard(wn_fast *fast, const wn_addr *addr, uint16_t port);
-/* Let the kernel respond to echoes with this UID, and count them for `peer`. WN_PEER_NONE stops that. */
+/* Let the kernel respond to echoes (weft_echoes.h) with this UID, and count them for `peer`. WN_PEER_NONE stops it. */
 void wn_fast_set_echoes(wn_fast *fast, uint64_t uid, uint16_t peer);
 typedef struct wn_fast_counts {
     uint64_t tx_frames, tx_bytes, rx_frames, rx_bytes;
@@ -56,7 +57,7 @@ typedef struct wn_fast_counts {
 /* Get the counters of the frames that the kernel has forwarded to and from a peer index. The counters are never reset,
  * so they may include earlier peers with the same index. */
 int wn_fast_get_counts(const wn_fast *fast, uint16_t peer, wn_fast_counts *out);
-/* Set the name of the peer that owns a short ID; NULL if no peer owns it. */
+/* Set the name of the peer that owns a short ID, its 12-bit number in VXLAN datagrams; NULL if no peer owns it. */
 int wn_fast_set_short_id(wn_fast *fast, uint16_t short_id, const uint8_t *name);
 /* Mirror the FDB and all its future changes to the kernel. NULL stops the mirroring. */
 void wn_datapath_set_fast(wn_datapath *dp, wn_fast *fast);

@@ -1,8 +1,8 @@
 /* weft_floods.h - sends broadcast and multicast frames only to the hosts that need them, instead of flooding them.
  * Included by weft_native.h.
  *
- * A frame that is sent to selected peers, and marked so that they do not flood it further, is a directed
- * frame. Ref: docs/protocol/floods.md.
+ * A frame that is sent to selected peers, and marked so that they do not flood it further, is a directed frame. The
+ * ring is IPAM's table of which peer owns which part of the allocation range. Ref: docs/protocol/floods.md.
  */
 #ifndef WEFT_FLOODS_H
 #define WEFT_FLOODS_H
@@ -38,7 +38,7 @@ typedef struct wn_flood_settings {
     uint8_t multicast; /* multicast goes only to its listeners */
     uint8_t snoops;    /* other peers rely on our list of multicast groups */
     uint8_t has_prefix;
-    uint8_t prefix[12];    /* the prefix of the ring's IPv6 addresses */
+    uint8_t prefix[12];    /* the IPv6 prefix that is put before the ring's IPv4 addresses */
     uint8_t mac_prefix[3]; /* the prefix of the MAC addresses that this host derives from IP addresses */
     uint32_t first, last;  /* the ring's range, in host order */
     uint32_t floods_per_s; /* rate limit for flooded ARP requests and neighbour solicitations; 0: no limit */
@@ -48,8 +48,8 @@ void wn_floods_set(wn_datapath *dp, const wn_flood_settings *settings);
 void wn_floods_set_clock(wn_datapath *dp, uint64_t now_ms);
 /* Set the eventfd that is written when memberships change or there are claims for wn_claims_take; -1 for none. */
 void wn_floods_watch(wn_datapath *dp, int fd);
-/* Take the claims: addresses in our part of the ring that were seen with a MAC address other than the derived one.
- * `out` has WN_CLAIMS_MAX elements. Return the number of addresses. */
+/* Take the claims: addresses in our part of the ring that were seen with a MAC address other than the one that this
+ * host derives from them. `out` has WN_CLAIMS_MAX elements. Return the number of addresses. */
 size_t wn_claims_take(wn_datapath *dp, uint32_t *out);
 
 /* ---- listeners on our bridge; see floods/snoop.c --------------------------------------------------------- */

@@ -15,7 +15,8 @@
 typedef struct wn_flows wn_flows;
 
 #define WN_FLOW_KEY_LEN 40
-/* A report consists of the key of a container's outgoing packets, and the ifindex of its bridge port in host order. */
+/* The programs report each flow that has lasted long enough to be cached. A report consists of the key of the
+ * container's outgoing packets, and the ifindex of its bridge port in host order. */
 #define WN_FLOW_REPORT_LEN 44
 #define WN_FLOWS_MAX 16384
 
@@ -32,14 +33,15 @@ int wn_flows_run(wn_flows *flows, int on);
  * veth peer in the container. */
 int wn_flows_set_port(wn_flows *flows, uint32_t ifindex, uint32_t bridge, int32_t nsid, uint32_t mtu);
 void wn_flows_remove_port(wn_flows *flows, uint32_t ifindex);
-/* Set whether flows to and from a peer index may be cached. The uplink to that peer must have the programs attached. */
+/* Set whether flows to and from a peer may be cached. `peer` is its index in the router's tables. The uplink, which is
+ * the host's interface towards that peer, must have the programs attached. */
 int wn_flows_set_uplink(wn_flows *flows, uint16_t peer, int hooked);
 
 /* Return a descriptor that is readable while there are reports of flows that have lasted long enough to be cached. */
 int wn_flows_reports_fd(const wn_flows *flows);
 /* Move up to `max_reports` reports to `out`; return their number. */
 size_t wn_flows_take_reports(wn_flows *flows, uint8_t *out, size_t max_reports);
-/* Add a flow by the keys of both directions, as their packets enter the host. */
+/* Add a flow by the keys of both directions. Each key has the headers with which its packets enter the host. */
 int wn_flows_add(wn_flows *flows, const uint8_t *one, const uint8_t *other);
 /* Remove one direction of a flow. Call this once for each time that the direction was added, even if a SYN or FIN has
  * already ended it. */
@@ -58,8 +60,8 @@ typedef struct {
 } wn_flow_state;
 /* Read the state of a flow, given the key of either direction. Return WN_ERR_SYSCALL if a SYN or FIN has ended it. */
 int wn_flows_read(const wn_flows *flows, const uint8_t *key, wn_flow_state *state);
-/* Return the number of packets that the cache has forwarded. A flow's packets are included only after its current
- * period (WN_PERIOD_NS) has ended. */
+/* Return the number of packets that the cache has forwarded. Each flow counts its packets in periods of 0.5 s
+ * (WN_PERIOD_NS), and they are included here only after their period has ended. */
 uint64_t wn_flows_packets(const wn_flows *flows);
 /* Return the number of bytes that the cache has delivered to the container behind a bridge port. */
 uint64_t wn_flows_delivered(const wn_flows *flows, uint32_t ifindex);

@@ -117,7 +117,7 @@ int wn_sleeve_special(const uint8_t *frame, size_t len, int *all_zero);
  * in these cases:
  *   - RFC 1122 3.2.2 or RFC 4443 2.4(e) forbids the error: the packet is itself an ICMP error or a later fragment, its
  *     source or destination is multicast or broadcast, or its source is unspecified.
- *   - The frame is not an IPv4 frame or has no IPv6 packet, respectively.
+ *   - The frame is not an IPv4 frame (wn_icmp4_too_big), or has no IPv6 packet (wn_icmp6_too_big).
  *   - `cap` is too small. */
 size_t wn_icmp4_too_big(const uint8_t *frame, size_t len, uint16_t mtu, uint8_t *out, size_t cap);
 size_t wn_icmp6_too_big(const uint8_t *frame, size_t len, uint32_t mtu, uint8_t *out, size_t cap);

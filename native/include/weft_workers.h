@@ -4,8 +4,9 @@
  *                                           +-> flow queues +                               +-> wn_encap -> seal, send
  *   socket -> wn_udp_recv -> open, wn_decap +               +-> wn_coalesce -> wn_port_write +
  *
- * The first step reads a source, which is a descriptor with input, and puts the frames into the flow queues as runs.
- * The second step takes a job, which is a list of runs, and forwards it. native/src/base/batch.h has a picture.
+ * The first step reads a source, which is a descriptor with input, and puts the frames into the flow queues as runs. A
+ * run holds consecutive frames of one flow. The second step takes a job, which is a list of runs, and forwards it.
+ * native/src/base/batch.h has a picture.
  *
  * Ref: docs/design/datapath.md#workers.
  */
@@ -28,9 +29,10 @@ void wn_queues_free(wn_queues *queues);
 wn_run *wn_runs_copy(wn_queues *queues, const wn_batch *batch);
 /* Replace the contents of a batch by either the received or the captured frames of a job. Return their number. */
 int wn_runs_load(wn_run *job, wn_batch *batch, int received);
-/* Mark runs whose source was overloaded, so that the kernel may have dropped frames between their frames. */
+/* Mark runs that were read from an overloaded source. The kernel may have dropped frames in between theirs. */
 void wn_runs_mark_gaps(wn_run *runs);
-/* Set the link (1 or higher) by which the runs of a job were sent. This is for tests and fuzzing. */
+/* Set the link by which the runs of a job were sent, for tests and fuzzing. A link is the TCP stream or the separate
+ * sockets of one neighbour, and has a number of 1 or higher. */
 void wn_runs_set_link(wn_run *job, uint16_t link);
 void wn_queues_add(wn_queues *queues, wn_run *runs, uint64_t now_ns);
 /* Take the runs that are due next, as a job. Their flows get no further turn until wn_queues_finish. */
@@ -54,7 +56,7 @@ typedef struct wn_workers_settings {
     uint32_t workers;     /* maximum number of running workers */
     uint32_t queue_bytes; /* limit of the flow queues */
     uint32_t n_tap_queues;
-    int tap_queues[16]; /* extra TAP queues with the port's frames; they are read after the port was first empty */
+    int tap_queues[16]; /* extra TAP queues with the port's frames; not read until the port has been drained once */
 } wn_workers_settings;
 /* Start the first worker; more start when there is work for them. On failure, return NULL and set errno. */
 wn_workers *wn_workers_start(wn_datapath *dp, const wn_workers_settings *settings);
@@ -74,8 +76,8 @@ void wn_workers_resume(wn_workers *workers, int source);
  * TAP queues must not get any new frames. */
 void wn_workers_stop(wn_workers *workers);
 void wn_workers_free(wn_workers *workers);
-/* Pause the workers between two steps until wn_workers_release, so that a change of several calls is
- * atomic for them. */
+/* Pause the workers between two steps until wn_workers_release. A change that takes several calls is then atomic for
+ * the workers. */
 void wn_workers_hold(wn_datapath *dp);
 void wn_workers_release(wn_datapath *dp);
 
@@ -84,7 +86,8 @@ typedef struct wn_spread wn_spread;
 /* Load the programs. On failure, return NULL and set errno. */
 wn_spread *wn_spread_new(void);
 void wn_spread_free(wn_spread *spread);
-/* Return the descriptor of the program for the egress of the router's port, or of that for TUNSETSTEERINGEBPF. */
+/* Return the descriptor of a program: the one for the egress of the router's port, or the one for
+ * TUNSETSTEERINGEBPF. */
 int wn_spread_hook(const wn_spread *spread);
 int wn_spread_steering(const wn_spread *spread);
 /* Make the egress program redirect frames to this interface. With 0, the frames stay on the port. */

@@ -1,6 +1,7 @@
-/* batch.h - the layout of a batch, which holds the input of one wake-up and all that the stages make of it.
+/* batch.h - the layout of a batch, which holds the input of one wake-up and everything that the stages produce from it.
  *
- * In this picture, an indented item is a part of the item above it:
+ * Below, the port is the router's port on the bridge, and a super-frame is a GSO packet: many segments under one set of
+ * headers. In this picture, an indented item is a part of the item above it:
  *
  *   batch
  *     receive slot (wn_dgram)   the input from a socket: one datagram, or a UDP GRO batch of equally long datagrams
@@ -106,7 +107,7 @@ typedef struct wn_frame {
     uint8_t here;         /* received frames: the destination is known to be on our bridge */
     uint8_t fragment;     /* deliver the frame in IP fragments, since it exceeds the bridge's MTU */
     uint8_t origin;       /* captured frames: WN_ORIGIN_ */
-    uint8_t n_targets;    /* captured group frames: send only to this number of peers; see wn_targets_of */
+    uint8_t n_targets;    /* captured broadcast or multicast: the number of its only receivers; see wn_targets_of */
     uint8_t buffer;       /* 1 + the index of the lent buffer that holds the data (wn_batch.buffers); 0: none */
     wn_vnet vnet;
     int16_t next; /* index of the next frame of the same coalesced super-frame; -1: this is the last */
@@ -143,7 +144,7 @@ typedef struct wn_msg {
     uint8_t ttl;     /* 0: use the socket's default */
     bool from_only;  /* never fall back to a source address other than `from` */
     uint32_t stream; /* number of the TCP stream that the message was packed for; 0: UDP */
-    uint32_t key;    /* generation of the session that the message was packed for; 0: send it unencrypted */
+    uint32_t key;    /* wn_session.generation of the key that the message was packed for; 0: send it unencrypted */
     wn_addr from;    /* source address; if it is unset, the kernel chooses */
     wn_endpoint to;
 } wn_msg;
@@ -175,8 +176,8 @@ enum { WN_OPEN_PLAIN = 0, WN_OPEN_DONE = 1, WN_OPEN_DROPPED = 2, WN_OPEN_BY_ESP 
 struct wn_batch {
     uint8_t *arena;
     /* Buffers of WN_DGRAM_SLOT bytes that the flow queues have lent to the batch. The first frames from a TAP, or
-     * the first receive slots, use these buffers instead of the arena. The flow queues can then keep the data
-     * without copying it. */
+     * the first receive slots, use these buffers instead of the batch's own memory, the arena. The flow queues can then
+     * keep the data without copying it. */
     uint8_t *buffers[WN_BUFFERS];
     uint32_t n_buffers;
     uint8_t *hdr;
@@ -186,9 +187,9 @@ struct wn_batch {
     wn_frame *frames;
     uint32_t n_frames;
     uint16_t *targets; /* WN_RECEIVERS_MAX peer indices for each frame */
-    /* If `defers` is set and a frame is for several neighbours, wn_encap skips the neighbours that have their own link
-     * (wn_has_own_link). For each of them it adds a copy of the frame to `copies` instead. The copy then waits in the
-     * flow queues until that link has room. */
+    /* If `defers` is set and a frame is for several neighbours, wn_encap skips the neighbours that have their own link:
+     * a TCP stream or separate sockets (wn_has_own_link). For each of them it adds a copy of the frame to `copies`
+     * instead. The copy then waits in the flow queues until that link has room. */
     bool defers;
     wn_frame *copies;
     uint32_t n_copies;

@@ -128,7 +128,7 @@ typedef struct wn_forwarder {
     uint32_t max_payload;
     int stack_frag;                 /* the underlay is known to pass IP fragments */
     wn_session *session;            /* NULL: not encrypted */
-    wn_session *former;             /* the previous session, see wn_forwarder_succeed; NULL if `session` is */
+    wn_session *former;             /* the previous session, see wn_forwarder_succeed; NULL if `session` is NULL */
     bool sends_former;              /* atomic; frames are still sealed with the previous session */
     uint16_t own_pair;              /* atomic; 1 + the index in wn_peer_sockets.pair; 0: the shared sockets */
     wn_offload_backoff gso_backoff; /* for UDP GSO to this neighbour */

@@ -1,8 +1,8 @@
 /* echo_state.h - the datapath's state about the liveness and loss of links. The code is in echoes/.
  *
- * A link is one overlay (sleeve or VXLAN) of a forwarder. A periodic tick evaluates each link and sends its echo
- * requests. A witness is a third neighbour that both ends of a lossy link measure, to find out whether a detour would
- * be better. Ref: docs/protocol/echoes.md.
+ * A link is one overlay (sleeve or VXLAN) to one peer, and belongs to that peer's forwarder. A periodic tick evaluates
+ * each link and sends its echo requests. A witness is a third neighbour that both ends of a lossy link probe, to find
+ * out whether a detour would be better. Ref: docs/protocol/echoes.md.
  */
 #ifndef WN_ECHO_STATE_H
 #define WN_ECHO_STATE_H
@@ -78,7 +78,7 @@ typedef struct wn_liveness {
     bool is_rtt_settled; /* the last sample is close to the median */
     uint32_t responses;  /* atomic; number of responses on the sleeve since the last tick */
     uint32_t base_us;    /* the round-trip time without queuing delay */
-    uint32_t witness;    /* atomic; tag of the witness that the peer named since the last tick; 0: none */
+    uint32_t witness;    /* atomic; the witness that the peer named since the last tick (echoes/witnesses.c); 0: none */
     uint8_t next_witness;
     bool says_idle, peer_says_idle; /* the idle flags of our last request and of the peer's (atomic) */
     bool is_idle;                   /* both idle flags were set at the last tick */

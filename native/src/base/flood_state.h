@@ -22,7 +22,7 @@ typedef struct wn_budget {
     uint32_t at_s;
 } wn_budget;
 
-/* The peer that last used an address, if that differs from what the ring implies; see floods/sightings.c. */
+/* The peer that last used an IP address, if that is not its owner in IPAM's ring; see floods/sightings.c. */
 typedef struct wn_sighting {
     wn_addr addr;
     uint16_t peer;
@@ -59,7 +59,7 @@ typedef struct wn_copies {
 
 typedef struct wn_duplicates {
     wn_frame_key keys[WN_DUPLICATE_BUCKETS][WN_DUPLICATE_WAYS];
-    /* indexed by way first, so that low rates touch few pages */
+    /* The first index is the position within a bucket, so that a low rate of frames touches few pages. */
     wn_copies copies[WN_DUPLICATE_WAYS][WN_DUPLICATE_BUCKETS];
 } wn_duplicates;
 
@@ -81,7 +81,7 @@ typedef struct wn_floods {
     wn_budget budget, sender_budgets[WN_SENDER_SLOTS];
     wn_sighting sightings[WN_SIGHTING_SLOTS];
     uint32_t claims[WN_CLAIMS_MAX], n_claims;
-    /* by hash of a derived link-local address: another host has probed or used it */
+    /* Indexed by a hash of one of our containers' link-local addresses: another host has probed or used it. */
     bool contested[WN_CONTESTED_SLOTS];
     wn_member members[WN_MEMBERSHIPS_MAX];
     uint32_t refused_s; /* the last time that the table had no room for a membership; 0: no overflow */

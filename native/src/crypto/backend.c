@@ -7,8 +7,8 @@
 static int portable; /* atomic */
 static pthread_once_t init_once = PTHREAD_ONCE_INIT;
 static bool initialised;
-/* The list of all scratch areas. They hold copies of subkeys, and a batch may stay unused for days. So when a key is
- * dropped, wn_scratch_wipe_all has to find these copies and wipe them. */
+/* The list of all scratch areas. They hold copies of AES-GCM subkeys, and a batch may stay unused for days. So when a
+ * key is dropped, wn_scratch_wipe_all has to find these copies and wipe them. */
 static wn_scratch *scratches;
 static pthread_mutex_t scratches_lock = PTHREAD_MUTEX_INITIALIZER;
 

@@ -3,9 +3,9 @@
  *     nonce (12): role byte | 0 0 0 | field (8)          additional data: the datagram's first 14 bytes
  *     subkey:     HMAC-SHA256(key, "weftnet aes-256-gcm" | role | channel | epoch (8))
  *
- * crypto.h explains these terms. Role, channel and epoch enter both the nonce and the subkey, although either use alone
- * would prevent the reuse of a nonce. Each subkey protects only the 2^20 datagrams of one epoch. So the cipher's usage
- * limits are never reached, and the peers do not have to negotiate new keys.
+ * crypto.h explains these terms. Role, channel and epoch are part of both the nonce and the subkey, although one of the
+ * two would be enough to prevent the reuse of a nonce. Each subkey protects only the 2^20 datagrams of one epoch. So
+ * the cipher's usage limits are never reached, and the peers do not have to negotiate new keys.
  *
  * Ref: docs/protocol/sleeve.md#ciphers.
  */

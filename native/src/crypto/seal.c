@@ -93,8 +93,8 @@ static bool is_later_piece(const struct iovec *iov, uint32_t len)
            iov[0].iov_len <= iov[-1].iov_len && iov[0].iov_len <= WN_NAME_LEN + PIECE_HEADERS_MAX;
 }
 
-/* Seal such a segment without copying its payload. To make the records contiguous, the headers temporarily overwrite
- * the end of the previous segment's payload. */
+/* Seal a segment that is_later_piece has accepted, without copying its payload. To make the records contiguous, the
+ * headers temporarily overwrite the end of the previous segment's payload. */
 static bool seal_piece(const sealer *s, uint8_t role, uint8_t *out, const struct iovec *iov, uint32_t len)
 {
     uint8_t displaced[PIECE_HEADERS_MAX];

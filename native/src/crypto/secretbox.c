@@ -58,7 +58,7 @@ static void add_lane(lanes *to, wn_salsa_lane lane)
 
 static uint64_t low_bits(uint32_t n) { return n >= 64 ? ~0ull : (1ull << n) - 1; }
 
-/* Add a lane for each block of a datagram's text. If `head` is not NULL, it receives the Poly1305 key. */
+/* Add each 64-byte block of a datagram's text as a SIMD lane. If `head` is not NULL, it receives the Poly1305 key. */
 static void add_text(lanes *to, uint8_t *data, uint32_t len, uint8_t *head)
 {
     uint8_t *text = data + WN_BOX_AT;

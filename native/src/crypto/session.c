@@ -77,7 +77,8 @@ static bool used_before(const wn_datapath *dp, uint64_t key_id)
     return false;
 }
 
-/* Replace the forwarder's former session, and wipe the previous one. Frames are then sent with `former`, if any. */
+/* Replace the forwarder's session of its previous connection by `former`, and wipe the replaced session. Frames are
+ * then sent with `former`, if any. */
 static void set_former(wn_datapath *dp, wn_forwarder *f, wn_session *former)
 {
     if (f->former)

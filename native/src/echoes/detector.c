@@ -3,8 +3,9 @@
  *   unknown --response--> alive --time-out--> silent --response--> held --hold-down is over--> alive
  *      '----------------time-out----------------^ ^-----time-out-----'
  *
- * Frames avoid a link while it is silent or held down. Each change from alive or unknown to silent counts as a flap.
- * Until a link's first response its round-trip time is unknown, so a long one is assumed.
+ * Frames avoid a link while it is silent, and during the hold-down that follows (the state "held"). Each change from
+ * alive or unknown to silent counts as a flap. Until a link's first response its round-trip time is unknown, so a long
+ * one is assumed.
  *
  * Two kinds of faults tend to recur, and each is damped in its own way:
  *   - A peer that pauses sends its responses late. The longest recent round-trip time, the peak, then adds an allowance
@@ -25,7 +26,8 @@
 
 /* The margin on top of the round-trip time after which a response is overdue. */
 #define OVERDUE_MS 200u
-/* The time without a response after which a link is silent; the shorter value applies to a suspected link. */
+/* The time without a response after which a link is silent. The shorter value applies to a suspected link, for which
+ * another sign of a failure has been seen (WN_SIGN_SUSPECT). */
 #define TIMEOUT_MS 1000u
 #define SUSPECT_TIMEOUT_MS 600u
 /* The minimum number of unanswered requests before a link is silent. */
@@ -44,7 +46,8 @@
 #define FLAP_DECAY_MS 120000u
 
 /* Each late tick adds LATE_TICK_SCORE_MS to this host's overload score. Between punctual ticks, the score falls by a
- * fifth of the elapsed time. The part above OVERLOAD_FROM_MS is added to all time-outs, so one pause has no effect. */
+ * fifth of the elapsed time. Only the part of the score above OVERLOAD_FROM_MS is added to all time-outs, so a single
+ * pause has no effect. */
 #define LATE_TICK_SCORE_MS 500u
 #define OVERLOAD_FROM_MS 1000u
 #define OVERLOAD_MAX_MS 4000u
@@ -93,8 +96,8 @@ void wn_detector_measured(wn_detector *d, uint32_t last_ms, uint32_t longest_ms)
         d->peak_ms = at_most(longest_ms, PATIENT_ALLOWANCE_MS);
 }
 
-/* Retries begin after only half the round-trip time. On a link with a long round trip, too few of their responses could
- * otherwise return before the time-out. */
+/* Retries begin after half the round-trip time (plus OVERDUE_MS), not after all of it. Otherwise, on a link with a long
+ * round trip, too few responses to the retries could return before the time-out. */
 bool wn_detector_is_overdue(const wn_detector *d)
 {
     return !is_silent(d) && d->tries && (d->suspected || d->waited_ms >= rtt_ms(d) / 2 + OVERDUE_MS);

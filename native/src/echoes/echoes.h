@@ -2,8 +2,8 @@
  *
  * A link is one overlay, the sleeve or VXLAN, to one peer. A periodic tick (tick.c) evaluates each link in two ways:
  * detector.c finds out whether it is silent, and loss.c whether it is lossy. Frames leave a lossy link only if a detour
- * promises to be better (witnesses.c). base/echo_state.h has the state, and the signs (WN_SIGN_) that record events
- * between two ticks.
+ * promises to be better; witnesses.c tests that by probing other neighbours, the witnesses. base/echo_state.h has the
+ * state, and the signs (WN_SIGN_) that record events between two ticks.
  */
 #ifndef WN_ECHOES_H
 #define WN_ECHOES_H
@@ -63,7 +63,7 @@ void wn_loss_asked(wn_loss *loss, uint64_t now_ms);
 void wn_loss_tick(wn_loss *loss, uint32_t responses, wn_blame blame, uint32_t wait_ms, uint64_t now_ms);
 /* Adopt the peer's finding that the link is lossy, if our own counts already make the link suspect. */
 void wn_loss_concur(wn_loss *loss);
-/* Reset the link to neither lossy nor suspect, and clear its loss points. */
+/* Reset the link to neither lossy nor suspect, and clear the sum that counts its losses (`points`). */
 void wn_loss_forget(wn_loss *loss);
 /* Return true if the link is not lossy but has had recent losses, so that more requests are needed to decide. */
 bool wn_loss_is_open(const wn_loss *loss);
@@ -72,7 +72,8 @@ bool wn_loss_is_clean(const wn_loss *loss);
 /* Return the share of the recent echoes that were lost, in thousandths; -1 if there are too few samples. */
 int32_t wn_loss_permille(const wn_loss *loss);
 
-/* witnesses.c. Add a forwarder to the witnesses, if it belongs to a connection and its tag is among the lowest. */
+/* witnesses.c. Add a forwarder to the witnesses, if it belongs to a connection and its tag is among the lowest. The
+ * tag is the last four bytes of the peer's name. */
 void wn_witness_offer(wn_datapath *dp, uint16_t forwarder);
 /* Return the tag of the next witness whose link is clean, to be named in a request on a lossy link; 0 if none is. */
 uint32_t wn_witness_next(const wn_datapath *dp, wn_liveness *lossy);

@@ -16,8 +16,8 @@
 #define LOSSY_POINTS 56u
 #define LOSSY_AFTER_MS 10000u
 #define POINTS_MAX 80u
-/* A link is suspect if its sum reaches SUSPECT_POINTS, or if SUSPECT_LOST of the echoes in its history were lost. The
- * witnesses (witnesses.c) are measured from then on, so that their results are ready if the link becomes lossy. */
+/* A link is suspect if its sum reaches SUSPECT_POINTS, or if SUSPECT_LOST of the echoes in its history were lost. From
+ * then on, possible detours are measured (witnesses.c), so that the results are ready if the link becomes lossy. */
 #define SUSPECT_POINTS 28u
 #define SUSPECT_LOST 8
 /* Selects the last 24 echoes in the history. If two of them were lost, measuring continues even at a sum of zero. */

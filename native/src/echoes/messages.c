@@ -2,6 +2,8 @@
  *
  *   14 zeros | UID (8) | kind | flags | witness (4) | the requester's time in microseconds (4)
  *
+ * The witness is a neighbour that the requester reaches with little loss; see witnesses.c.
+ *
  * The thread that receives a request sends the response, and the thread that receives the response reads the clock.
  * Python is not involved, so an echo has the same round-trip time as an ordinary frame. On VXLAN, a BPF program sends
  * the responses and counts those that arrive (native/bpf/fast.bpf.c).
@@ -50,7 +52,7 @@ bool wn_echo_take(wn_datapath *dp, uint16_t forwarder, uint8_t *frame)
     const uint64_t uid = (uint64_t)wn_get32(frame + WN_ETH_LEN) << 32 | wn_get32(frame + WN_ETH_LEN + 4);
     const bool is_ours = uid == __atomic_load_n(&live->uid, __ATOMIC_RELAXED);
     if (frame[KIND_AT] == WN_ECHO_REQUEST) {
-        /* Respond whatever the UID is. While a control restarts, the two ends may have different connections. */
+        /* Respond whatever the UID is. While a control process restarts, the two ends may have different UIDs. */
         if (is_ours)
             take_flags(live, frame[FLAGS_AT]);
         if (is_ours && wn_get32(frame + WITNESS_AT))

@@ -12,7 +12,7 @@
 
 /* A link that receives at least this many frames in one tick may have bulk traffic. */
 #define BULK_FRAMES 2u
-/* How long after such frames our requests have the flag WN_ECHO_HEARD. */
+/* How long after such frames our requests have the flag WN_ECHO_HEARD, which says "I am receiving your frames". */
 #define RECEIVING_MS 300u
 /* How long the peer's report that it misses our responses remains valid. */
 #define MISSED_MS 2500u
@@ -77,9 +77,9 @@ static activity take_activity(wn_link *link, uint64_t rx_frames, uint32_t respon
         link->missed_until_ms = now_ms + MISSED_MS;
     if (received >= BULK_FRAMES) {
         link->receiving_until_ms = now_ms + RECEIVING_MS;
-        /* The peer needs our requests, because their flag WN_ECHO_HEARD reports that its frames arrive. */
+        /* Send requests as if we had frames too. The peer needs their flag WN_ECHO_HEARD: its frames arrive. */
         signs |= WN_SIGN_SENT;
-        /* A peer that sends frames also sends requests, in which it would have reported missing responses. */
+        /* A peer that sends frames also sends requests. If these report no missing responses, it receives ours. */
         if (now_ms >= link->missed_until_ms)
             signs |= WN_SIGN_HEARD;
     }
@@ -213,7 +213,7 @@ static void add_signs(const wn_tick *t, wn_liveness *live, activity *sleeve, act
         sleeve->signs |= WN_SIGN_SENT;
     if (wn_detector_is_overdue(&links[WN_BY_SLEEVE].detector))
         vxlan->signs |= WN_SIGN_SENT;
-    /* Congestion excuses both overlays, since they share the underlay's queues. */
+    /* Congestion explains missing responses on both overlays, since they share the underlay's queues. */
     if (t->now_ms < live->paused_until_ms || is_congested(&links[WN_BY_SLEEVE], sleeve->signs) ||
         is_congested(&links[WN_BY_VXLAN], vxlan->signs)) {
         sleeve->signs |= WN_SIGN_EXCUSED;

@@ -1,6 +1,6 @@
 /* coalesce.c - coalesces frames for the bridge into super-frames, without losing information.
  *
- * The frames that form one super-frame are a group. The rules for a group are those of the kernel's GRO:
+ * A super-frame is a GSO packet. The frames that form one are a group. A group follows the rules of the kernel's GRO:
  *
  *   - The frames belong to one flow, and have equal lengths except for a shorter last one.
  *   - The resulting IP packet has at most 65535 bytes.
@@ -155,7 +155,7 @@ static bool try_append(wn_batch *batch, group *g, wn_frame *frame, const wn_view
     return true;
 }
 
-/* Add the predicted frames that follow a group's last frame, as many as fit. Return their number. */
+/* Add the predicted frames (prediction.h) that follow a group's last frame, as many as fit. Return their number. */
 static uint32_t append_predicted(wn_batch *batch, group *g)
 {
     uint32_t count = wn_predicted_after(g->last, batch->frames + batch->n_frames, frames_left(g));
@@ -234,7 +234,7 @@ void wn_uncoalesce(wn_frame *first, const wn_vnet *vnet)
     wn_put16(l4 + vnet->csum_offset, udp && csum == 0 ? 0xffff : csum);
 }
 
-/* Make the injects for a group. `n_reserved` is the number of groups that follow, and need an inject each. */
+/* Make a group's injects (writes to the port). `n_reserved` is the number of later groups, which need one each. */
 static void emit(wn_datapath *dp, wn_batch *batch, const group *g, uint32_t n_reserved)
 {
     if (g->first->fragment) {
@@ -263,7 +263,7 @@ static void emit(wn_datapath *dp, wn_batch *batch, const group *g, uint32_t n_re
 static uint32_t flow_of(const wn_frame *frame, const wn_view *view)
 {
     uint32_t ports = wn_get32(frame->data + view->l4_off);
-    /* the end of the destination address, which follows the source */
+    /* The last four bytes of the destination IP address. The source address directly precedes that address. */
     const uint8_t *last_word = frame->data + view->l4_off - 4;
     uint32_t addrs = wn_get32(last_word) ^ wn_get32(last_word - (view->ip_version == 6 ? 16 : 4));
     return ((ports ^ addrs) * 0x9e3779b1u) >> 26; /* 0..FLOWS-1 */

@@ -17,7 +17,8 @@
 #include <sys/param.h>
 
 #define UNKNOWN_SPECIALS_PER_SECOND 1000
-/* Rate limit for special frames from neighbours. It is enough for the heartbeats of a direct path to every peer. */
+/* Rate limit for special frames from neighbours: the frames that routers address to each other, such as heartbeats. It
+ * is enough for the heartbeats of a direct path to every peer. */
 #define SPECIALS_PER_SECOND 8000
 #define RESPONSES_MAX (2 * WN_DGRAMS)
 #define PATH_MESSAGE_LEN 26u
@@ -84,7 +85,7 @@ bool wn_special_allowed(wn_datapath *dp, bool known, uint32_t now_s)
 }
 
 /* Handle an echo. Of consecutive requests from one sender, only the first and the last get a response. These two show
- * the sender its longest and its current delay, and the room that is saved remains for other senders. */
+ * the sender its longest and its current delay. Skipping the others leaves room in the batch for other senders. */
 static void handle_echo(decoder *d, uint8_t *frame)
 {
     if (!wn_echo_take(d->dp, d->forwarder, frame))
@@ -209,7 +210,7 @@ static void handle_record(decoder *d, const wn_dgram *dgram, const wn_record *re
         return;
     }
     frame->deliver = 1;
-    /* A peer that sends us unicast through a relay has given up its link to us, if it has such a link. */
+    /* If a peer has a direct link to us but sends unicast through a relay, it has given that link up. So probe it. */
     if (src != d->sender && !(frame->data[0] & 1)) {
         const uint16_t own = wn_forwarder_of(d->dp, src);
         wn_link_suspect(d->dp, own);
@@ -242,7 +243,7 @@ static bool accept_sender(decoder *d, const wn_dgram *dgram, const uint8_t *data
     d->sender = find_peer(&d->senders, data);
     d->forwarder = wn_forwarder_of(d->dp, d->sender);
     if (d->forwarder == WN_FORWARDER_NONE) {
-        /* the peer may still have a direct path to the router that ran before this one */
+        /* The peer may still use a direct path to the router that ran before this one, so ask for a new path. */
         if (d->sender != WN_PEER_NONE)
             wn_path_want(d->dp, d->sender, d->now_s);
         count_drop(d, WN_C_DROP_UNKNOWN_SENDER);
@@ -262,7 +263,8 @@ static bool accept_sender(decoder *d, const wn_dgram *dgram, const uint8_t *data
     return true;
 }
 
-/* Add frames for the leading `records` of the current sender, as long as they are predicted. Return their number. */
+/* Add frames for the leading `records` of the current sender, as long as each is the next segment of the frame before
+ * it (prediction.h). Return their number. */
 static uint32_t take_predicted(decoder *d, wn_records records)
 {
     const wn_batch *batch = d->batch;

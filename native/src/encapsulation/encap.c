@@ -1,7 +1,8 @@
 /* encap.c - chooses the next hop of each frame for another peer, and puts the frame into records that fit the path.
  *
- * A frame that fits the path to the neighbour is sent unchanged: untagged IPv4 on the DF channel (1), and everything
- * else on the non-DF channel. What happens to a longer frame depends on its contents:
+ * A frame that fits the path to the neighbour is sent unchanged. Untagged IPv4 takes the DF channel (1), the socket
+ * that sets "don't fragment"; everything else takes the non-DF channel. What happens to a longer frame depends on its
+ * contents:
  *
  *   unicast packet with DF (2)               dropped, with an ICMP error to its sender
  *   the same with VLAN tags                  sent whole without DF; also an ICMP error, as fragments are slow or lost
@@ -334,8 +335,8 @@ static int send_to_targets(unit *u)
     return UNIT_DROPPED;
 }
 
-/* Return the next hop of a relayed frame. If the frame comes back from its next hop, or is our own, that neighbour's
- * routes differ from ours. In that case, use the alternate next hop. */
+/* Return the next hop of a relayed frame. If the frame comes from its own next hop, or is one that we have sent, the
+ * neighbour's routes differ from ours. In that case, use the alternate next hop. */
 static uint16_t next_hop(const wn_tables *tables, const wn_frame *frame)
 {
     const wn_peer *to = &tables->peers[frame->dst_peer];

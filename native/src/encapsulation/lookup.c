@@ -1,4 +1,4 @@
-/* lookup.c - finds the destination of captured frames (docs/protocol/sleeve.md#captured-frames).
+/* lookup.c - finds the destination of frames captured from the bridge (docs/protocol/sleeve.md#captured-frames).
  *
  * Bulk traffic has many consecutive frames between the same two MAC addresses. Such frames share one FDB lookup.
  */
@@ -18,7 +18,7 @@ static bool finish_checksum(wn_frame *frame)
     if (start < WN_ETH_LEN || field + 2 > frame->len)
         return false;
     uint16_t sum = (uint16_t)~wn_csum_fold(wn_csum_add(frame->data + start, frame->len - start, 0));
-    /* zero means "no checksum" in UDP; both forms of zero are equal in TCP */
+    /* Write 0xffff instead of 0. In UDP, 0 means "no checksum"; in TCP, the two values are equivalent. */
     if (sum == 0)
         sum = 0xffff;
     wn_put16(frame->data + field, sum);

@@ -1,8 +1,10 @@
 /* pack.c - packs records into datagrams, and datagrams into messages for sendmmsg.
  *
+ * A record is a frame with its sleeve header; base/batch.h explains the terms.
+ *
  * While wn_encap runs, the records for each neighbour are queued, in order, in a send slot (wn_slot). A change between
- * the DF and the non-DF channel begins a new slot. This keeps the order of a flow that uses both channels, since its
- * fragments have no DF and its other packets have.
+ * the DF and the non-DF channel begins a new slot. This keeps the order of a flow that uses both channels, as when its
+ * fragments go without DF and its other packets with DF.
  *
  * At the end, each slot is packed. Small records share a datagram, up to the path's payload limit and up to
  * WN_AGGREGATE_MAX records. Datagrams of equal length share a message (UDP GSO). A record never waits for later records

@@ -1,12 +1,13 @@
-/* ping.h - the functions by which the stages handle the frames of `weft ping`. All need the datapath's read lock. */
+/* ping.h - the functions that handle the frames of `weft ping`. The stages of forwarding (weft_datapath.h) call them,
+ * and must hold the datapath's read lock. */
 #ifndef WN_PING_H
 #define WN_PING_H
 
 #include "base/datapath.h"
 #include "fast_path/fast_maps.h"
 
-/* Return true if a frame has the MAC addresses of a ping, or of an ICMP error about a ping, in which
- * they are swapped. */
+/* Return true if a frame has the MAC addresses of a ping. An ICMP error about a ping, which has the same addresses
+ * swapped, counts too. */
 static inline bool wn_is_ping(const uint8_t *frame)
 {
     static const uint8_t macs[3][WN_MAC_LEN] = {WN_PING_MAC, {0}, WN_PING_MAC};
@@ -16,7 +17,7 @@ static inline bool wn_is_ping(const uint8_t *frame)
 
 /* Return true if a ping must neither open a direct path nor keep one open. */
 bool wn_ping_is_passive(const uint8_t *frame, uint32_t len);
-/* Address a captured ping to the peer that it names. */
+/* Address a ping that was read from our bridge port to the peer that the ping names. */
 void wn_ping_captured(const wn_tables *tables, wn_frame *frame);
 /* Record in a ping the hop by which it leaves this router, or by which it has arrived. */
 void wn_ping_leaves(const wn_datapath *dp, wn_frame *frame, uint16_t forwarder);

@@ -18,8 +18,8 @@ typedef struct resolver {
     uint32_t now_s;
 } resolver;
 
-/* Return true if we forward a flood of `source` that arrived from `from`. Frames have no hop count, so only the check
- * of the parent prevents a loop while peers disagree about the broadcast tree. */
+/* Return true if we forward a flood of `source` that arrived from `from`, which must be our parent in the source's
+ * broadcast tree. Frames have no hop count, so only this check prevents a loop while peers disagree about the tree. */
 static bool forwards_flood(const wn_peer *source, uint16_t from)
 {
     return source->n_hops > 0 && !wn_is_path(from) && (source->parent == WN_FORWARDER_NONE || source->parent == from);
@@ -53,8 +53,8 @@ static bool may_be_duplicate(const resolver *r, const wn_frame *frame)
     return r->tables->overlaps && (!frame->here || r->now_ms < r->tables->peers[frame->src_peer].overlap_until_ms);
 }
 
-/* Resolve a frame that is addressed to us. It is flooded further unless it is directed, a duplicate, or
- * for our bridge. */
+/* Resolve a frame that is addressed to us. It is flooded further, unless it is meant only for selected peers (a
+ * directed frame), is a duplicate, or is for our bridge. */
 static void resolve(resolver *r, wn_frame *frame)
 {
     const wn_peer *source = &r->tables->peers[frame->src_peer];
@@ -72,7 +72,7 @@ static void resolve(resolver *r, wn_frame *frame)
 }
 
 /* Decide where a frame that is addressed to us goes. Return true if its headers alone show that it is only for our
- * bridge, so that the same decision holds for the predicted frames after it. */
+ * bridge, so that the same decision holds for the predicted frames after it (prediction.h). */
 static bool decide(resolver *r, wn_frame *frame, uint32_t mtu)
 {
     if (wn_is_ping(frame->data))

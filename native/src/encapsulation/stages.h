@@ -48,7 +48,8 @@ void wn_resolve(wn_datapath *dp, wn_batch *batch, uint32_t now_s);
 
 /* oversize.c. Drop a frame that exceeds the bridge's MTU, or mark it for fragmentation. */
 void wn_oversize(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint16_t ourself, uint32_t mtu, uint32_t now_s);
-/* Add injects for the fragments of a frame that wn_oversize has marked. Leave room for `n_reserved` further injects. */
+/* Add the fragments of a frame that wn_oversize has marked as injects, which are writes to the bridge port. Leave room
+ * for `n_reserved` further injects. */
 void wn_inject_fragments(wn_datapath *dp, wn_batch *batch, const wn_frame *frame, uint32_t n_reserved);
 
 #endif

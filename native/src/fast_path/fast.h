@@ -8,7 +8,7 @@
 struct wn_fast {
     int maps[WN_FAST_MAPS];
     int programs[6];
-    struct wn_fast_count *counts; /* WN_MAP_COUNTS, by peer index; mapped, since each tick of the echoes reads it */
+    struct wn_fast_count *counts; /* WN_MAP_COUNTS, by peer index; mmapped, since wn_echoes_tick reads it often */
     uint32_t port;                /* interface index of the router's bridge port */
     struct {
         uint8_t known;

@@ -22,7 +22,8 @@
 #define PORTS_MAX 1024u
 #define OWN_FLOWS_MAPS (WN_FLOWS_MAPS - WN_FAST_MAPS)
 #define OWN(map) [(map) - WN_FAST_MAPS]
-/* The indices in wn_flows.programs: first the program of each hook, then the stub of each hook, then the probe. */
+/* The indices in wn_flows.programs: first the program of each hook, then the stub of each hook, then the probe. Only
+ * the stub is attached to a hook, and it tail-calls the program. The probe tests whether the kernel can encapsulate. */
 enum { STUBS = WN_HOOKS, PROBE = 2 * WN_HOOKS, PROGRAMS };
 
 _Static_assert(sizeof(struct wn_flow_key) == WN_FLOW_KEY_LEN, "the key of weft_flows.h");
@@ -34,7 +35,7 @@ struct wn_flows {
     size_t page;
     unsigned long *consumer;
     const unsigned long *producer; /* the producer's page, followed by two mappings of the ring's data */
-    uint64_t packets;              /* the packets that flows had not yet flushed when they were removed or dormant */
+    uint64_t packets;              /* packets that were still counted in a flow when it was removed or made dormant */
 };
 
 static const wn_bpf_map layouts[OWN_FLOWS_MAPS] = {

@@ -1,4 +1,4 @@
-/* arrivals.c - handles received frames for the limiting of floods. floods.h explains the terms.
+/* arrivals.c - does the receiver's part of limiting floods. floods.h explains the terms.
  *
  * This file restores the destination MAC address of directed frames, and learns from received group frames. It also
  * responds to a frame for a local container with a reverse ARP frame from that container's MAC address. The sender's
@@ -39,8 +39,8 @@ void wn_group_arrived(wn_datapath *dp, wn_frame *frame, uint32_t now_s)
         return;
     wn_sighting_note(dp, frame, &seen.sender);
     wn_contest_note(floods, &seen);
-    /* Listeners on our bridge would suppress their own reports if they saw this one, and we would not learn of them
-     * (RFC 4541 2.1.1). */
+    /* Keep this report off our bridge. Listeners that saw it would suppress their own reports, and we would not learn
+     * of them (RFC 4541 2.1.1). */
     if (seen.kind == WN_GROUP_OLD_REPORT && floods->settings.snoops && now_s >= floods->router_until_s)
         withhold(dp, frame, WN_C_CONTAINED_FRAMES);
 }
@@ -70,8 +70,8 @@ void wn_notify_sender(wn_datapath *dp, wn_batch *batch, const wn_frame *frame, u
     uint8_t *out = batch->arena + WN_ICMP_AT + batch->icmp_used;
     batch->icmp_used += RARP_ROOM;
     memset(out, 0, RARP_LEN);
-    /* A peer that does not accept directed frames would flood the frame further, unless the destination is one of its
-     * own MAC addresses. */
+    /* A peer that does not accept directed frames would flood such a frame further. So address it to the MAC address
+     * from which that peer's frame came. */
     memcpy(out, wn_takes_directed(dp, frame->src_peer) ? wn_directed_mac : frame->data + WN_MAC_LEN, WN_MAC_LEN);
     memcpy(out + WN_MAC_LEN, frame->data, WN_MAC_LEN);
     memcpy(out + 2 * WN_MAC_LEN, rarp_request, sizeof rarp_request);

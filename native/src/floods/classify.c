@@ -171,7 +171,7 @@ void wn_report_groups(const wn_group_frame *report, wn_report_visit *visit, void
     for (uint32_t left = wn_get16(data + 6); left && at + 4 + addr_len <= len; left--) {
         const uint8_t *record = data + at;
         const uint32_t sources = wn_get16(record + 2);
-        /* A listener that blocks sources may be blocking its last ones. Treat that as a leave, which a query checks. */
+        /* A listener that blocks sources may have none left. Treat that as a leave; the next query verifies it. */
         const bool leaves =
             record[0] == BLOCK_SOURCES || (!sources && (record[0] == IS_INCLUDE || record[0] == TO_INCLUDE));
         visit_group(record + 4, addr_len, !leaves, visit, context);

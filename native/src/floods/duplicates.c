@@ -1,7 +1,8 @@
 /* duplicates.c - suppresses duplicates of flooded frames, which occur while a change of routes is in progress.
  *
- * After such a change, routers flood for a while on both the old and the new broadcast tree, so a frame may arrive from
- * several neighbours. Frames have no sequence number, so copies are recognised by a hash, as in RFC 6621.
+ * The floods of each source peer follow a broadcast tree. After a change of routes, routers flood for a while on both
+ * the old and the new tree, so a frame may arrive from several neighbours. Frames have no sequence number, so copies
+ * are recognised by a hash, as in RFC 6621.
  *
  * However, a sender may legitimately repeat a frame byte for byte. To let these repetitions pass, the copies are
  * counted for each neighbour. A copy is delivered if its neighbour has now sent more copies than we have delivered.
@@ -20,8 +21,8 @@
 
 /* How long a frame is remembered. This is less than the second after which ARP and VRRP repeat their frames. */
 #define WINDOW_MS 900u
-/* The same limit for copies that arrive on a previous tree, which a handover may have delayed. The longer window loses
- * no repetitions, since these also arrive from the current parent. */
+/* Replaces WINDOW_MS for copies that arrive on a previous tree, since a handover may have delayed them. The longer
+ * window loses no repetitions, since these also arrive from the current parent. */
 #define LATE_WINDOW_MS 4000u
 /* Identical frames within this time form a burst. The first copy from a neighbour is assumed to be a copy of the first
  * frame of the latest burst. */
@@ -137,7 +138,8 @@ void wn_suppress_duplicate(wn_datapath *dp, wn_frame *frame, uint64_t now_ms)
         wn_copy_count *from = find_count(copies, frame->from, (uint16_t)now_ms, window_ms);
         frame->deliver = from && is_new(copies, key, from, (uint32_t)now_ms);
         /* A neighbour that does not suppress duplicates may pass on two copies. They would count as a repetition, and
-         * could circulate for ever. So only copies from neighbours that overlap are flooded regardless of the tree. */
+         * could circulate for ever. So a copy from outside the current tree is flooded further only if its neighbour
+         * suppresses duplicates (`overlaps`). */
         const bool may_flood = frame->flood || (overlaps && !frame->here && source->n_hops > 0);
         frame->flood = may_flood && copies->unforwarded > 0;
         copies->unforwarded = (uint16_t)(copies->unforwarded - frame->flood);

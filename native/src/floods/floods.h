@@ -83,7 +83,7 @@ uint16_t wn_ring_owner(const wn_datapath *dp, const wn_addr *addr);
 /* Recompute `all_known` and `unlisted` after the receivers or the peers have changed. This needs the write lock. */
 void wn_receivers_check(wn_datapath *dp);
 
-/* ---- duplicates.c ---- */
+/* ---- duplicates.c; the head of that file explains broadcast trees ---- */
 uint64_t wn_coarse_ms(const wn_datapath *dp);
 /* Return a hash that is the same for all copies of a frame. The frame must have at least an Ethernet header. */
 uint64_t wn_frame_hash(const uint8_t *frame, uint32_t len, uint32_t salt);

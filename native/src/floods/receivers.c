@@ -95,8 +95,9 @@ void wn_receivers_check(wn_datapath *dp)
     for (uint16_t peer = 0; tables && peer < tables->n_peers; peer++) {
         if (listed[peer] || !tables->peers[peer].known || peer == tables->ourself)
             continue;
-        /* A peer that has lost its entry, as while its control restarts, is assumed to listen to all groups. If it
-         * comes back without support for directed frames, our control ends that by turning `snoops` off. */
+        /* If a peer has lost its WN_RECEIVER_PEER entry, as while its control restarts, assume that it listens to all
+         * groups. If it comes back without support for directed frames, our control turns `snoops` off, which ends
+         * this assumption. */
         if (floods->took_directed[peer] && floods->settings.snoops && floods->n_unlisted < WN_RECEIVERS_MAX)
             floods->unlisted[floods->n_unlisted++] = peer;
         else
@@ -162,8 +163,8 @@ uint16_t wn_ring_owner(const wn_datapath *dp, const wn_addr *addr)
     size_t after = lower_bound(floods, &probe);
     if (after < floods->n_receivers && compare(&floods->receivers[after], &probe) == 0)
         after++;
-    /* An address before the first token belongs to the last token, since the ring wraps around. That token is the last
-     * entry of the table, because WN_RECEIVER_TOKEN is the highest kind. */
+    /* A token is the first address of a part of the ring. An address before the first token belongs to the last token,
+     * since the ring wraps around. That token is the table's last entry, as WN_RECEIVER_TOKEN is the highest kind. */
     if (after == 0 || floods->receivers[after - 1].kind != WN_RECEIVER_TOKEN)
         after = floods->n_receivers;
     if (after == 0 || floods->receivers[after - 1].kind != WN_RECEIVER_TOKEN)

@@ -5,8 +5,8 @@
  * loses entries or keeps stale ones, and the table needs neither collision chains nor timers.
  *
  * A sighting of an address in our own part of the ring is also a claim: ARP caches may now map that address to a MAC
- * address other than the derived one. Control is notified of each claim, and then sends an announcement when it gives
- * the address to the next container. floods.h explains the other terms.
+ * address other than the derived one. Control is notified of each claim. When it gives the address to the next
+ * container, it then announces that container's MAC address. floods.h explains the other terms.
  */
 #include "floods.h"
 #include "packets/bytes.h"
@@ -55,8 +55,8 @@ static uint32_t contested_slot_of(const wn_addr *addr)
     return wn_slot_of(addr, sizeof *addr, NULL, 0, WN_CONTESTED_SLOTS);
 }
 
-/* The mark is never removed, since our container with that MAC address may start later. A needless mark costs only two
- * flooded frames. */
+/* Mark one of our link-local addresses as contested if another host probes or uses it. The mark is never removed, since
+ * our container with that address may start later. A needless mark costs only two flooded frames. */
 void wn_contest_note(wn_floods *floods, const wn_group_frame *seen)
 {
     const uint8_t *mac = floods->settings.mac_prefix;

@@ -2,8 +2,8 @@
  *
  * A listener's firewall may drop our queries, so a membership does not end just because no reports arrive. It ends only
  * if a round of queries goes unanswered after the listener has sent a leave, or after its MAC address has left the FDB.
- * For the same reason, reports are read even while the network is too small to need the result: we may not be able to
- * ask for them later.
+ * Because queries may be dropped, reports are also read while the network is too small to need the result: we may not
+ * be able to ask for them later.
  *
  * The table is set-associative, so a report costs the same however many memberships a container invents. If a
  * membership does not fit, the host asks its peers for the frames of all groups.

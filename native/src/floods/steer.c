@@ -16,7 +16,7 @@ static void keep_here(wn_frame *frame, uint16_t counter)
     frame->drop = counter;
 }
 
-/* Send a frame only to its targets. If `as_directed` is set, they all accept directed frames, so make it one. */
+/* Send a frame only to its targets. With `as_directed`, they all accept directed frames, so make it directed. */
 static void set_targets(wn_frame *frame, const wn_targets *targets, bool as_directed)
 {
     if (!targets->n) {
@@ -106,7 +106,7 @@ static bool find_listeners(const wn_datapath *dp, const wn_addr *group, wn_targe
 void wn_steer(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint32_t now_s)
 {
     const wn_flood_settings *settings = &dp->floods.settings;
-    if (wn_is_directed(frame->data)) { /* Control sends such frames only to keep their source in our FDB. */
+    if (wn_is_directed(frame->data)) { /* Control sends such frames only to keep their source MAC in our FDB. */
         keep_here(frame, WN_C_CONTAINED_FRAMES);
         return;
     }
@@ -131,6 +131,6 @@ void wn_steer(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint32_t now_s)
         if (find_listeners(dp, seen.report ? NULL : &seen.target, &targets))
             set_targets(frame, &targets, true);
         else if (seen.report && !changed && now_s >= dp->floods.remote_router_until_s)
-            keep_here(frame, WN_C_CONTAINED_FRAMES); /* It changes nothing, and no remote querier waits for it. */
+            keep_here(frame, WN_C_CONTAINED_FRAMES); /* The report changes nothing, and no remote querier needs it. */
     }
 }

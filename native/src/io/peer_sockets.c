@@ -4,9 +4,9 @@
  * its interface and fill such a buffer, which then blocks the datagrams for all other neighbours too. The kernel does
  * not report whose datagrams are waiting, but it counts them per socket.
  *
- * So a neighbour that finds the shared socket full gets a pair of per-peer sockets (non-DF and DF) on the same port. If
- * its link is fast, these sockets stay empty. If its link is slow, they fill up, and only this neighbour's datagrams
- * are dropped. A neighbour keeps its pair until another neighbour needs it.
+ * So if the shared socket is full when we send to a neighbour, that neighbour gets a pair of per-peer sockets (non-DF
+ * and DF) on the same port. If its link is fast, these sockets stay empty. If its link is slow, they fill up, and only
+ * this neighbour's datagrams are dropped. A neighbour keeps its pair until another neighbour needs it.
  *
  * Per-peer sockets only send. They join the port's SO_REUSEPORT group after the socket that receives (udp.c).
  */

@@ -20,8 +20,8 @@ static bool set_channel(int fd, int family, bool df)
 {
     if (family == WN_IPV4)
         return set(fd, IPPROTO_IP, IP_MTU_DISCOVER, df ? IP_PMTUDISC_DO : IP_PMTUDISC_DONT);
-    /* IPv6 has no DF bit, so the two channels differ only in whether this host fragments. The kernel must not prefer
-     * temporary source addresses (RFC 8981), because neighbours do not know them. */
+    /* IPv6 has no DF bit, so the DF and the non-DF socket differ only in whether this host fragments. The kernel must
+     * not prefer temporary source addresses (RFC 8981), because neighbours do not know them. */
     return set(fd, IPPROTO_IPV6, IPV6_MTU_DISCOVER, df ? IPV6_PMTUDISC_DO : IPV6_PMTUDISC_DONT) &&
            set(fd, IPPROTO_IPV6, IPV6_DONTFRAG, df) && set(fd, IPPROTO_IPV6, ADDR_PREFERENCES, PREFER_SRC_PUBLIC);
 }
@@ -41,8 +41,8 @@ static int bound_socket(const wn_endpoint *at, bool shared, bool df)
     return -1;
 }
 
-/* The test socket does not set SO_REUSEPORT, since that would let it share the port with another router
- * of this user. */
+/* The test socket does not set SO_REUSEPORT. With that option, its bind would succeed even while another router of the
+ * same user has the port. */
 bool wn_udp_port_is_free(const wn_endpoint *at)
 {
     int fd = bound_socket(at, false, false);

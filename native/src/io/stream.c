@@ -232,7 +232,7 @@ void wn_stream_free(wn_forwarder *owner)
 {
     if (!owner->stream)
         return;
-    /* Closing alone would leave the socket in the epoll set for as long as control has a descriptor of it. */
+    /* Closing alone would leave the socket in the epoll set while the control process still has a descriptor of it. */
     epoll_ctl(owner->stream->epoll, EPOLL_CTL_DEL, owner->stream->fd, NULL);
     close(owner->stream->fd);
     pthread_mutex_destroy(&owner->stream->lock);

@@ -4,8 +4,8 @@
  * and never fragments; the other sends without DF. They form a SO_REUSEPORT group, whose classic BPF program selects
  * member 0 for every datagram. So the first socket, which is the one without DF, receives everything.
  *
- * Unlike a raw socket, this design allows UDP GSO on both channels. Unlike a single socket that changes IP_MTU_DISCOVER
- * for each send, it needs no lock between the two channels.
+ * Unlike a raw socket, this design allows UDP GSO both with and without DF. Unlike a single socket that changes
+ * IP_MTU_DISCOVER for each send, it needs no lock between the two kinds of sends.
  */
 #define _GNU_SOURCE 1
 #include <errno.h>
@@ -24,8 +24,8 @@
 #define SO_MEMINFO 55
 #endif
 #define BURST 64u
-/* If the slots of a full read average more than BULK_BYTES, the next reads use only BULK_VLEN slots. The data then stay
- * in the CPU cache, whereas 64 GRO batches would be 4 MiB. */
+/* If a read fills all receive slots with more than BULK_BYTES on average, the next reads use only BULK_VLEN slots. The
+ * data then stay in the CPU cache, whereas 64 GRO batches would be 4 MiB. */
 #define BULK_BYTES 8192u
 #define BULK_VLEN 16u
 

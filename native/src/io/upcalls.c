@@ -1,8 +1,8 @@
 /* upcalls.c - reads upcalls: the frames and heartbeats that the fast path's BPF programs pass up to the router.
  *
- * The VNI of a VXLAN datagram holds the short IDs of the frame's source and destination peers, whereas a sleeve record
- * holds their names. On a direct path, the VNI identifies the path, and thus both peers. So this file converts each
- * frame to a sleeve datagram with one record, and the pipeline treats VXLAN and sleeve alike.
+ * The VNI of a VXLAN datagram holds the short IDs (12-bit numbers) of the frame's source and destination peers. On a
+ * direct path, the VNI identifies the path, and thus both peers. A sleeve record holds the peers' names instead. This
+ * file converts each frame to a sleeve datagram with one record, so that the pipeline treats VXLAN and sleeve alike.
  */
 #include <errno.h>
 #include <stddef.h>
@@ -117,7 +117,7 @@ static bool convert_to_datagram(const wn_datapath *dp, const wn_fast *fast, cons
     const wn_forwarder *sender = find_sender(dp, source, &upcall->from);
     if (!sender)
         return false;
-    /* A short ID that gossip has not reported yet is most likely the neighbour's own. */
+    /* If we have not learned the owner of the short ID yet, it is most likely the neighbour that sent the frame. */
     if (!source)
         source = sender->name;
     memcpy(datagram, sender->name, WN_NAME_LEN);

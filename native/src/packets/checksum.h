@@ -30,7 +30,7 @@ static inline uint64_t wn_csum_add64(uint64_t a, uint64_t b)
     return a + (a < b);
 }
 
-/* Fold a 32-bit sum to 16 bits. Only the input 0 gives 0, so all other congruent sums fold to the same number.
+/* Fold a 32-bit sum to 16 bits. Only the input 0 gives 0. All other sums that are equal modulo 65535 give one result.
  *
  * The sum is added to a copy of itself with the halves exchanged. The high half of the result then holds the sum of
  * both halves, plus the carry from the same addition in the low half. */

@@ -38,8 +38,8 @@ static int is_icmp4_error(uint8_t type)
     return type == 3 || type == 4 || type == 5 || type == 11 || type == 12 || type > 18;
 }
 
-/* Return 1 if an address can belong to a single host. This includes 240.0.0.0/4 (class E), although RFC 1122 excludes
- * it. Clusters use that range for pods, whose long packets would be lost silently without ICMP errors. */
+/* Return 1 if an address can belong to a single host. That holds for 240.0.0.0/4 (class E) too, contrary to RFC 1122.
+ * Clusters use that range for pods, whose long packets would be lost silently without ICMP errors. */
 static int is_ip4_host(const uint8_t *addr)
 {
     return addr[0] != 0 && addr[0] != 127 && (addr[0] & 0xf0u) != 224 && wn_get32(addr) != 0xffffffffu;

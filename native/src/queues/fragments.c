@@ -3,14 +3,15 @@
  * A host keeps the fragments of an incomplete datagram for 30 s, and with 4 MB of such fragments it stops reassembling.
  * So a router that drops single fragments harms all users of the receiving host.
  *
- * When the flow queues drop the first fragment of a datagram, they also drop the later ones. But when a source is
- * overloaded, the kernel drops arbitrary fragments before we read them. So the fragments from an overloaded source are
- * held back until their datagram is complete. Other fragments are never held back, because the rest of their datagram
- * may take the kernel's fast path, or may arrive in another order.
+ * When the flow queues drop the first fragment of a datagram, they also drop the later ones. But when a source (a
+ * socket or TAP that we read) is overloaded, the kernel drops arbitrary fragments before we read them. So the fragments
+ * from an overloaded source are held back until their datagram is complete. Other fragments are never held back,
+ * because the rest of their datagram may take the kernel's fast path, or may arrive in another order.
  */
 #include "queues.h"
 
-/* Maximum cost of a held datagram: twice the longest IP datagram, since each frame costs more than its length. */
+/* Maximum cost of a held datagram; queues.h defines cost and run. It is twice the longest IP datagram, since each frame
+ * costs more than its length. */
 #define HELD_COST_MAX (128u * 1024u)
 
 static wn_datagram *entry_of(wn_queues *queues, const wn_run *run)

@@ -5,16 +5,18 @@
  *   - A flow is in only one job at a time. So different flows are forwarded in parallel, and each flow stays in order.
  *   - The quantum of a bulk flow is a whole job. Its receiver thus gets several super-frames at once, and wakes up and
  *     acknowledges less often. But a round of all bulk flows takes milliseconds, and flows below their fair share must
- *     not wait for it. So each flow saves the unused part of its share as an allowance, up to ALLOWANCE bytes. While it
- *     spends the top SPARSE_BYTES of a full allowance, the flow is sparse and goes first. While it spends the
- *     remainder, the flow is light; light and bulk flows get alternate jobs. Without an allowance, it is a bulk flow.
- *   - Jobs are small while any flow is interactive, that is, sends only short messages. Such a message may have to wait
- *     for one job.
+ *     not wait for it. So each flow saves the unused part of its share as an allowance, up to ALLOWANCE bytes. The
+ *     allowance puts the flow into one of three classes:
+ *       sparse   the allowance is within SPARSE_BYTES of being full; such flows go first
+ *       light    the allowance is lower, but not used up; light and bulk flows get alternate jobs
+ *       bulk     the allowance is used up
+ *   - Jobs are small while any flow is interactive, that is, sends only short messages. The reason is that such a
+ *     message may have to wait for one job.
  *   - While CoDel is dropping and the sender keeps sending, every run that has waited for a whole interval is dropped
  *     too. This bounds the queue of a sender that ignores loss.
- *   - Only TCP is known to retransmit. So CoDel drops from another flow only if that flow overloads its link, which
- *     means that its queue reaches a new peak after it has not been empty for a second. A burst peaks at once, and
- *     delays only its own flow while it drains.
+ *   - Only TCP is known to retransmit. So CoDel drops from a non-TCP flow only if that flow overloads its link, which
+ *     means that its queue reaches a new peak after it has not been empty for a second. A burst is not an overload: its
+ *     queue peaks at once, and delays only its own flow while it drains.
  *
  * No function in this file reads a clock or makes a system call.
  */

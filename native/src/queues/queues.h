@@ -1,4 +1,4 @@
-/* queues.h - the layout of the flow queues, which are between the workers' two steps.
+/* queues.h - the layout of the flow queues, in which frames wait after a worker has read them, until one forwards them.
  *
  * The files of this directory use these terms:
  *
@@ -20,7 +20,8 @@
 #define WN_KNOWN_DATAGRAMS 4096u
 #define WN_HELD_DATAGRAMS 32u
 #define WN_RUN_BUFFERS 4u
-/* A run keeps a lent buffer, instead of copying from it, if it has at least this many bytes in the buffer. */
+/* A batch reads into buffers that the queues have lent to it (wn_batch.buffers). A run keeps such a buffer, instead of
+ * copying from it, if it has at least this many bytes in the buffer. */
 #define WN_KEEP_BYTES (WN_DGRAM_SLOT / WN_RUN_BUFFERS)
 /* A link's number is its forwarder plus 1. Link 0 means the shared sockets, and its flows are never throttled. */
 #define WN_LINKS (WN_FORWARDERS_MAX + 1u)
@@ -150,7 +151,7 @@ void wn_run_free(wn_queues *queues, wn_run *run);
 void wn_lend_buffers(wn_queues *queues, wn_batch *batch, uint32_t n_buffers);
 void wn_reclaim_buffers(wn_queues *queues, wn_batch *batch);
 
-/* Return runs with the copies that wn_encap has deferred. */
+/* Return runs with the copies of frames that wn_encap has left to wait for their link; see wn_batch.copies. */
 wn_run *wn_runs_of_copies(wn_queues *queues, const wn_batch *batch);
 
 /* fragments.c. Accept an arriving run of fragments. Return the runs that may be queued now. */

@@ -1,5 +1,7 @@
 /* runs.c - groups the frames of a batch into runs by flow, and later loads the runs of a job into another batch.
  *
+ * queues.h explains the terms run and job.
+ *
  * A queued frame must not keep a whole batch in use. So the frame is copied, unless its run fills much of a buffer that
  * the batch has borrowed from the pool; the run then keeps that buffer. A run ends where coalesce.c would end a
  * super-frame. So a pause between two runs causes no extra write to the port.
@@ -63,8 +65,8 @@ static flow_id flow_id_of(const wn_frame *frame, const wn_view *view, uint64_t s
     for (uint32_t at = 8; view->ip_version == 6 && at < 40; at += 8)
         hash = mix(hash, wn_load_u64(ip + at));
     const bool is_later = (view->flags & WN_VIEW_LATER) != 0;
-    /* Ignore the ports of deferred copies. A neighbour's first copy may be a later fragment, whose first fragment was
-     * sent without being queued. */
+    /* Ignore the ports of deferred copies (wn_batch.copies). A neighbour's first copy may be a later fragment, which
+     * has no ports, and whose first fragment was sent without being queued. */
     const bool has_ports = (view->l4_proto == IPPROTO_TCP || view->l4_proto == IPPROTO_UDP) && !is_later &&
                            !frame->is_copy && view->l4_off + 4 <= view->l3_off + view->ip_len;
     flow_id found = {.hash = finish(mix(hash, (uint64_t)view->l4_proto << 32 | (has_ports ? wn_get32(l4) : 0)))};
@@ -178,8 +180,8 @@ static void add(run_builder *builder, const wn_frame *frame, const wn_view *view
     builder->is_complete = builder->n_frames == RUN_FRAMES_MAX || (is_pushed && builder->ip_len >= PUSH_BYTES);
 }
 
-/* Add the predicted frames that follow the builder's last frame, as many as fit, and return their number. `view` is the
- * view of that last frame. */
+/* Add the predicted frames (encapsulation/prediction.h) that follow the builder's last frame, as many as fit, and
+ * return their number. `view` is the view of that last frame. */
 static uint32_t add_predicted(run_builder *builder, const wn_frame *end, const wn_view *view)
 {
     const wn_frame *last = builder->frames[builder->n_frames - 1];

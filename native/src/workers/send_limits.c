@@ -16,7 +16,7 @@
 #define LIMIT_MIN (32u * 1024u)
 #define LIMIT_MAX (16u * 1024u * 1024u)
 #define CHECK_BYTES (64u * 1024u)
-/* The limit adapts to the bytes that the link sends in this time, which must cover one tick and a late wake-up. */
+/* The limit adapts to the bytes that the link sends in this time, which must cover TICK_NS and a late wake-up. */
 #define TARGET_NS 3000000u
 #define TICK_NS 900000u
 /* If a full link has sent nothing for this long, its flows get one more job, since their route may have changed. */

@@ -1,6 +1,7 @@
 /* steps.c - the two steps of a worker: reading a source, and forwarding a job.
  *
- * Both steps run without the workers' lock, and use the same stages as the anyio pipeline.
+ * Both steps run without the workers' lock, and use the same stages as the Python pipelines (router/pipeline/).
+ * workers.c explains sources, and queues/queues.h explains runs, jobs and links.
  */
 #include <errno.h>
 #include <poll.h>
@@ -30,8 +31,8 @@
 /* For this long after shedding, IP datagrams may lack fragments. Shedding starts and stops many times a second. */
 #define GAPS_AFTER_SHEDDING_NS 1000000000u
 /* Once this many frames have been read from a port that never became empty, IP datagrams may lack fragments. A TAP
- * queues 1,000 frames, so that many are read before the gap that an overflow leaves. The limit is lower, because the
- * datagram with the gap begins a little earlier. */
+ * queues 1,000 frames, so after an overflow we read 1,000 frames before we reach the gap. This limit is lower, because
+ * the datagram that has the gap begins a little before it. */
 #define GAPS_AFTER_FRAMES 900u
 
 static uint32_t seconds(uint64_t now_ns) { return (uint32_t)(now_ns / 1000000000u); }
@@ -106,7 +107,7 @@ int wn_step_read(wn_worker *self, wn_reader *from, uint64_t now_ns)
     uint32_t max_frames = READ_BYTES / (bytes / (uint32_t)got + 1);
     if (bytes / (uint32_t)got >= WN_KEEP_BYTES && max_frames > WN_BUFFERS)
         max_frames = WN_BUFFERS;
-    if (got == 1 && batch->is_drained) /* each receive slot that is offered delays a lone datagram */
+    if (got == 1 && batch->is_drained) /* offer few receive slots, since each one delays a lone datagram */
         max_frames = READ_MIN;
     from->max_frames = max_frames < READ_MIN ? READ_MIN : max_frames > READ_MAX ? READ_MAX : max_frames;
     wn_count(self->workers->dp, WN_C_DIRECT_BATCHES, 1);
@@ -168,7 +169,7 @@ static wn_run **transmit(wn_workers *workers, wn_batch *batch, wn_run **end, uin
 }
 
 /* Record the neighbour and the link to which each run was sent. A flow with several receivers gets no link, so it never
- * waits for one; its deferred copies wait instead. */
+ * waits for one. Instead, a copy of each frame waits for each link (wn_batch.copies). */
 static void record_forwarders(wn_datapath *dp, wn_run *job, const wn_batch *batch, bool received)
 {
     wn_rdlock(&dp->lock);

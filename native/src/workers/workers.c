@@ -3,7 +3,8 @@
  *
  * All workers are alike, and have two kinds of step (steps.c). A worker either reads a source (a socket, the port, a
  * TAP queue or the TCP streams) into the flow queues, or forwards a job from these queues. Reading has priority over
- * bulk jobs, so that a backlog forms in the flow queues and not in the kernel's FIFOs.
+ * bulk jobs, so that a backlog forms in the flow queues and not in the kernel's FIFOs. queues/queues.h explains jobs,
+ * runs, links, and sparse and bulk flows.
  *
  * Only one worker at a time reads a source, but it releases the source before it decrypts the datagrams. So a single
  * socket can keep several workers busy. Each read gets a ticket, a serial number by which the order is restored.
@@ -11,8 +12,8 @@
  * A single worker has the lowest latency, because it is still awake when the response to a request arrives. So the
  * other workers are parked, or not even started, until work has to wait behind a long step.
  *
- * The workers use epoll because, unlike poll, it holds no reference to a socket. wn_udp_reopen thus finds
- * the port free.
+ * The workers use epoll because, unlike poll, it holds no reference to a socket. A closed socket thus releases its
+ * port at once, so that wn_udp_reopen can bind the port again.
  *
  * Ref: docs/design/datapath.md#workers.
  */
@@ -30,7 +31,7 @@
 #define STACK_BYTES (1u << 20) /* wn_coalesce alone needs more than musl's default of 128 KiB */
 /* A step with at least this many bytes is long: it takes more time than waking another worker. */
 #define LONG_STEP_BYTES (32u * 1024u)
-/* Idle workers park, except for the last one, when no worker has asked for another for this long. */
+/* If no worker has asked for help for this long, all idle workers except the last one are parked. */
 #define PARK_AFTER_NS 5000000u
 /* Minimum interval between two epoll_wait calls of busy workers. */
 #define POLL_NS 30000u
@@ -40,7 +41,7 @@
 #define SOCKET_READ_DIVISOR 3
 /* Maximum time by which reading may delay a job. On a slow host, even light traffic may never leave a source empty. */
 #define JOB_DUE_NS 2000000u
-/* The number of parallel long jobs is adapted after they have run for this long, times their peak number. */
+/* The number of parallel long jobs is adapted once their total run time reaches ADAPT_NS times their peak number. */
 #define ADAPT_NS 20000000u
 /* Target CPU time of a job. Longer jobs cost less per byte, but a sparse flow may have to wait for one job. */
 #define JOB_NS 700000u
@@ -106,7 +107,7 @@ static bool may_read(const wn_worker *self, uint64_t now_ns)
 /* Adapt the size of jobs to the CPU's speed, and the number of parallel jobs to the host's free CPUs.
  *
  * Parallel jobs gain nothing on a host without a free CPU. They take CPU time from the receiving applications, and the
- * backlog moves to queues without fair queuing. So fewer jobs may run while they are preempted for much of their time.
+ * backlog moves to queues without fair queuing. So if jobs are preempted for much of their time, fewer run at once.
  */
 static void adapt_jobs(wn_workers *workers, uint32_t cost, uint64_t elapsed_ns, uint64_t cpu_ns)
 {

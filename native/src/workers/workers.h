@@ -19,8 +19,8 @@ typedef struct wn_reader {
     int fd;
     uint32_t max_frames; /* limit on the frames or receive slots of the next read */
     /* A bit for each of the last eight reads that returned a long frame or GRO batch. While any bit is set, reads go
-     * into lent buffers, which the runs can keep without a copy. With this history, a short read, such as an
-     * acknowledgement or the tail of a super-frame, does not count as the end of bulk traffic. */
+     * into lent buffers (wn_batch.buffers), which the runs can keep without a copy. With this history, a short read,
+     * such as an acknowledgement or the tail of a super-frame, does not count as the end of bulk traffic. */
     uint8_t long_reads;
     uint64_t last_ns;        /* time of the last read */
     uint64_t backlog_ns;     /* time spent reading since the descriptor was last empty */
