@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 
 class AttachmentReleases:
-    """Releases the addresses of attachments whose bridge port is gone.
+    """Releases the addresses of attachments whose bridge port (veth host end) is gone.
 
     The attachments in ``persistent`` keep their addresses. ``checked`` has the idents that have
     requested addresses with ``check-alive`` (see :class:`CheckAlive`).
@@ -110,7 +110,7 @@ class AttachmentReleases:
 
 
 class CheckAlive:
-    """Notifies the allocator when a container ends that another program has attached.
+    """Watches the containers that other programs have attached; tells the allocator if one ends.
 
     Weave Net's script and plugin request addresses with ``check-alive=true``, and create the
     interface themselves. Only the runtimes at ``sockets`` can tell whether such a container runs.

@@ -1,7 +1,8 @@
 """Looks up and releases the addresses of attachments, in the node's allocator and in other IPAMs.
 
 The allocator holds *ring addresses*, each under an *ident* such as a container's ID. A ring address
-is an IPv4 address as the IPAM ring records it. It also stands for the mapped IPv6 address.
+is an IPv4 address as the IPAM ring records it. Allocating it also allocates its *mapped* IPv6
+address, which is the network's IPv6 prefix followed by the 32 bits of the IPv4 address.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
 
 
 class OtherIpams(Protocol):
-    """The addresses that containers have from other IPAMs, or through other CNI plugins.
+    """The addresses of two groups of containers, which need special treatment.
+
+    The first group is attached by this node, but has its addresses from another IPAM. The second
+    group is attached by other CNI plugins, but has its addresses from this node.
 
     :meth:`release` blocks.
     """
@@ -112,8 +116,9 @@ class Allocations:
     ) -> dict[IPv6Address, str]:
         """Return the IPv6 addresses that are not mapped from a ring address, each with its ident.
 
-        The method searches ``records``, and the pairs of ident and address in ``further``. As with
-        IPv4, it skips addresses from another IPAM, whose subnets may be local to this host.
+        The method searches ``records``, and the pairs of ident and address in ``further``. It skips
+        addresses from another IPAM, because their subnets may be local to this host. The node
+        treats IPv4 addresses from another IPAM in the same way.
         """
 
         def is_fixed(address: Interface) -> TypeGuard[IPv6Interface]:

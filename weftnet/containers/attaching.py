@@ -1,7 +1,7 @@
 """The steps of one attach: allocate addresses, create the interface, and store the record.
 
 If a step fails, the earlier steps are undone. :mod:`weftnet.containers.attachments` runs these
-steps while it holds the container's lock.
+steps while it holds the container's lock, and defines the terms *ident* and *mapped address*.
 """
 
 from __future__ import annotations
@@ -175,7 +175,8 @@ class Attaching:
             try:
                 await self._obtain()
             except NotStoredError:
-                # If the disk refused both writes, report the error of the first: the record.
+                # If the disk refused both the record and the address, report the record's error,
+                # because the record was written first.
                 await self._locked.await_prepared()
                 raise
             await self._locked.await_prepared()
@@ -219,7 +220,8 @@ class Attaching:
     def _with_mac(self, desired: DesiredInterface) -> DesiredInterface:
         """Return ``desired`` with a derived MAC address, unless the request gives another one.
 
-        The result also lists the addresses that need no announcement.
+        The result also lists the addresses that need no gratuitous ARP or neighbour advertisement.
+        :mod:`weftnet.containers.derived_macs` explains both the derivation and that list.
         """
         macs, bridge, addresses = self._macs, desired.bridge, desired.addresses
         if macs is None or not macs.enabled:
@@ -353,7 +355,7 @@ class Attaching:
         chosen = {each.ip: each for each in fixed if each.version != address.version}
         mapping = self._allocations.mapping
         if chosen and address.network in (mapping.plan.custom.pair_of(address.ip) or ()):
-            return (address,)  # a custom IPv6 subnet has fixed addresses of its own
+            return (address,)  # in a custom subnet, the request names each family's address itself
         return tuple(chosen.get(each.ip, each) for each in mapping.addresses(address))
 
     def _desired(self, addresses: tuple[Interface, ...]) -> DesiredInterface:
@@ -381,8 +383,8 @@ class Attaching:
     async def _release_surplus(self, record: Attachment, surplus: list[Interface]) -> Attachment:
         """Release the surplus addresses and return the record.
 
-        If that fails, the record stays unfinished. The next attach or detach of this interface
-        finishes it, or the next start of the node.
+        If that fails, the record stays unfinished. It is finished by the next attach or detach of
+        this interface, or at the next start of the node.
         """
         done = False
         with logged("cannot release address"):

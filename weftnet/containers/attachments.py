@@ -3,7 +3,7 @@
 An *attachment* is one interface of a container on the overlay. It gets its addresses, its interface
 and its record, or none of them:
 
-    attach   stage record and allocate addresses → create veth pair → store record
+    attach   write draft record and allocate addresses → create veth pair → store record
     detach   remove veth pair or addresses → release addresses → delete record
 
 Both operations hold the container's lock (:mod:`weftnet.containers.registry`). If the node crashes
@@ -13,6 +13,8 @@ delay other containers, and a detach of the same interface cancels the wait.
 
 The allocator holds addresses under a name, called *ident*. The ident of a container's first
 interface is the container's id. The ident of each further interface is ``<id>:<interface>``.
+With IPv6, each allocated IPv4 address has a *mapped address*, which is the network's IPv6 prefix
+followed by the 32 bits of the IPv4 address.
 
 Ref: docs/protocol/attachments.md#attaching-a-container, docs/protocol/cni.md#add, #del,
 #stub-and-node.
@@ -91,7 +93,7 @@ class AttachmentsView(msgspec.Struct, frozen=True):
     """The state of the attachment service at one moment.
 
     ``attached`` is the number of attachments, ``pending`` the number of attaches in progress.
-    ``repairs`` counts the repairs of ports so far.
+    ``repairs`` counts how often the node has repaired a container's bridge port.
     """
 
     attached: int
@@ -144,11 +146,11 @@ class Attachments:
         """Attach a container, or add what is missing to its attachment; return the record.
 
         The record is on disk when this returns. A container that has a new namespace gets a new
-        interface, with the same addresses from the subnets that the request names again.
+        interface. It keeps its addresses in those subnets that the request names again.
 
         Raises:
-            ConfigError: the request is invalid, or asks for ``net:`` on a node without IPAM, or the
-                disk is full.
+            ConfigError: the request is invalid, or asks for an address from a subnet (``net:``) on
+                a node without IPAM, or the disk is full.
             AllocationError: an address cannot be allocated or claimed.
             NftError: the packet filter cannot be applied.
             NetnsError, BridgeMissingError, InterfaceExistsError, NetlinkError: see
@@ -165,7 +167,8 @@ class Attachments:
                     self.allocations,
                     request,
                     request.ident or self.ident_for(*key),
-                    # a runtime that moves the interface itself finds it by the beginning of its id
+                    # If the runtime moves the interface itself, the host end is found again by its
+                    # name, which must then contain the beginning of the ID.
                     legacy_name=self._legacy_names or request.netns is None,
                     holder_of=partial(self._holder_of, key),
                     macs=self._macs,
@@ -297,7 +300,10 @@ class Attachments:
         return taken | {attach.mac for other, attach in self._running.items() if other != key}
 
     def _adopted_as(self, container: str, ifname: str) -> str:
-        """Return the link name under which a container of Weave Net was adopted; else ""."""
+        """Return the host end's name if it serves as the ID of a container of Weave Net; else "".
+
+        The node uses that name if it has adopted the container without learning the real ID.
+        """
         link = host_ifname(container, ifname, legacy=True)
         record = self.registry.get(link, ifname)
         return link if record is not None and record.host_ifname == link else ""
@@ -382,7 +388,9 @@ class Detaching:
         await self._locked.stage(replace(record, under_way=unrelated(held, record)))
         try:
             await self._host.run(self._remove_addresses, record, gone)
-            used = ring_addresses_of(kept)  # an interface may have one address in nested subnets
+            # An interface may have the same address with two prefix lengths. Release the address
+            # only when neither is kept.
+            used = ring_addresses_of(kept)
             for each in gone:
                 if ring_address_of(each) not in used:
                     await self._allocations.release(record.ident, each)

@@ -26,7 +26,7 @@ from weftnet.ipam.mapping import ring_addresses_of
 from weftnet.linux.rtnetlink import RouteSocket
 
 _AT_ONCE: Final = 1000
-#: Each ident in the allocator, with its addresses.
+#: Each ident in the allocator, with its addresses. An ident is the name of the addresses' owner.
 Owned = Iterable[tuple[str, tuple[IPv4Interface, ...]]]
 
 
@@ -36,8 +36,8 @@ class Audit(msgspec.Struct):
     - ``leaks``: leftovers of errors.
     - ``problems``: faults of existing attachments.
     - ``unattached``: unused addresses under an ident that a user chose. They may be intended.
-    - ``notes``: other findings that may be intended. Most are about interfaces without an alias
-      that names their container.
+    - ``notes``: other findings that may be intended. Most are about interfaces that lack the link
+      alias in which the node writes the container's ID.
     """
 
     leaks: list[str] = msgspec.field(default_factory=list)
@@ -137,7 +137,7 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
     allocations = attachments.allocations
     by_ident = {record.ident: record for record in registry.records}
     exposed: list[tuple[str, IPv4Interface]] = []
-    held: dict[str, set[IPv4Address]] = {}  # an interface may have one address in nested subnets
+    held: dict[str, set[IPv4Address]] = {}  # a set: one address may occur with two prefix lengths
     for count, (ident, cidrs) in enumerate(owned):
         if count % _AT_ONCE == 0:
             await anyio.lowlevel.checkpoint()  # a full range has a million addresses

@@ -2,8 +2,8 @@
 
 The first half of a derived MAC address comes from the peer's name. The second half comes from the
 container's *ring address*: its IPv4 address as the IPAM ring records it. No two addresses of a host
-therefore share a MAC address. A MAC address also never moves to another host, which the routers
-would have to be notified of.
+therefore share a MAC address. A MAC address also never moves to another host, so the routers never
+have to be notified of such a move.
 
 An announcement (gratuitous ARP or neighbour advertisement) replaces what neighbours have cached for
 an IP address. It is unnecessary only if they can have cached nothing but the derived MAC address.
@@ -29,8 +29,9 @@ from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.store import IpamChange
 
-#: Maximum number of ranges in a set of the history. A larger set is emptied, because containers
-#: can fragment a set by claiming addresses that are not theirs.
+#: Maximum number of ranges in each of the two sets of a :class:`History`. A set that grows larger
+#: is emptied. The limit is needed because containers can fragment a set by using addresses that
+#: are not theirs.
 RANGES_MAX: Final = 4096
 
 _Bound = Annotated[int, msgspec.Meta(ge=0, le=ADDRESS_MAX)]
@@ -52,7 +53,7 @@ class DerivedMacs:
 
     def __init__(self, name: PeerName, bridge: str, mapping: AddressMapping) -> None:
         digest = hashlib.sha256(name.octets).digest()
-        #: The first half: unicast, and locally administered.
+        #: The first half of each derived MAC address: unicast, and locally administered.
         self.prefix = bytes([digest[0] & 0xFC | 2]) + digest[1:3]
         #: While False, new containers get random MAC addresses and are announced.
         self.enabled = False
@@ -72,8 +73,8 @@ class DerivedMacs:
     ) -> str | None:
         """Return the MAC address for a new interface; None if the kernel is to choose one.
 
-        ``taken`` has the MAC addresses of other interfaces. An interface keeps its derived MAC
-        address even if it gives up the IP address.
+        ``taken`` has the MAC addresses of other interfaces. The derived MAC address may be among
+        them, because an interface keeps its MAC address even if it gives up the IP address.
         """
         if bridge != self._bridge:
             return None
@@ -141,7 +142,10 @@ class DerivedMacs:
                 self._allocated.add(allocation.addr)
 
     def set_owned(self, ranges: Iterable[Range]) -> list[Range]:
-        """Set this peer's part of the range. Return the never-used ranges that it has lost."""
+        """Set this peer's part of the allocation range.
+
+        Return the ranges that this peer no longer owns and that were never used.
+        """
         before, self._owned = self._owned, RangeSet(ranges)
         lost = [part for each in before for part in before.clipped_except(each, self._owned)]
         unused = [part for each in lost for part in self._unused.clipped(each)]

@@ -1,8 +1,9 @@
 """Maintains host routes in containers that are on both an open and an isolated network.
 
-A *foreign address* belongs to a container on an open network, but lies in the subnet of an isolated
-network (see :class:`NamedNetwork`). In a container that is on both networks, the longer prefix
-would send packets for that address to the isolated network, which drops them. A host route sends
+An open network is one that is not isolated. A *foreign address* belongs to a container on an open
+network, but lies in the subnet of an isolated network (see :class:`NamedNetwork`). In a container
+that is on both networks, the isolated network's route has the longer prefix. Packets for a foreign
+address would thus go to the isolated network, which drops them. A host route (/32 or /128) sends
 them to the open network instead.
 
 Ref: docs/protocol/attachments.md#named-networks.
@@ -36,7 +37,10 @@ class _Route(NamedTuple):
 
 
 class ForeignRoutes:
-    """The reconciler of these routes. It skips Docker's endpoints, which their driver routes."""
+    """The reconciler of these routes.
+
+    It skips Docker's endpoints, because the Docker driver sets their routes.
+    """
 
     def __init__(self, service: NetworkService, attachments: Attachments, bridge: str) -> None:
         self._service = service

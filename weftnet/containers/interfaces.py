@@ -6,9 +6,10 @@ it are removed.
 
 1. One request creates the pair, with the container's end in its namespace under its final name.
 2. Both ends get their sysctl settings while they are down. The host end also gets the qdisc for the
-   flow cache now, because adding a qdisc later would drop frames.
-3. The host end gets its alias and hairpin mode and goes up. Then one batch adds the addresses to
-   the container's end, sets it up and adds the routes.
+   flow cache (the node's BPF forwarding) now, because adding a qdisc later would drop frames.
+3. The host end gets hairpin mode and its alias, a link attribute that names the container, and goes
+   up. Then one netlink batch adds the addresses to the container's end, brings that end up and adds
+   the routes.
 4. Once the bridge's port forwards, the addresses are announced, except those that need no
    announcement (:mod:`weftnet.containers.derived_macs`).
 5. The multicast route comes last, because programs wait for it as the sign that all is done.
@@ -62,7 +63,7 @@ from weftnet.options.common import DEFAULT_BRIDGE
 #: Longest time that an attachment waits for the bridge's port to forward.
 _FORWARDING_TIMEOUT_S: Final = 1.0
 _FORWARDING_STEP_S: Final = 0.0005
-#: Shortest pause before the first announcement.
+#: Shortest pause before the first announcement (gratuitous ARP or neighbour advertisement).
 _ANNOUNCE_AFTER_S: Final = 0.001
 
 log = logging.getLogger(__name__)
@@ -239,7 +240,8 @@ class Attacher:
     def _own_host_end(self, desired: DesiredInterface, container: Link) -> Link:
         """Find the host end of a container's interface by its index and alias.
 
-        The name is ignored, because adopted host ends keep the name that Weave Net gave them.
+        The name is ignored, because a host end that the node has taken over from Weave Net keeps
+        the name that Weave Net gave it.
         """
         host = None
         if container.kind == "veth" and container.peer_index:
@@ -251,7 +253,9 @@ class Attacher:
         ):
             reason = "it exists and was not created for this container"
             known = None if host is None else Alias.parse(host.alias)
-            if known is not None:  # a sidecar, or a container of Weave Net whose id was not known
+            # The interface belongs to another container: one that shares this namespace, or a
+            # container of Weave Net that the node has recorded without knowing its id.
+            if known is not None:
                 reason = (
                     f"this container shares its network namespace with "
                     f'"{known.label or known.container}", which is attached already'
@@ -357,7 +361,8 @@ class Attacher:
         guard_host_end(host.name)
         disable_ipv6(host.name)
         if not host.up and not desired.may_get_qdisc and self._has_flow_cache():
-            # Ignore a refusal by the kernel. It costs only speed, and the router reports it.
+            # Ignore a refusal by the kernel. Without the qdisc, forwarding is at worst slower, and
+            # the router then reports the problem.
             self.host.batch([tc.add_clsact(host.index, host.name)])
         self.host.one(
             req.finish_host_end(host.index, host.name, str(desired.alias), hairpin=desired.hairpin)

@@ -2,7 +2,8 @@
 
 The functions need no path to a container's namespace. The kernel shows the container's interface
 and addresses, given the namespace id (netnsid) of the host end's peer. Attachments can therefore be
-found even if their records are lost, and without access to the host's processes.
+found even if their records are lost, and without access to the host's processes. The node marks
+each host end with an *alias*, a link attribute that names the container and its interface.
 
 Ref: docs/protocol/attachments.md#records-and-recovery.
 """
@@ -61,7 +62,8 @@ def host_ends(host: RouteSocket, bridge: str = "", expected: Iterable[str] = ())
 
     If ``bridge`` is given, only the host ends on it are listed. A link is taken for a host end if
     its name has the usual prefix, and its alias is trusted if the alias matches the name.
-    ``expected`` names are also looked up singly: a dump may skip links while others are deleted.
+    Each name in ``expected`` is also looked up by a request of its own, because the kernel's list
+    of links may skip some while other links are being deleted.
 
     Raises:
         NetlinkError: the kernel refused.

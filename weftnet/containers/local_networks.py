@@ -1,9 +1,11 @@
 """Tracks which named networks this host needs for ``weft attach``, CNI and podman.
 
-A host keeps a named network as long as some *user* of :class:`NetworkService` holds a reference to
-it. The users here are ``attach``, ``cni`` and ``podman``, and each holds at most one reference to a
-network. The references of ``attach`` follow the records of attachments. The host therefore keeps a
-network while any container is on it, however that container was attached.
+A named network is a subnet of the overlay that has the same name on all hosts. A host keeps such a
+network as long as some *user* of :class:`NetworkService` holds a reference to it. To *acquire* a
+network is to take a reference. The users here are ``attach``, ``cni`` and ``podman``, and each
+holds at most one reference to a network. The user ``attach`` takes and drops its references
+according to the records of attachments. The host therefore keeps a network while any container is
+on it, however that container was attached.
 
 Ref: docs/protocol/attachments.md#named-networks.
 """
@@ -137,8 +139,9 @@ class NetworkReferences:
     def with_return_paths(self, ports: Sequence[Published]) -> Iterator[Published]:
         """Yield the published ports, with masquerading turned on where replies need it.
 
-        If a container or an exposed host holds a network's gateway address, replies to outside
-        clients would go to that holder instead of returning through this host.
+        A network's gateway address may belong to a container, or to a host that has got it by
+        ``weft expose``. Without masquerading, replies to outside clients would then go to that
+        gateway instead of returning through this host.
         """
         held = [each for each in self.service.enforced() if each.gateway_held] if ports else []
         for port in ports:
@@ -265,7 +268,8 @@ class NetworkReferences:
                 await self._drop_if_unused(name)
 
     async def _drop_if_unused(self, name: str) -> None:
-        if not self._pins[name]:  # an attach may hold the lock for long, while it waits for peers
+        # Check before taking the lock, because an attach that waits for peers may hold it for long.
+        if not self._pins[name]:
             async with self._locks.hold(name):
                 if not self._pins[name] and not self.members(name):
                     await self.service.drop(name, ATTACH)
@@ -293,12 +297,15 @@ class NetworkReferences:
             is_new = self.service.name not in network.hosts
             if not (is_new and network.conflict):
                 # A request with isolated=False accepts the network as this host has it, even if
-                # that network has lost a conflict with another one.
+                # that network conflicts with a network of another host that takes precedence.
                 request = NetworkRequest(name, network.subnet, isolated=network.isolated and is_new)
                 await self.service.acquire(request, ATTACH)
 
     def _by_subnet(self) -> dict[IPv4Network, list[Attachment]]:
-        """Group the attachments by ring subnet. An attachment appears once for each family."""
+        """Group the attachments by their subnets, in the IPv4 form that IPAM records.
+
+        An attachment appears once for each family.
+        """
         found: dict[IPv4Network, list[Attachment]] = {}
         for subnet, records in self._registry.by_subnet.items():
             ring_subnet = self.mapping.plan.ring_subnet(subnet)
@@ -317,7 +324,8 @@ class NetworkReferences:
     ) -> list[Attachment]:
         """Select the attachments on a network.
 
-        Several open networks may share a subnet, so their attachments are also matched by name.
+        Several open (not isolated) networks may share a subnet, so their attachments are also
+        matched by the network's name.
         """
         is_default = network.subnet == self.mapping.default_subnet
         names = (network.name,) if is_default else (network.name, "")

@@ -5,9 +5,10 @@ minutes. Frames for a container that only listens would then be flooded to every
 sends a frame with the container's MAC address as source before the entry expires, and also after a
 new router has joined, which cannot know the address yet.
 
-In a large network, these frames are not broadcast. Instead, this host's router responds to a host
-that floods a frame for one of its containers (docs/protocol/floods.md#silent-containers). The
-announcements then go only to this host's router, which must know its containers to respond.
+In a large network, these frames are not broadcast. Instead, if another host floods a frame for one
+of this host's containers, this host's router responds with the container's location
+(docs/protocol/floods.md#silent-containers). The announcements then go only to this host's router,
+which needs them to know its own containers.
 
 The frame is a RARP request. Hypervisors send the same after a virtual machine has moved. It
 names no IP address, so no neighbour's table changes, and no host responds.
@@ -34,7 +35,8 @@ from weftnet.linux.devices import PORT
 
 #: Time between announcements, well below the ten minutes after which routers expire an FDB entry.
 PERIOD_S: Final = 240.0
-#: Pauses before the announcements after a router has joined, which may still lack connections.
+#: Pauses before each of the announcements that follow when a router joins. There are several,
+#: because the new router may not have all its connections at first.
 GAPS_S: Final = (1.0, 5.0, 15.0)
 #: Number of frames in a burst, and the pause after each burst. Other hosts have short queues.
 BURST: Final = 50

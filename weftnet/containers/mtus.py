@@ -41,10 +41,10 @@ from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
 
-#: The setting with the MTU that containers were last given.
+#: The key in the state file of the MTU that containers were last given.
 _SETTING: Final = "container_mtu"
 _POLL_S: Final = 5.0
-#: Where runtimes keep namespaces, and where processes show theirs.
+#: The directories that are searched for network namespaces: those of runtimes, and /proc.
 _NETNS_DIRECTORIES: Final = (
     ("/var/run/netns", "*"),
     ("/var/run/docker/netns", "*"),
@@ -171,7 +171,8 @@ class MtuKeeper:
     def _is_smaller(self, record: Attachment) -> bool:
         """Return whether an attachment has a smaller MTU than the containers that it can reach.
 
-        The MTU option of an isolated network applies to all of its containers, so it is harmless.
+        A smaller MTU is harmless if it comes from the MTU option of an isolated network, because
+        that option applies to all containers of the network.
         """
         if not 0 < record.mtu < self._mtu:
             return False
@@ -193,8 +194,8 @@ class MtuKeeper:
             async with self._registry.lock(container) as locked:
                 if (record := locked.get(ifname)) is None:
                     return
-                # A record that an earlier run adopted has no namespace path, unless it belongs to
-                # the Docker driver.
+                # A container that an earlier run of the node adopted is recognised by its record,
+                # which has no namespace path. That does not hold for the Docker driver's records.
                 is_adopted = record.host_ifname in self._adopted or not record.netns
                 follows = (
                     is_adopted or record.mtu == _fitted(before, record) or record.mtu > bridge_mtu
@@ -234,8 +235,8 @@ class MtuKeeper:
                 raise
             log.warning("cannot change the MTU of a container", extra=fields(err=str(err)))
             return
-        # Publish before the record is on disk. If the write failed first, the port's repair would
-        # restore the old MTU.
+        # Publish the record before it is on disk. If we waited for the write and it failed, the
+        # registry would keep the old MTU, and the watcher of bridge ports would restore that MTU.
         locked.publish(record)
         self._unstored.add(record.key)
         log.info("MTU of a container changed", extra=fields())

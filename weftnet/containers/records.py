@@ -203,7 +203,10 @@ def _route(text: str) -> Route:
 
 
 def is_of_docker_driver(record: Attachment) -> bool:
-    """Return whether an attachment is an endpoint of Docker. No CNI network's name has a colon."""
+    """Return whether an attachment is an endpoint of Docker.
+
+    The check uses the prefix "docker:". A CNI network cannot have it, since its name has no colon.
+    """
     return ":" in record.network
 
 

@@ -1,8 +1,9 @@
 """Recovers the attachments when the node starts, by correcting the records to match the kernel.
 
-An attachment exists if the host end of its veth pair exists, with the right name and alias.
-The kernel deletes the pair with the container's namespace, so there is no need to ask a runtime or
-to open a path. Recovery has two steps:
+An attachment exists if the host end of its veth pair exists, with the right name and alias. The
+alias is a link attribute in which the node names the container. The kernel deletes the pair with
+the container's namespace, so there is no need to ask a runtime or to open a path. Recovery has two
+steps:
 
 1. :func:`prepare` runs before addresses are allocated. It finds the existing attachments and the
    addresses in use, and restores the names of renamed host ends. It deletes the veth pairs that the
@@ -60,14 +61,14 @@ from weftnet.linux.rtnetlink import RouteSocket
 log = logging.getLogger(__name__)
 
 
-#: A function that returns the ident for which an address was stored.
+#: A function that returns the ident (the owner's name) under which an address is stored.
 OwnerLookup = Callable[[int], str | None]
 _SHORT_ID_LEN: Final = 4
 _PLUGIN_END: Final = re.compile("vethwl([0-9a-f]{9})")
 
 
 class Adopted(msgspec.Struct, frozen=True):
-    """A container behind a link whose name does not show the container's id.
+    """A container whose host end has a name that does not show the container's id.
 
     ``marked`` is true if the link has its alias already.
     """
@@ -82,7 +83,7 @@ class Adopted(msgspec.Struct, frozen=True):
         return self.alias.container, self.alias.ifname
 
     def by_link(self) -> Adopted:
-        """Return a copy that uses the link's name as the id, for when the real id is taken."""
+        """Return a copy that uses the link's name as the id. Use it if the real id is taken."""
         return Adopted(Alias(self.end.link.name, self.alias.ifname), self.end, marked=False)
 
     def mark(self, host: RouteSocket) -> None:
@@ -180,8 +181,8 @@ class Recovered(msgspec.Struct):
     - ``gone``: the records of attachments that no longer exist.
     - ``adopted``: the keys of existing attachments that had no record.
     - ``persistent``: the entries of the persistent attachments.
-    - ``gateways``: the addresses of the node's own bridge that are allocated to the ident of
-      another bridge.
+    - ``gateways``: the addresses of the node's own bridge that an earlier release has allocated
+      under the ident of another bridge (see :func:`_own_gateways`).
     """
 
     store: AttachmentStore
@@ -193,9 +194,9 @@ class Recovered(msgspec.Struct):
     gateways: list[IPv4Interface] = msgspec.field(default_factory=list)
 
     def addresses_in_use(self, mapping: AddressMapping) -> list[Allocation]:
-        """List the ring addresses in use on this host, which the allocator needs when it starts."""
+        """List the addresses in use on this host, in IPv4 form. The allocator starts with them."""
         found: dict[IPv4Address, tuple[str, IPv4Interface]] = {}
-        for record in self.alive:  # attachments with a record come first and get the address
+        for record in self.alive:  # if two have one address, the one that had a record wins
             for ring_address in filter(None, map(mapping.ring_address, record.addresses)):
                 found.setdefault(ring_address.ip, (record.ident, ring_address))
         in_use = [*found.values(), *((expose_ident(), each) for each in self.gateways)]
@@ -287,7 +288,9 @@ def _own_gateways(host: RouteSocket, bridge: str, owner_of: OwnerLookup) -> list
 
 
 class Recovery:
-    """The second step of recovery for the attachments ``found``. Creating it opens the registry.
+    """The second step of recovery for the attachments ``found``.
+
+    The constructor loads their records into the registry, which then grants locks.
 
     ``release_further`` releases the addresses that a container has apart from its attachments. Its
     arguments are the container's id and all known records.

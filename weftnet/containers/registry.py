@@ -25,7 +25,7 @@ from weftnet.state.commits import Change
 
 
 def ports_of(records: Iterable[Attachment]) -> dict[str, Port]:
-    """Return what the packet filter knows of attachments, by the names of their host ends."""
+    """Return the packet filter's data for each attachment, by the name of its veth's host end."""
     return {
         record.host_ifname: Port(record.mac, tuple(record.addresses), record.bridge)
         for record in records
@@ -49,7 +49,7 @@ class AttachmentRegistry:
         )
         self._by_port = RecordIndex[str](lambda one: [one.host_ifname])
         self._ports: dict[str, Port] = {}
-        #: The records as the indexes have them.
+        #: The version of each record that is currently in the indexes.
         self._indexed: dict[Key, Attachment] = {}
         self._followers: list[tuple[RecordIndex[bool], Callable[[list[Attachment]], None]]] = []
         #: Emits the key of each record that is added, replaced or deleted.
@@ -102,7 +102,7 @@ class AttachmentRegistry:
         return self._ports
 
     async def stored(self) -> list[Attachment]:
-        """Read the records on disk, staged ones included.
+        """Read the records on disk, including those that are not published to readers yet.
 
         Raises:
             ConfigError: the records cannot be read.
@@ -147,7 +147,8 @@ class AttachmentRegistry:
     async def unchanged(self, container: str) -> AsyncIterator[None]:
         """Wait for the lock of a container, and keep its records as they are during the block.
 
-        This does not count for :meth:`is_changing`, so an audit still covers the container.
+        Unlike :meth:`lock`, this does not make :meth:`is_changing` true, so ``weft audit`` does
+        not skip the container.
         """
         await self._opened.wait()
         async with self._locks.hold(container):
@@ -179,7 +180,7 @@ class AttachmentRegistry:
         by_name = (self.by_container, self.by_ident, self.by_bridge, self.by_mac, self._by_port)
         for index in (*by_name, self.by_ip, self.by_subnet):
             index.replace(key, before, record)
-        # while an attachment is renamed, two records have its port
+        # While an attachment is being renamed, two records have the same host end.
         for name in {one.host_ifname for one in (before, record) if one is not None}:
             if records := self._by_port.find(name):
                 self._ports |= ports_of(records)

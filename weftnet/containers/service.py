@@ -97,8 +97,9 @@ class ContainerService:
         #: Set once the router has made the bridge.
         self.bridge_ready = anyio.Event()
         self.macs = DerivedMacs(name, own_bridge, mapping_of(ipam))
-        # With network policy, an attach need not wait for its port's rules. The policy's admission
-        # of the pod waits for them instead, and does so for many pods at once.
+        # With Kubernetes network policy, an attach need not wait for the packet filter's rules for
+        # its bridge port. The policy controller delays the pod's start until the rules are applied,
+        # and does so for many pods at once.
         awaits_ports = options.port_security and (options.expect_npc or not options.kubernetes)
         attachments = self.attachments = Attachments(
             found.store,
@@ -138,15 +139,15 @@ class ContainerService:
         #: Name → index of each bridge that containers are on.
         self._bridges: dict[str, int] = {}
         connect_host(host_service, attachments, ipam)
-        # Give the host the stored ports now. Otherwise networks would not be isolated, and
-        # published ports would be closed, until recovery is over.
+        # Give the host service the stored bridge ports and published ports now. Otherwise networks
+        # would not be isolated, and published ports would be closed, until recovery is over.
         host_service.set_stored_ports(ports_of(found.alive))
         self._follow_published(host_service)
         host_service.links_changed.connect(self.links_changed)
         self.persistent.gateway_left.connect(host_service.addresses.reconcile_soon)
 
     def _follow_published(self, host: HostService) -> None:
-        """Publish the ports of the stored records, and later those of the registry."""
+        """Publish the TCP and UDP ports of the stored records, and later those of the registry."""
         registry, references = self.attachments.registry, self.networks
         others = self.attachments.allocations.other_ipams
         ports: list[Published] = []
@@ -222,13 +223,14 @@ class ContainerService:
 
 
 def connect_host(host: HostService, attachments: Attachments, ipam: IpamService | None) -> None:
-    """Keep the host service's ports up to date, and IPAM's list of fixed IPv6 addresses."""
+    """Keep the host service's bridge ports and IPAM's list of fixed IPv6 addresses up to date."""
     registry, others = attachments.registry, attachments.allocations.other_ipams
 
     has_prefix = ipam is not None and ipam.plan.prefix is not None
     mapped = ipam.plan.mapped(ipam.universe) if ipam is not None and has_prefix else ()
-    #: The attachments with an IPv6 address outside the mapped allocation range. Whether such an
-    #: address counts as fixed depends on the custom subnets, so fixed_ipv6() decides that.
+    #: The attachments with an IPv6 address that corresponds to no address of the allocation range.
+    #: Such an address may still be allocated from a network's own (custom) subnet, so fixed_ipv6()
+    #: decides whether it counts as fixed.
     candidates: list[Attachment] = []
 
     def list_fixed_ipv6(*_: object) -> None:

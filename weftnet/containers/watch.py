@@ -3,8 +3,8 @@
 A port is the host end of a container's veth pair. The kernel notifies the node of each link that
 changes, and the node compares only that link with its record. All ports are checked once a minute,
 because some settings change without a notification, and notifications can get lost. All ports are
-also checked after a bridge was recreated, because a new bridge has no ports. If a container's
-address is a duplicate, its port is set down and kept down.
+also checked after a bridge was recreated, because a new bridge has no ports. A port is set down
+and kept down if another container also has its container's address.
 
 No other module observes the ports. Others subscribe here to learn when a port vanishes or returns.
 
@@ -48,7 +48,8 @@ from weftnet.linux.rtnetlink import RouteSocket
 log = logging.getLogger(__name__)
 
 
-#: If one port needs this number of repairs within a minute, another program keeps changing it.
+#: If one port needs this number of repairs within a minute, the node assumes that another program
+#: keeps changing the port.
 OFTEN: Final = 5
 _PERIOD_S: Final = 60.0
 #: Minimum interval between two repairs of such a port.
@@ -280,7 +281,8 @@ class PortWatch:
     async def _disconnect_duplicates(self, attached: list[tuple[Link, Attachment]]) -> None:
         before = self.duplicates
         if not self._has_checked:
-            # The set is not stored. After a restart, any port that is down may have been in it.
+            # The set of duplicates is not stored. After a restart, treat every port that is down as
+            # a former duplicate.
             before = {port.name for port, _ in attached if not port.up}
             self._has_checked = True
         self.duplicates = {

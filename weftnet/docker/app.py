@@ -38,7 +38,8 @@ _EMPTY: Final = (
     "was down; run the command again"
 )
 #: The calls whose response is always the same. The calls about external connectivity are left out,
-#: because Docker treats the status 404 as "not needed" for them. It does so for no other call.
+#: and so get the status 404. Docker takes 404 to mean "not needed" for these calls, but for no
+#: other call.
 _CONSTANT: Final[dict[str, Reply]] = {
     "Plugin.Activate": {"Implements": ["NetworkDriver", "IpamDriver"]},
     "NetworkDriver.GetCapabilities": {"Scope": "local", "ConnectivityScope": "global"},
@@ -47,8 +48,9 @@ _CONSTANT: Final[dict[str, Reply]] = {
     "IpamDriver.GetCapabilities": {"RequiresMACAddress": False, "RequiresRequestReplay": False},
     "IpamDriver.GetDefaultAddressSpaces": {
         "LocalDefaultAddressSpace": SPACES[0],
-        # From version 27 on, Docker does not check a pool of the global space against the host's
-        # routes. Using one name for both spaces turns that check off for all pools.
+        # From version 27 on, Docker does not check a pool of the global address space against the
+        # host's routes. Giving the local and the global space the same name turns that check off
+        # for all pools.
         "GlobalDefaultAddressSpace": SPACES[0],
     },
     "IpamDriver.ReleasePool": {},

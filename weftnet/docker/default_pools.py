@@ -48,8 +48,9 @@ class DefaultPools:
     def __init__(self, engine: Engine, reserved: Callable[[], Iterable[Network]]) -> None:
         self._engine = engine
         self._reserved = reserved
-        #: The subnets that Docker chose most recently. They count as taken, because Docker may
-        #: have skipped them before the node replaced their networks.
+        #: The subnets that Docker chose most recently. They still count as taken. The node replaces
+        #: each such network, which frees its subnet, but Docker may have chosen the next subnet
+        #: while the earlier network still existed.
         self._recent: deque[Network] = deque(maxlen=_RECENT_MAX)
 
     async def chosen(self, subnets: Iterable[Network]) -> set[Network]:

@@ -142,7 +142,8 @@ class DockerDriver:
     def is_unique(self, record: Attachment) -> bool:
         """Return whether an attachment belongs to a Docker container that is not a replica.
 
-        A replica has a label that allows containers on other hosts to have the same names.
+        A replica is a container with a label that allows containers on other hosts to have the
+        same names.
         """
         return self._table.is_unique(record)
 
@@ -206,7 +207,9 @@ class DockerDriver:
         listener = listen_unix(self._plugins / f"{name}.sock", 0o600, name, "another driver")
         held.callback(listener.socket.close)
         held.callback(listener.remove)
-        if in_container():  # dockerd would wait at a stale socket before it starts the node
+        # If the node runs in a container, dockerd starts it. A socket file that outlived the node
+        # would make dockerd wait for the driver before it starts that container.
+        if in_container():
             listener.tie_to_process()
         return listener.socket
 

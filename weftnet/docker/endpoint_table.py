@@ -1,8 +1,9 @@
 """The table of Docker's endpoints, with one record for each endpoint.
 
-A record includes the endpoint's *setup*: the interface, routes and ports that the node configures
-instead of Docker. Setups are kept in the state file, because Docker passes a container's ports only
-once, and because its API may be down when the node starts.
+An endpoint connects one container to one network by a veth pair. Its record includes its *setup*:
+the interface, routes and published ports that the node configures instead of Docker. Setups are
+kept in the state file, because Docker passes a container's published ports only once, and because
+its API may be down when the node starts.
 
 Ref: docs/protocol/docker.md#endpoints, #routes.
 """
@@ -32,7 +33,7 @@ _PREFIX: Final = "docker-endpoint:"
 
 
 def port_of(endpoint: str) -> str:
-    """Return the name of an endpoint's host end."""
+    """Return the name of the host's end of an endpoint's veth pair."""
     return host_ifname(endpoint, "", legacy=True)
 
 
@@ -40,11 +41,11 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     """What the node configures for an endpoint instead of Docker. Most setups are empty.
 
     - ``placed``: the node moves the interface into the container and configures it.
-    - ``host``, ``gateway``: the host's address and the network's gateway, as ring addresses. They
-      are the next hops that Docker does not set.
+    - ``host``, ``gateway``: the host's address and the network's gateway, in the IPv4 form that
+      IPAM records. They are the next hops that Docker does not set.
     - ``link_hop``: the bridge's link-local address, which is the IPv6 next hop if there is neither
       ``host`` nor ``gateway`` (see :mod:`weftnet.docker.host_routes`).
-    - ``routed``: the endpoint's address to which the host has a route in that case.
+    - ``routed``: the endpoint's IPv6 address, to which the host has a route if ``link_hop`` is set.
     - ``bindings``: the ports that the container publishes.
     - ``ipv6``: the endpoint's address on a network with ``--ipv6``.
     - ``leads``: whether Docker would choose this endpoint for the container's default route. It
@@ -52,7 +53,8 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     - ``forwards``: the ports that the host forwards to ``ipv6`` while ``is_forwarded`` is true.
     - ``ipv4``, ``forwards4``, ``is_forwarded4``: the same for IPv4, on an isolated network. They
       are unset for a container that started under an earlier release; Docker translates its ports.
-    - ``is_guarded``: see :class:`Published`. It is false for a container of an earlier release.
+    - ``is_guarded``: the default policy of the host's forward chains applies to the published ports
+      (see :class:`Published`). It is false for a container of an earlier release.
     - ``proxied``: the address on ``docker_gwbridge`` to which Docker's proxy connects.
     - ``former_host``: a former address of the host, which Docker still has stored as the gateway.
     - ``defaults``: the IP versions for which the node has added a default route. If the container
@@ -101,7 +103,7 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
         )
 
     def published(self) -> Iterator[Published]:
-        """Yield the translations for the host's packet filter."""
+        """Yield the published ports that the host's packet filter has to translate (DNAT)."""
         if self.is_forwarded and self.ipv6 is not None:
             yield from self._published(self.forwards, self.ipv6, Reach.ALL)
         if self.is_forwarded4 and self.ipv4 is not None:
@@ -129,11 +131,13 @@ class Endpoint(msgspec.Struct, eq=False):
     - ``network``: the network's name, by which Docker ranks gateways; "" after a node restart.
     - ``needs_altname``: the interface has another prefix than ``ethwe``, and gets ``ethweN`` as an
       alternative name.
-    - ``is_ethwe``: Docker names the interface ``ethweN``, so no alternative name may be in the way.
+    - ``is_ethwe``: Docker names the interface ``ethweN``, and would fail if another interface had
+      that name as an alternative name.
     - ``has_left``: Docker has called Leave. A late response of its API must not undo that.
     - ``awaits_placement``: the node has yet to configure the interface.
     - ``is_settled``: Docker has called EndpointOperInfo since Join.
-    - ``is_unique``: Docker has described the container, and the container is not a replica.
+    - ``is_unique``: Docker has described the container, and the container is not a replica (it has
+      no label that lets containers on other hosts have the same names).
     - ``problem``: why the node failed to configure the container. The node tries again each time
       it compares its records with Docker's.
     - ``deleted``: an event that DeleteEndpoint creates, and that is set when the detach is over.

@@ -1,7 +1,8 @@
 """The network driver's handlers for Docker's endpoints.
 
 An endpoint connects one container to one network. The node records it as an attachment, and creates
-a veth pair for it. In this package, ``port`` is the name of the host's end of that pair.
+a veth pair for it. In this package, the variable ``port`` is the name of the host's end of that
+pair, which is a bridge port. TCP and UDP ports are called published ports.
 
 Docker does not tell the driver which container an endpoint belongs to, and Docker's API does not
 respond while it starts containers at boot. An attachment is therefore recorded under the endpoint's
@@ -67,7 +68,8 @@ from weftnet.linux.links import find_link, read_link
 
 log = logging.getLogger(__name__)
 
-#: The prefix of ``Attachment.network`` for endpoints. The name of a CNI network has no colon.
+#: The prefix of ``Attachment.network`` for endpoints. The name of a CNI network cannot contain a
+#: colon, so a CNI attachment is never mistaken for an endpoint.
 _NETWORK_PREFIX: Final = "docker:"
 #: The name of the container's end while that end is still on the host, as in Weave Net.
 _OFFERED: Final = re.compile("vethwg[0-9a-z]{9}")
@@ -133,7 +135,8 @@ class Endpoints:
         failed, now = [], time.time()
         for record in filter(is_endpoint, self._registry.records):
             endpoint = self._table.get(record.host_ifname)
-            # If Docker's API responds and the endpoint is in no namespace, it is only a leftover.
+            # If Docker's API responds and the endpoint is in no namespace, the endpoint is a
+            # leftover, and no running container is affected.
             may_run = not is_connected or (endpoint is not None and endpoint.sandbox)
             if endpoint is not None and endpoint.problem:
                 failed.append((record, endpoint.problem))
@@ -150,7 +153,7 @@ class Endpoints:
         await self._sandboxes.restore({self._recall(each): each for each in records})
 
     def _recall(self, record: Attachment) -> Endpoint:
-        """Rebuild and return the record of an endpoint that joined before the node restarted."""
+        """Rebuild and return the Endpoint of an attachment from before the node restarted."""
         endpoint, stem = self._table.add(record.host_ifname), record.ifname.rstrip(string.digits)
         prefix = self._networks.get(record.network.removeprefix(_NETWORK_PREFIX)).prefix
         endpoint.needs_altname = stem != DEFAULT_IFNAME and stem in (prefix, _ISOLATED_PREFIX)
@@ -182,7 +185,9 @@ class Endpoints:
                 for ring_address in dict.fromkeys(
                     filter(None, map(self._plan.ring_address, addresses))
                 ):
-                    if ring_address != leased:  # given by --ip6, or taken from a separate pool
+                    # The IPv6 address need not correspond to the leased IPv4 address: --ip6 may
+                    # have given it, or it may come from the pool of another subnet.
+                    if ring_address != leased:
                         await self._pools.end_lease(
                             self._pools.ident_for(ring_address), is_attached=False
                         )
@@ -213,11 +218,13 @@ class Endpoints:
     def _addresses(
         self, given: EndpointInterface, network: Network
     ) -> tuple[IPv4Interface, tuple[Interface, ...]]:
-        """Return an endpoint's leased ring address, and the addresses for its attachment.
+        """Return the address that the IPAM driver leased for an endpoint, and all its addresses.
 
-        On a network without ``--ipv6``, the driver itself adds the mapped IPv6 address. An example
-        is a network that was created before the node had an IPv6 prefix. On a network with
-        ``--ipv6``, Docker omits the IPv6 address only if the container has IPv6 turned off.
+        The leased address is always IPv4 (see :mod:`weftnet.docker.pools`). On a network without
+        ``--ipv6``, the driver itself adds the mapped IPv6 address, which consists of the node's
+        IPv6 prefix and the IPv4 address. An example is a network that was created before the node
+        had an IPv6 prefix. On a network with ``--ipv6``, Docker omits the IPv6 address only if the
+        container has IPv6 turned off.
         """
         ipv6 = None
         if given.address6:
@@ -238,7 +245,9 @@ class Endpoints:
     def _check_unused(self, addresses: tuple[Interface, ...]) -> None:
         """Raise an error if one of these addresses is in a custom subnet and already in use.
 
-        The IPAM ring cannot detect such a conflict between fixed addresses.
+        A custom subnet lies outside the node's allocation range and IPv6 prefix. The allocator
+        covers only a part of such a subnet, and cannot detect a conflict between two fixed
+        addresses outside that part.
         """
         self._networks.service.custom.check_unused(addresses)
         for address in (each for each in addresses if self._plan.ring_address(each) is None):
@@ -280,10 +289,11 @@ class Endpoints:
             is_first = not self._sandboxes.joined(path)
             if is_first and has_ipv4 and settings.multicast:
                 reply["StaticRoutes"] = [_MULTICAST]
-        # Leave the default route to Docker, except in two cases. The first is a container that
-        # publishes ports: given a gateway, Docker omits docker_gwbridge and may revoke the ports
-        # on another bridge. The second is an interface that the node configures in a namespace
-        # that does not exist yet: Docker would have no route to the gateway when it sets that up.
+        # Give Docker the gateway, so that Docker adds the default route, except in two cases:
+        # - The container publishes ports. If it had a gateway, Docker would not connect it to
+        #   docker_gwbridge, and might revoke the ports that it publishes on another bridge.
+        # - The node itself has to configure the interface, and the namespace does not exist yet.
+        #   When Docker later adds the default route, it would have no route to the gateway.
         if setup.hop is not None and not setup.bindings and (exists or not setup.placed):
             if record.addresses[-1].version == 6 and (has_ipv4 or setup.gateway):
                 reply["GatewayIPv6"] = str(self._plan.mapped(setup.hop))
@@ -314,7 +324,12 @@ class Endpoints:
         return self._networks.get(network).prefix or default
 
     def _conflicts(self, path: str, record: Attachment) -> bool:
-        """Return whether Docker would find a route that overlaps with an endpoint's subnet."""
+        """Return whether Docker would refuse an endpoint because its subnet overlaps another's.
+
+        The check covers the other endpoints in the namespace at ``path``. While that namespace is
+        missing, it skips interfaces that the node configures, since Docker will not see their
+        routes.
+        """
         exists = self._sandboxes.exists(path)
         return any(
             overlap(record.addresses, other.addresses)
@@ -323,7 +338,7 @@ class Endpoints:
         )
 
     async def _setup(self, request: EndpointRequest, record: Attachment) -> Setup:
-        """Return an endpoint's next hops and ports, assuming that Docker configures none."""
+        """Return an endpoint's next hops and published ports, as if Docker configured none."""
         settings = self._networks.get(request.network)
         bindings = () if settings.internal else options_of(request).bindings or ()
         named = self._networks.named(request.network)
@@ -363,7 +378,7 @@ class Endpoints:
         return {"Value": {}}
 
     async def leave(self, request: EndpointRequest) -> Reply:
-        """Handle Leave: stop serving the endpoint in the container's namespace."""
+        """Handle Leave: end the endpoint's DNS, routes and published ports in the container."""
         endpoint = self._table.add(port_of(request.endpoint))
         endpoint.has_left = True
         await self._sandboxes.retire(endpoint)
@@ -416,7 +431,9 @@ class Endpoints:
             try:
                 if member.endpoint and await self._identify(member, container):
                     ours.append(network)
-            except WeftError as err:  # the container has finished starting, so waiting is useless
+            # Docker describes a container only after its start, so the error is not caused by an
+            # unfinished start. Record it as a problem at once.
+            except WeftError as err:
                 endpoint = self._table.get(port_of(member.endpoint))
                 if endpoint is not None and not endpoint.has_left:
                     is_hidden = isinstance(err, NetnsError | NetnsGoneError)

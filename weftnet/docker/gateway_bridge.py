@@ -26,7 +26,8 @@ _OPTIONS: Final = {
     "com.docker.network.bridge.name": GATEWAY_BRIDGE,
     "com.docker.network.bridge.enable_icc": "false",
     "com.docker.network.bridge.enable_ip_masquerade": "true",
-    # the daemon's default may be "routed", in which Docker reserves no ports of the host
+    # The daemon's default mode may be "routed", in which Docker would reserve no host ports for
+    # the ports that a container publishes.
     "com.docker.network.bridge.gateway_mode_ipv4": "nat",
 }
 

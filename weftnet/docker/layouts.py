@@ -3,13 +3,15 @@
     Docker's description ─ described_setups ─▶ the Setup of each endpoint
     all setups of a container ─ desired_layout ─▶ Layout ─ entries ─▶ routes and rules
 
-:mod:`weftnet.docker.placement` applies the result. The node configures only what Docker cannot:
+:mod:`weftnet.docker.placement` applies the result. An endpoint's *setup* is what the node
+configures for that endpoint. The node configures only what Docker cannot:
 
 - Docker refuses two interfaces with overlapping subnets. The node therefore moves and configures
   the second interface itself, which is then called *placed*. A placed interface is *early* while
   Docker has yet to set up the first interface.
 - For some endpoints, the node adds the default routes. An endpoint *leads* if Docker would choose
-  it as the container's gateway. Docker's own default route is then *displaced* to another table.
+  it for the container's default route. Docker's own default route is then *displaced*, which means
+  that the node moves it to another routing table.
 - A *foreign address* lies in the subnet of an isolated network, but belongs to a container on
   another network. A container that is on both networks needs a host route to that address.
 
@@ -41,8 +43,8 @@ _EARLY: Final = 6783
 _REPLIES: Final = 6784
 #: The tables in which the node has routes. Other tables may hold copies that a VPN client made.
 TABLES: Final = (MAIN, DEFAULT_TABLE, _EARLY, _REPLIES)
-#: Rule priorities. The node's rules before the main table's rule (32766) begin at ``_PRIORITY``.
-#: Its one rule after the main table's rule has ``_LAST``.
+#: The priorities of routing rules. The kernel's rule for the main table has the priority 32766. The
+#: node's rules that come before it begin at ``_PRIORITY``. The one rule after it has ``_LAST``.
 _PRIORITY, _LAST = 32700, 32767
 #: The metric of the node's routes. It is higher than Docker's, because Docker fails to add its
 #: default route if another one has the same metric.
@@ -109,7 +111,8 @@ class DockersRoute(msgspec.Struct, frozen=True):
     """A default route that Docker has added. It is in the main table, unless it is displaced.
 
     - ``sources``: the addresses of the route's interface.
-    - ``is_gwbridge``: the route leads to ``docker_gwbridge``, so no other network has a gateway.
+    - ``is_gwbridge``: the route leads to ``docker_gwbridge``. Docker adds that network only if it
+      knows no gateway on any other network of the container.
     """
 
     route: TableRoute
@@ -191,7 +194,7 @@ def _rank(endpoint: Endpoint) -> tuple[bool, bool, str]:
 
 
 def _with_hops(veth: Veth, setup: Setup, plan: AddressPlan) -> Veth:
-    """Give the next hops to the one interface that has the node's default routes."""
+    """Return ``veth`` with its next hops. Only one interface gets the node's default routes."""
     if (hop := setup.link_hop) is not None:
         return replace(veth, hops=(hop,), leads=bool(setup.leads), fallback=hop)
     if setup.hop is None:
@@ -283,14 +286,17 @@ def _displaced(family: Family, dockers: DockersRoute | None) -> Iterator[Entry]:
         yield _neighbours_first(family)
     for source in dockers.sources:
         yield Rule(family, _PRIORITY + 2, DEFAULT_TABLE, source)
-    if family is Family.IPV6:  # IPv4 has this rule anyway
+    if family is Family.IPV6:  # for IPv4, the kernel has this rule by default
         yield Rule(family, _LAST, DEFAULT_TABLE)
 
 
 def _replies(
     layout: Layout, veth: Veth, index: int, family: Family, dockers: DockersRoute | None
 ) -> Iterator[Entry]:
-    """Yield the entries for the replies of published ports, unless the default route fits."""
+    """Yield the routes and rules by which replies from published ports return to their clients.
+
+    Yield nothing if the container's default route already leads back the way the requests came.
+    """
     host = next((each for each in veth.reply_hops if Family.of(each) is family), None)
     if dockers is not None and family.version not in veth.translated:
         table = DEFAULT_TABLE

@@ -16,8 +16,8 @@ _T = TypeVar("_T")
 
 #: The two names of the driver. Weave Net's networks and the network "weave" use "weavemesh".
 DRIVERS: Final = ("weave", "weavemesh")
-#: Maximum time that a call waits for the IPAM ring, or for free addresses from other peers. Docker
-#: itself would wait forever.
+#: Maximum time that a call waits for IPAM to be initialised, or for free addresses from other
+#: peers. Docker itself would wait forever.
 WAIT_S: Final = 25.0
 _MAC: Final = r"\A([0-9a-f]{2}(:[0-9a-f]{2}){5})?\Z"
 

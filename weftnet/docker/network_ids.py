@@ -1,8 +1,12 @@
 """The driver's records of Docker's networks, by network ID.
 
-Docker's networks are local to a host. To connect one with the networks of the same name on other
-hosts, the node *acquires* it: it registers the Docker network as a user of the "network by name"
-(see :mod:`weftnet.networks.service`).
+Docker's networks are local to a host. A "network by name" is a subnet of the overlay that has the
+same name on all hosts (see :mod:`weftnet.networks.service`). To connect a Docker network with its
+namesakes on other hosts, the node *acquires* it: the node registers the Docker network as a user
+of the network by name.
+
+An *open* network is one that is not isolated. An *inherited* network was created by an earlier
+release or by Weave Net. :mod:`weftnet.docker.subnets` defines placeholders and custom subnets.
 
 Docker passes a network's settings to the driver only once, and never passes its name. Docker's API
 has the name, but does not respond while dockerd starts containers at boot. The node therefore keeps
@@ -50,7 +54,8 @@ from weftnet.state.store import StateStore
 from weftnet.state.table import json_table
 
 _PREFIX: Final = "docker-network:"
-#: This setting exists from the creation of the state file until Docker has listed its networks.
+#: The key of a flag in the state file. The flag exists from the creation of that file until Docker
+#: has listed its networks. During that time, Docker may have networks that the node does not know.
 _UNLISTED: Final = "docker-networks:unlisted"
 _USER: Final = "docker:"
 #: Time within which Docker's API must list a network that the driver has just created.
@@ -61,13 +66,14 @@ _DELETED_MAX: Final = 1024
 class Networks:
     """The networks of the driver. An unknown network, such as one of Weave Net, has the defaults.
 
-    A network that is older than the state file may have been isolated, so it is treated as if it
-    had just been created. If the node ``adopts`` a Weave Net installation, the networks with Weave
-    Net's driver are exempt from that rule.
+    A network that is older than the state file has lost its record, and may have been isolated. It
+    therefore does not get the defaults, but is treated as if it had just been created. If the node
+    ``adopts`` a Weave Net installation, the networks with Weave Net's driver still get the
+    defaults.
 
     For ``reserved``, see :class:`DefaultPools`. ``take_subnets`` receives the custom subnets of all
-    networks. It is called before Docker can choose one of them for its next bridge, and therefore
-    before the node knows the networks' names.
+    networks. It has to be called before Docker can choose one of these subnets for its next bridge.
+    At that time, the node may not know the networks' names yet.
 
     Methods raise WeftError if a network is refused, or if the state file or Docker's API fails.
     """
@@ -292,7 +298,8 @@ class Networks:
             for ident, network in self._known.items()
             if network.name
             and not network.awaits_replacement
-            # An inherited network without a subnet is outside the allocation range.
+            # If an inherited network has no recorded subnet, its subnet is outside the allocation
+            # range. Such a network is never acquired.
             and (network.subnet or not network.inherited)
             and (ident in self._refusals or _USER + ident not in users.get(network.name, ()))
         ]
@@ -330,7 +337,7 @@ class Networks:
 
     async def acquire_placeholder(self, token: str) -> tuple[IPv4Network, IPv4Network]:
         """Return the subnet for which a placeholder stands, and the part to allocate from."""
-        if self.with_token(token) is None:  # the state file is newer than the network
+        if self.with_token(token) is None:  # the record was lost with an earlier state file
             await self._learn_all()
         if (ident := self.with_token(token)) is None:
             raise ConfigError("with another network driver, --ipam-driver weave needs a --subnet")
@@ -376,7 +383,7 @@ class Networks:
             return
         others = [each for each in self.service.networks() if not each.conflict]
         if any(each.subnet == request.subnet and not each.isolated for each in others):
-            return  # the new network may turn out to have the name of that open network
+            return  # the new network's name is unknown yet, and may be that of the open network
         check_against(request, others)
         for found in filter(None, map(self.named, self._known)):
             if found.isolated and found.subnet == request.subnet:

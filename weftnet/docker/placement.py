@@ -130,7 +130,9 @@ def _with_proxy(inbound: Inbound, dockers: Iterable[DockersRoute]) -> Inbound:
     """Complete ``inbound`` for the clients that Docker itself serves, such as 127.0.0.1."""
     for default in dockers:
         for source in (each for each in default.sources if isinstance(each, IPv4Address)):
-            if not default.is_gwbridge:  # on a user's bridge, other containers need this address
+            # On a bridge that the user created, other containers connect to this address too, so
+            # the host must not translate it.
+            if not default.is_gwbridge:
                 return inbound
             # Without its userland proxy, Docker sets route_localnet and translates these clients'
             # connections itself. The kernel does not translate a connection a second time.
@@ -283,7 +285,7 @@ def _up_link(host: RouteSocket, port: str) -> UpLink | None:
 def _move(host: RouteSocket, inside: RouteSocket, netns: Netns, port: str, name: str) -> Link:
     if (link := find_link(host, port)) is not None and link.peer_nsid is None:
         host.one(req.move(link.peer_index, name, netns.fileno()))
-        link = find_link(host, port)  # the index changes if the container has it already
+        link = find_link(host, port)  # a move changes the index if it is taken in the container
     if link is None or (end := find_link_of(inside, link.peer_index)) is None:
         raise NetlinkError("find", port, "no such interface", errno.ENODEV)
     return end
@@ -292,7 +294,8 @@ def _move(host: RouteSocket, inside: RouteSocket, netns: Netns, port: str, name:
 def _configure(
     inside: RouteSocket, end: Link, veth: Veth, options: EndpointOptions, *, is_early: bool
 ) -> None:
-    # Docker before 28 turns IPv6 off in a new namespace, which would remove an early address
+    # Docker before 28 turns IPv6 off in a new namespace, which would remove an IPv6 address that
+    # was added early.
     addresses = [each for each in veth.addresses if each.version == 4 or not is_early]
     guard_container_end(end.name)
     if has_ipv6(addresses):

@@ -9,8 +9,9 @@ owner). The endpoint takes over the lease, and its detach releases the address. 
 no endpoint takes it. The driver ignores Docker's ReleaseAddress, because that call can come late,
 when another container already has the address.
 
-The allocator knows only *ring addresses*, which are IPv4. An IPv6 pool is the mapped form of an
-IPv4 subnet, and its addresses are mapped from the same leases.
+The allocator knows only IPv4 addresses, which are called *ring addresses*. Each has a *mapped*
+IPv6 address: the node's IPv6 prefix, followed by the 32 bits of the IPv4 address. An IPv6 pool is
+the mapped form of an IPv4 subnet, and its addresses are mapped from the same leases.
 
 Ref: docs/protocol/docker.md#addresses.
 """
@@ -68,7 +69,8 @@ class Pairing:
     ring address is kept until Docker requests the IPv6 address or creates the endpoint.
 
     A MAC address in the requests could identify the endpoint. But Docker asks only once whether a
-    driver wants MAC addresses, possibly before the node has an IPv6 prefix.
+    driver wants MAC addresses, and at that time the node may not have an IPv6 prefix yet. So the
+    driver cannot rely on getting them.
     """
 
     def __init__(self) -> None:
@@ -114,8 +116,9 @@ class Pools:
         self._leases: dict[str, float] = {}
         self._ident_at: dict[IPv4Address, str] = {}
         self._pairing = Pairing()
-        #: The addresses that endpoints have had. New leases prefer them, and skip the allocator's
-        #: quarantine. A single container that restarts thus keeps its address, as on a bridge.
+        #: The addresses that endpoints have had. New leases prefer them, although the allocator
+        #: normally avoids recently freed addresses. A container that restarts alone thus keeps its
+        #: address, as it does on Docker's own bridges.
         self._former: dict[int, None] = {}
         #: The real prefix lengths of the ring addresses that Docker has received as a /32.
         self._lengths: dict[IPv4Address, int] = {}
@@ -139,8 +142,9 @@ class Pools:
         if within != subnet and subnet.version == 6 and is_custom(subnet, self.addresses):
             raise ConfigError(f"--ip-range: IPv6 follows the IPv4 addresses; leave out {within}")
         # The response always has a gateway, or Docker would allocate one on each host. If there is
-        # no gateway, the subnet's network address is sent instead. An expected gateway is sent as
-        # a /32 or /128, so that CreateNetwork can distinguish it from one that the user gave.
+        # no gateway, the subnet's network address is sent instead. If the subnet has a gateway on
+        # all hosts, that gateway is sent as a /32 or /128, so that CreateNetwork can distinguish it
+        # from one that the user gave.
         gateway = self.networks.expected_gateway(subnet)
         data = {_GATEWAY: str(subnet if gateway is None else ip_network(gateway))}
         return {"PoolID": f"weave-{subnet}-{within}", "Pool": str(subnet), "Data": data}
@@ -158,7 +162,8 @@ class Pools:
     async def request_address(self, request: AddressRequest) -> Reply:
         """Lease an address, or confirm the address that the request names.
 
-        A named address may be a gateway, so it is not claimed until an endpoint uses it.
+        An address that the request names may be meant as a gateway. It is therefore not claimed
+        from the allocator until an endpoint uses it.
 
         Raises:
             ConfigError: the request is invalid.
@@ -196,7 +201,10 @@ class Pools:
         return {"Address": f"{ring_address}/32"}
 
     def ring_address_of(self, address: IPv4Interface) -> IPv4Interface:
-        """End the pairing of an endpoint's address; return it with its pool's prefix length."""
+        """Return an endpoint's address with its pool's prefix length.
+
+        This also lets the next endpoint request its addresses (see :class:`Pairing`).
+        """
         self._pairing.take(IPv4Network(address.ip))
         return IPv4Interface((address.ip, self._lengths.pop(address.ip, address.network.prefixlen)))
 
@@ -256,8 +264,9 @@ class Pools:
         )
         ring_address = found.ip
         if self.networks.is_gateway(ring_address):
-            # The allocator avoids only one gateway for each network name. An open network may
-            # have a different gateway on this host, so lease another address.
+            # The allocator skips gateways, but knows only one gateway for each network name. An
+            # open (not isolated) network may have a different gateway on this host. The allocator
+            # has just returned such a gateway, so lease another address.
             try:
                 return await self._lease(within)
             finally:

@@ -149,8 +149,9 @@ def _next(run: Forward) -> Forward:
 def redirect_table(ports: Sequence[PortRange], addresses: Sequence[Address]) -> list[Command]:
     """Return the nftables commands that redirect a container's published ports to ``addresses[0]``.
 
-    A packet that already matches a socket is not translated. A UDP server that listens on all
-    addresses would reply from its ``docker_gwbridge`` address even to a translated request.
+    A packet that already matches a socket is not translated, because that would break a UDP server
+    that listens on all addresses. Such a server replies from its ``docker_gwbridge`` address, so
+    its reply would not match the translated request.
     """
     if not ports or not addresses:
         return delete_table("ip", _TABLE)

@@ -2,7 +2,8 @@
 
 In each namespace, the node serves DNS, adds alternative interface names, sets the interface's
 protective sysctls, and announces its addresses. It also applies the container's *layout*: the
-interfaces, routes and ports that Docker cannot configure (see :mod:`weftnet.docker.layouts`).
+interfaces, routes and published ports that Docker cannot configure. An endpoint's *setup* is its
+share of the layout. :mod:`weftnet.docker.layouts` defines *place*, *lead* and *displace*.
 
 Before version 28, Docker creates the namespace only after its last call to the driver. A task
 therefore polls for the namespace. That task works in parallel with Docker, which sets up its
@@ -52,10 +53,10 @@ from weftnet.networks.service import NetworkService
 log = logging.getLogger(__name__)
 
 #: Intervals between two checks whether an interface is up. The urgent interval applies if routes
-#: or an alternative name must be added as soon as it is.
+#: or an alternative name must be added as soon as the interface is up.
 _POLL_S, _URGENT_POLL_S = 0.025, 0.004
 _WAIT_S: Final = 120.0
-#: Longest delay of a container's start by a request to Docker's API.
+#: Maximum time for which the node delays a container's start while it waits for Docker's API.
 _EARLY_S: Final = 2.0
 
 
@@ -145,8 +146,9 @@ class Sandboxes:
         return is_new
 
     async def place(self, endpoint: Endpoint) -> None:
-        """Configure an interface that the node places, or free the name that Docker will give it.
+        """Configure an interface that the node places. For any other interface, free its name.
 
+        The name that Docker will give the interface may be another interface's alternative name.
         Nothing happens while the namespace is missing.
 
         Raises:
@@ -206,7 +208,8 @@ class Sandboxes:
         """
         if (sandbox := self._by_path.get(endpoint.sandbox)) is not None:
             await self._reconcile(sandbox)
-            # while the container starts, Docker may add its own route at any moment
+            # Replace the next hops only after the container has started (its record then has a
+            # namespace). During the start, Docker may add its own route at any moment.
             record = sandbox.joined.get(endpoint)
             if record is not None and record.netns and (netns := self._open(sandbox.path)):
                 with netns:
@@ -360,7 +363,7 @@ class Sandboxes:
         listed = fixed_ports(setup.bindings, binds_everywhere=binds_everywhere)
         self._table.configure(endpoint, setup.with_ports(listed))
         for veth in self._desired(sandbox.joined).veths if sandbox.inbound is None else ():
-            if veth.hops:  # assume that it leads until Docker's routes appear in the namespace
+            if veth.hops:  # assume that this endpoint leads, until Docker's routes appear
                 self._forward(sandbox.joined, Inbound(veth.port, frozenset({4, 6})))
 
     def _forward(self, endpoints: Iterable[Endpoint], inbound: Inbound) -> None:

@@ -1,7 +1,8 @@
 """Reads and checks the settings of a Docker network.
 
 The driver ignores no setting silently: it either honours the setting, or refuses it with a message
-that names it. For the terms *placeholder* and *token*, see :mod:`weftnet.docker.subnets`.
+that names it. For the terms *placeholder*, *token* and *custom subnet*, see
+:mod:`weftnet.docker.subnets`.
 
 Ref: docs/reference/runtimes.md#docker-options.
 """
@@ -73,7 +74,8 @@ class Network(msgspec.Struct, frozen=True):
     - ``gateways``, ``gateways6``: the gateways that the user gave, with their prefix lengths.
     - ``ipv6``: the network has ``--ipv6``, so Docker itself requests IPv6 addresses.
     - ``name``: "" until the node has asked Docker's API.
-    - ``subnet``, ``ip_range``: the IPv4 form of these options; "" lets the nodes choose.
+    - ``subnet``, ``ip_range``: the options ``--subnet`` and ``--ip-range``, converted to IPv4 if
+      they were given as IPv6; "" lets the nodes choose.
     - ``subnet6``: a custom IPv6 subnet.
     - ``replicas``: the network's label allows other hosts to have containers of the same names.
     - ``tokens``: the gateways of its placeholder pools.
@@ -117,7 +119,7 @@ class Network(msgspec.Struct, frozen=True):
         return [*dict.fromkeys(filter(None, found))]
 
     def request(self, plan: AddressPlan) -> contract.NetworkRequest:
-        """Return the request that acquires the corresponding network by name."""
+        """Return the request that creates or joins the overlay's network of the same name."""
         subnet = IPv4Network(self.subnet) if self.subnet else None
         gateways = (each for each in self.ring_gateways(plan) if subnet and each in subnet)
         within = IPv4Network(self.ip_range) if self.ip_range else None
@@ -279,7 +281,7 @@ def _with_pool(
     if subnet.version == 6 and is_custom(subnet, addresses):
         _check_subnet6(subnet, pool, addresses)
         return replace(network, subnet6=str(subnet))
-    if pool.address_space in SPACES:  # any other IPAM makes up a gateway
+    if pool.address_space in SPACES:  # another IPAM names a gateway even if the user gave none
         network = _with_gateway(network, subnet, pool.gateway or "")
         if is_placeholder(subnet):
             return network
@@ -295,7 +297,8 @@ def _check_subnet6(subnet: ip.Network, pool: PoolData, addresses: IpamService) -
         whole = addresses.plan.mapped(addresses.universe)
         raise ConfigError(f"--subnet: the node cannot serve {subnet}; give a part of {whole}")
     gateway = parsed(ip_interface, pool.gateway or str(subnet), "--gateway").ip
-    # Accept no gateway, or the first address, which a bridge network would give to the host.
+    # Accept the request if it has no gateway, or if the gateway is the subnet's first address,
+    # which a bridge network would give to the host.
     if int(gateway) - int(subnet.network_address) not in (0, 1):
         raise ConfigError(f"--gateway: IPv6 follows the IPv4 gateway; leave out {gateway}")
 

@@ -45,8 +45,8 @@ def with_our_ipam(found: NetworkInfo, known: Network, addresses: IpamService) ->
     """Return the specification that replaces a network's default IPAM by the driver's IPAM.
 
     The result keeps the subnets that the node serves, and those that the user has given. A subnet
-    counts as given if ``known`` has it, if it has an ``--ip-range``, or if its gateway is not the
-    first address, which Docker would choose.
+    counts as given by the user in three cases: ``known`` has it, it has an ``--ip-range``, or its
+    gateway differs from Docker's own choice, which is the subnet's first address.
     """
     config = {}
     for subnet, each in found.subnets().items():
@@ -85,7 +85,8 @@ def defect(found: NetworkInfo, addresses: IpamService) -> str:
 def wide_placeholder(found: NetworkInfo) -> NodeWarning | None:
     """Return a warning if a network's placeholder subnet contains real addresses.
 
-    Earlier releases used such a placeholder. See :mod:`weftnet.docker.subnets`.
+    Earlier releases gave 0.0.0.0/0 as the placeholder for a subnet that was not chosen yet. See
+    :mod:`weftnet.docker.subnets`.
     """
     if (shown := next(filter(contains_clients, found.subnets()), None)) is None:
         return None

@@ -6,7 +6,11 @@ gateway is a random address, called its *token*. The token is also part of the p
 back in CreateNetwork and in Docker's API. It thus links a pool to its network without any state.
 
 Firewalls and proxies trust the subnets and gateways that Docker shows. For that reason, no
-placeholder contains an address that a real client could have.
+placeholder contains an address that a real client could have. The only exception is the placeholder
+0.0.0.0/0, which networks of earlier releases still have.
+
+A *custom subnet* is a subnet that the user has given outside the node's allocation range, or
+outside its IPv6 prefix.
 
 Ref: docs/protocol/docker.md#addresses.
 """
@@ -28,7 +32,8 @@ SPACES: Final = ("weavelocal", "weaveglobal")
 #: The placeholders by IP version: "this network" of RFC 1122, and the discard prefix of RFC 6666.
 PLACEHOLDERS: Final[dict[int, Network]] = {4: IPv4Network("0.0.0.0/8"), 6: IPv6Network("100::/64")}
 #: The placeholder for the IPv4 pool if Docker would reject every IPv4 subnet. Docker before 27 does
-#: so when a VPN's routes cover all addresses. Docker does not check the family of a pool.
+#: so when a VPN's routes cover all addresses. Docker does not check the family of a pool, so the
+#: driver can return this IPv6 subnet as the IPv4 pool.
 SPARE_PLACEHOLDER: Final = IPv6Network("100::4:0:0/96")
 _TOKENS: Final = (1 << 24) - 1
 
@@ -47,12 +52,16 @@ def is_placeholder(subnet: Network) -> bool:
 
 
 def contains_clients(subnet: Network) -> bool:
-    """Return whether a subnet is a placeholder that is wide enough to contain real addresses."""
+    """Return whether a subnet is an earlier release's placeholder that contains real addresses."""
     return is_placeholder(subnet) and subnet.prefixlen < PLACEHOLDERS[4].prefixlen
 
 
 def is_served(subnet: Network, addresses: IpamService) -> bool:
-    """Return whether a subnet overlaps the allocation range, or the range's mapped IPv6 form."""
+    """Return whether a subnet overlaps the allocation range, or the corresponding IPv6 range.
+
+    An address of the IPv6 range is the node's IPv6 prefix, followed by the 32 bits of an IPv4
+    address of the allocation range.
+    """
     if is_placeholder(subnet) or (ring_subnet := addresses.plan.ring_subnet(subnet)) is None:
         return False
     has_family = subnet.version == 4 or Family.IPV6 in addresses.plan.families
@@ -66,9 +75,10 @@ def is_custom(subnet: Network, addresses: IpamService) -> bool:
 
 
 def ring_subnet_of(subnet: Network, addresses: IpamService) -> IPv4Network:
-    """Return the ring subnet, which is the IPv4 form of a subnet.
+    """Return the IPv4 subnet under which IPAM records a subnet's addresses (its ring subnet).
 
-    A custom IPv6 subnet has an IPv4 form only after its network has been acquired.
+    A custom IPv6 subnet is paired with an IPv4 subnet only when this host creates or joins the
+    overlay's network of that name. Until then, it has no ring subnet.
 
     Raises:
         ConfigError: the node has no addresses in the subnet.

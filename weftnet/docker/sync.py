@@ -83,14 +83,15 @@ class EngineSync:
         self._identifying = KeyedLocks()
         self._tasks = tasks
         self._starts = anyio.Semaphore(WAITING_MAX // 2)
-        # Each comparison checks the unlisted endpoints, so the liveness service needs no timers.
+        # The liveness service finds the endpoints that Docker no longer lists. Each comparison
+        # triggers that check, so the service needs no timers of its own.
         source = LivenessSource(self._query_endpoints, WatchRule(retry_s=(math.inf, math.inf)))
         self._unlisted = liveness.subscribe(source, self._remove_lost)
         self._trigger = Trigger()
         self._is_connected = False
         #: True from a new connection until its first comparison, which does additional work.
         self._is_new = False
-        #: A name's lock is held while the node creates or removes that network in Docker.
+        #: One lock for each network name, held while the node creates or removes that network.
         self._changing = KeyedLocks()
         self._reset_until = -math.inf
         self._acquiring: set[str] = set()
@@ -140,7 +141,10 @@ class EngineSync:
                 await _logged(self._compare)
 
     async def host_moved(self, move: Move) -> None:
-        """Reroute the containers of a network at once, and rank their networks afterwards."""
+        """Route a network's containers through the host's new address at once.
+
+        Afterwards, ask Docker which network of each container has the default route.
+        """
         await self._endpoints.host_moved(move)
         for record in filter(is_endpoint, self._registry.records):
             if record.netns and self._endpoints.has_next_hop(record.container):
@@ -217,7 +221,10 @@ class EngineSync:
         await self._endpoints.remove_unclaimed()
 
     async def _query_endpoints(self, _ports: list[str]) -> dict[str, Observation]:
-        """Return whether Docker lists each host end. New endpoints are omitted, and so UNKNOWN."""
+        """Return, for each host end of a veth pair, whether Docker lists its endpoint.
+
+        New endpoints are omitted from the result, so their state counts as UNKNOWN.
+        """
         now, records = time.time(), self._registry.records
         ports = [each.host_ifname for each in records if abs(now - each.made_at_s) > _FRESH_S]
         listed = _containers_by_port(await self._engine.networks())
@@ -291,8 +298,8 @@ class EngineSync:
                     starts.start_soon(_logged, self._retry_start, container)
 
     async def _retry_start(self, container: str) -> None:
-        # Use only half of the request slots. The other half stays free for registering the names
-        # of the containers that have started.
+        # Starts use only half of the concurrent requests that the API client allows. The other half
+        # stays free for registering the names of the containers that have started.
         async with self._starts:
             log.info("starting a container that Docker could not", extra=kv(container=container))
             await self._engine.start(container)
@@ -328,7 +335,10 @@ class EngineSync:
             self._acquire_networks()
 
     def _acquire_networks(self) -> None:
-        """Acquire the pending networks, each in a task, because that may wait for other peers."""
+        """Create or join the overlay's network for each Docker network that still lacks one.
+
+        Each network gets its own task, because the work may wait for other peers.
+        """
         for network in set(self._networks.unacquired()) - self._acquiring:
             self._acquiring.add(network)
             self._tasks.start_soon(_logged, self._acquire, network)
@@ -343,8 +353,8 @@ class EngineSync:
     async def _replace_early(self, network: str) -> None:
         """Replace a network as soon as Docker lists it.
 
-        The replacement races with the client's next requests, so this method polls Docker's API
-        instead of waiting for the "create" event.
+        The user's client may use the network right after creating it, so the replacement must be
+        quick. This method therefore polls Docker's API instead of waiting for the "create" event.
         """
         with anyio.move_on_after(_LISTED_S):
             while await self._engine.network(network) is None:  # noqa: ASYNC110

@@ -53,10 +53,11 @@ class WatchRule(msgspec.Struct, frozen=True, kw_only=True):
     grace_s: float = 0.0
     #: The first and the longest delay after a failure of the subscriber or of a confirming query.
     retry_s: tuple[float, float]
-    #: If true, a container is queried on request, repeatedly until its state is known, and every
-    #: known state is a verdict. If false, all containers are polled together, and a verdict is only
-    #: that a container has ended or runs again. In both modes, a requested check, a grace period or
-    #: a retry causes a query for its own container only.
+    #: If true, a container is queried only on request. The query is repeated until the state is
+    #: known, and every known state is a verdict. If false, all containers are polled together, and
+    #: a response is a verdict only if it shows that a container has ended or runs again. In both
+    #: modes, a requested check, the end of a grace period, or a retry queries only the container
+    #: concerned.
     by_events: bool = False
 
 
@@ -87,7 +88,8 @@ class LivenessCore(Generic[K]):
     def __init__(self, rule: WatchRule) -> None:
         self._rule = rule
         self._watches: dict[K, _Watch] = {}
-        #: The watches that may be due outside the common poll, and the earliest of their times.
+        #: The watches that have a query due apart from the poll of all containers, and the time of
+        #: the earliest such query.
         self._scheduled: dict[K, _Watch] = {}
         self._deadline = math.inf
         self._poll_at = math.inf

@@ -1,5 +1,7 @@
 """Watches the containers of persistent attachments at their *origin*: their Docker or podman.
 
+An attachment is persistent if the node restores it each time its container starts.
+
 Docker is queried at its socket. podman has no daemon, its API service is optional, and its command
 cannot run under the node's hardened systemd unit. The node therefore reads podman's files. One is
 the container's directory, which exists until ``podman rm``. The other is the file to which the OCI
@@ -35,7 +37,8 @@ from weftnet.host.files import HostFiles
 
 _INSPECTIONS_MAX: Final = 8
 _PID_LEN_MAX: Final = 32
-#: Attempts to read a process's parent, which changes from the OCI runtime to conmon.
+#: Number of attempts to read a process's parent. The parent may change during the read, from the
+#: OCI runtime to podman's monitor process conmon.
 _PARENT_ATTEMPTS: Final = 20
 _PARENT_PAUSE_S: Final = 0.005
 

@@ -44,7 +44,8 @@ ENDED_S: Final = 30.0
 #: Time for which a pod's sandbox must be missing before it counts as gone. A single listing may
 #: lack a sandbox that is being created.
 SANDBOX_GRACE_S: Final = 60.0
-#: The form of Docker's and podman's container ids. Any other ident was chosen by a user.
+#: The form of Docker's and podman's container ids. If the owner of an address (its ident) has
+#: another form, a user has chosen that name.
 RUNTIME_ID: Final = re.compile("[0-9a-f]{64}")
 _INSPECTIONS_MAX: Final = 4
 _LIST_TIMEOUT_S: Final = 30.0
@@ -68,11 +69,12 @@ def ports(
 ) -> LivenessSource[Key]:
     """Return the source for attachments, whose ports the kernel deletes with their namespaces.
 
-    If a port is missing and the kernel has not reported that it ``is_deleted``, the source searches
-    for the port under other names.
+    A port is the host end of a container's veth pair. If a port is missing and the kernel has not
+    reported that it ``is_deleted``, the source searches for the port under other names.
     """
-    #: Persistent attachments that are known to have no port. Without this set, each query would
-    #: list all links to search for their ports.
+    #: Persistent attachments (which keep their record while the container is stopped) that are
+    #: known to have no port. Without this set, each query would list all links to search for their
+    #: ports.
     stopped: set[Key] = set()
     registry.changed.connect(stopped.discard)
 
@@ -118,8 +120,8 @@ def namespaces(
     def observe(path: str, ident: str, start: str) -> Observation:
         try:
             found = netns_ident(files, path)
-            # A missing file proves the end only if its directory exists. Otherwise this process
-            # may just be seeing other mounts than before.
+            # A missing file proves that the container has ended only if the file's directory
+            # exists. Otherwise this process may just be seeing other mounts than before.
             if found or path.startswith(f"{PROC}/") or exists(Path(files.path(path)).parent):
                 return presence(found == ident)
         except (ConfigError, OSError):

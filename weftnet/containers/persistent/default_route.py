@@ -32,7 +32,7 @@ class _Hop(NamedTuple):
 def _hop(
     addresses: list[Interface], on_bridge: Collection[Interface], named: NextHops
 ) -> _Hop | None:
-    """Return the next hop for the first of a family's addresses that has one."""
+    """Return the next hop for the first of ``addresses`` that has one. All are of one family."""
     for address in addresses:
         exposed = (one.ip for one in on_bridge if one.ip in address.network)
         gateway = named.get(address, min(exposed, key=int, default=None))

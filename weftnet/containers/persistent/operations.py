@@ -1,8 +1,8 @@
 """Attaches and detaches persistent attachments, and restores them when their containers restart.
 
-An attachment is *persistent* if the node follows its container in Docker or podman. While the
-container is stopped, the attachment keeps its record, and thus its addresses and DNS names. The
-attachment ends when it is detached, or when the container is removed.
+An attachment is *persistent* if the node watches its container in Docker or podman, and attaches it
+again at each start. While the container is stopped, the attachment keeps its record, and thus its
+addresses and DNS names. The attachment ends when it is detached, or when the container is removed.
 
 Ref: docs/protocol/attachments.md#persistent-attachments.
 """
@@ -47,7 +47,7 @@ from weftnet.linux.netns import Netns
 
 log = logging.getLogger(__name__)
 
-#: Longest wait for an address that the node no longer holds for a container.
+#: Longest wait to claim a restarted container's address again, if the allocator has lost it.
 _CLAIM_TIMEOUT_S: Final = 5.0
 _ID_SHOWN_LEN: Final = 12
 _OF_PROCESS: Final = re.compile("/proc/([0-9]+)/ns/net")
@@ -248,7 +248,7 @@ class PersistentAttachments:
 
     @contextlib.asynccontextmanager
     async def _rerouting(self, before: Attachment | None) -> AsyncIterator[None]:
-        """Move the default route to a network that the attachment still has after the block."""
+        """After the block, move the default route to a network that the attachment is still on."""
         with contextlib.ExitStack() as held:
             routed = None
             if before is not None and len(before.addresses) > 1:

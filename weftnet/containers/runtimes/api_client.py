@@ -4,10 +4,11 @@ A request path without a version selects the newest API version that the server 
 
 A node must not start a Docker that was stopped. After ``systemctl stop docker``, ``docker.socket``
 still listens, and a new connection starts the daemon again. The same happens if the connection is
-made while the daemon is stopping its containers: the daemon no longer accepts it, and systemd finds
-it waiting afterwards. The client therefore asks systemd before each new connection. A stop may
-still begin right after systemd's response, so the client also reuses its connections. A request on
-an open connection never starts the daemon.
+made while the daemon is stopping its containers: the daemon no longer accepts the connection, and
+systemd then finds it in the socket's queue and starts the daemon. The client therefore asks
+systemd about the daemon's state before each new connection. A stop may still begin right after
+systemd's response, so the client also reuses its connections. A request on an open connection never
+starts the daemon.
 
 Requests to podman are exempt. Its API service is meant to start on demand, and to end when it has
 no connection.
@@ -44,8 +45,8 @@ _ASK_S: Final = 5.0
 _UNIT_DIRECTORIES: Final = ("etc/systemd/system", "usr/lib/systemd/system", "lib/systemd/system")
 _IDLE_MAX: Final = 4
 
-#: By daemon, the time until which it counts as stopping without a new query to systemd. The cache
-#: avoids a burst of queries, because all containers end at once when their daemon stops.
+#: For each daemon, the time until which it counts as stopping, so that systemd is not asked again.
+#: The cache avoids a burst of queries, because all containers end at once when their daemon stops.
 _stopping_until: dict[str, float] = {}
 
 

@@ -140,7 +140,8 @@ class Description(msgspec.Struct, rename="pascal"):
     def generated_names(self) -> tuple[str, ...]:
         """Return the short ID and the host name.
 
-        Docker lists both in ``DNSNames``, but Docker 20.10 does not have that field.
+        Newer versions of Docker list both in ``DNSNames``. They are added here because Docker 20.10
+        does not have that field.
         """
         return self.id[:_SHORT_ID_LEN], self.config.hostname
 
@@ -248,7 +249,9 @@ def aliases(found: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def runtime_paths(found: Mapping[str, Any], socket: Path | None) -> dict[str, str]:
-    """Return the fields of the container's Origin; none if neither Docker nor podman runs it.
+    """Return the paths by which the node can watch a container, as the fields of an Origin.
+
+    The result is empty if neither Docker nor podman runs the container.
 
     ``socket`` is the socket from which the description came. If podman serves that socket, the
     result names podman's files instead. podman's API service ends when it is idle, while its

@@ -37,14 +37,14 @@ _USER_SOCKETS: Final = ("podman/podman.sock", "docker.sock")
 _USER_STORAGE: Final = ".local/share/containers/storage"
 #: Variables in which the commands ``podman`` and ``docker`` themselves look for a socket.
 _SOCKET_VARIABLES: Final = ("CONTAINER_HOST", "DOCKER_HOST")
-#: Sockets on which containerd, CRI-O, Docker's adapter and the containerd of k3s serve the CRI.
+#: Sockets on which containerd, CRI-O, cri-dockerd and the containerd of k3s serve the CRI.
 CRI_SOCKETS: Final = (
     Path("/run/containerd/containerd.sock"),
     Path("/run/crio/crio.sock"),
     Path("/var/run/cri-dockerd.sock"),
     Path("/run/k3s/containerd/containerd.sock"),
 )
-#: Variable for another socket, ``unix:///path``; crictl has the same.
+#: The variable that names another CRI socket, as ``unix:///path``. crictl reads the same variable.
 CRI_VARIABLE: Final = "CONTAINER_RUNTIME_ENDPOINT"
 _REMEDY: Final = "name its namespace with --netns or a process of it with --pid"
 
@@ -170,7 +170,7 @@ def _search_containers(search: _Search) -> Container | None:
     if found is not None or user is None or os.geteuid() != 0:
         return found
     if not _exists(user.home / _USER_STORAGE):
-        return None  # this user has no containers, and the command would create the storage
+        return None  # this user has no containers, and running podman would create its storage
     return search.query(f"{podman} of {user.name}", partial(inspect_by_podman, podman, name, user))
 
 
@@ -210,7 +210,7 @@ def _search_pods(search: _Search) -> Container | None:
         pod, netns = found.pod, found.netns
         label = pod.label if pod.label.isprintable() else ""
         if pod.ready and not netns:
-            # Docker's adapter does not give the path, but Docker has a container with the same id
+            # cri-dockerd does not give the path, but Docker has a container with the same id
             netns = _docker_netns(pod.ident)
             if not netns:
                 raise ConfigError(

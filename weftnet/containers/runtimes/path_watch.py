@@ -1,7 +1,7 @@
 """Waits for files to appear, change or disappear, using inotify.
 
 inotify watches only directories that exist. So a path is watched through its nearest existing
-ancestor, and the caller names its paths again after each wake-up.
+ancestor. That ancestor may change, so the caller passes its paths again after each wake-up.
 
 Ref: inotify(7).
 """

@@ -4,8 +4,8 @@ Only the fields that are read or written here are declared; protobuf skips all o
 shorter than the interface's 2,000 lines of generated code, which no package ships. The library does
 the parsing, and raises ``DecodeError`` for bytes that are not a message.
 
-Enumerations are declared as integers, and a map of texts as a repeated :data:`ENTRY`; both are the
-same on the wire.
+Enumerations are declared as integers, and a map of strings as a repeated :data:`ENTRY`. Each of
+these substitutes has the same wire format as the type that it replaces.
 
 Ref: kubernetes/cri-api, pkg/apis/runtime/v1/api.proto (names and numbers of fields).
 """
