@@ -22,7 +22,8 @@ from weftnet.containers.delays import Delays
 class CallTimer:
     """The timer of one call.
 
-    The call's timeout counts from ``since``. Cancelling ``limit`` aborts the work of a DEL.
+    The call's timeout counts from ``since``. Cancelling the cancel scope ``limit`` aborts the work
+    of a DEL.
     """
 
     def __init__(self, delays: Delays) -> None:

@@ -1,8 +1,11 @@
 """This module creates or joins the named network that a CNI configuration refers to.
 
+A named network is a subnet of the overlay that has the same name on all hosts.
 :mod:`weftnet.cni.network_choice` makes the decisions, and this module does the I/O for them.
-A network is *inherited* if the host used its name before it first ran a release with isolated
-networks. An inherited network stays open (not isolated), so that an upgrade breaks no traffic.
+
+A network is *inherited* if the host already used its name before the host first ran a release with
+isolated networks. An inherited network stays open (not isolated), so that an upgrade breaks no
+traffic.
 
 Ref: docs/protocol/cni.md#named-networks.
 """
@@ -111,8 +114,9 @@ class CniNetworks:
             is_cni = record.network and not is_of_docker_driver(record)
             cni_record = CniRecord.of(record)
             is_built_in = cni_record.ipam_type in BUILT_IN_IPAM
-            # A podman network is dropped when podman deletes its file. A record of podman therefore
-            # refers to the network only as an attachment, which ends with the container.
+            # Podman's containers pass only K8S_POD_NAME. Their network is held for the user ATTACH,
+            # whose reference ends with the last container. A reference of the user CNI would keep
+            # the network even after podman has deleted it.
             user = ATTACH if cni_record.pod.keys() == {"K8S_POD_NAME"} else CNI
             if is_cni and is_built_in and record.bridge == self.references.bridge:
                 for subnet in self.references.subnets_of(record.addresses[:1]):
@@ -153,7 +157,7 @@ class CniNetworks:
     async def entering(
         self, call: Call, config: WeaveNetConfig, ipam: WeaveIpamConfig
     ) -> AsyncIterator[WeaveIpamConfig]:
-        """Acquire the network of an ADD; yield ``ipam`` with the network's subnet and gateway.
+        """Create or join an ADD's network; yield ``ipam`` with the network's subnet and gateway.
 
         Raises:
             WeftError: the configuration contradicts a network, or the host gets no address in it.
@@ -221,11 +225,14 @@ class CniNetworks:
         return None
 
     async def _prepare(self, mode: Mode, config: Configuration) -> Known:
-        """Drop unused outdated networks, and wait for the peers' networks; return the result."""
+        """Drop unused networks that ``config`` contradicts, and wait for the peers' networks.
+
+        Return what the node then knows of networks.
+        """
         name, ipam = config.name, config.ipam
         if mode in (Mode.PREFERRED, Mode.REQUIRED):
             for one in outdated(config, self._known(name)):
-                own = int(one.name == name)  # this ADD counts as an attach
+                own = int(one.name == name)  # this ADD is itself one of the attaches in progress
                 if self.references.attaches(one.name) == own and not self.references.members(
                     one.name
                 ):

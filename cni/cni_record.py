@@ -28,7 +28,10 @@ from weftnet.host.firewall.ports import Published
 
 
 class PortMapping(msgspec.Struct, frozen=True):
-    """Ports that a runtime wants published, with netavark's keys; ``host_ip`` "" means any."""
+    """Ports that a runtime wants published. The fields are named as in netavark's input.
+
+    An empty ``host_ip`` means any address of the host.
+    """
 
     host_port: int
     container_port: int
@@ -50,7 +53,8 @@ class CniRecord(msgspec.Struct, frozen=True, kw_only=True):
         ports: The ports that are published by IPv4.
         ports6: The ports that are published by IPv6. Earlier releases expect none in ``ports``.
         routed_here: Whether the container's default route leads through this host.
-        unique: Whether the container is podman's and is not a replica of a container elsewhere.
+        unique: Whether podman runs the container, and no label marks the container as a replica,
+            which may have the same names as containers on other hosts.
     """
 
     ipam_type: str = ""
@@ -81,8 +85,8 @@ class CniRecord(msgspec.Struct, frozen=True, kw_only=True):
 def published_ports(records: Iterable[Attachment]) -> list[Published]:
     """List the published ports of ``records``, which must be ordered oldest first.
 
-    The result has the newest container first. If an older container has the same port, that older
-    container has ended.
+    The result has the newest container first, so that it wins a conflict. If an older container
+    has published the same port, that older container must have ended.
 
     Each attachment of a container lists all the container's ports. The ports are forwarded to the
     interface by which replies leave, which is the oldest interface with a default route.

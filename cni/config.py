@@ -155,7 +155,7 @@ def timeout_of(raw: Mapping[str, Any]) -> float:
 
 
 def status_grace_of(raw: Mapping[str, Any]) -> float:
-    """Return the grace period in seconds for which STATUS succeeds after the node was ready."""
+    """Return for how many seconds STATUS keeps succeeding after the node was last ready."""
     found = fields.number(raw, "statusGrace", high=_GRACE_MAX_S)
     return DEFAULT_GRACE_S if found is None else found
 
@@ -296,8 +296,8 @@ def parse_weave_ipam(base: BaseConfig, args: Mapping[str, str]) -> WeaveIpamConf
 def valid_attachments(base: BaseConfig) -> frozenset[tuple[str, str]]:
     """Return container id and interface name of each attachment that GC must keep.
 
-    A runtime in Go writes an empty list as null. So the list counts as missing only if its key is
-    absent.
+    A runtime that is written in Go encodes an empty list as null. So null counts as an empty list,
+    and the list is missing only if its key is absent.
 
     Raises:
         CniError: code 7, the list is missing or invalid.
@@ -320,7 +320,7 @@ def valid_attachments(base: BaseConfig) -> frozenset[tuple[str, str]]:
 
 
 def subnet_of(config: WeaveIpamConfig, mapping: AddressMapping) -> IPv4Network:
-    """Return the ring subnet (IPv4) from which a configuration allocates addresses.
+    """Return the subnet from which a configuration allocates, in the IPv4 form that IPAM records.
 
     Raises:
         CniError: code 7, it names an IPv6 subnet from which this node gives no addresses.
@@ -365,9 +365,9 @@ def parse_static(config: WeaveIpamConfig, mapping: AddressMapping) -> list[Inter
 def gateways_of(config: WeaveIpamConfig, mapping: AddressMapping) -> dict[int, Address | None]:
     """Return the configured gateway by IP version.
 
-    A gateway in the allocation range serves both families, by its IPv4 and its mapped IPv6 address.
-    A gateway outside the range leaves the other family without a gateway, because traffic must not
-    bypass the gateway that the user chose.
+    A gateway in the allocation range serves both families, because each address of that range has
+    a corresponding (mapped) IPv6 address. With a gateway outside the range, the other family gets
+    no gateway at all, because its traffic must not bypass the gateway that the user chose.
     """
     if (gateway := config.gateway) is None:
         return {}

@@ -4,6 +4,8 @@ Calls for one container run one after the other. While an ADD waits for its addr
 nothing that another container's DEL would need. A DEL that fails becomes a *pending release*: the
 request is written to disk and retried later, and the runtime gets a success.
 
+The *stub* is the executable that the runtime calls. It passes each call to the node.
+
 Ref: docs/protocol/cni.md#stub-and-node, #errors, #pending-releases, #other-commands.
 """
 
@@ -117,7 +119,7 @@ class Dispatcher:
     ) -> CniResponse:
         """Serve one call, and return its result or error as a response.
 
-        This method has no timeout. The caller runs :meth:`overdue` next to it.
+        This method has no timeout. To enforce one, the caller runs :meth:`overdue` concurrently.
         """
         begin = time.monotonic()
         command = request.variables.get("CNI_COMMAND", "")[:16]
@@ -264,7 +266,8 @@ class Dispatcher:
         """Run the pending releases of a container, before it gets a new address.
 
         Raises:
-            CniError: the release of this ADD's interface stays pending, and would undo the ADD.
+            CniError: a pending release of this ADD's interface has failed again. If the ADD went
+                on, a later retry of that release would undo it.
         """
         is_add = request.variables["CNI_COMMAND"] == "ADD"
         for entry in await self._pending.of_container(container_id):

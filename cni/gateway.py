@@ -2,8 +2,8 @@
 
 A container's gateway is usually an address of the host's bridge. The subnet of that address must
 contain the container's whole subnet, because only then do the host's route and the rules of the
-packet filter cover the container. The choice does not depend on which network had the host's first
-container.
+packet filter cover the container. The choice is the same in whatever order the networks get their
+first containers on this host.
 
 A network may name a bridge that the user created. The node gives that bridge an address, too, and
 masquerades the containers' outbound packets, so that a default route to the address works. Such a
@@ -50,8 +50,8 @@ from weftnet.linux.rtnetlink import RouteSocket
 
 _T = TypeVar("_T")
 
-#: The container id under which another IPAM allocates a bridge's address. Some IPAMs refuse the
-#: colon in ``weave:expose``.
+#: The container id under which a bridge's address is requested from another IPAM. The node's usual
+#: name ``weave:expose`` does not work there, because some IPAMs refuse the colon.
 DELEGATED_EXPOSE_ID: Final = "weave-expose"
 #: Longest prefix of a subnet that has room for both a container and a gateway.
 _PREFIX_LEN_MAX: Final = 30
@@ -128,8 +128,9 @@ class Gateways:
         """Give a bridge that the user created the gateway address that host-local names by default.
 
         That gateway is the first address of the subnet, which no container gets. The reference
-        plugin ``bridge`` does the same. The node's own bridge is not treated this way: it shares
-        one Ethernet with the bridges of other hosts, and only one of them could have the address.
+        plugin ``bridge`` does the same. The node's own bridge is not treated this way: it is on
+        one Ethernet segment with the bridges of other hosts, and only one of those bridges could
+        have the address.
         """
         if not any(_lacks_gateway(one) for one in routes):
             return
@@ -185,7 +186,7 @@ class Gateways:
         return RoutePlan(gateways, kept)
 
     async def take(self, ring_address: IPv4Interface) -> bool:
-        """Give the node's bridge a ring address, unless that address is in use elsewhere.
+        """Give the node's bridge this address of the allocation range, unless it is in use.
 
         Return whether the bridge has the address afterwards.
 
@@ -216,8 +217,8 @@ class Gateways:
     async def open(self, bridge: str, routes: Iterable[Route]) -> None:
         """Apply the packet filter's rules for the bridge's IPv4 addresses that ``routes`` lead to.
 
-        IPv6 needs nothing here. An IPv6 address that the node added already has its rules, and any
-        other IPv6 address belongs to a routed network.
+        IPv6 needs nothing here. An IPv6 address that the node added already has its rules. Any
+        other IPv6 address belongs to a routed network, which needs no masquerading.
         """
         wanted = {one.gateway for one in routes}
         for one in (await self._bridges.get(bridge)).addresses if wanted else ():
@@ -249,14 +250,14 @@ class Gateways:
         own = bridge == self._owner.own
         here = () if own else (await self._bridges.get(self._owner.own)).addresses
         if any(one.network == network for one in here):
-            return None  # the host's route to these addresses leads to the node's own bridge
+            return None  # the host already routes this subnet to the node's own bridge
         if call.base.ipam_type not in BUILT_IN_IPAM:
             return await self._delegated_gateway(call, bridge) if network.version == 4 else None
         addresses = self._addresses
         if addresses is None:
             raise no_allocation()
         if (subnet := self._mapping.plan.ring_subnet(network)) is None:
-            return None  # the ring has no addresses there
+            return None  # the node's IPAM has no addresses in this network
         if addresses.default_subnet.subnet_of(subnet) and not own:
             return None  # the node's own bridge needs the route to this subnet for its containers
         if subnet.subnet_of(addresses.default_subnet) and own:

@@ -57,7 +57,10 @@ class HostMoves:
         await self._rounds.run()
 
     async def _follow(self, move: Move) -> None:
-        """Reroute the containers. Take no lock, because an attach may be waiting for the move."""
+        """Reroute the containers.
+
+        This takes no container's lock, because an attach may hold it while waiting for the move.
+        """
         for record in self._members(move):
             await self._reroute(record, move)
         self._unrecorded.append(move)
@@ -103,7 +106,9 @@ class HostMoves:
                         await nft.transact(commands, netns=netns)
                         await self._host.run(netns.run, partial(delete_flows, _DNS_PORT))
         except WeftError:
-            if has_link(record) and record.memo:  # weft attach repairs its own routes
+            # Only an attachment of CNI or podman has a memo. Ignore the error for one of
+            # `weft attach`, whose routes are repaired by other code.
+            if has_link(record) and record.memo:
                 raise
         return _moved(record, hops)
 

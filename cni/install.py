@@ -7,9 +7,9 @@ a kubelet reports the network as ready as soon as the list exists.
 These files decide what root runs. Therefore no file is written through a symbolic link, and each
 file is replaced atomically (temporary file, fsync, rename, fsync of the directory).
 
-Only a directory that every user can write to is refused. Cluster installers often give these
-directories to other users and groups, and the runtime runs what it finds there whether or not we
-install anything.
+The installation refuses a directory only if every user can write to it. A stricter check would
+fail on many clusters, whose installers give these directories to other users and groups. It would
+also protect nothing, because the runtime runs what it finds there whether or not we install.
 
 Ref: docs/reference/cni.md#installed-files.
 """
@@ -178,7 +178,8 @@ def install_podman_plugin(directory: Path, into: Installed, stub: Path = STUB) -
 def is_podman_plugin_packaged(directories: Sequence[Path] = PODMAN_DIRECTORIES) -> bool:
     """Return whether the package or ``make install`` has linked netavark's plugin to this program.
 
-    A copy would hide that link, and be outdated after the next upgrade.
+    If so, do not install a copy. A copy would hide that link, and be outdated after the next
+    upgrade.
     """
     return any((directory / _PODMAN_NAME).resolve() == STUB for directory in directories)
 
@@ -191,7 +192,7 @@ def install_others(directory: Path, source: Path, into: Installed) -> None:
     """
     for name in OTHERS:
         found, target = source / name, directory / name
-        exists = os.path.lexists(target)  # in a pod, a link to a file of the host is dangling
+        exists = os.path.lexists(target)  # seen from a pod, a symlink to a host's file dangles
         if not found.is_file():
             if not exists:
                 into.warnings.append(
@@ -358,13 +359,16 @@ def write_conflist(directory: Path, shape: Mapping[str, Any], into: Installed) -
 
 
 def is_current(content: bytes, shape: Mapping[str, Any]) -> bool:
-    """Return whether our entries in a managed list are those of ``shape``."""
+    """Return whether our entries in the list ``content`` equal those of the desired ``shape``."""
     found: dict[str, Any] = json.loads(content)
     return _merge(found, shape) == found
 
 
 def _merge(found: Mapping[str, Any], shape: Mapping[str, Any]) -> dict[str, Any]:
-    """Return ``shape`` with the plugins and keys that others, such as service meshes, added."""
+    """Return the desired list ``shape``, plus the plugins and keys that others added to ``found``.
+
+    Service meshes, for example, add their plugins to the list.
+    """
     plugins, wanted = list(shape["plugins"]), [one["type"] for one in shape["plugins"]]
     extra = next((one.get(_EXTRA) for one in found["plugins"] if one.get(MARKER)), None)
     # An earlier release did not write the key _EXTRA, but may have added the same extra plugins.
@@ -392,7 +396,7 @@ def _merge(found: Mapping[str, Any], shape: Mapping[str, Any]) -> dict[str, Any]
 def is_managed(content: bytes) -> bool:
     """Return whether we may change a list of plugins.
 
-    We may if the list has our marker, or if it is exactly the list that Weave Net writes.
+    We may if the list has our key ``MARKER``, or if it is exactly the list that Weave Net writes.
     """
     try:
         shape = json.loads(content)

@@ -250,11 +250,11 @@ def no_allocation() -> CniError:
 
 
 class AddressClaims:
-    """The claims that one ADD makes for ``ident`` on addresses from another IPAM.
+    """The claims that one ADD makes on addresses from another IPAM, for the owner ``ident``.
 
     An IPAM such as host-local knows nothing of the node's allocator. If that IPAM allocates from
     the node's allocation range, two containers on any hosts could get the same address. Therefore
-    each such address is claimed from the allocator.
+    each such address is claimed from the allocator, which means that it is reserved there.
 
     If the address is in use, it is returned to the IPAM, and the IPAM is asked again. The ADD fails
     when the IPAM offers a refused address for the second time. A claim does not wait for

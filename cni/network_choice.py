@@ -1,9 +1,12 @@
 """This module decides which named network a CNI configuration gets. Sans-IO.
 
+A named network is a subnet of the overlay that has the same name on all hosts.
+
 CNI has no step that creates a network, so we cannot refuse a configuration before containers use
 it. Earlier releases also ignored the configuration's name. Therefore a configuration that cannot be
-isolated keeps working as an *open* (not isolated) network, with a warning. It fails only if it has
-the key ``network`` or ``internal``, or if it would enter the isolated network of another name.
+isolated keeps working as an *open* (not isolated) network, with a warning. The ADD fails only in
+two cases: the configuration demands a named network by the key ``network`` or ``internal``, or its
+addresses would lie in an isolated network that has another name.
 
 :mod:`weftnet.cni.cni_networks` carries out the decision. To *acquire* a network is to record in the
 replicated table of networks that this host uses it.
@@ -69,7 +72,8 @@ class Known(NamedTuple):
     - ``networks``: the networks of all hosts.
     - ``enforced``: the networks that this host isolates.
     - ``is_inherited``: the name was in use on this host under an earlier release.
-    - ``may_be_of_earlier_nodes``: nodes of earlier releases may use the name, and cannot say so.
+    - ``may_be_of_earlier_nodes``: some nodes run earlier releases, which do not announce their
+      networks. They may be using the name without this node's knowledge.
     """
 
     named: NamedNetwork | None = None
@@ -101,7 +105,8 @@ class Action(enum.Enum):
     RECORD = enum.auto()
     #: Acquire the network, and take the addresses from it.
     JOIN = enum.auto()
-    #: Join a new network; if that is refused, go on with :func:`without_isolation`.
+    #: Acquire the network as a new, isolated one. If that is refused, :func:`without_isolation`
+    #: decides what to do instead.
     CREATE = enum.auto()
 
 
@@ -231,7 +236,10 @@ def _is_in_own_subnet(config: Configuration, known: Known) -> bool:
 
 
 def _is_recorded_as_open(config: Configuration, known: Known) -> bool:
-    """Return whether a host has this open network; one name may have several subnets."""
+    """Return whether any host has recorded this name and subnet as an open network.
+
+    The subnet is compared too, because hosts may use one name for open networks on several subnets.
+    """
     wanted = (config.name, config.subnet, False)
     return any((one.name, one.subnet, one.isolated) == wanted for one in known.networks)
 

@@ -1,8 +1,9 @@
 """This module releases the addresses of containers that end without a DEL (orphans).
 
-The ADD of a watched container is stored in a file as the DEL that undoes it. When the container is
-gone, that file is moved to the pending releases (:mod:`weftnet.cni.pending_releases`). The node
-watches containers in two cases:
+When the node starts to watch a container, it stores in a file the DEL request that would undo the
+container's ADD. When the container is gone, that file is moved to the pending releases, the DELs
+that the node runs until they succeed (:mod:`weftnet.cni.pending_releases`). The node watches
+containers in two cases:
 
 - ``weave-ipam`` and ``weft-host-local`` allocate addresses for interfaces that other plugins
   create. The node has no bridge port of such a container, so it watches the network namespace.
@@ -50,7 +51,8 @@ log = logging.getLogger(__name__)
 _WATCHED_PLUGINS: Final = ("weave-ipam", "weft-host-local")
 #: The variable of a recorded request that identifies the namespace by device and inode.
 _IDENT: Final = "WEFT_NETNS_ID"
-#: The variable with the start time of the process that the namespace's path names.
+#: The variable of a recorded request whose namespace has a path /proc/PID/ns/net. It holds the
+#: start time of that process, which shows whether the PID has been reused.
 _START: Final = "WEFT_PROCESS_START"
 #: The directory of pods' recorded DELs, inside the directory of the node's state.
 PODS_DIRECTORY: Final = "cni-pods"
@@ -61,8 +63,9 @@ _BOOT_SETTING: Final = "boot"
 def _is_of_cri(request: CniRequest) -> bool:
     """Return whether a call is for a sandbox that a CRI runtime lists.
 
-    Most runtimes pass the pod's UID, but cri-dockerd does not. Podman 3 passes similar arguments
-    to cri-dockerd's, and is recognised by using the container's name as the pod's namespace.
+    Most runtimes pass the pod's UID, but cri-dockerd does not. Podman 3 is not a CRI runtime, but
+    its arguments resemble those of cri-dockerd. We recognise Podman 3 because it passes the same
+    value as the pod's name and as the pod's namespace.
     """
     args = dict(
         each.partition("=")[::2] for each in request.variables.get("CNI_ARGS", "").split(";")
@@ -113,10 +116,15 @@ class Orphans:
         self.sandboxes.request_check(delay_s=_FIRST_LIST_S)
 
     def begin(self, request: CniRequest, netns_fd: int | None) -> None:
-        """Watch the container of a successful ADD. If that fails, a DEL still releases it."""
+        """Watch the container of a successful ADD.
+
+        If the watch cannot be set up, the runtime's DEL still releases the addresses.
+        """
         if request.personality in _WATCHED_PLUGINS:
             with suppress(OSError):
-                self.end(request)  # the end of an earlier namespace must not undo this ADD
+                # Stop watching an earlier namespace of this container. Otherwise its end would
+                # trigger a DEL that undoes this ADD.
+                self.end(request)
             self._watch_netns(request, netns_fd)
         if _is_of_cri(request):
             try:
@@ -179,7 +187,10 @@ class Orphans:
 
 
 class CniAddresses:
-    """The addresses that CNI calls got from other IPAMs or for other plugins, with their records.
+    """The records of two kinds of addresses that CNI calls have allocated.
+
+    One kind is given by another IPAM to the node's own attachments. The other kind is given by the
+    node to the containers of other plugins.
 
     This class implements :class:`weftnet.containers.allocations.OtherIpams`.
 

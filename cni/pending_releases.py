@@ -1,7 +1,9 @@
 """This module stores DELs on disk until they succeed. Such a DEL is a *pending release*.
 
-The stub (the executable that the runtime calls) stores a DEL if the node's control process does not
-respond. Control stores a DEL that has failed. Each container and interface has one file, named
+A DEL gets here in two ways. The stub (the executable that the runtime calls) stores it if the
+node's control process does not respond. The control process stores it if the DEL has failed.
+
+Each container and interface has one file, named
 ``<container id>@<interface>.<hash of plugin and network>``. A file whose name begins with a dot is
 still being written.
 
@@ -54,7 +56,7 @@ def file_name(request: CniRequest) -> str:
 
 
 def store_as_del(directory: Path, request: CniRequest, **more: str) -> str:
-    """Store an ADD in ``directory`` as the DEL that undoes it; return the file's name.
+    """Store in ``directory`` the DEL that would undo the ADD ``request``; return the file's name.
 
     ``more`` are additional variables.
 

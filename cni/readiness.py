@@ -31,16 +31,17 @@ Readiness = Callable[[], CniProblem | None]
 
 
 class LastReady:
-    """The time at which this node last served containers, as the mtime of a file by ``socket``.
+    """The time at which this node last served containers, as the mtime of a file beside ``socket``.
 
     Some runtimes call STATUS every few seconds. At the first failure they report that the host has
     no network, and the kubelet marks its Node NotReady. Services then leave out all pods of the
     host, and after some minutes the pods are evicted. Therefore STATUS keeps succeeding for a grace
-    period while a node restarts or is updated. The file outlives the control process, and the stub
-    reads it when control does not respond.
+    period while a node restarts or is updated. The file outlives the node's control process. The
+    stub, which is the executable that the runtime calls, reads it if that process does not respond.
 
-    A second file has the time of control's last response. While that time keeps changing, a stub
-    waits beyond its own timeout: control is working through a burst, and enforces timeouts itself.
+    A second file has the time of the control process's last response. While that time keeps
+    changing, a stub waits beyond its own timeout. The control process is then working through a
+    burst of calls, and enforces the timeouts itself.
     """
 
     def __init__(self, socket: Path) -> None:

@@ -57,7 +57,7 @@ def request_length(header: bytes) -> int:
 
 
 def decode_request(body: bytes) -> CniRequest:
-    """Decode a request without its length; a file of a pending DEL holds the same bytes.
+    """Decode a request without its length prefix; a file of a pending DEL holds the same bytes.
 
     Raises:
         RemoteProtocolError: the bytes are not a valid request.
@@ -83,13 +83,13 @@ def decode_request(body: bytes) -> CniRequest:
 
 
 def encode_request(request: CniRequest) -> bytes:
-    """Encode a request without its length, as the stub writes it into a file."""
+    """Encode a request without its length prefix, as the stub writes it into a file."""
     words = [request.personality, *(f"{key}={value}" for key, value in request.variables.items())]
     return bytes([_VERSION]) + "\0".join(words).encode() + b"\0\0" + request.config
 
 
 def encode_response(response: CniResponse) -> bytes:
-    """Encode a response with its length."""
+    """Encode a response with its length prefix."""
     length = _RESPONSE_HEADER.size - LENGTH_LEN + len(response.stderr) + len(response.stdout)
     header = _RESPONSE_HEADER.pack(length, response.status, len(response.stderr))
     return header + response.stderr + response.stdout

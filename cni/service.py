@@ -78,13 +78,14 @@ log = logging.getLogger(__name__)
 CNI_SOCKET: Final = "cni.sock"
 #: Maximum number of calls in progress. Further calls wait in the socket's backlog, at no cost.
 _CALLS_MAX: Final = 1024
-#: A call holds three descriptors: its connection, and two for the namespace. They count twice, so
-#: that calls use at most half of the descriptors that are budgeted for attachments.
+#: A call holds three descriptors: its connection, and two for the namespace. The factor 2 makes
+#: calls use at most half of the descriptors that are budgeted for attachments.
 _FILES_PER_CALL: Final = 2 * 3
 _ACCEPT_PAUSE_S: Final = 1.0
 _RETRY_FIRST_S: Final = 5.0
 _RETRY_MAX_S: Final = 60.0
-#: The longest time for which pending releases delay the start of the node.
+#: The longest time for which the node's start waits for pending releases, which are the DELs that
+#: were stored on disk to be retried.
 _FIRST_DRAIN_S: Final = 5.0
 
 #: Time limit for receiving a whole request. A stub has its request ready when it connects.

@@ -132,7 +132,10 @@ class WeaveIpam:
         return mapping.of_all(wanted)
 
     def _check_unused(self, ident: str, address: Interface) -> None:
-        """Refuse an address that the allocator does not know, if another interface has it."""
+        """Refuse an address if another interface's record has it.
+
+        This check is for addresses that the allocator does not manage, and so cannot check.
+        """
         for other in self._records.all():
             if other.ident != ident and any(
                 each.startswith(f"{address.ip}/") for each in other.addresses

@@ -61,7 +61,7 @@ from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
 
-#: The fraction of its timeout for which an ADD waits for the bridge while the node is not ready.
+#: The fraction of an ADD's timeout for which it waits for the bridge while the node is not ready.
 _BRIDGE_SHARE: Final = 0.5
 _BRIDGE_STEP_S: Final = 0.05
 #: CHECK waits this long for the expected state, since a change right after ADD may take a moment.
@@ -222,8 +222,8 @@ class WeaveNet:
         subnet, static = subnet_of(ipam, mapping), parse_static(ipam, mapping)
         specs: list[AddressSpec] = [FixedAddress(one) for one in static]
         if static:
-            # Choose the gateway by the ring subnet, whatever IPv6 prefix length was requested,
-            # because the gateway's address is allocated from the ring.
+            # Choose the gateway by the IPv4 subnet that IPAM records (the ring subnet), whatever
+            # IPv6 prefix length was requested, because the gateway's address is allocated there.
             asked = mapping.of_all([mapping.ring_address(one) or one for one in static])
             networks = [one.network for one in asked]
         else:
@@ -239,7 +239,10 @@ class WeaveNet:
         )
 
     def _served(self, call: Call, netns: Netns, networks: Iterable[Network]) -> list[Network]:
-        """Return the first network of each family; a running container gets no new family."""
+        """Return the first network of each IP family.
+
+        If the container is attached already, leave out the families in which it has no address.
+        """
         first: dict[int, Network] = {}
         for network in networks:
             first.setdefault(network.version, network)
@@ -276,7 +279,7 @@ class WeaveNet:
                 "it needs the interface, which is created only once the address is known",
             )
         # Without a subnet, this call attaches nothing. It only refuses a pod whose annotations ask
-        # for an address, because another IPAM would silently ignore them.
+        # for a particular address, because the other IPAM would silently ignore the annotations.
         await self._attach_pod(call, config, netns, RoutePlan({}, ()), None)
         ipam = self._ipams.of_type(ipam_type)
         ident = self._attachments.ident_for(call.container_id, call.ifname)
@@ -492,7 +495,7 @@ async def await_bridge(
 ) -> None:
     """Wait until the configured bridge exists, while the node is not ready.
 
-    Control serves calls before a starting node has created its ``own`` bridge.
+    A starting node serves calls before it has created its ``own`` bridge.
 
     Raises:
         CniError: code 102, the bridge is missing, and did not appear in time either.

@@ -1,4 +1,4 @@
-"""This package implements the IPAM host-local with the reference plugin's files.
+"""This package implements the IPAM host-local, with the same files on disk as the reference plugin.
 
 Unlike the reference plugin, it also supports the commands GC and STATUS.
 """

@@ -1,6 +1,6 @@
 """This module implements the CNI commands of the IPAM host-local.
 
-:class:`HostLocal` serves ``weave-net`` and calls the blocking functions below it.
+:class:`HostLocal` serves ``weave-net``, by calling the blocking functions of this module.
 :class:`StandaloneHostLocal` serves other plugins. The reference plugin has neither GC nor STATUS.
 
 Ref: docs/protocol/cni.md#host-local.
@@ -256,7 +256,9 @@ def _collect(call: Call) -> None:
                 [
                     name
                     for name, owner, ifname in store.records()
-                    if owner  # an empty file is being written, or counts as free after a minute
+                    # Leave an empty file alone. A plugin may still be writing it, and otherwise its
+                    # address counts as free after a minute.
+                    if owner
                     and (owner, ifname) not in valid
                     and not (ifname == "" and owner in containers)
                 ]
@@ -288,8 +290,9 @@ def _status(call: Call) -> None:
 class StandaloneHostLocal:
     """The plugin ``weft-host-local``, which other CNI plugins call as their IPAM.
 
-    Each interface has a record on disk, which names the directory of its addresses. No container
-    survives a reboot, so :mod:`weftnet.cni.orphans` then uses the records to release the addresses.
+    Each interface has a record on disk, which names the directory of its addresses. After a reboot,
+    which no container survives, :mod:`weftnet.cni.orphans` uses the records to release the
+    addresses.
 
     If host-local allocates an address from the node's allocation range, the address is also claimed
     from the node's allocator through ``weave``. On a node without IPAM, ``weave`` is None.

@@ -5,7 +5,8 @@ r"""This module keeps host-local's addresses in a directory, in the reference pl
     lock                      flock'ed while addresses are allocated or released
 
 An empty address file comes from a plugin that died between creating the file and writing to it.
-After a minute no plugin writes to it any more, and the address counts as free.
+Once such a file is a minute old, we assume that no plugin will write to it, and the address counts
+as free.
 
 The methods block, but only briefly.
 

@@ -41,7 +41,7 @@ _T = TypeVar("_T")
 
 #: The plugin's file name, which podman calls the driver.
 DRIVER: Final = "weave"
-#: The stub reads the last three options, too.
+#: The accepted options of a network. The stub (cni/stub) also reads the last three.
 _OPTIONS: Final = ("mtu", "isolate", "no_default_route", "timeout", "routerSocket", "pendingDir")
 _BOOLEANS: Final = {"1": True, "true": True, "0": False, "false": False}
 _ISOLATE: Final = _BOOLEANS | {"strict": True}
@@ -104,14 +104,16 @@ class _Setup(msgspec.Struct):
 class Network(msgspec.Struct, frozen=True, kw_only=True):
     """A network of podman.
 
-    Subnets and addresses are ring subnets and ring addresses (IPv4), even if given as IPv6.
+    Subnets and addresses are in the IPv4 form that the IPAM ring records, even if they were given
+    as IPv6. This module calls them *ring subnets* and *ring addresses*.
 
     Attributes:
         subnet: None means the node's default subnet.
         pool: The part of the subnet that ``--ip-range`` names.
         gateway: None means that each host's bridge is the gateway of that host's containers.
         mtu: 0 means the bridge's MTU.
-        isolated: Set by :func:`as_named`. Networks of earlier releases lack this mark.
+        isolated: Whether the network is isolated from other networks. :func:`as_named` sets this
+            mark, and networks of earlier releases lack it.
         automatic: Whether the nodes chose the subnet.
         isolate: The value of ``--opt isolate``, or None if it was not given.
         subnet6: A custom IPv6 subnet, which lies outside the nodes' prefix.
@@ -139,7 +141,8 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
 class Setup(msgspec.Struct, frozen=True, kw_only=True):
     """A request to attach a container. ``warnings`` describe the parts that are not carried out.
 
-    ``ports`` are published by IPv4, ``ports6`` by IPv6. ``addresses6`` are in a custom subnet.
+    ``ports`` are published by IPv4, ``ports6`` by IPv6. ``addresses6`` are the requested addresses
+    in the network's ``subnet6``.
     """
 
     network: Network
@@ -428,7 +431,10 @@ def _is_mapped(network: fields.Network, subnet: IPv4Network, mapping: AddressMap
 
 
 def _pool(lease: _LeaseRange, subnet: IPv4Network, mapping: AddressMapping) -> IPv4Network:
-    """Convert a lease range back to a subnet. Podman omits the subnet's first address from it."""
+    """Return the subnet of ``--ip-range``, given the range of addresses that podman made of it.
+
+    Podman omits the subnet's first address from that range.
+    """
     first = _ring_address(lease.start_ip or str(subnet.network_address), "--ip-range", mapping)
     last = _ring_address(lease.end_ip or str(subnet.broadcast_address), "--ip-range", mapping)
     if first <= last and first in subnet and last in subnet:

@@ -56,7 +56,7 @@ from weftnet.linux.link_requests import host_network
 from weftnet.linux.netns import Netns
 from weftnet.linux.settings import sysctl
 
-#: The key under which the configuration of an ADD has the input of ``setup``.
+#: The key under which the input of ``setup`` is put into the configuration of the resulting ADD.
 SETUP_KEY: Final = "netavark"
 _CREATE: Final = "CREATE"
 _VERSION: Final = "1.0.0"
@@ -66,8 +66,8 @@ class NetavarkFront:
     """Serves netavark's calls, and passes all others to ``dispatcher`` unchanged.
 
     ``setup`` becomes an ADD of :class:`PodmanNet`, so it is ordered, timed and undone like every
-    CNI call. The stub itself turns ``teardown`` into a DEL of ``weave-net``, which the stub can
-    store while the node is down.
+    CNI call. ``teardown`` does not come here as such. The stub, which is the executable that
+    netavark calls, turns it into a DEL of ``weave-net``, and can store that while the node is down.
 
     ``addresses`` is None on a node that allocates no addresses. ``pending`` is the directory of
     pending releases.
@@ -231,7 +231,8 @@ class PodmanNet(WeaveNet):
             self._podman_networks.references.service.custom.check_unused(fixed)
         if named is not None and named.isolated:
             # Record this host as the gateway. A container may take or release the gateway address
-            # later, and NetworkReferences.with_return_paths then adjusts the published ports.
+            # later. NetworkReferences.with_return_paths then turns masquerading of the published
+            # ports on or off, so that their replies still return through this host.
             plan, is_here = await self._plan_isolated(call, config, netns, setup, named), True
         else:
             plan, is_here = await self._plan_open(call, config, netns, setup, subnet)
@@ -272,7 +273,10 @@ class PodmanNet(WeaveNet):
     async def _plan_open(
         self, call: Call, config: WeaveNetConfig, netns: Netns, setup: Setup, subnet: IPv4Network
     ) -> tuple[RoutePlan, bool]:
-        """Expose the host in an open network; return the routes and whether the host is gateway."""
+        """Give the host an address in a network that is not isolated.
+
+        Return the container's routes, and whether the host is its gateway.
+        """
         network = setup.network
         chosen = network.gateway
         is_here = (
@@ -292,7 +296,8 @@ class PodmanNet(WeaveNet):
             gateways[served.version] = gateway
             routes += _routes(network, served, gateway, local, self._usual_dns(config))
         await self._gateways.open(config.bridge, routes)
-        # IPv6 forwarding is left to the user: it makes the host ignore router advertisements
+        # Enabling IPv6 forwarding is left to the user, because it makes the host ignore router
+        # advertisements.
         if not network.internal and 4 in gateways:
             sysctl.ensure(sysctl.NET / "ipv4" / "ip_forward", "1")
         return RoutePlan(gateways, tuple(routes)), is_here
@@ -312,10 +317,10 @@ class PodmanNet(WeaveNet):
     def _usual_dns(
         self, config: WeaveNetConfig, subnet: IPv4Network | None = None
     ) -> dict[str, Any]:
-        """Return the resolver settings, without servers that the container's other networks name.
+        """Return the resolver settings, minus the servers that the container's other networks list.
 
-        When a container leaves a network, podman removes that network's servers from resolv.conf,
-        even if another network names them too.
+        A server must be listed by only one network. When a container leaves a network, podman
+        removes that network's servers from resolv.conf, even if another network lists them too.
         """
         setup = self._setup(config)
         if not setup.network.dns or not (usual := super()._usual_dns(config, subnet)):
@@ -326,8 +331,8 @@ class PodmanNet(WeaveNet):
         ]
         return {
             "nameservers": [each for each in usual["nameservers"] if each not in named],
-            # With the node's own domain here, the DNS server could not distinguish an expanded
-            # short name from a fully qualified name.
+            # Use podman's search domain. With the node's own domain, the DNS server could not
+            # distinguish a name that the resolver has expanded from one that was given in full.
             "search": [PODMAN_DOMAIN],
             "upstream": list(setup.network.upstream),
         }
@@ -366,8 +371,9 @@ def _routes(
     if has_default:
         routes.append(Route(ip.Family.of(subnet).everywhere, gateway))
     if local is not None and not (has_default and gateway == local):
-        # The host replies from these addresses. Add routes to them, because the default route does
-        # not lead to the host.
+        # The host replies to the container from its address in the subnet, and from those of its
+        # DNS server. Add routes to these addresses, because the default route does not lead to the
+        # host.
         own = dict.fromkeys((local, *map(ip_address, dns.get("nameservers", ()))))
         routes += [
             Route(host_network(one), None if one == local else local)

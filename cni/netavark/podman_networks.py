@@ -1,5 +1,8 @@
 """This module keeps the host's named networks in step with the networks that podman has.
 
+A named network is a subnet of the overlay that has the same name on all hosts. To *acquire* one is
+to record that this host uses it, and to *drop* it is to end that use.
+
 Podman does not notify a plugin of ``network rm``. Therefore the node watches the file that podman
 stores for each network. It drops a network only if that file is known to have existed and is gone.
 
@@ -180,7 +183,8 @@ class PodmanNetworks:
             except ConfigError:
                 if not network.automatic:
                     raise
-                # the nodes have settled on another subnet, after a partition or a reset
+                # The nodes have agreed on another subnet than the one that podman has stored. That
+                # happens after a partition or a reset.
                 named = await self.references.acquire(replace(request, subnet=None), PODMAN)
             return named
         subnet = network.subnet or self.references.mapping.default_subnet
@@ -247,7 +251,7 @@ class PodmanNetworks:
             for name in sorted(listing.ours.keys() - self._seen.keys() - {DEFAULT_NETWORK}):
                 try:
                     await self._acquire(parse_network(listing.ours[name], self.references.mapping))
-                except (CniError, ConfigError) as err:  # its next container reports this, too
+                except (CniError, ConfigError) as err:  # the next attach to it reports this, too
                     log.warning("network not recorded", extra=kv(name=name, err=err))
                 await self._stored.commit({name: directory})
                 self._seen[name] = directory
@@ -310,7 +314,10 @@ def _request(network: Network) -> NetworkRequest:
 
 
 def configured_directories(files: HostFiles, variables: Mapping[str, str]) -> set[str]:
-    """Return each ``network_config_dir`` in podman's configuration, overridden or not. Blocks."""
+    """Return every ``network_config_dir`` in podman's configuration files. Blocks.
+
+    The result includes values that a later file overrides.
+    """
     return {
         one for one in _configured(files, variables, "network_config_dir") if one.startswith("/")
     }

@@ -19,7 +19,7 @@
 
 static uint8_t response[RESPONSE_MAX];
 
-/* When the wait for control ends, and the time of control's latest response that the stub has seen. */
+/* The deadline of the wait for control, and the time of control's latest response to any call, as last checked. */
 static int64_t deadline_ms;
 static struct timespec responded;
 
@@ -180,9 +180,9 @@ static int has_served_lately(const struct call *call)
 }
 
 /*
- * Connect to control. Return a socket, or -1 with errno set. An ADD, and the creation of a
- * network, wait for a node that is being launched, since some runtimes start their containers once
- * at boot and never try again.
+ * Connect to control. Return a socket, or -1 with errno set. An ADD, and podman's creation of a
+ * network, wait for a node that is being launched. Without the wait, containers would stay down,
+ * since some runtimes start them once at boot and never try again.
  */
 static int connect_with_retries(const struct call *call)
 {

@@ -1,5 +1,5 @@
-/* This file stores pending releases. If control does not respond to a DEL, the request is written to disk, with fsync
-   so that it survives a power failure. Control runs it later. */
+/* This file stores pending releases. If the node's control process does not respond to a DEL, the request is written to
+   disk, with fsync so that it survives a power failure. The control process runs it later. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>

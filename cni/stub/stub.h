@@ -1,5 +1,6 @@
 /* This header has the declarations that the files of the CNI stub share; weft_cni.c describes the stub. The program
-   serves a single call, so its buffers are global. Each file calls only the files that are listed before it below. */
+   serves a single call, so its buffers are global. The functions below are grouped by file, and each file calls only
+   functions of the groups above its own. "Control" is the node's process that serves the call. */
 #ifndef WEFT_STUB_H
 #define WEFT_STUB_H
 
@@ -26,9 +27,9 @@ enum {
     VALUE_MAX = 256,
     STATUS_TIMEOUT_S = 2,
     MARGIN_MS = 3000, /* how long the stub waits beyond the timeout, which control enforces itself */
-    /* An ADD tries to connect to control for the timeout divided by one of these: half of the timeout while
-       `weft launch` holds its lock, and otherwise a twelfth (2 s of 25 s). The short wait covers a launch that has
-       just begun, which takes its lock only once the Python interpreter has started. */
+    /* An ADD keeps trying to connect to control for a part of its timeout, and these are the divisors. The ADD tries
+       for half of the timeout while `weft launch` holds its lock, and otherwise for a twelfth (2 s of 25 s). The short
+       wait covers a launch that has just begun, which takes its lock only once the Python interpreter has started. */
     LAUNCHED_SHARE = 2,
     NOT_LAUNCHED_SHARE = 12,
     RETRY_MS = 20,

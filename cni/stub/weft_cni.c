@@ -4,14 +4,16 @@
  *
  * The stub knows nothing of networks. It sends its name, the CNI variables, standard input and the opened network
  * namespace over a Unix socket to control, the node's managing process, and prints the response. It is linked
- * statically and uses only libc and no heap. It may be our only file on the host, and a pod's start waits for it.
+ * statically and uses only libc and no heap, because it may be our only file on the host, and because every pod's
+ * start waits for it.
  *
  * The stub does two things without control. It handles VERSION itself. If control does not respond to a DEL, the stub
  * writes the DEL to disk, one file per container and interface, and reports success. Control runs the DELs in that
  * directory at its start and whenever a file appears.
  *
- * The request, with at most one descriptor attached to its first byte, and the response; numbers are
- * big endian:
+ * The first diagram shows the request, which has at most one descriptor attached to its first byte. The second shows
+ * the response. A leading digit is a field's size in bytes. "length after" is the number of bytes that follow, and
+ * "1 = 1" is the protocol version, which is 1. Numbers are big endian.
  *
  *   +----------------+---------+----------------------------------+----+---------------+
  *   | 4 length after | 1 = 1   | name NUL, NAME=value NUL ...     | NUL| configuration |

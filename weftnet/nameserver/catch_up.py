@@ -6,14 +6,15 @@ topology or has restarted. The request has two digests: one of that peer's entri
 and one of our own entries. The peer responds only with the entries whose digests differ.
 
 Each peer is asked for its own entries, instead of one nearby peer for all entries, for three
-reasons. A peer that has entries certainly knows the channel. No response is larger than the names
-of two nodes. And the method also works after a partition has healed.
+reasons. First, a peer that has entries certainly knows the channel, while a nearby peer may not.
+Second, no response is larger than the entries of the two nodes involved. Third, the method also
+works after a partition has healed.
 
 A message waits until there is a route to its peer. It is never repeated, because the periodic
 gossip repairs a loss.
 
-A node that is rolled back to a release without the channel cannot delete its entries. So this node
-drops the entries of such *legacy peers*.
+A node that is rolled back to a release without the channel can no longer delete the entries that it
+had announced. So this node drops the entries of all peers without the channel (*legacy peers*).
 
 Ref: docs/protocol/dns.md#ipv6.
 """
@@ -35,14 +36,17 @@ from weftnet.nameserver.wire import WIRE6, decode_request, encode_request
 #: sent, so that the tables of neighbours can arrive first.
 PAUSE_S: Final = 0.5
 BATCH: Final = 64
-#: Limit of the bytes of responses in one batch. A full send queue would close the connection.
+#: Maximum total size in bytes of the responses in one batch. The limit keeps the send queue from
+#: filling up, which would close the connection.
 RESPONSE_BYTES_MAX: Final = 2 * 1024 * 1024
 
 
 class CatchUpChannel(NameChannel):
     """The owner of the gossip channel ``WeftNames6``.
 
-    If the node has no IPv6 prefix (``has_prefix``), it sends nothing until its table has an entry.
+    If the node has no IPv6 prefix (``has_prefix`` is false), it sends nothing until its table has
+    an entry.
+
     ``next_hop`` returns None for a peer without a route. Call :meth:`take_unicasts` after each
     ``wake``, and every PAUSE_S while :attr:`has_unicasts` is true.
     """

@@ -11,13 +11,14 @@ The channel differs from Weave Net's in these points:
 - A part that was merged before is recognised by its digest, and is not decoded again. This saves
   work, since all neighbours send the same parts.
 - A message is merged even if its sender's clock is wrong, and the times of its deletions are
-  converted to our clock. :meth:`NameChannel.skews` reports the clocks that Weave Net and earlier
-  releases would not accept.
+  converted to our clock. :meth:`NameChannel.skews` reports the routers whose clocks are so far off
+  that Weave Net and earlier releases would reject their messages.
 - Entries of an unknown router are kept for a minute, since they may arrive before the topology
   update that announces the router.
 - The names of a router that has left stay for ten seconds, because its containers are still
   reachable while its control process restarts. The names of a router that timed out are removed at
-  once. In both cases the names stay for as long as a direct path to the router works.
+  once. In both cases the names stay for as long as a direct path to the router works. That is a UDP
+  path that forwards frames without a connection of the mesh.
 
 Ref: docs/protocol/dns.md#relaying-messages; docs/protocol/mesh.md#gossip.
 """
@@ -152,14 +153,15 @@ class NameChannel:
             self._announce([name])
 
     def rank(self, aliases: Mapping[Name, bool]) -> None:
-        """Mark names of this router as aliases or not, and announce those that have changed."""
+        """Mark each name of this router as an alias or as a primary name; announce the changes."""
         rank = self.table.rank
         self._announce([name for name, alias in aliases.items() if rank(name, is_alias=alias)])
 
     def remove(self, names: Iterable[Name]) -> None:
         """Delete names of this router, and announce the deletions."""
         self._announce([name for name in names if self.table.remove(name, self.now())])
-        # Decode known parts again, so that a router which misses the deletion gets corrected.
+        # Forget the digests of merged parts, so that these parts are decoded again. If a router
+        # misses the deletion and sends its old part, we then notice that and correct the router.
         self._merged.clear()
 
     def take_updates(self) -> tuple[GossipData | None, GossipData | None]:
@@ -182,7 +184,7 @@ class NameChannel:
 
     @property
     def is_settled(self) -> bool:
-        """False while names wait to expire or merge; then call :meth:`topology_changed` again."""
+        """False while names wait to expire or merge. Call :meth:`topology_changed` until True."""
         return not (self._departures.leaving or self._early)
 
     def fell_silent(self, peer: PeerName) -> None:
@@ -226,7 +228,7 @@ class NameChannel:
         """Ignore unicasts, which weaveDNS does not use."""
 
     def on_broadcast(self, source: PeerName, data: bytes, _now: float) -> GossipData | None:
-        """Merge a broadcast and relay it, without entries that its sender may not write."""
+        """Merge a broadcast and relay it. Skip entries of any router but the sender and us."""
         if (message := self._read(data, source, skips_known=False)) is None:
             return None
         timestamp, _, entries = message
@@ -234,8 +236,8 @@ class NameChannel:
         allowed = [entry for entry in entries if entry[0].origin in writers]
         merge = self._merge(self._of_peers(allowed))
         if abs(timestamp - self.now()) > CLOCK_SKEW_MAX_S:
-            # Relay the updates as gossip with our own time. If we relayed the original timestamp,
-            # a Weave Net neighbour would close its connection to us.
+            # The sender's clock is wrong, so relay the updates as gossip with our own time. If we
+            # relayed the original timestamp, a Weave Net neighbour would close its connection.
             self._to_relay.update(merge.updated)
             self._wake()
             return None
@@ -270,8 +272,8 @@ class NameChannel:
     def next_part(self, rng: random.Random) -> GossipData | None:
         """Return the periodic gossip: all of a small table, or the next parts of a large table.
 
-        This router's own part is always included. The rotation may be slow, because updates are
-        sent at once, and periodic gossip only repairs what a router has missed.
+        This router's own part is always included. It does no harm if a full rotation takes long,
+        because updates are sent at once, and periodic gossip only repairs what a router has missed.
         """
         if len(self.table) <= PART_ENTRIES:
             return self.complete()

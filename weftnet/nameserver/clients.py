@@ -19,7 +19,7 @@ from weftnet.linux.routes import route
 from weftnet.linux.rtnetlink import RouteSocket
 
 _CACHE_MAX: Final = 16384
-#: Seconds for which status warns about a client that was refused or limited.
+#: Seconds for which ``weft status`` warns about a client that was refused or reached its quota.
 SHOWN_S: Final = 600.0
 #: Addresses reserved for documentation (RFC 5737, RFC 3849). Only a default route matches them, so
 #: a route lookup for them finds the default route.
@@ -111,8 +111,9 @@ def _is_inside(client: str, own_bridge: str) -> bool:
     """Return whether a response would stay on this host, or leave by a bridge for containers.
 
     The check uses the route of the response, not the interface of the query, so a forged source
-    address gains nothing. A bridge with a default route does not count, because it is the host's
-    uplink. An IPv6 link-local address is refused, because it could be on any link.
+    address gains nothing. If the host's default route leads through a bridge, that bridge is the
+    host's uplink, and does not count as a bridge for containers. An IPv6 link-local address is
+    refused, because it could be on any link.
     """
     if Family.of(client) is Family.IPV6 and ip_address(client).is_link_local:
         return False

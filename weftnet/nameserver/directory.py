@@ -8,6 +8,8 @@ The list of these networks is the client's *scope*. Names come from two sources:
 - The weaveDNS *tables*, whose entries do not name a network. An entry is matched to its endpoint by
   address, peer and container. Entries of Weave Net and of earlier releases have no endpoint.
 
+A *short name* is a name without the node's domain (by default weave.local). It may contain dots.
+
 Ref: docs/protocol/dns.md#scopes.
 """
 
@@ -42,9 +44,9 @@ class Runtime(enum.Enum):
 class Membership(msgspec.Struct, frozen=True):
     """One network that a DNS client is on.
 
-    ``links`` are the container's links, as pairs of an alias and the name that the alias stands
-    for. ``is_ours`` is false for a network of another driver, whose names only the runtime's
-    resolver knows.
+    ``links`` come from Docker's ``--link``. Each is a pair of an alias and the name that the alias
+    stands for. ``is_ours`` is false for a network of another Docker or podman driver, whose names
+    only the runtime's resolver knows.
     """
 
     network: str
@@ -159,8 +161,8 @@ class Directory:
     def lookup_fqdn(self, scope: Scope, name: str) -> list[Name]:
         """Look up a name that was queried with the domain.
 
-        A resolver may have appended the domain to a short name as a search domain. So the entries
-        on the client's own networks come first.
+        The program may have asked for a short name, to which its resolver has appended the domain
+        as a search domain. So the entries on the client's own networks come first.
         """
         own = [
             entry
@@ -176,7 +178,10 @@ class Directory:
         return own + [entry for entry in in_tables if self.is_visible(scope, entry)]
 
     def reverse(self, scope: Scope, address: int) -> list[str]:
-        """Return the runtime's names for an address on an isolated network of the client."""
+        """Return the names that the runtime would give for a reverse lookup of an address.
+
+        This covers only addresses on the client's isolated networks.
+        """
         networks = {member.network for member in scope.networks if member.isolated}
         for _, endpoint in self._at.get(address, ()):
             if endpoint.network in networks:

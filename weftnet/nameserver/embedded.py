@@ -137,8 +137,8 @@ class _RuntimeResolver:
         found: list[int] = []
         with anyio.move_on_after(_LOCAL_S), contextlib.suppress(dns.exception.DNSException):
             for version in sorted(versions):
-                # Docker forwards a query for a name that it does not know. Clear the RD flag, so
-                # that the upstream server does not resolve the name recursively.
+                # Docker forwards a query for a name that it does not know. Clear the flag
+                # "recursion desired", so that the upstream server does not pass the name on.
                 query = dns.message.make_query(name, _TYPES[version], payload=4096, flags=0)
                 found += addresses_in(await self._exchange(server, query.to_wire(), tcp=False))
         return found
@@ -184,10 +184,11 @@ class _RuntimeResolver:
         return sock
 
     def _connect(self, sock: socket.socket, server: str) -> None:
-        """Connect to the resolver's alias port, which the redirection translates to port 53.
+        """Connect to the resolver at ``ALIAS_PORT``, which the redirection translates to port 53.
 
-        A conntrack entry outlives its socket. So our own queries must never have the same addresses
-        and ports as a client's query.
+        Our own queries use another port so that they never have the same addresses and ports as a
+        client's query. A conntrack entry outlives its socket, so one of the two queries would
+        otherwise get the other's translation.
         """
         sock.connect((server, ALIAS_PORT))
 
@@ -231,7 +232,7 @@ class DockersResolver(_RuntimeResolver):
     def _connect(self, sock: socket.socket, server: str) -> None:
         """Connect from another source address, so that the flow differs from any client's.
 
-        The alias port cannot be used, because its translation would pre-empt Docker's own DNAT.
+        ``ALIAS_PORT`` cannot be used, because its translation would pre-empt Docker's own DNAT.
         """
         sock.bind((_OURS[Family.IPV4], 0))
         sock.connect((server, PORT))
@@ -284,7 +285,10 @@ class PodmansResolver(_RuntimeResolver):
         return response
 
     async def _find_server(self) -> str | None:
-        """Return an address of aardvark-dns, or None. Each one serves all of podman's bridges."""
+        """Return an address of aardvark-dns, or None.
+
+        Any of its addresses will do, because each serves the names of all of podman's bridges.
+        """
         if self._server is None and anyio.current_time() >= self._retry_at:
             query = dns.message.make_query(f"_.{PODMAN_DOMAIN}", "A").to_wire()
             for gateway in self._gateways:

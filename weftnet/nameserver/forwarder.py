@@ -4,8 +4,8 @@
 
 One task handles all UDP queries. Each query has its own sockets, so an attacker who wants to spoof
 a response has to guess both the port and the query's id. To keep the latency low, the first
-datagram is sent directly from :meth:`DnsForwarder.begin`. Sockets are closed, and the next one is
-opened, only after the client has its response.
+datagram is sent directly from :meth:`DnsForwarder.begin`. For the same reason, a query's sockets
+are closed only after the client has its response. A socket for the next query is opened then, too.
 
 The host's resolver may in turn use this node as its server. A query for an external name would then
 loop for ever. A query that arrives while an equal one is in flight suggests such a loop, but it may
@@ -46,7 +46,8 @@ PORT: Final = 53
 #: Seconds for which a server that did not respond is tried after all other servers.
 SILENT_S: Final = 30.0
 
-#: Maximum age of a socket that was opened ahead of its query. The host's addresses may change.
+#: Maximum age of a socket that was opened ahead of its query. The age is limited because the
+#: socket's source address is fixed, while the host's addresses may change.
 FRESH_S: Final = 1.0
 
 log = logging.getLogger(__name__)

@@ -134,7 +134,7 @@ class Listeners:
         """Serve DNS on exactly the ``wanted`` addresses, except those that another server has.
 
         ``own`` are the addresses that the node itself has added to the host. They are served even
-        if another server listens on the wildcard address.
+        if another server listens on port 53 of the wildcard address.
         """
         wanted = list(dict.fromkeys(wanted))
         errors: dict[Address, OSError] = {}
@@ -168,7 +168,7 @@ class Listeners:
         self.hosts = {host for host, _ in self.addresses}
 
     def warnings(self) -> Iterator[NodeWarning]:
-        """Yield why DNS is not served on an address, and why port 53 is bound."""
+        """Yield a warning for each address without DNS, and one if port 53 cannot be redirected."""
         yield from self.problems.values()
         if self._refusal:
             yield NodeWarning(
@@ -240,8 +240,8 @@ class Listeners:
     def _apply(self, redirects: list[Redirect]) -> None:
         """Bring the tables up to date. This blocks."""
         if self._tables.apply(redirects) and any(self._is_published.values()):
-            # While our tables were missing, the queries went to a container's published port.
-            # Delete those conntrack entries, or the clients would stay with that container.
+            # While our tables were missing, queries may have gone to a container that publishes
+            # port 53. Delete those conntrack entries, or the clients would stay with it.
             delete_translated_flows(
                 (address for redirect in redirects for address in redirect.addresses), PORT
             )

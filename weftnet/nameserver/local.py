@@ -89,8 +89,8 @@ class LocalNames:
     def __init__(
         self, channels: Sequence[NameChannel], domain: Domain, store: NameStore, host: Host
     ) -> None:
-        #: Emitted with the owners that have changed, and with those of them that are containers
-        #: which another program has attached.
+        #: Emitted with two arguments: the owners that have changed, and those among them that are
+        #: containers which another program has attached.
         self.unmanaged_changed = Signal[[Idents, list[str]]]()
         #: Emitted with the owner whenever a name is registered, even if it has the name already.
         self.registered = Signal[[str]]()
@@ -105,7 +105,7 @@ class LocalNames:
         self._awaiting_names: set[str] = set()
 
     async def sync(self, idents: Idents, exposed: Collection[int], tasks: TaskGroup) -> None:
-        """Update the names from these containers, and from the host's exposed addresses."""
+        """Update the names from these containers, and from the addresses of ``weft expose``."""
         self._exposed = exposed
         idents = None if idents is None else {*idents, EXPOSE}
         attached = {ident: found.addresses for ident, found in self._host.attached(idents).items()}
@@ -168,7 +168,7 @@ class LocalNames:
         """Yield a remark for each name that is invalid, or that other containers have too."""
         for name in dict.fromkeys(names):
             if (full := self._domain.of_container(name)) is None:
-                if not name.endswith("."):  # A full name in another domain is normal; stay silent.
+                if not name.endswith("."):  # A full name in another domain needs no remark.
                     yield f'"{name}" is not registered: it is not a valid DNS name'
             elif others := self._containers_named(full) - {ident}:
                 count = (
@@ -266,8 +266,9 @@ class LocalNames:
         """Return the form that a name has in the table; None if the name is outside the domain.
 
         ``network`` is the isolated network of the name's address, or "". On an isolated network a
-        single label such as ``db`` becomes ``db.NETWORK``. Nodes of earlier releases serve the
-        whole table to every client, so a plain ``db`` would resolve on other networks too.
+        single label such as ``db`` becomes ``db.NETWORK``. The reason is that nodes of earlier
+        releases serve the whole table to every client, so a plain ``db`` would resolve on other
+        networks too.
         """
         if not name.endswith("."):
             return None

@@ -151,7 +151,10 @@ class NamespaceServers:
             space.changed.set()
 
     def leave(self, port: str) -> None:
-        """Remove the attachment with the host interface ``port``; stop a server that has none."""
+        """Remove the attachment with the host interface ``port``.
+
+        If that was the last attachment of its namespace, stop the server there.
+        """
         if (path := self._path_of.pop(port, None)) is not None:
             space = self._by_path[path]
             gone = {*space.records.pop(port).addresses}
@@ -164,8 +167,8 @@ class NamespaceServers:
     def sync_podman(self, containers: Collection[str] | None) -> None:
         """Update the servers of podman's ``containers``; None means all containers.
 
-        A server whose namespace has lost its path is stopped, because its sockets would keep the
-        namespace alive.
+        If the path of a namespace has disappeared, the container has ended. Its server is then
+        stopped, because the server's sockets would keep the namespace alive.
         """
         wanted = {
             each.host_ifname: each
@@ -286,7 +289,7 @@ class NamespaceServers:
             self._count -= 1
 
     async def _follow_bridges(self, netns: Netns, space: _Namespace, bridge: str) -> None:
-        """Serve in front of aardvark-dns whenever the container is on one of podman's bridges."""
+        """Intercept queries to podman's resolver while the container is on a bridge of podman."""
         served: list[str] = []
         with netns.run(partial(LinkEvents, ipv6=True)) as events:
             async with anyio.create_task_group() as tasks, contextlib.AsyncExitStack() as server:

@@ -39,7 +39,7 @@ class OwnedNames(msgspec.Struct):
 
     ``is_attached`` is true for a container that this node has attached; its names end with it.
     ``primary`` is the name that reverse lookups return, or "" if the owner has no such name.
-    ``by_endpoint`` is true if a runtime names each of its interfaces separately.
+    ``by_endpoint`` is true if the runtime gives each of the container's interfaces its own names.
     """
 
     rows: set[Row] = msgspec.field(default_factory=set)
@@ -79,7 +79,7 @@ class NameRegistry:
     # --- names -----------------------------------------------------------------------------------
 
     def name(self, ident: str, hostnames: Iterable[str], addresses: Collection[int]) -> None:
-        """Give an attached container each name at each address. The names may be empty."""
+        """Map each of ``hostnames``, which may be empty, to each of a container's ``addresses``."""
         owned = self._owned.setdefault(ident, OwnedNames())
         owned.is_attached = True
         owned.rows |= {Row(hostname, address) for hostname in hostnames for address in addresses}

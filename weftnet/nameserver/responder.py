@@ -7,7 +7,7 @@ Queries that miss the cache are parsed by dnspython.
 A name has an A or AAAA record for each of its addresses, in round-robin order. A response
 that is too long for a datagram holds as many addresses as fit, and has the TC bit set.
 
-Ref: docs/protocol/dns.md#responses, vectors ``dns_queries.json``.
+Ref: docs/protocol/dns.md#responses, and the test vectors in ``dns_queries.json``.
 """
 
 from __future__ import annotations
@@ -58,7 +58,8 @@ _IN_ADDR: Final = dns.reversename.ipv4_reverse_domain
 _IP6: Final = dns.reversename.ipv6_reverse_domain
 _NIBBLE: Final = re.compile(b"[0-9A-Fa-f]")
 _FAMILY_OF_TYPE: Final = {dns.rdatatype.A: Family.IPV4, dns.rdatatype.AAAA: Family.IPV6}
-#: Types that resolvers query for top-level domains; they never name a container.
+#: Record types that resolvers query for top-level domains. With such a type, a name of one label is
+#: a top-level domain and not a container.
 _ZONE_TYPES: Final = tuple(map(dns.rdatatype.RdataType.make, ("DS", "DNSKEY", "NS", "SOA")))
 
 
@@ -102,7 +103,7 @@ class RotatingResponse:
 
 
 class _Lookup(msgspec.Struct, frozen=True):
-    """The result of a lookup: a response code, and the records in groups of equal rank."""
+    """The result of a lookup: a response code, and the records in groups, the preferred first."""
 
     rcode: dns.rcode.Rcode
     groups: Sequence[list[bytes]] = ()
@@ -221,7 +222,7 @@ class Responder:
         """Look up the entry of a question section; None if it has to be forwarded."""
         name = question.name
         if len(name) == 1 or question.rdtype == dns.rdatatype.DS:
-            return None  # Forward queries for the root, and for records of the parent zone.
+            return None  # Forward queries for the root, and for DS, which the parent zone holds.
         if _is_reverse(name):
             return self._find_reverse(question)
         if len(name) == 2:  # A name of one label is looked up in our domain, and not forwarded.
@@ -257,7 +258,7 @@ class Responder:
         return _Lookup(dns.rcode.NOERROR, groups)
 
     def _addresses(self, found: Sequence[Name]) -> list[list[int]]:
-        """Return the addresses in groups of equal rank, each shuffled."""
+        """Return the addresses in shuffled groups. With ``prefer_local``, ours form the first."""
         ours = {name.addr for name in found if name.origin == self._ipv4.ourself}
         theirs = {name.addr for name in found} - ours
         groups = [sorted(ours), sorted(theirs)] if self._prefer_local else [sorted(ours | theirs)]
@@ -296,10 +297,10 @@ class Responder:
 
 
 class ScopedResponder(Responder):
-    """The responder for clients that are on the networks of one ``scope``.
+    """The responder for clients that are on the same list of networks, which is their ``scope``.
 
-    Besides external names, it also leaves a name to the forwarder if a network of another driver
-    may have that name. The other arguments are those of :class:`Responder`.
+    It leaves external names to the forwarder, and also any name that a network of another Docker
+    or podman driver may have. The other arguments are those of :class:`Responder`.
     """
 
     cache_bytes_max = 64 * 1024
@@ -326,8 +327,9 @@ class ScopedResponder(Responder):
     def set_scope(self, scope: Scope) -> None:
         """Change the scope."""
         self.scope = scope
-        # Only clients of Docker, podman and isolated networks resolve short names with dots. For
-        # other clients, as in Weave Net, a container called example.org does not hide that domain.
+        # A container's name may contain dots. Only clients of Docker, podman and isolated networks
+        # resolve such a name without our domain appended. For other clients, as in Weave Net, a
+        # container called example.org therefore does not hide the real example.org.
         is_named = any(each.isolated for each in scope.networks)
         self._resolves_dotted_names = is_named or scope.runtime is not Runtime.OTHER
         self._flush()
@@ -354,7 +356,7 @@ class ScopedResponder(Responder):
         return response
 
     def match(self, query: bytes) -> Match:
-        """Look up the name of a query as a short name."""
+        """Look up the name of a query as a container's name without our domain."""
         return self._directory.lookup_short_name(self.scope, name_of(query))
 
     def respond_with(self, query: bytes, entries: list[Name], *, tcp: bool) -> bytes:

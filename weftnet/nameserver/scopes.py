@@ -1,8 +1,9 @@
 """This module finds out which networks a DNS client is on, from its source address.
 
 The list of a client's networks is its *scope*, which decides which names the client can resolve
-(:mod:`weftnet.nameserver.directory`). The module also derives the endpoints of this host's
-attachments, one for each network of an attachment.
+(:mod:`weftnet.nameserver.directory`). The module also derives the *endpoints* that this host
+announces to the others. An attachment has one endpoint, with its addresses, on each of its
+networks.
 
 Ref: docs/protocol/dns.md#scopes.
 """
@@ -47,7 +48,10 @@ class DockerEndpoints(Protocol):
         """Return the name that the attachment's runtime has for its network."""
 
     def is_unique(self, record: Attachment) -> bool:
-        """Return whether the attachment belongs to a Docker container that is not a replica."""
+        """Return whether the attachment belongs to a Docker container that is not a replica.
+
+        A replica has a label that allows containers on other hosts to have the same names.
+        """
 
 
 class Scopes:
@@ -128,8 +132,9 @@ class Scopes:
     def _is_absent(self, address: Address) -> bool:
         """Return whether an address is in a custom subnet that only other hosts have.
 
-        On this host the same subnet may belong to a local bridge, so the address does not identify
-        a container of the overlay.
+        A custom subnet is a network's subnet outside the allocation range. On this host the same
+        subnet may belong to a local bridge, so the address does not identify a container of the
+        overlay.
         """
         subnets = () if self.networks is None else self.networks.custom.absent
         return any(address in each for each in subnets)

@@ -186,7 +186,7 @@ class DnsServer:
         return query, (*client, control[0])
 
     def _send_from_queried(self, response: bytes, client: _Client) -> None:
-        """Send a response from the address that was queried, since clients drop any other."""
+        """Send a response from the queried address; clients drop a response from any other."""
         level, kind, received = client[-1]
         source = bytearray(received)
         source[_IFINDEX[level]] = bytes(4)  # Let the route to the client choose the interface.

@@ -410,10 +410,11 @@ class NameService:
                 raise
 
     async def _find_bridged(self, idents: Idents) -> None:
-        """Find the addresses on Docker's bridge of containers that ``weft attach`` has isolated.
+        """Find the addresses that certain containers have on Docker's own bridge.
 
-        Such a container sends its queries from that address, so the server needs the address to
-        find the container's networks.
+        These are the containers that ``weft attach`` has put on an isolated network. They send
+        their queries from their address on Docker's bridge, so the server needs that address to
+        find their networks.
         """
         found: dict[str, dict[Attachment, list[Interface]]] = {}
         for record in self._scopes.records(idents):

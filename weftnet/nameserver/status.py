@@ -10,7 +10,7 @@ import msgspec
 from weftnet.contract.warnings import NodeWarning
 from weftnet.mesh.gossip.dns_wire import Name, State
 
-#: The text of a node that has no address on which it could listen, with the remedy.
+#: The text that status shows if the node has no address to listen on. It includes the remedy.
 NO_ADDRESS: Final = "none; run 'weft expose'"
 
 

@@ -14,7 +14,7 @@ Two more rules avoid the hazards of Weave Net's table (docs/protocol/dns.md#haza
 Reverse lookups should return a container's primary name, but the protocol has no field to mark it.
 So this router keeps the version of a primary name even, and the versions of aliases odd.
 
-Ref: docs/protocol/dns.md#merging-entries, vectors ``dns_gossip.json``.
+Ref: docs/protocol/dns.md#merging-entries, and the test vectors in ``dns_gossip.json``.
 """
 
 from __future__ import annotations
@@ -42,8 +42,9 @@ class MergeResult(msgspec.Struct):
     """The result of merging entries of other routers.
 
     - ``updated`` are the entries that were new or have changed.
-    - ``corrected`` are this router's own entries of which the sender had a wrong state. They
-      include entries that this router has not had since its start, and now marks as deleted.
+    - ``corrected`` are this router's own entries of which the sender had a wrong state. That
+      includes entries from before this router's restart that it no longer has. It now marks those
+      as deleted.
     - ``refused`` is the number of entries that were invalid or did not fit into the table.
     - ``invalid`` is the first entry that was refused as invalid.
     """
@@ -220,11 +221,13 @@ class NameTable:
         elif theirs.version >= ours.version:
             self._put(name, State(theirs.version + 1, ours.tombstone))
         elif theirs.tombstone or not ours.tombstone:
-            return  # Periodic gossip corrects the peer. Only a missed deletion is announced again.
+            # The peer's copy is merely older, and periodic gossip will update it. Announce the
+            # entry again only if the peer has missed its deletion.
+            return
         merge.corrected.append(name)
 
     def forget(self, origins: Collection[int]) -> None:
-        """Drop all entries of some routers. No tombstones are made, since only an origin may."""
+        """Drop all entries of some routers, without tombstones: only an origin may create those."""
         self._drop([name for name, _ in self.entries_of(origins)])
 
     def sweep(self, now: int) -> list[Name]:
@@ -314,5 +317,5 @@ def _folded(name: Name) -> tuple[str, int]:
 
 
 def _sort_key(name: Name) -> tuple[str, int, str, int, str]:
-    """Return the key by which Weave Net sorts its table; the spelling comes last."""
+    """Return the key by which Weave Net sorts its table; the name's letter case breaks ties."""
     return name.hostname.lower(), name.origin, name.container, name.addr, name.hostname
