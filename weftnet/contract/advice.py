@@ -2,7 +2,7 @@
 
 Warnings, ``weft ping`` and the address allocator all use these texts. Such a host is often alive,
 and only its port is closed. Every remedy therefore begins with a check that changes nothing. A
-command that removes the host comes last, after the words "only if", and its danger is named.
+command that removes the host comes last, after the words "only if", together with its danger.
 """
 
 from __future__ import annotations

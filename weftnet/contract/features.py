@@ -3,9 +3,10 @@
 The comment on a feature begins with the first release that has it, and ends with what a node does
 for a peer that lacks it. Weave Net lacks all of them.
 
-The features of the first group are keys of the feature map, which only the two ends of a connection
-exchange. The features of the second group are listed in a peer's record, which gossip spreads to
-all peers (:meth:`weftnet.mesh.interface.Mesh.offer`). Releases before 0.3.0 have no such record.
+The features of the first group are keys of the *feature map*, which the two ends of a connection
+exchange in their handshake. The features of the second group are listed in a peer's *record*, its
+description of itself, which gossip spreads to all peers
+(:meth:`weftnet.mesh.interface.Mesh.offer`). Releases before 0.3.0 have no such record.
 
 Ref: docs/protocol/mesh.md#features, docs/protocol/mesh.md#peer-information.
 """
@@ -28,8 +29,8 @@ class Feature(enum.StrEnum):
     IPV6 = "WeftIPv6"
     #: 0.4.0. The peer renews keys. Without it, a connection keeps its first keys.
     KEY_RENEWAL = "WeftKeyRenewal"
-    #: 0.4.0. The peer suppresses second copies of floods. Without it, old and new routes do not
-    #: overlap, so a change of routes may lose frames.
+    #: 0.4.0. The peer suppresses duplicates of flooded frames. Without it, a node cannot use the
+    #: old and the new routes at the same time, so a change of routes may lose frames.
     OVERLAP = "WeftOverlap"
     #: 0.4.0. The peer sends each change of its topology to all its neighbours. Without it, a node
     #: that receives such a change forwards the change to the peer's other neighbours too.
@@ -53,8 +54,8 @@ class Feature(enum.StrEnum):
     #: only to the peers concerned. Without it, ARP requests and neighbour solicitations for the
     #: peer's addresses are flooded, and all multicast is flooded too.
     FLOODS = "WeftFloods"
-    #: 0.4.0. The peer forwards gossip around a stalled relay. Without it, the peer takes no part in
-    #: detours.
+    #: 0.4.0. The peer forwards gossip around a relay that has stalled (a *detour*). Without it, the
+    #: peer takes no part in detours.
     DETOURS = "WeftDetours"
     #: 0.4.0. The peer's router answers pings. Without it, ``weft ping`` expects no reply.
     PING = "WeftPing"
@@ -66,14 +67,17 @@ class Feature(enum.StrEnum):
     #: 0.4.0. The peer does not filter bridged frames, so every node warns that it breaks isolation.
     #: Without it, there is no such warning.
     UNFILTERED = "WeftUnfiltered"
-    #: 0.4.0. The peer respects the Leases of pods' addresses. Without it, each leased address is
-    #: also claimed through the ring.
+    #: 0.4.0. The peer allocates no address that a Kubernetes Lease assigns to a pod. Without it, a
+    #: node also claims each leased address from the address's owner in the IPAM ring.
     LEASES = "WeftLeases"
-    #: 0.4.0. The peer's network policy follows withdrawals of addresses. Without it, a new pod
-    #: waits for the peer's confirmation, and the host's addresses are broadcast.
+    #: 0.4.0. The peer's network policy understands gossip that a pod has released its address.
+    #: Without it, a new pod starts only after the peer has confirmed the pod's address, and nodes
+    #: also broadcast their hosts' addresses.
     WITHDRAWALS = "WeftWithdrawals"
-    #: 0.5.0. The peer knows custom subnets. Without it, the node warns while a network has one.
+    #: 0.5.0. The peer knows custom subnets, which lie outside the allocation range or the IPv6
+    #: prefix. Without it, the node warns while any named network has such a subnet.
     CUSTOM_SUBNETS = "WeftSubnets"
-    #: 0.5.0. The peer relays requests to join. Without it, the peer's tokens stay valid after a
-    #: revocation, so the response to a revocation names the peer if it is an admin.
+    #: 0.5.0. The peer relays requests to join. Without it, the join tokens that the peer has issued
+    #: stay valid after a host is revoked, so the response to a revocation names the peer if it is
+    #: an admin.
     JOIN = "WeftJoin"

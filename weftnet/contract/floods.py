@@ -15,7 +15,8 @@ from typing import Final
 #: The destination MAC of directed frames. If the router captures a frame for this address from the
 #: bridge, it only learns the frame's source MAC, and does not forward the frame.
 DIRECTED_MAC: Final = b"\x03weft\0"
-#: Maximum number of multicast groups in a peer's record. A peer with more asks for all multicast.
+#: Maximum number of multicast groups that a peer lists in its gossiped record. A peer that listens
+#: to more groups asks for all multicast instead.
 GROUPS_MAX: Final = 256
 _IPV4_MAX: Final = 0xFFFFFFFF
 

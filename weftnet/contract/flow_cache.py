@@ -11,10 +11,10 @@ from typing import Any, Final
 from weftnet.contract.ipc import RouterReport
 
 #: Number of bytes that a container must send before the cache is attached to its bridge port. Only
-#: then does the port appear in the report. The ARP, neighbour discovery and multicast reports of a
-#: new interface amount to fewer bytes.
+#: then does the port appear in the report. An idle container stays below this number, although a
+#: new interface sends ARP, neighbour discovery and multicast reports.
 BUSY_BYTES: Final = 4096
-#: Maximum number of refused ports for which a summary gives the reason.
+#: Maximum number of bridge ports for which a summary says why their flows are not cached.
 _PORTS_NAMED: Final = 3
 
 

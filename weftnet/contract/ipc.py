@@ -61,11 +61,12 @@ class PeerSpec(msgspec.Struct, frozen=True, tag=False, gc=False):
 class PathGrant(msgspec.Struct, frozen=True, tag=False):
     """The conditions under which control has agreed to a direct path or a connection.
 
-    The router only stores the grant, and reports it to the next control process after a restart.
+    The router only stores the grant. If control restarts, the router reports the grant to the new
+    process, which can then check whether the path or connection is still allowed.
 
     ``proof`` is a salted hash of this node's name and its password. If ``peer_key``, the peer's
-    host key, is set, the hash covers this node's name and its host key instead. ``to_owner`` is
-    true if the peer owned addresses at the time of the grant.
+    host key, is set, this node's own host key takes the place of the password in the hash.
+    ``to_owner`` is true if the peer owned a part of the IPAM ring at the time of the grant.
     """
 
     salt: bytes
@@ -87,14 +88,16 @@ class ConnectionSpec(msgspec.Struct, frozen=True, tag=False):
     - ``source``: our own address that the neighbour dialled, or that we dialled from; "" for any.
       Datagrams leave from this address, since firewalls and NAT on the path may let nothing else
       through. The router stops using the address when the host's routes change.
-    - ``remote``: the neighbour's address on the TCP connection. An earlier release sends "".
+    - ``remote``: the neighbour's address on the TCP connection. A control process of an earlier
+      release sends "".
 
     Identity and progress:
 
     - ``uid``: the connection UID in heartbeats.
     - ``outbound``: True if this node dialled.
     - ``conn``: control's number for the mesh connection. A different number means a different
-      connection with its own state. 0 is a static link, which is used at once, without heartbeats.
+      connection with its own state. 0 is a link from a peers file, which is used at once, without
+      heartbeats.
     - ``heard_us``: the neighbour has confirmed over TCP that it received one of our heartbeats.
     - ``established``, ``acked``: the previous router process had established the connection, and
       had acknowledged one of the neighbour's heartbeats. These two fields preserve the progress of
@@ -106,7 +109,7 @@ class ConnectionSpec(msgspec.Struct, frozen=True, tag=False):
       packet in bytes. With 0, the router finds the MTU itself.
     - ``stack_frag``: the underlay is known to pass IP fragments.
     - ``bridge_loses``: the neighbour is a Weave Net router, whose bridge drops packets that are too
-      long and sends no error. ``bridge_mtu`` is that bridge's likely MTU, or 0 for no limit.
+      long without an ICMP error. ``bridge_mtu`` is that bridge's likely MTU, or 0 for no limit.
 
     Fast path:
 
@@ -121,12 +124,12 @@ class ConnectionSpec(msgspec.Struct, frozen=True, tag=False):
       "aes-256-gcm".
     - ``key``: the cipher's key of 32 bytes, or empty without encryption. ``repr`` does not show it.
       The router reads the key only when the connection begins. After the first key renewal, control
-      replaces the key by random bytes.
+      overwrites this field with random bytes, since the first key is no longer needed.
     - ``renews_keys``: the neighbour renews keys.
     - ``trusted``: the trusted subnets, if they are the reason why a network with a password leaves
       these datagrams unencrypted. The connection must not use any address outside these subnets.
-    - ``grant``: see :class:`PathGrant`. An earlier release sends None, and the router then retains
-      the connection only briefly after it has lost control.
+    - ``grant``: see :class:`PathGrant`. A control process of an earlier release sends None. If that
+      process then goes down, the router keeps using the connection only briefly.
 
     Other capabilities:
 
@@ -184,7 +187,7 @@ class UnicastRoute(msgspec.Struct, frozen=True, tag=False, gc=False, omit_defaul
 
     dst: NameBytes
     via: NameBytes
-    #: The connection to ``via`` is silent, but there is no other route.
+    #: The neighbour ``via`` does not answer echo requests, but there is no other route.
     last_resort: bool = False
 
 
@@ -208,7 +211,7 @@ class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
     - ``cut``: the neighbours whose connection was aborted rather than closed. Their routers may
       still be running, even if there is no new connection yet.
     - ``young``: control has only just started. The router then treats every neighbour that the
-      snapshot does not name as if it were in ``cut``.
+      snapshot does not name as if it were in ``cut``, and so keeps its connection for a while.
     - ``fast_path_off_reason``: why the fast path is off for all neighbours; "" if it is on.
     - ``paths``: control negotiates direct paths. In a network with a password, a path may be
       unencrypted only between addresses of the subnets in ``trusted``.
@@ -273,7 +276,7 @@ class PathVerdicts(msgspec.Struct, frozen=True, tag="path verdicts"):
     - ``kept``: the peers whose paths stay open.
     - ``ended``: the peers whose paths must close, each with the reason. It may also name retained
       connections, which the router still uses although their TCP connection is gone.
-    - ``held``: the peers that other routers reach over a retained connection. The router keeps its
+    - ``held``: the peers that other routers reach over a retained connection. This router keeps its
       routes to these peers.
 
     ``kept`` and ``held`` apply until the next such message, or until the control link is reopened.
@@ -374,7 +377,7 @@ class RouterHello(msgspec.Struct, frozen=True, tag="hello"):
     #: The router knows :class:`PathVerdicts`.
     verdicts: bool = False
     streams: bool = False
-    #: The router reports which connections are silent, and when they respond again.
+    #: The router reports when a neighbour stops answering echo requests, and when it answers again.
     echoes: bool = False
 
 
@@ -495,10 +498,11 @@ class GroupListeners(msgspec.Struct, frozen=True, tag="listeners"):
 
 
 class AddressesClaimed(msgspec.Struct, frozen=True, tag="claimed"):
-    """An event: the router has seen addresses of this node's space with unexpected MAC addresses.
+    """An event: the router has seen this node's IP addresses in use with unexpected MAC addresses.
 
-    The expected MAC address is the one that is derived from the IP address (see
-    docs/protocol/floods.md#mac-addresses). The addresses are IPv4, as integers.
+    The event covers the addresses in this node's parts of the IPAM ring. The expected MAC address
+    is the one that is derived from the IP address (see docs/protocol/floods.md#mac-addresses). The
+    addresses are IPv4, as integers.
     """
 
     ring_addresses: tuple[_Uint32, ...] = msgspec.field(name="numbers")
@@ -582,12 +586,12 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
     #: For a direct path: the peer's datagrams arrive through a NAT.
     nat: bool = False
     #: True if ``rtt_us`` was measured by echoes, and so equals the round-trip time of frames. If
-    #: false, ``rtt_us`` includes the event loops of both ends. On a connection, it then also
-    #: includes an acknowledgement over TCP.
+    #: false, ``rtt_us`` includes delays in the event loops of both ends. On a connection, it then
+    #: also includes the time for an acknowledgement over TCP.
     echoes: bool = False
-    #: ``silent``: the sleeve is avoided now because echoes go unanswered, rather than as lossy.
-    #: ``silences`` counts how often the sleeve or VXLAN was given up in total, and ``flaps`` counts
-    #: the recent cases.
+    #: ``silent``: frames avoid the sleeve now because its echoes go unanswered (not because it is
+    #: lossy). ``silences`` counts how often frames have had to avoid the sleeve or VXLAN so far,
+    #: and ``flaps`` counts only the recent cases.
     silent: bool = False
     silences: int = 0
     flaps: int = 0

@@ -39,8 +39,8 @@ class MemberRole(StrEnum):
     WAITING = "waiting"
     #: A peer or an owner of addresses that has no key. Such a host prevents locking the network.
     KEYLESS = "keyless"
-    #: A former member: the admin that admitted it was removed, or it joined with a token that a
-    #: revocation had already invalidated.
+    #: A former member that was not revoked itself. Either the admin that admitted it was removed,
+    #: or it joined with a token that a revocation had already invalidated.
     LAPSED = "lapsed"
     REVOKED = "revoked"
 
@@ -113,7 +113,8 @@ class Invite(msgspec.Struct, frozen=True, rename="pascal"):
 
     ``options`` are the options of ``weft launch`` that all hosts must share. ``root_key_file`` is
     set if the request for this token has created the network's root key. ``needs_password`` is true
-    if the new host, without the password, would reach only the hosts that have keys.
+    if the network still admits hosts by password. Without the password, the new host would then
+    reach only the hosts that have keys.
     """
 
     token: str
@@ -154,8 +155,8 @@ class ChangeOutcome(msgspec.Struct, frozen=True, rename="pascal"):
 
     - ``hosts``: the hosts that the change is about.
     - ``unconfirmed``: the hosts that did not confirm the change.
-    - ``owners``: the peer names of revoked hosts that still own addresses.
-    - ``old_admins``: the admins of release 0.4, whose tokens stay valid after a revocation.
+    - ``owners``: the peer names of revoked hosts that still own parts of the IPAM ring.
+    - ``old_admins``: the admins of release 0.4, whose join tokens stay valid after a revocation.
     - ``write_error``: why this host could not store the change. The host enforces it nevertheless.
     - ``unchanged``: the ``hosts`` that were already revoked, or were already no longer admins.
     - ``connected``: the ``owners`` that were reachable until the change.

@@ -1,4 +1,4 @@
-"""Describes networks by name to container runtimes, the packet filter, DNS and the API.
+"""Defines the records of *networks by name* for container runtimes, packet filter, DNS and API.
 
 A network by name is a subnet that has the same name on all hosts. Subnets and gateways are given in
 their IPv4 form, and the address plan derives the IPv6 form from them. An interface belongs to the
@@ -40,7 +40,8 @@ class NetworkRequest(msgspec.Struct, frozen=True):
     network that an earlier release or Weave Net has created. ``subnet6`` is a custom IPv6 subnet.
 
     A ``subnet`` outside the allocation range creates a network only if ``allows_custom`` is true.
-    The reason is that CNI configurations with such subnets have never been isolated.
+    CNI configurations with such subnets have never been isolated, and creating a network for them
+    would change that.
     """
 
     name: str
@@ -58,17 +59,19 @@ class NamedNetwork(msgspec.Struct, frozen=True):
 
     - ``isolated``: whether the packet filter separates the network from others. Networks that are
       not isolated may share addresses.
-    - ``gateway_held``: a container or an exposed host has the address ``gateway``, and routes for
-      all hosts. If false, each host responds to its own containers at that address.
-    - ``foreign_addresses``: the addresses in the subnet whose interfaces are on no isolated
-      network. These interfaces are not members of this network.
-    - ``foreign_ranges``: the first and last address of each part of the subnet that no host of the
-      network is known to own. Members exchange no packets with these ranges, because another
-      network may have the same subnet on the far side of a partition. The tuple is empty on a host
-      that has no members of the network.
+    - ``gateway_held``: a container or an exposed host has the address ``gateway``, and is the
+      gateway for the containers of all hosts. If false, each host is the gateway of its own
+      containers, and responds to them at that address.
+    - ``foreign_addresses``: the addresses that lie in the subnet but are not members of this
+      network, because their interfaces belong to no isolated network.
+    - ``foreign_ranges``: the first and last address of each part of the subnet whose owner in the
+      IPAM ring is not known to have this network. Members exchange no packets with these ranges,
+      because another network may have the same subnet on the far side of a partition. The tuple is
+      empty on a host that has no members of the network.
     - ``hosts``: the peer names of the hosts that have the network.
     - ``conflict``: why the network accepts no new containers, or "".
-    - ``slot``, ``subnet6``: see :mod:`weftnet.base.custom_subnets`.
+    - ``slot``, ``subnet6``: for a custom subnet, the block of the allocation range that represents
+      it in the IPAM ring, and its IPv6 subnet; see :mod:`weftnet.base.custom_subnets`.
     """
 
     name: str

@@ -24,9 +24,9 @@ STREAM_REQUEST: Final = 32
 STREAM_TICKET: Final = 33
 STREAM_LEAVE: Final = 34
 STREAM_RETIRE: Final = 35
-#: The overlay name that reports show for a stream. Messages with this name are not sent to the
-#: neighbour. They report the state of a connection's stream to control, which replaces a lost
-#: stream but not a closed one.
+#: The overlay name that reports show for a stream. The router also uses this name for messages that
+#: report the state of a connection's stream to its own control process; these are not sent to the
+#: neighbour. Control replaces a lost stream, but not a closed one.
 TCP: Final = "tcp"
 STREAM_OPEN: Final = 0
 STREAM_CLOSED: Final = 1
@@ -47,10 +47,10 @@ FAST_RETRY_S: Final = (1.0, 30.0)
 #: The MTU of Weave Net's bridge and containers with the fast datapath, unless WEAVE_MTU is set.
 WEAVE_NET_MTU: Final = 1376
 
-#: This name takes the place of an overlay name in messages about echoes (docs/protocol/echoes.md).
-#: They pass only between a router and its own control process, and earlier releases ignore them.
-#: In a message to control, the kind is a :class:`LinkState`. In a message to the router, the kind
-#: is :data:`SUSPECT`.
+#: This name takes the place of an overlay name in messages about *echoes*, the probes that detect a
+#: dead link (docs/protocol/echoes.md). These messages pass only between a router and its own
+#: control process, and earlier releases ignore them. In a message to control, the kind is a
+#: :class:`LinkState`. In a message to the router, the kind is :data:`SUSPECT`.
 ECHO: Final = "WeftEcho"
 #: Another router has found the neighbour silent.
 SUSPECT: Final = 16
@@ -63,7 +63,7 @@ class LinkState(enum.IntEnum):
     UNKNOWN = 0
     ALIVE = 1
     SILENT = 2
-    #: The link responds again, but its hold-down time is not over.
+    #: The link responds again, but is kept out of use until its hold-down time is over.
     HELD = 3
 
     @property

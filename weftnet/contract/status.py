@@ -127,7 +127,7 @@ class ConnectionRecord(_Record, frozen=True):
     ack_ms: float | None = None
     #: Messages are encrypted and datagrams are not, since both ends trust the other's subnet.
     trusted: bool | None = None
-    #: For a target: the name of the only peer that other peers know at its IP address.
+    #: For a target: the peer that the topology shows at its IP address, if there is exactly one.
     likely_name: str | None = None
     #: Why ``--trusted-subnets`` does not apply to the connection, on a node that has the option.
     not_trusted: str | None = None
@@ -180,7 +180,7 @@ class DirectPath(_Record, frozen=True):
 
 
 class RouteKind(enum.StrEnum):
-    """How frames reach a peer. ``IDLE`` means that they would be relayed, but there are none."""
+    """How frames reach a peer. ``IDLE`` means that no frames flow now, and any would be relayed."""
 
     CONNECTION = "connection"
     DIRECT = "direct"

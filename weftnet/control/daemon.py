@@ -102,13 +102,14 @@ async def _run(options: ControlOptions, kind: MakeControl) -> None:
                 control.reload()
                 notifier.ready(_status(control))
             notifier.stopping()
-            # Record the stop now, because a slow shutdown may end with SIGKILL.
+            # Record now that the stop is intended, because a slow shutdown may end with SIGKILL.
             control.restarts.control_stops()
             for part in parts:
                 if part.stop is not None:
                     await part.stop()
             tasks.cancel_scope.cancel()
-        # If the router is gone, the whole node is stopping: weft launch stops the router first.
+        # If the router is gone, the whole node is stopping, since weft launch stops the router
+        # first. Only in that case, delete the conntrack entries of the node's port.
         if control.link.core.ready is None:
             await run_in_thread(delete_flows, options.port)
         control.stopped()

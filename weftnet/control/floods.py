@@ -7,8 +7,9 @@ gossiped records. The router gets only the entries that have changed. Most chang
 affect only the counts of free addresses, and cause no work here.
 
 A peer's record lists the multicast groups that its host listens to. Every change of a record is
-broadcast, and any container can cause a change, so changes are rate-limited. The record may
-therefore list more groups than the host listens to, or ask for all multicast. It never lists fewer.
+broadcast, and any container can cause a change, so changes are rate-limited. To stay within the
+limit, the record may list more groups than the host listens to, or ask for all multicast. It never
+lists fewer groups.
 
 The router learns the groups by IGMP and MLD snooping. However, a listener whose firewall drops
 queries sends a report only when it joins a group. A new router has missed that report, and a
@@ -17,7 +18,8 @@ reads the kernel's group lists in the containers' namespaces. It does so before 
 the host's groups, and before it removes a group from the record.
 
 The gossip channel ``WeftFloods`` has one message, a unicast from the donor of an address range to
-the range's new owner. The message lists the parts of the range that nobody has ever used. Each part
+the range's new owner. The message lists the parts of the range that nobody has ever used, since
+containers with such addresses need no announcement (:mod:`weftnet.control.mac_history`). Each part
 is given as its first and last address, in 32 bits each, big-endian.
 
 Ref: docs/protocol/floods.md#messages, docs/protocol/floods.md#groups-in-the-kernel.
@@ -86,7 +88,7 @@ _V = TypeVar("_V")
 #: with the format number of the peer's list.
 Lists = Mapping[tuple[int, int], frozenset[int]]
 
-#: Number of address requests that all nodes together may flood per second.
+#: Number of ARP requests and neighbour solicitations that all nodes together may flood per second.
 FLOODS_PER_S: Final = 4000
 #: Lower bound for one node's share of that rate.
 FLOODS_PER_S_MIN: Final = 2
@@ -307,7 +309,10 @@ class Receivers:
         self._peers = peers
 
     def set_lists(self, lists: Lists) -> None:
-        """Update the table from the lists of ``WeftOutside``. The mapping is kept, not copied."""
+        """Update the table from the peers' lists of addresses that they use but do not own.
+
+        The lists come from the gossip channel ``WeftOutside``. The mapping is kept, not copied.
+        """
         self._compare(self._lists, lists, _of_list)
         self._lists = lists
 
@@ -505,7 +510,8 @@ class FloodService:
             snoops=not self._why_not_snooping(),
         )
         if self._ipam is None:
-            # Without IPAM, no address has a known host, so a rate limit would hit all requests.
+            # Without IPAM, the host of no address is known, so every ARP request must be flooded.
+            # Set no rate limit, since it would apply to all of them.
             return settings
         start, end = cidr_of(self._ipam.universe).range
         prefix = self._plan.prefix
@@ -542,8 +548,8 @@ class FloodService:
             "the bridge is joined to a LAN": self._has_lan(),
             "another policy controller may drop IGMP and MLD": self._options.expect_npc,
             "the network has old routers": self._has_old_peers,
-            # In that case the packet filter keeps the multicast reports of isolated networks from
-            # reaching the router.
+            # With IPv6 in a user namespace, the packet filter keeps the multicast reports of
+            # isolated networks from reaching the router.
             "it has IPv6 in a user namespace": self._plan.prefix and in_user_namespace(),
         }
         return next((reason for reason, applies in reasons.items() if applies), "")

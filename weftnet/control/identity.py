@@ -9,10 +9,10 @@ The node takes the first of these names that exists:
 4. A random name, which is then stored.
 
 Weave Net derives the name from the host's machine IDs, but cloned hosts share these IDs. Weftnet
-therefore derives a name only on a host that replaces a Weave Net router and has been rebooted
-since, so that the bridge is gone. That host needs its old name, because the other peers have
-recorded its addresses under that name. The derived name is the first 6 bytes of this hash, which
-covers the unmodified contents of both files:
+therefore derives a name in only one case: the node replaces a Weave Net router, and a reboot has
+removed that router's bridge. The node then needs the router's name, because the other peers have
+recorded the host's addresses under that name. The derived name is the first 6 bytes of this hash,
+which covers the unmodified contents of both files:
 
     SHA-256( "9oBJ0Jmip-" | machine-id file | product UUID file )
 
@@ -119,7 +119,8 @@ def assign_name(
 ) -> PeerName:
     """Choose the name of this host and store it; ``given`` is the user's ``--name``.
 
-    ``fresh`` makes a name for a host that has none. After Weave Net it is :func:`weave_name`.
+    ``fresh`` makes a name for a host that has none. If the node replaces a Weave Net router,
+    ``fresh`` is :func:`weave_name`.
 
     Raises:
         ConfigError: ``fresh`` raises it; ``given`` is a multicast address and was not this host's
@@ -144,8 +145,8 @@ def choose_name(
 ) -> PeerName:
     """Return the first available name, in the order given at the top of this module.
 
-    ``fresh`` makes a name if there is none. A bridge cannot have a multicast MAC address. If the
-    stored name has the multicast bit, it therefore matches the bridge when its other bits do.
+    ``fresh`` makes a name if there is none. A stored name may have the multicast bit, which a
+    bridge's MAC address cannot have. If the two differ only in that bit, the stored name is used.
     """
     if given is not None:
         return given

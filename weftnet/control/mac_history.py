@@ -1,14 +1,16 @@
 """Maintains the history of which MAC addresses this node's IP addresses were used with.
 
 A container normally gets a MAC address that is *derived* from its IP address. In a large network,
-the node need not announce a new container if the IP address was never used, or was last used with
-the derived MAC address. The history records these addresses. This module updates the history when
-the IPAM ring changes. When the node donates addresses, it sends the unused ones to the new owner.
+the node need not announce a new container by gratuitous ARP if no neighbour cache can have another
+MAC address for its IP address. That is so if the IP address was never used, or was last used with
+the derived MAC address. The history records these IP addresses, and this module updates it when the
+IPAM ring changes. When the node donates a range, it tells the new owner which addresses of the
+range were never used.
 
 A clean stop stores the history, together with a hash of this peer's entries in the ring. Every
-allocation raises the version of such an entry. The stored history is therefore discarded if another
-run has allocated addresses since. That run may have crashed, or may have been of a release that
-gives containers random MAC addresses.
+allocation raises the version of such an entry, and so changes the hash. The stored history is
+therefore discarded if another run has allocated addresses since without storing its own history.
+Such a run may have crashed, or may have been of a release that gives containers random MACs.
 
 Ref: docs/protocol/floods.md#mac-addresses.
 """
@@ -73,7 +75,7 @@ class HistoryKeeper(UnicastOnly):
             self._store.set_setting(_SETTING, msgspec.json.encode(stored).decode())
 
     def _set_owned(self, ranges: list[Range]) -> None:
-        """Record the ranges that this peer owns, and send donated unused ranges to their owners."""
+        """Record the ranges that this peer owns; notify new owners of never-used addresses."""
         if not (lost := RangeSet(self._macs.set_owned(ranges))):
             return
         by_owner: defaultdict[int, list[Range]] = defaultdict(list)

@@ -6,8 +6,8 @@ and restores the allocator with the addresses that it found in use. Each subsyst
 tasks. The finished subsystems go into one :class:`~weftnet.control.subsystems.Subsystems`
 record, from which the API gets its services and views.
 
-A subsystem receives all its dependencies in its constructor. It calls the subsystems that were made
-before it directly. To reach a subsystem that is made later, it uses either a signal, or a method of
+A subsystem receives all its dependencies in its constructor. It may call earlier subsystems
+directly. To reach a subsystem that is made later, it uses either a signal, or a method of
 :class:`MeshControl` that it is given as a callback.
 
 Ref: docs/internals/architecture.md#patterns.
@@ -129,8 +129,8 @@ class MeshControl(Control):
         self.plan, self.mesh, self._store, self._resources = plan, mesh, store, resources
         self._parts: list[tuple[Stage, ControlPart]] = []
         self._router_ready = Signal[[]]()
-        # The allocator may look up a container's name while it restores its state, which is before
-        # the networks are made.
+        # Set the attribute now. The allocator may read it to look up a container's name while it
+        # restores its state, which is before the network service is made.
         self.networks: NetworkService | None = None
 
         self._add_task(Stage.WATCHERS, ControlPart(store.keep_writable))
@@ -411,14 +411,15 @@ class MeshControl(Control):
 
         def list_networks() -> None:
             host.addresses.set_networks(networks.own())
-            # A subnet that is open on this host stays open here, even if other hosts isolate it.
+            # If this host's own network on a subnet is not isolated, the subnet is not isolated
+            # here, even if other hosts isolate it.
             own = {each.subnet for each in networks.own()}
             others = [each for each in networks.networks() if each.subnet not in own]
             host.set_networks(networks.enforced(), others, closed.addresses, networks.custom.absent)
 
         registry.changed.connect(attachment_changed)
-        # Connect this signal last. It fires whenever a peer's record changes, and each feature that
-        # a subsystem offers changes this node's own record.
+        # Connect this signal only after all subsystems are made. It fires whenever a peer's record
+        # changes, including this node's own record each time a subsystem offers a feature.
         self.mesh.signals.directory_changed.connect(networks.peers_changed)
         networks.announce_filter(host.can_isolate())
         host.filter_changed.connect(lambda: networks.announce_filter(host.can_isolate()))
@@ -497,7 +498,7 @@ class MeshControl(Control):
         await anyio.lowlevel.checkpoint_if_cancelled()
 
     def _is_duplicate(self, record: Attachment, was_duplicate: bool) -> bool:  # noqa: ARG002
-        """Return whether a port has a duplicate address. Only a pod's node checks."""
+        """Return whether another host uses an attachment's address. Only a pod's node checks."""
         return False
 
     def _mesh_part(self) -> ControlPart:
@@ -524,10 +525,10 @@ class MeshControl(Control):
         return await gateway_use(self.containers.attachments, self.options.bridge, ring_address)
 
     def _router_answers(self) -> bool:
-        """Return whether the router itself shows senders which host a silent container is on.
+        """Return whether the router tells peers by itself that a silent container is on this host.
 
-        The router does that by reverse ARP while it limits floods. It cannot do so while a
-        neighbour runs Weave Net, whose floods may bypass the router.
+        The router does that by reverse ARP, but only while it limits floods. It cannot do so while
+        a neighbour runs Weave Net, whose floods may bypass the router.
         """
         neighbours = self.link.core.snapshot.connections
         return self._floods.is_active and not any(each.bridge_loses for each in neighbours)
@@ -625,7 +626,8 @@ def cni_problem(router_ready: bool, ipam: IpamService | None, mesh: Mesh) -> Cni
     if not router_ready:
         return CniProblem(CniCode.UNAVAILABLE, "the router is not ready", is_grave=True)
     peers = len(mesh.peers)
-    # A silent connection counts too, so a healthy node stays ready if its only neighbour stops.
+    # A connection whose echoes go unanswered counts too, so that a healthy node stays ready if its
+    # only neighbour stops.
     connected = any(one.state == "established" or one.is_silent for one in mesh.connections())
     if peers > 1 and not connected:
         return CniProblem(CniCode.LIMITED, f"none of the {peers - 1} other peers is connected")

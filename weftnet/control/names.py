@@ -72,7 +72,7 @@ class Containers:
     def announce(
         self, idents: Idents, names: ShortNames, ended: Collection[str]
     ) -> dict[tuple[str, int], str]:
-        """Announce the endpoints of the containers in ``idents``, except those in ``ended``.
+        """Announce the names and addresses of the containers in ``idents``, except ``ended``.
 
         Return a map from container and address to the network's name, for isolated networks only.
         """
@@ -83,7 +83,8 @@ class Containers:
             if record.bridge != self._bridge or not record.mac or record.container in ended:
                 continue
             for endpoint in self._scopes.endpoints(record):
-                # With weft dns-add and dns-remove, an interface's addresses can differ in names.
+                # After weft dns-add or dns-remove, the addresses of one interface may have
+                # different names, so group the addresses by their names.
                 by_names: dict[tuple[str, ...], list[Interface]] = {}
                 network = networks.get(endpoint.network)
                 for address in endpoint.addresses:
@@ -189,7 +190,7 @@ def _follow_containers(containers: ContainerService, changed: Callable[[Idents],
 def watch_unmanaged(
     names: LocalNames, liveness: ContainerLiveness, sockets: list[Path]
 ) -> Watches[str]:
-    """Watch the containers that other programs have attached, and drop their names at their end."""
+    """Watch the containers that other programs have attached, and drop their names on exit."""
 
     async def forget(verdict: LivenessVerdict[str]) -> bool:
         await names.forget(verdict.key)

@@ -50,7 +50,8 @@ _FILE_LEN_MAX: Final = 2 * _LENGTH_MAX
 #: A shorter password counts as guessable. One handshake lets an attacker test guesses offline, at
 #: the speed of SHA-256.
 _STRONG_LEN: Final = 20
-#: Minimum number of distinct three-character substrings that do not occur in ``_SEQUENCES``.
+#: Minimum number of distinct three-character substrings in a password that is not guessable. Those
+#: that occur in ``_SEQUENCES`` are not counted.
 _TRIPLES_MIN: Final = 12
 _SEQUENCES: Final = "abcdefghijklmnopqrstuvwxyz 01234567890 qwertyuiopasdfghjklzxcvbnm"
 GENERATOR: Final = "openssl rand -base64 32"

@@ -90,8 +90,8 @@ async def remove(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
 def _remove_flow_filters(bridge: str) -> list[str]:
     """Remove the flow cache's filters that a killed router has left on uplinks and bridge ports.
 
-    The ports need this because they may be kept. If the router of another bridge is running, it
-    attaches the filters of its uplinks again.
+    The ports are included because a removal may leave them on the host. If the router of another
+    bridge is running, it attaches the filters of its uplinks again.
     """
     with netlink("remove filters of", bridge) as ip:
         found = find_link(ip, bridge)
@@ -118,8 +118,8 @@ def _remove_links(bridge: str, keep: Keep) -> list[str]:
             if (link := find_link(ip, name)) is not None:
                 remove_link(ip, link)
                 removed.append(name)
-    # Remove the networks' addresses from the bridge. If the bridge stays, Weave Net would mistake
-    # them for exposed addresses.
+    # Remove the addresses that the bridge has in named networks. If the bridge stays, Weave Net
+    # would mistake them for exposed addresses.
     network_addresses.remove(bridge, network_addresses.read(bridge))
     network_addresses.remove_stale_labels()
     for port in _vxlan_ports(removed):

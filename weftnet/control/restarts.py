@@ -8,9 +8,9 @@ systemd's ``$SERVICE_RESULT``, ``$EXIT_CODE`` and ``$EXIT_STATUS``:
 
 The kubelet and Docker restart a node without recording anything. To detect these restarts, control
 creates ``control.running`` at its start, and removes the file when it is asked to stop. If the next
-control process finds the file, and no exit was recorded since, it adds a line itself. The crash
-mark in the state file cannot serve this purpose, because that mark survives a reboot, and cannot be
-cleared on a full disk.
+control process finds the file, and no exit was recorded since, it adds a line itself. The state
+file has a similar mark for crashes, but that mark cannot serve this purpose. It survives a reboot,
+and cannot be cleared on a full disk.
 
 ``control.error`` and ``router.error`` say why that process could not start, for ``weft doctor``.
 All these files are only informational, so no method raises an error.
@@ -39,7 +39,8 @@ _LINES_MAX: Final = 20
 _SHOWN_S: Final = 24 * 3600.0
 #: Maximum interval between two restarts of a process that count as a restart loop.
 _LOOP_S: Final = 600.0
-#: A loop counts as ended when no restart has followed for twice its period, but at least this long.
+#: A loop counts as ended when no restart has followed for twice the last interval between restarts,
+#: but at least for this time.
 _QUIET_S: Final = 60.0
 #: Maximum age of a start error that is still reported. This is twice the longest delay between two
 #: attempts to start a process.

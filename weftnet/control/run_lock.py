@@ -35,7 +35,8 @@ from weftnet.linux.lock_holder import lock_holder
 
 LOCK_NAME: Final = "launch.lock"
 STANDBY_NAME: Final = "standby.lock"
-#: Held by ``weft control`` when it runs as a separate service, only in order to leave a note.
+#: Held by ``weft control`` when it runs as a separate service. Its only purpose is to give that
+#: process a file for its note.
 CONTROL_NAME: Final = "control.lock"
 #: Held by a command while it changes the stored options and the node.
 CHANGE_NAME: Final = "change.lock"

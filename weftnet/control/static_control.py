@@ -66,7 +66,8 @@ class StaticControl(Control):
                     "peers send to another port than this router listens on",
                     extra=kv(addr=join_host_port(addr, port), port=options.port),
                 )
-        # If the record cannot be cleared, the next start merely needs --no-password again.
+        # Clear the record that this node has had a password. If that fails, the next start merely
+        # needs --no-password again.
         with suppress(ConfigError):
             PasswordRecord(options.db_prefix).save(False)
         super().__init__(options, snapshot_of(self._table, ourself))

@@ -148,7 +148,8 @@ class Subsystems:
             return None
 
         async def remove(name: str) -> None:
-            # This call comes first, because it fails while a container of any runtime is attached.
+            # This call comes before Docker's, because it fails while a container of any runtime is
+            # attached. In that case nothing is removed.
             await attached.remove(name)
             if self.docker is not None:
                 await self.docker.remove_network(name)

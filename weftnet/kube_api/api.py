@@ -217,7 +217,7 @@ class _Connection:
 
 
 class SharedWatch:
-    """One reflector, shared by the subscribers of its source.
+    """One list-and-watch of a collection (a *reflector*), shared by all stores of that collection.
 
     The subscriber that holds the lock ``turn`` sends the requests for all subscribers.
     """

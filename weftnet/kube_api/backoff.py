@@ -16,7 +16,8 @@ from weftnet.kube_api.errors import BACKOFF_S
 
 #: Maximum delay between two attempts in a small cluster.
 _SMALL_MAX_S: Final = 3.0
-#: In a large cluster, the maximum delay is the number of nodes divided by this rate of attempts.
+#: In a large cluster, the maximum delay in seconds is the number of nodes divided by this number,
+#: which limits the attempts per second of all nodes together.
 _ATTEMPTS_PER_S: Final = 200
 
 

@@ -1,7 +1,7 @@
 """This module tracks which peer runs on which Node of the cluster. Sans-IO.
 
 The sources are the Nodes' annotations and the ConfigMap (:mod:`weftnet.kube_api.peer_list`).
-A *legacy* Node runs Weave Net or Weftnet up to 0.3, which describe themselves in the ConfigMap.
+A *legacy* Node runs Weave Net or Weftnet up to 0.3. These list their peers only in the ConfigMap.
 
 A peer is *gone* if a Node or the ConfigMap once named it, and it belongs to no Node now. An owner
 in the IPAM ring that was never named is a host outside the cluster or a node of an earlier release.
@@ -41,9 +41,9 @@ class Members:
         self._by_peer: Groups[str] = Groups()
         self._by_mtu: Groups[int] = Groups()
         self._with_ring: Groups[bool] = Groups()
-        #: The other Nodes that are up, by the name of the ring that they show.
+        #: The other Nodes that are up, grouped by the name of the IPAM ring in their annotation.
         self.by_ring: Groups[str] = Groups()
-        #: These two group the other Nodes by whether they are up.
+        #: The other Nodes that have a router, and the legacy Nodes. The key is True if it is up.
         self._routers: Groups[bool] = Groups()
         self._legacy: Groups[bool] = Groups()
         for member in stored:
@@ -114,12 +114,14 @@ class Members:
         for name in self._by_peer[peer]:
             if name != self.node:
                 return self.nodes[name]
-        # The ConfigMap outranks the annotation, which may be stale after a rollback. If the two
-        # differ, only the peer on that Node knows whether the listed peer was its predecessor.
+        # The ConfigMap outranks the annotation, which may be stale after a rollback. If the Node's
+        # annotation names another peer, the listed peer still counts as running there. Only the
+        # peer on that Node can know whether it has replaced the listed peer.
         if node := self._other_node(self.listed.entries.get(peer)):
             return node
         node = self._other_node(self.seen.get(peer))
-        # A Node without the annotation has merely lost it, and still counts as the peer's Node.
+        # A Node that named this peer and now names none has merely lost its annotation. It still
+        # counts as the peer's Node.
         return None if node is None or node.peer else node
 
     def _other_node(self, member: Member | None) -> ClusterNode | None:

@@ -23,7 +23,8 @@ K = TypeVar("K")
 
 PATH: Final = "/api/v1/nodes"
 UNAVAILABLE: Final = "NetworkUnavailable"
-#: The annotation with the public key by which nodes exchange denied connections.
+#: The annotation with the public key by which nodes exchange their records of the connections that
+#: network policy has denied.
 DENIALS_KEY: Final = "weft/denials-key"
 #: The annotation with the peer's name and its public host key, followed by whether the network is
 #: locked. A peer without a key writes NO_KEY after its name.
@@ -38,7 +39,7 @@ REVISION: Final = "weft/revision"
 #: All annotations that a node writes on its Node.
 ANNOTATIONS: Final = (DENIALS_KEY, HOST_KEY, PEER, MTU, BRIDGE_ADDRESSES, HAS_RING, RING, REVISION)
 #: The message of our NetworkUnavailable condition. Weave Net and Weftnet 0.3 write another text at
-#: each start. Their text shows that a Node was rolled back, and that our annotations are stale.
+#: each start. If a Node has their text, it was rolled back, and our annotations on it are stale.
 MESSAGE: Final = "Weftnet provides the pod network of this node"
 _LEGACY_MESSAGE: Final = "Weftnet serves the pods of this node"
 _LEGACY_REASON: Final = "WeaveIsUp"
@@ -69,7 +70,7 @@ class ClusterNode(msgspec.Struct, frozen=True):
         is_down: Whether the Node's kubelet has stopped reporting.
         addresses: The Node's IP addresses, IPv4 before IPv6. Peers dial the first of each family.
         bridge_addresses: The host's own addresses in the pod network.
-        revision: The revision of the DaemonSet's pod on this Node, once that pod has served.
+        revision: The revision of the DaemonSet's pod on this Node, once that pod has been Ready.
         is_legacy: Whether Weave Net or Weftnet up to 0.3 was the last to serve the Node. If so,
             ``peer`` and ``mtu`` may be stale.
     """
@@ -303,7 +304,7 @@ def contacts_of(
         key=lambda one: (one.is_down, _contact_order(one.name)),
     )
     own = next((one for one in nodes if one.name == own_name), None)
-    # a node with both families joins the contacts of either, and so connects the two groups
+    # A dual-stack node dials contacts in both IP families, and so connects the two groups of Nodes.
     groups = (
         [one for one in ordered if one.address_in(family)]
         for family in Family

@@ -4,8 +4,9 @@
 or if the Node is recreated.
 
 Every node of the cluster receives each write, so writes are kept rare. The Node is written only if
-it differs, and an update of the pod does not remove annotations in between. A starting pod writes
-once, when it is ready. Only a new host key is written at once, because peers need it to connect.
+it differs, and the annotations stay in place while an update replaces the pod. A starting pod
+writes once, when it is ready. Only a new host key is written at once, because peers need the key in
+order to connect.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ _START_S: Final = 10.0
 class Facts(msgspec.Struct, frozen=True):
     """The current facts about this node; :class:`weftnet.kube_api.nodes.ClusterNode` explains most.
 
-    ``mtu`` is 0 without a router. ``serves`` stays true once the node has served pods.
-    ``was_ready`` stays true once its pod has been Ready.
+    ``mtu`` is 0 without a router. ``serves`` stays true once the node has been able to set up the
+    network of new pods. ``was_ready`` stays true once its own pod has been Ready.
     """
 
     peer: str
@@ -93,7 +94,8 @@ def _annotations(of: Facts | nodes.ClusterNode) -> dict[str, str | None]:
 def _desired(facts: Facts, own: nodes.ClusterNode) -> dict[str, str | None]:
     has_served = facts.was_ready or own.revision == facts.revision
     revision = facts.revision if has_served else ""
-    # Peers with locked host keys accept a keyless Node only if it declares that it gave up its key.
+    # Peers that require host keys accept a Node without a key only if its annotation declares that
+    # it gave up its key.
     host_key = facts.host_key or (f"{facts.peer} {nodes.NO_KEY}" if own.host_key else "")
     return _annotations(
         replace(facts, mtu=facts.mtu or own.mtu, revision=revision, host_key=host_key)
@@ -144,7 +146,8 @@ class OwnNode:
                     if now >= repeat_at:
                         self._backoff.reset()
                 elif (desired, sets_condition) == written and now < repeat_at:
-                    # the watch lags, or another program reverts the write
+                    # We have already written this, but the watch lags, or another program reverts
+                    # the write. Wait for the back-off before writing it again.
                     wait_s = min(wait_s, repeat_at - now)
                 else:
                     written = desired, sets_condition

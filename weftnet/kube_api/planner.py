@@ -2,7 +2,9 @@
 
 It is Sans-IO. :meth:`Planner.next_step` returns the next step. :mod:`weftnet.kube_api.reconciler`
 executes the step, reads the ConfigMap again, and repeats until no step is left. Therefore a missed
-event or a half-finished step does no harm. :mod:`weftnet.kube_api.members` defines *gone* peers.
+event or a half-finished step does no harm. A peer is *gone* if it no longer belongs to any Node
+(:mod:`weftnet.kube_api.members`). The *seed* is the peer that the ConfigMap names as having the
+ring, or as about to initialise it.
 
 Ref: docs/design/cluster.md#seeding-the-ring, #removed-nodes.
 """
@@ -23,7 +25,8 @@ from weftnet.kube_api.ring_choice import LocalRing, RingChoice
 GONE_S: Final = scaled(30.0)
 #: How long to wait for a ring that a node of an earlier release may have.
 UNKNOWN_S: Final = 180.0
-#: Maximum number of Nodes for which all peers stay listed in the ConfigMap, to allow a rollback.
+#: Maximum number of Nodes for which all peers stay listed in the ConfigMap. Weave Net and Weftnet
+#: up to 0.3 need that list after a rollback.
 LISTED_MAX: Final = 100
 
 
@@ -103,7 +106,7 @@ class Planner:
     def is_exclusive(self, step: Step | None) -> bool:
         """Return whether the ConfigMap assigns a step to this peer, so that all others wait.
 
-        Any other take-over needs the Lease.
+        A take-over that the ConfigMap does not assign needs the Kubernetes Lease ``weft-ring``.
         """
         if isinstance(step, TakeOver):
             return self._members.listed.locks.get(step.member.peer) == self._peer

@@ -40,7 +40,8 @@ log = logging.getLogger(__name__)
 LEASE: Final = "weft-ring"
 #: A Lease counts as free after this time without a change. Its holder renews it before each step.
 LEASE_S: Final = scaled(30.0)
-#: The mean time between two nodes' attempts at the same work.
+#: The mean time between two nodes' attempts at the same work. A node's random delay is at most this
+#: time multiplied by the number of peers.
 _TURN_S: Final = 0.2
 #: Interval at which the ConfigMap is read while others may change it; longer in a large cluster.
 _RESYNC_S: Final = scaled(60.0)
@@ -49,7 +50,7 @@ _SPLIT_RESYNC_S: Final = scaled(5.0)
 _NODES_PER_RESYNC: Final = 200
 #: Interval of the local checks (no API request) while the node has no ring or a peer is gone.
 _WAITING_S: Final = 1.0
-#: How long a node that already has pods delays new pods to wait for the API's first response.
+#: How long a node that had pods at its start makes new pods wait for the API's first response.
 _HANG_S: Final = 2.0
 #: Maximum number of consecutive steps; more would mean that another program reverts them.
 _STEPS_MAX: Final = 100
@@ -154,8 +155,8 @@ class RingKeeper:
     def ring_problem(self) -> str:
         """Return why this peer's ring differs, or may differ, from the cluster's; else "".
 
-        A node that finds pods at its start has already served since the host's boot. It keeps
-        serving with an unconfirmed ring while the API fails.
+        If a node finds pods at its start, it has already used its ring since the host's boot. Such
+        a node keeps setting up new pods while the API fails, although its ring is unconfirmed.
         """
         ours, cache = self._local.ring(), self._node_cache
         if ours in ("", self.members.listed.ring.name):
@@ -261,7 +262,10 @@ class RingKeeper:
                 return True
 
     async def _acquire(self) -> bool:
-        """Take or renew the Lease; return whether we hold it. Only our clock judges its expiry."""
+        """Take or renew the Lease; return whether we hold it.
+
+        The Lease expires when we have seen it unchanged for ``LEASE_S``, so clocks need not agree.
+        """
         lease, now = await self._leases.get(LEASE) or Lease(LEASE), anyio.current_time()
         if lease != self._lease:
             self._lease, self._lease_since = lease, now

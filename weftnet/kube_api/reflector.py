@@ -1,8 +1,9 @@
 """This module is the state machine that lists and then watches a collection of the Kubernetes API.
 
-As in client-go it is called a *reflector*. It keeps all stores of one source up to date (see
-:mod:`weftnet.kube_api.store`). It is Sans-IO: the shell, :mod:`weftnet.kube_api.watching`, calls
-:meth:`Reflector.next_request`, sends the request, and passes the response back.
+As in client-go it is called a *reflector*. It updates all local caches (*stores*) of one collection
+(a *source*); see :mod:`weftnet.kube_api.store`. It is Sans-IO: the shell,
+:mod:`weftnet.kube_api.watching`, calls :meth:`Reflector.next_request`, sends the request, and
+passes the response back.
 
 A list is paginated and has a resourceVersion. A watch from that version delivers events, each with
 its own version:
@@ -18,7 +19,8 @@ its own version:
 - If a load balancer closes an idle watch, the watch is resumed at once. The new watch asks the
   server to end it before the balancer would, because the server then sends a final bookmark.
 - If the continue token expires or is refused, the list restarts, again in pages.
-- A later list comes from the server's cache, but is not older than the last version.
+- A list after the first normally comes from the server's cache, but is not older than the last
+  version that the reflector has seen.
 - During an outage of the server, the shell waits for the back-off that the whole client shares. The
   reflector has its own pause only after a refusal or an unusable response, because the success of
   another request does not show that such a problem is over.
@@ -175,9 +177,9 @@ class Reflector:
         #: The last failure; "" while the stores are kept up to date.
         self.problem = ""
         self._status = 0
-        #: When the watch last delivered a line, and when the latest stale period began.
+        #: When the watch last delivered a line, and when the stores last became stale.
         self._line_at = self._stale_at = 0.0
-        #: The first failure of that period. Later failures may only show that the server restarts.
+        #: The failure that made them stale. Later failures may only show that the server restarts.
         self._cause = ""
         #: True if the next request has to wait for the client's back-off.
         self.is_unavailable = False
@@ -268,13 +270,14 @@ class Reflector:
         self._relist(self._oldest)  # an aborted response may have left records
         if self._oldest in ("", "0"):
             return pages | (_not_older_than("0") if self._oldest else {})
-        return _not_older_than(self._oldest)  # with a limit, older servers would read etcd
+        return _not_older_than(self._oldest)  # no limit, or older servers would read from etcd
 
     def _check_query(self) -> dict[str, str]:
         """Return the query for a list of one object, whose metadata shows the server's version.
 
-        The query normally has no selector, because that would make the server search. A selector by
-        name is kept, because the account's rights may be limited to that name.
+        The query normally has no selector, because the server would have to search for a matching
+        object. A selector by name is kept, because the account's rights may be limited to that
+        name.
         """
         query = {"limit": "1"}
         if self.source.fields.startswith("metadata.name="):

@@ -1,13 +1,13 @@
 """This module decides which IPAM ring is the cluster's when nodes have different rings. Sans-IO.
 
-The ConfigMap records the name of the cluster's ring, and each Node's annotation shows the ring that
-its peer has. The record counts only while a Node that is up has that ring, so a lost ring blocks
-nobody.
+The ConfigMap *records* the name of the cluster's ring, and each Node's annotation shows the ring
+that its peer has. The record counts only while a Node that is up has that ring, so a lost ring
+blocks nobody.
 
 A node that returns with a different ring gives up its ring. The exception is when both rings have
-served pods. Then the side with fewer nodes gives up its ring, because the pods of the losing side
-may have to be restarted. The larger side replaces the record, and writes its number of nodes into
-it. Only a still larger side can replace the record again, so the contest ends.
+given addresses to pods. Then the side with fewer nodes gives up its ring, because the pods of the
+losing side may have to be restarted. The larger side replaces the record, and writes its number of
+nodes into it. Only a still larger side can replace the record again, so the contest ends.
 
 Ref: docs/design/cluster.md#one-ring.
 """
@@ -84,7 +84,7 @@ class RingChoice:
         return RingRecord(ours, self._count_side()) if is_due else None
 
     def _outweighs(self, record: RingRecord) -> bool:
-        """Return whether our ring has served pods alongside the recorded ring, on more nodes."""
+        """Return whether our ring wins: it is in use beside the recorded ring, on more nodes."""
         ours = self._local.ring()
         has_served = ours and (self._agreed == ours or record.nodes) and self._local.has_pods()
         others = max(record.nodes, len(self._members.by_ring[record.name]), 1)

@@ -1,12 +1,12 @@
 """This module gates a rolling update, so that one pod of a new revision must succeed first.
 
 With maxSurge, the DaemonSet controller stops an old pod as soon as the new pod is ready. But a new
-pod is already ready while it stands by, and may still fail when it takes over. Without this gate,
-one wrong setting would reach every node.
+pod already counts as ready while it waits to replace the old one, and may still fail when it takes
+over. Without this gate, one wrong setting would reach every node.
 
 The first pod that passes all other checks writes its Node's name into a Lease. That Node is called
 the *first Node*. The other new pods wait until the first Node shows the new revision in an
-annotation, which its pod writes once it serves.
+annotation, which its new pod writes once it has taken over and works.
 
 A new pod also checks that its account has the rights that a node needs.
 
@@ -36,7 +36,8 @@ LEASE: Final = "weft-update"
 _GIVEN_UP: Final = "weft/given-up"
 #: How long other pods wait for a first Node that is down, or whose new pod never takes over.
 PATIENCE_S: Final = 120.0
-#: Hundreds of pods may wait for hours, so they check less often the longer they have waited.
+#: The pause between two checks is this fraction of the time waited so far, since hundreds of pods
+#: may wait for hours.
 _PAUSE_SHARE: Final = 0.2
 _PAUSE_MAX_S: Final = 60.0
 _UNDO: Final = "correct the change, or revert it with 'helm rollback' or 'kubectl rollout undo'"

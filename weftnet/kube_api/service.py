@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 _POLL_S: Final = scaled(30.0)
 #: A poll for warnings examines every peer, so it is rarer in a large cluster.
 _POLL_S_PER_NODE: Final = 0.02
-#: Polling interval for failures of the contacts in a thin mesh.
+#: Polling interval for failures of the *contacts*, the few Nodes that a node of a thin mesh dials.
 _CONTACTS_POLL_S: Final = 2.0
 
 
@@ -147,7 +147,7 @@ class ClusterService:
         members = Reconciler(
             "store the members of the cluster",
             self._store_members,
-            # a peer that is gone is forgotten without another change of the Nodes
+            # Poll while a peer is gone, since it may be forgotten without any change of the Nodes.
             interval_s=lambda: _POLL_S if self._members.gone else None,
         )
         warnings = Reconciler(
@@ -187,7 +187,8 @@ class ClusterService:
 
     def _failing_contacts(self) -> frozenset[str] | None:
         """Return the failing addresses in a thin mesh; None if the node dials as in a full mesh."""
-        # An election for the ring may derive its quorum from the number of dialled peers.
+        # Dial as in a full mesh while the ring may still be initialised by a Paxos election, since
+        # its quorum may be derived from the number of dialled peers.
         may_elect = not self._may_seed and not self._local.has_ring()
         if may_elect or not self._local.is_thin_with(len(self._node_cache.nodes)):
             return None

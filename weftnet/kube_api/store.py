@@ -68,8 +68,8 @@ class ApiStore(Generic[T]):
 
     ``read`` makes a record from an object's JSON; an object counts as changed if its record
     differs. ``items`` holds the records by the objects' names, ``namespace/name`` where there are
-    namespaces. Objects for which ``read`` returns None are left out. With ``journal``, the owner
-    has to call :meth:`take_changes`.
+    namespaces. Objects for which ``read`` returns None are left out. With ``journal``, the store
+    also collects its changes, and its owner has to fetch them with :meth:`take_changes`.
     """
 
     def __init__(

@@ -6,9 +6,9 @@ and one watch.
 A collection may be missing because the cluster does not define its custom resource. The server
 responds with 404 both if there is no such resource and if the resource is not served in the
 requested version. The Discovery API, which every account may read, lists the versions that are
-served. Our account may only watch the CustomResourceDefinition (the *definition*), and a watch
-proves its absence only by timing out. While the definition is absent, that watch is the only
-request for the source.
+served. Our account may watch the CustomResourceDefinition (the *definition*), but not get or list
+it. A watch shows that the definition is absent only by ending without an event. While the
+definition is absent, that watch is the only request for the source.
 
 Ref: Kubernetes, "The Kubernetes API" (Discovery API) and "Versions in
 CustomResourceDefinitions".
@@ -46,12 +46,13 @@ _BUFFERED_S: Final = 0.01
 _WITHIN_NAMESPACE: Final = re.compile(r"/namespaces/[^/]+(?=/)")
 _DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 _WATCH_S: Final = 2
-#: Statuses that a retry would get too. They count as "not defined", so that the node can start.
+#: Statuses that a retry would get too. They count as "the resource is not defined", so that the
+#: node can start.
 _NO_EVIDENCE: Final = (403, NOT_FOUND)
 
 
 def share(api: Api, store: ApiStore[Any], on_change: Callable[[], object]) -> SharedWatch:
-    """Let a store be updated whenever its source is watched, so that one list serves all parts."""
+    """Subscribe a store to the shared watch of its source, so that one list fills all stores."""
     if store.source not in api.watches:
         api.watches[store.source] = SharedWatch(Reflector(store.source, random.SystemRandom()))
     shared = api.watches[store.source]
@@ -262,7 +263,7 @@ class _Event(msgspec.Struct):
 async def is_defined(api: Api, path: str, *, thorough: bool) -> bool:
     """Return whether the resource of the collection at ``path`` exists in any version.
 
-    With ``thorough`` a definition that serves no version counts too, which takes some seconds.
+    With ``thorough``, a definition that serves no version counts too. That check takes seconds.
 
     Raises:
         ApiError: the server gives no usable response.

@@ -25,7 +25,8 @@ from weftnet.base.ip import Family, Network
 from weftnet.options.variables import ALLOWED_PEERS
 
 VARIABLE: Final = ALLOWED_PEERS.pod
-#: Longer than the longest pause between two dials of Weave Net, which is nine minutes.
+#: Time for which everybody is admitted. It exceeds the longest pause between two dials of Weave
+#: Net, which is nine minutes.
 OPEN_S: Final = 600.0
 FORMER_S: Final = 7 * 24 * 3600.0
 #: Maximum number of kept peers. A limit is needed because other hosts decide how many connect.

@@ -5,8 +5,8 @@ Node, so that one fault causes one Event instead of one per node.
 
 An overlap prevents a cluster from starting to use a range. It never stops a cluster that already
 uses the range: its nodes, including new ones, serve pods and warn. The exception is a route that
-another pod network has left on a host (a *leftover*). A leftover also holds back a new node of such
-a cluster, because that node's pods would be unreachable.
+another pod network has left on a host (a *leftover*). A leftover keeps a new node from serving pods
+even in such a cluster, because that node's pods would be unreachable.
 
 Ref: docs/operate/kubernetes.md#overlapping-ranges.
 """

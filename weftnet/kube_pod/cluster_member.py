@@ -27,9 +27,9 @@ _RING_POLL_S: Final = 0.02
 
 _MEMBERS: Final = "kube_members"
 
-#: Warnings that cause no Event. The cluster already knows of a dead Node, which every other node
-#: would report. An unreachable API cannot receive an Event. Stale policies have their own Event,
-#: which is sent once the API is reachable.
+#: Warnings that cause no Event. An unreachable owner of addresses is a dead Node, which the cluster
+#: already knows of, and which every other node would report. An unreachable API cannot receive an
+#: Event. Stale policies have their own Event, which is sent once the API is reachable.
 _NO_EVENT: Final = (
     WarningCode.OWNER_UNREACHABLE,
     WarningCode.API_UNREACHABLE,

@@ -1,7 +1,7 @@
 """This module writes the node's CNI files on the host, and restores them if they are deleted.
 
 The files are the plugins and the network list (conflist). Service meshes add their plugins to that
-list, so a start replaces only our own entries. The methods block.
+list, so a start replaces only our own entries in it. The methods block.
 """
 
 from __future__ import annotations
@@ -89,7 +89,8 @@ class CniFiles:
         before, self._missing = self._missing, {one for one in self._watched if not _exists(one)}
         if not (missing := before & self._missing):
             self.warning = None
-            # retry portmap, which may have failed only for lack of threads or memory
+            # If the list was written without portmap, probe that plugin again. It may have failed
+            # only for lack of threads or memory.
             if self._lacks_portmap and install.portmap_versions(self._plugins, _cni_path()):
                 self.write()
             return
@@ -157,7 +158,7 @@ def _cni_path() -> str:
 
 
 def _exists(path: Path) -> bool:
-    """Return whether a file exists. A user's link counts even if the pod cannot see its target."""
+    """Return whether a file exists. A user's symlink counts even if its target is out of sight."""
     return os.path.exists(path) if path.name in install.NAMES else os.path.lexists(path)  # noqa: PTH110
 
 

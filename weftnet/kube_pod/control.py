@@ -184,13 +184,14 @@ class KubeControl(MeshControl):
         if options.host_keys:
             return ClusterKeys(mesh, store, options.db_prefix, self._owner_names)
         if store.setting(SETTING) is not None:
-            with contextlib.suppress(ConfigError):  # a key without the setting is never used
+            # A failed removal is harmless, because a key file is never used without the setting.
+            with contextlib.suppress(ConfigError):
                 KeyFiles(options.db_prefix).remove()
             store.set_or_defer(SETTING, None)
         return None
 
     def parts(self, api: ControlPart) -> list[ControlPart]:
-        """List the parts of a node in a mesh, then the cluster's."""
+        """List the tasks that every node in a mesh has, followed by those for Kubernetes."""
         cluster = [] if self._guard.is_suspicious else [ControlPart(self._kube.run)]
         if self._annotated is not None:
             cluster.append(ControlPart(self._annotated.run))
@@ -255,7 +256,10 @@ class KubeControl(MeshControl):
         return ControlPart(self._join_later) if self._guard.is_suspicious else super()._mesh_part()
 
     async def _join_later(self) -> None:
-        """Join mesh and cluster once the state is known to be this node's."""
+        """Join mesh and cluster once the API server confirms that the stored state is this node's.
+
+        Until then, the state directory may be that of another cluster, or a copy from another Node.
+        """
         for warning in self._guard.warnings():
             report_unready(Notifier(), warning.text)
         await self._guard.wait_confirmed()

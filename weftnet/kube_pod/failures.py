@@ -1,4 +1,4 @@
-"""This module reports the errors that keep our pod from starting as Events of its Node.
+"""This module reports errors that keep our pod from starting, as Kubernetes Events on its Node.
 
 The supervisor also runs this module as a program, with the error of a router that has exited.
 """
@@ -42,7 +42,8 @@ def reporting_failures() -> Iterator[None]:
 def _in_pod(err: WeftError) -> WeftError:
     if isinstance(err, OptionError):
         for variable, option in OPTIONS.items():
-            if option == err.option and variable != "NODE_NAME":  # that is in the manifest
+            # NODE_NAME is set in the manifest, not in the ConfigMap.
+            if option == err.option and variable != "NODE_NAME":
                 return OptionError(
                     variable, f"{err.problem}; it is set in the ConfigMap {SETTINGS}"
                 )

@@ -1,11 +1,13 @@
 """This module keeps a cluster's list of members and their host keys up to date.
 
-It is the I/O shell of :mod:`weftnet.kube_pod.node_roster`, which explains the list and its lock. It
-watches the API, stores a copy of the list, and reports the status.
+It is the I/O shell of :mod:`weftnet.kube_pod.node_roster`, which explains the list. It watches the
+API, stores a copy of the list, and reports the status. A node is *locked* if it accepts only peers
+whose key is in the list.
 
-A node's own key belongs to its state. The node makes a new key if its state is new, if the state
-was set aside as a clone's, or if the key is damaged. While a new key cannot be written to disk, the
-node keeps it in memory. That is enough, because its Node lists whichever key the node has.
+A node's own key belongs to its state. The node makes a new key if its state is new, if its former
+state was moved away as a copy of another host's, or if the key is damaged. While a new key cannot
+be written to disk, the node keeps it in memory. That is enough, because the node publishes
+whichever key it has in its Node's annotation.
 """
 
 from __future__ import annotations
@@ -52,8 +54,8 @@ from weftnet.state.store import StateStore
 OUTSIDE_HOSTS: Final = "weave-net-host-keys"
 SETTING: Final = "kube_host_keys"
 _POLL_S: Final = 1.0
-#: Intervals between tests of the admission policy that confines a pod to its own Node's key: while
-#: the policy is missing, and while it is in place.
+#: Intervals between tests of the admission policy that lets a pod change only its own Node's key.
+#: The first applies while the policy is missing, and the second while it is in place.
 _CONFINEMENT_S: Final = scaled(60.0), 6 * 3600.0
 _NO_TOKENS: Final = "the members of this network are the Nodes of a cluster; it takes no tokens"
 
@@ -114,7 +116,7 @@ class ClusterKeys:
         mesh.signals.mesh_event.connect(self._refuse_token)
 
     def annotation(self) -> str:
-        """Return the text by which this host's Node lists its key and its lock."""
+        """Return the annotation for this host's Node: name, key, and whether the node is locked."""
         if not self._is_following and self._advance():  # the lock depends on the first Node list
             self._request_update()
         return f"{self.own} {self.roster.lock}"
@@ -174,7 +176,7 @@ class ClusterKeys:
         self._request_update()
 
     def _put(self, node: ClusterNode) -> None:
-        # a Node that was rolled back has a stale annotation, whose lock must not count
+        # A Node that was rolled back has a stale annotation, so ignore whether it says "locked".
         words = node.host_key.split()
         self.roster.put(node.name, " ".join(words[:2] if node.is_legacy else words))
         if node.peer:
@@ -229,7 +231,8 @@ class ClusterKeys:
         return roster.lock is not before or not was_following
 
     def _keyless_peers(self) -> set[PeerName]:
-        # In a locked cluster, ignore ring owners that left before this node joined.
+        # If another Node is already locked, ignore the owners in the IPAM ring. Those without a key
+        # left before this node joined, and must not keep this node unlocked.
         owners = () if self.roster.has_locked_node else self._owners()
         names = {*self._mesh.peers.names(), *owners} - {self._mesh.options.name}
         return set(self.roster.without_keys(names))

@@ -6,12 +6,13 @@ neighbours. While the API server is unreachable, the Nodes that it listed last a
 network is locked to host keys, the keys decide, and the gate admits every address.
 
 Each new text of a warning becomes an Event, and a node may send only a few Events. Other hosts
-control how many refusals occur. Therefore warnings name only a few refused addresses per hour, and
-one further warning covers the rest.
+control how many refusals occur, and could use up that allowance. Therefore warnings name only a few
+refused addresses per hour, and one further warning covers the rest.
 
-The outside peers that a cluster keeps are shared in the ConfigMap, so that new Nodes admit them
-too. The annotation ``weft/outside-peers`` has their addresses, separated by commas. Earlier
-releases ignore the IPv6 addresses in it.
+*Kept* peers are hosts that are not Nodes, but stay admitted because they were peers before an
+update. They are shared in the ConfigMap, so that new Nodes admit them too. The annotation
+``weft/outside-peers`` has their addresses, separated by commas. Earlier releases ignore the IPv6
+addresses in it.
 """
 
 from __future__ import annotations
@@ -226,7 +227,7 @@ class NodeGate:
             self._saving.request()
 
     async def _check_neighbours(self) -> None:
-        """Keep the outside peers that are connected, and disconnect from deleted Nodes."""
+        """Mark connected outside peers as kept, and disconnect from deleted Nodes."""
         if not self._rule.has_nodes:
             return
         nodes, now = self._rule.nodes, self._mesh.now()
@@ -274,7 +275,7 @@ def _load(store: StateStore) -> Known:
     hosts = (split_host_port(each)[0] for each in (*neighbours, *store.peers()))
     known = Known(
         former=frozenset(host_addresses(hosts)),
-        # Weave Net has not stored the peers that dialled it
+        # Weave Net does not store the peers that dialled it, so its earlier peers are unknown.
         was_open=has_taken_over(store) and not neighbours,
         since=time.time(),
     )

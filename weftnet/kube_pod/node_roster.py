@@ -4,10 +4,10 @@ The members are the Nodes, and the outside hosts that a ConfigMap lists. The API
 both, so nothing is signed. A Node's annotation or a ConfigMap's entry, called a *source*, lists a
 host as ``PEER-NAME KEY``, with the public key in hex.
 
-A *locked* node accepts no peer without a listed key. A node locks itself permanently once every
-router has had a key for ``SETTLE_S``. Only a Node that lists ``PEER-NAME none`` unlocks it, which
-means that the Node's pod was configured to give up its key. A Node that merely lacks a key, for
-example because a setting was forgotten, unlocks nothing and cannot join.
+A *locked* node accepts no peer without a listed key. A node locks itself once every router has had
+a key for ``SETTLE_S``. It is unlocked again only if some Node lists ``PEER-NAME none``, which means
+that this Node's pod was configured to give up its key. A Node that merely lacks a key, for example
+because a setting was forgotten, unlocks nothing and cannot join.
 
 Each Node's annotation also says whether its node is locked. A new node begins locked, and adopts
 the cluster's state from its first list of Nodes.
@@ -30,10 +30,12 @@ from weftnet.crypto.host_key import KEY_LEN, PrivateKey, fingerprint
 from weftnet.kube_api.nodes import NO_KEY
 from weftnet.mesh.connection.key_handshake import Keyless
 
-#: How long all routers must have had keys before a node locks. Outside peers show up in this time.
+#: How long all routers must have had keys before a node locks. The delay gives hosts outside the
+#: cluster, which may have no key, time to connect.
 SETTLE_S: Final = 10.0
 REVOKED_MAX: Final = 1024
-#: The prefix of the sources that are entries of the ConfigMap. No Node's name has a slash.
+#: The prefix of the sources that are entries of the ConfigMap. No Node's name has a slash, so these
+#: sources cannot be confused with Nodes.
 OUTSIDE: Final = "outside/"
 
 
@@ -113,7 +115,7 @@ class NodeRoster:
     # --- changes ---------------------------------------------------------------------------------
 
     def put(self, source: str, text: str) -> None:
-        """Set what an existing Node or a key of the ConfigMap says."""
+        """Record the text of a source, which is an existing Node or an entry of the ConfigMap."""
         self._unlist(source)
         if (found := Listed.parse(text)) is not None:
             self.listed[source] = found
@@ -148,7 +150,7 @@ class NodeRoster:
         return Lock.LOCKED in self._locks.values()
 
     def adopt(self, *, keyless_nodes: bool) -> None:
-        """Take the cluster's lock, if this node has just read the Nodes for the first time.
+        """Lock or unlock this node like the other Nodes, if it has just read them the first time.
 
         ``keyless_nodes`` is true if some Nodes have a router without a key.
         """
@@ -157,7 +159,8 @@ class NodeRoster:
             return
         if self.has_locked_node:
             self.lock = Lock.LOCKED
-        # Nodes of release 0.4 do not show their lock. If only they have keys, we stay as we are.
+        # Nodes of release 0.4 do not show whether they are locked. If no other Nodes have keys,
+        # this node's lock stays unchanged.
         elif self._locks or (keyless_nodes and not self.sources(outside=False)):
             self.lock = Lock.UNLOCKED
 

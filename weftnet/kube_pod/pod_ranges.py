@@ -2,7 +2,8 @@
 
 A node does not watch every pod of the cluster. Instead each node publishes a *record* in the mesh
 that describes its own addresses (:mod:`weftnet.policy.knowledge.node_records`). This module
-publishes this node's record, and combines all records with the IPAM ring for the enforcement.
+publishes this node's record, combines all records with the IPAM ring, and passes the result to the
+*enforcement*, the service that turns network policies into packet filter rules.
 
 Ref: docs/design/cluster.md#all-pods.
 """
@@ -47,7 +48,7 @@ from weftnet.policy.rules.fields import subtract
 from weftnet.policy.service import PolicyService
 
 #: After an update, pause for this multiple of the CPU time that the update took. The pause is
-#: capped, so that a peer that waits for our confirmation gets it in time.
+#: capped, because a peer may be waiting for us to confirm that we have applied its record.
 _PAUSE_FACTOR: Final = 100
 _PUBLISH_PAUSE_S: Final = 0.05
 #: The interval of attempts until the first record is published.
@@ -62,7 +63,7 @@ class PeerKinds:
 
     @cached_property
     def old(self) -> frozenset[PeerName]:
-        """The reachable Nodes without the feature WITHDRAWALS, and peers without a description."""
+        """The reachable Nodes without the feature WITHDRAWALS, and peers of unknown features."""
         peers, infos = self._mesh.peers, self._mesh.peer_infos().items()
         others = (
             name for name, each in infos if Feature.WITHDRAWALS in each.features or not each.node
@@ -76,10 +77,11 @@ class PeerKinds:
         return self._mesh.peers.reachable().intersection(name for name, each in infos if each.pods)
 
     def outside(self, before: Iterable[int], nodes: Collection[str]) -> frozenset[int]:
-        """Return the peers that are not Nodes. A peer without a description keeps its last kind.
+        """Return the peers that are not Nodes. ``before`` is the previous result.
 
-        A legacy peer (Weave Net, or a release before 0.3.0) does not describe itself. It counts as
-        a Node if its nickname is a Node's name.
+        A peer whose gossiped description is missing stays as it was in ``before``. A legacy peer
+        (Weave Net, or a release before 0.3.0) never describes itself. It counts as a Node if its
+        nickname is a Node's name.
         """
         infos = self._mesh.peer_infos()
         found = {name for name, each in infos.items() if not each.node}
@@ -120,7 +122,7 @@ class RangeTracker:
         #: The owner of each token (first address of a part) of the ring, at the last update.
         self._tokens: dict[int, int] = {}
         self._own: NodeRecord | None = None
-        #: This host's addresses that are not pods', and that need no further confirmation by peers.
+        #: This host's non-pod addresses that peers need not confirm any more.
         self._confirmed: set[int] | None = None
         self._is_settled = False
         self._publishing = Reconciler(
@@ -169,7 +171,7 @@ class RangeTracker:
     # --- this Node's record ----------------------------------------------------------------------
 
     async def announce(self) -> None:
-        """Wait until all nodes know that this host's new non-pod addresses are not pods'."""
+        """Wait until all nodes know which of this host's new addresses do not belong to pods."""
         self._publish()
         if (own := self._own) is None or self._confirmed is None:
             return

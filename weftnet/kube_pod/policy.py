@@ -110,7 +110,7 @@ class PolicyPart:
         mesh.signals.topology_changed.connect(lambda _: own_pods.mesh_changed(len(mesh.node.peers)))
 
     async def announce_addresses(self) -> None:
-        """Wait until the other nodes know which of this host's new addresses are not pods'."""
+        """Wait until the other nodes know which new addresses of this host are not used by pods."""
         await self._ranges.announce()
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
@@ -142,7 +142,9 @@ class PolicyPart:
         return replace(view, warnings=(*view.warnings, *audit, *of_old_routers(names)))
 
     async def verify(self, args: Mapping[str, str]) -> None:
-        """Let the pod with these CNI_ARGS get its interface once its policies are verified.
+        """Wait until the policies of the pod in these CNI_ARGS are known to be up to date.
+
+        The pod gets its interface only after that (docs/design/cluster.md#new-pods).
 
         Raises:
             CniError: the policies cannot be verified; the runtime retries.
@@ -156,7 +158,8 @@ class PolicyPart:
     async def admit(self, request: CniRequest) -> None:
         """Let a new pod start once its rules are enforced.
 
-        Also wait, with a timeout, until nodes of earlier releases have confirmed the pod.
+        Also wait, with a timeout, until nodes of earlier releases have confirmed that they know the
+        pod's address.
 
         Raises:
             CniError: the rules are not enforced on this node; the runtime retries.
@@ -173,14 +176,15 @@ class PolicyPart:
             raise CniError(CniCode.TRY_AGAIN, str(err)) from err
 
     async def _prepare_host(self, pods: list[list[Attached]]) -> None:
-        """Delete the conntrack entries of new pods' addresses, and apply their ports' rules."""
+        """Delete new pods' conntrack entries, and apply the filter rules of their bridge ports."""
         addresses = [address for pod in pods for each in pod for address in each.addresses]
         await self.service.delete_stale_flows(addresses)
         # Wait for the ports' rules last, because the attach has already begun to apply them.
         await self._host.apply_ports(self._attachments.registry.ports())
 
     async def _end_connections(self) -> None:
-        # the saved snapshot may lack pods, policies and Nodes that allow a connection
+        # Wait for current data before ending any connection. The state that was saved on disk may
+        # lack pods, policies and Nodes that allow the connection.
         await self.service.established.wait()
         await self._nodes_listed.wait()
         await self.service.next_round()
@@ -221,7 +225,8 @@ class PolicyPart:
         changes: dict[str, Host | None] = {}
 
         async def apply() -> None:
-            self._ranges.update()  # a restore brings back Nodes whose addresses were taken over
+            # A restore of etcd may bring back Nodes whose addresses were taken over.
+            self._ranges.update()
             self.service.change_nodes(changes)
             self._nodes_listed.set()
             changes.clear()

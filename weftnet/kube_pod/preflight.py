@@ -1,8 +1,8 @@
 """This module checks a new pod during an update, before the pod goes on standby.
 
-A pod on standby counts as ready, which makes Kubernetes stop the old pod. A failure before that
-point therefore costs no node its network. An invalid setting ends the container. All other checks
-are repeated until they pass.
+A pod on *standby* waits to replace the running one. It counts as ready, which makes Kubernetes stop
+the old pod. If a check fails before that point, the old pod keeps running, and the host keeps its
+network. An invalid setting ends the container. All other checks are repeated until they pass.
 
 Ref: docs/design/cluster.md#readiness.
 """
@@ -188,7 +188,7 @@ def _missing_privilege() -> str:
 
 
 def _parse_others(options: ControlOptions, range_: str) -> None:
-    """Parse the options that control would read only when it takes over."""
+    """Validate now the options that control would parse only after it has replaced the old pod."""
     parse_ipam(range_, options.ipalloc_default_subnet, options.ipalloc_init or "")
     parse_subnets(options.trusted_subnets)
     parse_group(options.http_group)

@@ -31,7 +31,8 @@ _DESTINATIONS: Final = {
         "nmcli general reload",
     ),
 }
-#: The directory of an installation by ``make install``, which owns the NetworkManager drop-in too.
+#: The directory of an installation by ``make install``. If it exists, the NetworkManager drop-in
+#: belongs to that installation too, and is not removed.
 _INSTALLED: Final = "/usr/local/lib/weftnet"
 #: Maps each limit of a neighbour table to the kernel's default and our value. All pods are on one
 #: link, so a DNS server needs an entry for each of up to 150,000 pods. Only used entries take RAM.
@@ -89,7 +90,7 @@ def raise_neighbour_limits(into: Report, settings: Path = NET) -> None:
 
 
 def module_risk(modules: Path = Path("/sys/module")) -> str:
-    """Return a warning if the module is loaded now, but this container could not load it."""
+    """Return a warning if br_netfilter is loaded now, but this container could not load it."""
     if not (modules / MODULE / "initstate").exists():  # missing, or built into the kernel
         return ""
     if not capabilities.lacking("SYS_MODULE") and is_loadable():

@@ -1,10 +1,11 @@
 """This module handles a host's addresses that belong to other peers after the IPAM ring changed.
 
 That happens when a node gives up its ring for the cluster's, or returns after its ranges were taken
-over. The allocator claims each address in use from its new owner. The owner refuses an address that
-it has also allocated. The bridge then gets another address, but a pod keeps its address until it is
-restarted. Meanwhile the pod's bridge port is kept down. Otherwise the pod would receive the other
-pod's traffic, and have its rights under the network policies.
+over. The allocator then asks the new owner to grant each address in use (a *claim*). The owner
+refuses an address that it has also allocated. The bridge then gets another address, but a pod keeps
+its address until it is restarted. Meanwhile the pod's bridge port is kept down. Otherwise the pod
+would receive the traffic of the other pod with that address, and have that pod's rights under the
+network policies.
 
 Ref: docs/design/cluster.md#one-ring.
 """
@@ -59,7 +60,8 @@ class RingChange:
     def awaits_gateway(self, *, or_refused: bool) -> bool:
         """Return whether a reachable peer has still to grant an address of the bridge.
 
-        New pods would get that address as their gateway, and might lose it a moment later.
+        New pods would get that address as their gateway, and might lose it a moment later. An
+        address that the peer has already refused counts only with ``or_refused``.
         """
         allocator = self._ipam.allocator
         refused = () if or_refused else allocator.refused(EXPOSE_IDENT)

@@ -79,7 +79,8 @@ class Report(msgspec.Struct, rename={"router": "Router", "ipam": "IPAM", "member
         remedy = f"correct it, or change all nodes at once with {_AT_ONCE}"
         if has_peers and port != self.router.port:
             return f"WEAVE_PORT is {port}, but the other nodes use {self.router.port}; {remedy}"
-        # the bridge has one of the addresses, as soon as the node serves pods
+        # A node that serves pods always uses one address, for its bridge. Without peers, only a
+        # second address therefore shows that pods use the range.
         in_use = self.ipam is not None and self.ipam.active_ips >= (1 if has_peers else 2)
         if in_use and self.ipam is not None and (change := self.ipam.change(range_, plan)):
             return f"{change}; {remedy}, and then restart all other pods"

@@ -20,8 +20,9 @@ from weftnet.control.password import OLD_VARIABLE, VARIABLE
 from weftnet.options.variables import PASSWORD_DIR
 
 DIRECTORY_VARIABLE: Final = PASSWORD_DIR.pod
-#: This variable is set if the node follows the Secret. It has the key that encrypts control's copy
-#: of the passwords. The key is lost when the container ends.
+#: This variable is set if the node follows changes of the Secret. It holds the key that encrypts
+#: the file in which control keeps the passwords across its own restarts. The key is lost when the
+#: container ends.
 COPY_KEY_VARIABLE: Final = "WEFT_SECRET_COPY_KEY"
 _KEY: Final = "weave-passwd"
 _OLD_KEY: Final = "weave-passwd-old"
@@ -38,7 +39,7 @@ def password_variables(environ: Mapping[str, str], *, has_file: bool = False) ->
     Raises:
         ConfigError: the Secret has keys but no usable password, or cannot be read.
     """
-    # a node that the spare container starts has inherited these variables already
+    # A node that the sidecar (weftnet.kube_pod.spare) starts has already inherited these variables.
     if not (directory := environ.get(DIRECTORY_VARIABLE, "")) or COPY_KEY_VARIABLE in environ:
         return {}
     if has_file or environ.get(VARIABLE):

@@ -1,8 +1,9 @@
 """This module runs the tasks that a node has only in a Kubernetes pod, and reports its readiness.
 
-Control reports the pod's readiness to the supervisor. To become ready, the node must serve pods,
-and reach the API server and a peer. That proves that the pod's settings work. After that, no fault
-makes the pod unready as long as the router forwards.
+Control reports the pod's readiness to the supervisor. To become ready, the node must *serve pods*,
+that is, be able to set up the network of new pods. It must also reach the API server and a peer.
+That proves that the pod's settings work. After that, no fault makes the pod unready as long as the
+router forwards.
 
 Ref: docs/design/cluster.md#readiness.
 """
@@ -153,7 +154,7 @@ class KubeService:
     async def admit(self) -> None:
         """Delay a CNI ADD until the node serves pods.
 
-        A runtime may send an ADD early, because an earlier run has left its network list.
+        A runtime may send an ADD too early, because an earlier run has left the CNI network list.
 
         Raises:
             CniError: the node has not begun to serve pods in time; the runtime retries.
@@ -406,14 +407,15 @@ class PodReadiness:
             await anyio.sleep(backoff.next_delay())
 
     def _isolation(self) -> str:
-        """Return a message that names the other nodes, if none has been reached since the start."""
+        """Return a message that names the other nodes; "" once this node has reached any peer."""
         if self._has_joined:
             return ""
         mesh = self._mesh
-        # Mismatches of our own dials count too: in a thin mesh, nobody dials a node that is new.
+        # Count the password mismatches of outbound connections too. A new node of a thin mesh has
+        # no others, since nobody dials it.
         is_refused = mesh.password_mismatches > 0
-        # A refusal counts as contact if we have a password, because a first or changed password
-        # splits the network until the update has reached all nodes.
+        # If we have a password, a peer that refuses it counts as reached. Setting or changing the
+        # password splits the network until the update has reached all nodes.
         self._has_joined = (is_refused and mesh.options.password is not None) or any(
             each.state == "established" for each in mesh.connections()
         )

@@ -3,8 +3,8 @@
 A kubelet takes seconds to restart a container, and up to five minutes in CrashLoopBackOff. The
 sidecar, called the *spare*, bridges that time. Once the node is ready, its supervisor connects to
 the spare and sends its command line and environment. If the connection ends without
-:data:`GOODBYE`, the spare runs that command. When the node's own container is on standby again, the
-spare stops its node, which hands over as in an update.
+:data:`GOODBYE`, the spare runs that command. When the node's own container has restarted and waits
+to take over, the spare stops its node, which hands over as in an update.
 
 The spare has no settings of its own, so its node cannot differ from the original. It imports few
 modules to save memory, because it waits on every host for months.

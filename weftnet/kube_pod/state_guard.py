@@ -4,9 +4,10 @@ Before the state is used, the guard asks the API server whose state it is
 (:mod:`weftnet.kube_api.owner`). A foreign state is *set aside*: its files move into a new directory
 next to them. The state file moves last, so that the next start repeats an interrupted move.
 
-If the server does not respond, the node starts from its state, and keeps asking. If there is a
-reason for suspicion, the node meanwhile connects to no peer and starts no pod. If the state then
-proves to be foreign, the guard records that and stops the node, which the kubelet starts again.
+If the server does not respond, the node starts from its state, and keeps asking. The state is
+*under suspicion* if it names another Node or completely different CAs. In that case the node
+meanwhile connects to no peer and starts no pod. If the state then proves to be foreign, the guard
+records that and stops the node, which the kubelet starts again.
 """
 
 from __future__ import annotations
@@ -216,7 +217,8 @@ def set_aside(options: ControlOptions, networks: Path) -> Path:
         _clear_host(options.bridge)
         with suppress(OSError):
             if install.is_managed((networks / install.CONFLIST).read_bytes()):
-                files.append(networks / install.CONFLIST)  # with the list, the Node would be Ready
+                # Move the network list too. If it stayed, the kubelet would report the Node Ready.
+                files.append(networks / install.CONFLIST)
     try:
         LastReady(options.control_socket.with_name(CNI_SOCKET)).forget()
         prefix = f"set-aside-{datetime.now(UTC):%Y%m%d}-"

@@ -33,7 +33,8 @@ from weftnet.control.password import OLD_VARIABLE, VARIABLE, Password, take_pass
 from weftnet.kube_pod.secret import COPY_KEY_VARIABLE, DIRECTORY_VARIABLE, read_secret, read_volume
 from weftnet.options.variables import SETTINGS
 
-#: Minimum time for which a replaced password is accepted. Kubelets refresh up to 90 s apart.
+#: Minimum time for which a replaced password is accepted. The kubelets of different Nodes update
+#: the Secret's volume up to 90 s apart.
 GRACE_S: Final = scaled(180.0, power=2)
 _POLL_S: Final = scaled(5.0)
 #: The variable with the path of the ConfigMaps' volume.
@@ -113,7 +114,9 @@ class StoredSettings:
                 self._passwords = msgspec.msgpack.decode(content, type=Passwords)
         self._saved = self._passwords
         self.warnings: tuple[NodeWarning, ...] = ()
-        with suppress(KeyError, OSError):  # the Secret may have changed early in a long standby
+        # The Secret may have changed long ago, while this pod waited to replace the old one. Count
+        # GRACE_S from the time of that change.
+        with suppress(KeyError, OSError):
             age_s = time.time() - Path(environ[DIRECTORY_VARIABLE]).stat().st_mtime
             self.check(time.monotonic() - max(age_s, 0))
         self.check(time.monotonic())
@@ -180,7 +183,8 @@ def _changed_variables(environ: Mapping[str, str]) -> Iterator[NodeWarning]:
 
     def is_changed(name: str) -> bool:
         running = environ.get(name)
-        # the pod's own variables override the ConfigMaps, which override those of the kubelet
+        # The pod's own variables override the ConfigMaps, and the ConfigMaps override the variables
+        # that the kubelet sets.
         is_of_kubelet = name.startswith("KUBERNETES_SERVICE_") and name not in started
         return stored.get(name) != running and (running == started.get(name) or is_of_kubelet)
 

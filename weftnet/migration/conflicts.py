@@ -1,4 +1,4 @@
-"""Checks, before a node starts, for the devices and ports of Weave Net or of a second node.
+"""Checks, before a node starts, for devices and TCP ports that Weave Net or a second node uses.
 
 The router process refuses such devices too, but that would be too late. ``weft launch`` starts the
 router only after control has taken over Weave Net's peer name, range and containers. If the start
@@ -70,14 +70,14 @@ def check_devices(
     """Refuse to start if another router's devices exist.
 
     ``capture`` is the user's ``--capture``. With ``packet``, this node itself uses a veth pair
-    that has the same name as Weave Net's. ``bridge`` is the bridge to which the router's port must
-    belong, or None to accept any bridge.
+    that has the same name as Weave Net's, so that pair is accepted. ``bridge`` is the bridge to
+    which the router's interface must belong, or None to accept any bridge.
 
     Raises:
         ConfigError: there is such a device; the message says what to do.
     """
-    # If the router's port is this node's own TAP, a device with the datapath's name is harmless,
-    # because it gets no frames from containers.
+    # If the router's bridge port is this node's own TAP, a device with the name of Weave Net's
+    # datapath is harmless, because it gets no frames from containers.
     if (net / FAST_DATAPATH).exists() and not (net / PORT / "tun_flags").exists():
         raise ConfigError(
             f"--adopt: {FAST_DATAPATH} is here, a Weave Net fast datapath; stop Weave Net, then "

@@ -7,8 +7,8 @@ never left unencrypted or unfiltered:
 1. The router removes Weave Net's bridge port and datapath. Until then the kernel forwards frames by
    Weave Net's flows, and only Weave Net's IPsec rules make the kernel encrypt those frames.
 2. This module removes the iptables rules for IPsec, and then the security associations and
-   policies. They would block this node's VXLAN traffic.
-3. This module removes the other rules, once the node's own masquerade and network policy apply.
+   policies. If they stayed, they would block this node's VXLAN traffic.
+3. This module removes the other rules, once the node's own masquerade and policy rules are active.
 
 Only tables that contain Weave Net's own chains are changed. Weave Net's rules in other chains are
 recognised by their conditions and targets, not by their comments.

@@ -130,8 +130,8 @@ class ReturnedState(msgspec.Struct, frozen=True):
         for each in stored.allocations:
             address = IPv4Address(each.addr)
             if address in endpoints or each.ident.startswith(_DRIVER_PREFIX):
-                # Weave Net's Docker driver uses the address itself as the ident when
-                # it releases it.
+                # Use the address itself as the ident (the name of the allocation), because Weave
+                # Net's Docker driver releases the address under that ident.
                 allocations.append(each._replace(ident=str(address), is_container=False))
             elif each.ident in docker or each.ident in (EXPOSE_IDENT, GATEWAY_IDENT):
                 allocations.append(each)

@@ -2,7 +2,7 @@
 
 The router's ring, its allocated addresses, its name and its peers become this node's. A node that
 already has IPAM state of its own does not search for the router's file. Kubernetes is an exception:
-if the file is there at a later start, Weave Net has served the node in the meantime, so its state
+if the file is there at a later start, Weave Net has run on the host in the meantime, so its state
 is newer than ours and is taken over again.
 
 The file is searched for where Weave Net's script and DaemonSet put it, and at ``--db-prefix``. If
@@ -17,9 +17,10 @@ An interrupted take-over continues at the next start. The file is locked in the 
 Net locks it, from before it is read until it is renamed.
 
 Weave Net never frees the address of a pod whose CNI DEL was lost, or of the pods of a host that was
-restarted. After some months such addresses fill a good part of its range. So each pod with an
-address from Weave Net is recorded as if this node had attached it. :mod:`weftnet.cni.orphans` then
-asks the container runtime which sandboxes exist, and releases the addresses of all other pods.
+restarted. After some months such addresses fill a good part of its range. To free them, each pod
+with an address from Weave Net is recorded as if this node had attached it.
+:mod:`weftnet.cni.orphans` then asks the container runtime which sandboxes exist, and releases the
+addresses of all other pods.
 
 Ref: docs/protocol/addresses.md#state-file-of-weave-net; docs/reference/host.md#names (file names).
 """
@@ -65,7 +66,8 @@ _ADOPTED: Final = ".adopted"
 _TAKEN: Final = "adopted"
 _TO_RENAME: Final = "adopting"
 
-#: The id of a sandbox in containerd, CRI-O and Docker. Weave Net's own idents do not match.
+#: The ID of a sandbox in containerd, CRI-O and Docker. The names under which Weave Net allocates
+#: addresses for itself, such as ``weave:expose``, do not match.
 _SANDBOX: Final = re.compile("[0-9a-f]{64}")
 #: The CNI configuration and interface that are recorded for Weave Net's pods. Its CNI network has
 #: the same name as ours, and every runtime calls the pod's interface eth0.

@@ -252,9 +252,8 @@ def find(files: HostFiles, given: str | None) -> Path | None:
     ``given`` is the user's ``--adopt-db``.
 
     Raises:
-        ConfigError: ``given`` is not a state file of Weave Net. Or the search is
-        ambiguous: it found
-            several files, or a file in a Docker volume, which may belong to something else.
+        ConfigError: ``given`` is not a state file of Weave Net. Or the search is ambiguous: it
+            found several files, or a file in a Docker volume, which may belong to something else.
     """
     if given == "":
         return None
@@ -266,8 +265,9 @@ def find(files: HostFiles, given: str | None) -> Path | None:
             )
         return path
     found = at_default_paths(files)
-    # A file in a volume matters only if it is newer than the files at the default paths. Weave Net
-    # may then have run from that volume, and not from the file that a rollback left.
+    # A file in a volume matters only if it is newer than the files at the default paths. Such a
+    # default file may have been written by a rollback to Weave Net. If the volume's file is newer,
+    # Weave Net may have run from the volume instead, and the default file would be outdated.
     written = max((path.stat().st_mtime for path in found), default=-math.inf)
     unconfirmed = [path for path in _in_volumes(files) if path.stat().st_mtime > written]
     if len(found) > 1 or unconfirmed:

@@ -1,8 +1,8 @@
 """Manages the node's configured peers: the addresses that the user has given, and the inviter's.
 
-The *inviter* is the host through which this host has joined the network with a token. A node that
-resumes, or that has crashed, begins with the peers in its state file. Otherwise it begins with the
-peers that were given at launch.
+The *inviter* is the host through which this host has joined the network with a token. After a
+crash, or with ``--resume``, a node begins with the peers in its state file. Otherwise it begins
+with the peers that were given at launch.
 
 If the node has a signed member list or trusted subnets, it stores which peer it has met at each
 configured address. It uses this record to stop dialling former members, and to recognise the second
@@ -110,7 +110,7 @@ class ConfiguredPeers:
 
     async def _given(self) -> list[ConfiguredPeer]:
         given = list(dict.fromkeys(self._settings.peers or ()))
-        # A pod without given peers resumes. The cluster's API names its peers later, if it is up.
+        # A pod without given peers uses its stored peers, until the API server lists the Nodes.
         resumes = self._settings.resume or (self._settings.kubernetes and not given)
         if not (self._store.crashed() or resumes):
             # A name that has gone from DNS must not keep a node from serving its containers.
@@ -120,8 +120,8 @@ class ConfiguredPeers:
                 raise ConfigError(errors[0])
             kept, _ = await resolve_all(self._connected_before(given), ConfigError)
             return [*found, *kept]
-        # Add only the peers that the previous run was not given, since the user may have removed
-        # some of those during that run.
+        # Add to the stored peers only those given peers that are new in this run. The user may have
+        # removed some of the earlier ones with weft forget, and they must stay removed.
         before = self._store.given()
         new = [text for text in given if text not in before]
         found, _ = await resolve_all(dict.fromkeys([*self._store.peers(), *new]), ConfigError)
@@ -241,7 +241,8 @@ class ConfiguredPeers:
 
     def _observe(self) -> None:
         """Record which member is at each configured address, judging by the reachable members."""
-        # Before the start, there are no configured peers yet, and the stored record must be kept.
+        # Until the node has started, the list of configured peers is empty. Return early then, or
+        # the stored record would be erased.
         if not (peers := [*self._mesh.configured(), *self._retired.values()]):
             return
         mesh, former, met = self._mesh, self._former or (), {}
@@ -251,7 +252,8 @@ class ConfiguredPeers:
         dialled |= {e.addr: e.peer for e in mesh.connections() if e.outbound and e.peer in members}
         for addr in (addr for peer in peers for addr in mesh.targets_of(peer)):
             known = self._met.get(addr)
-            # Prefer the known member, because other hosts behind a NAT may dial from this address.
+            # A reachable member that is already recorded outranks the mesh's cache, because other
+            # hosts behind the same NAT may connect from this address.
             seen = known if known in members else cached.get(addr, known)
             if (name := dialled.get(addr, seen)) is not None:
                 met[addr] = name

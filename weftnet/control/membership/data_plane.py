@@ -62,7 +62,8 @@ class DataPlane:
         self.snapshot_changed = Signal[[Snapshot]]()
         #: There is an overlay control message for the router.
         self.overlay_message = Signal[[OverlayMessage]]()
-        #: The router has reported a change of a direct path, or of a retained connection.
+        #: The router has reported a change of a direct path, or of a connection that it still uses
+        #: although the TCP connection is gone.
         self.path_reported = Signal[[PathAddress]]()
         self._router_seen = False
         self._dirty = Trigger()

@@ -2,7 +2,7 @@
 
 The fast datapath needs VXLAN, and encrypted connections also need IPsec. A check may fail for a
 temporary reason, such as a time-out or a module that is loaded later, so failed checks are
-repeated. The VXLAN check is always repeated, and the IPsec check while a connection would use ESP.
+repeated. A failed IPsec check is repeated only while some connection would use ESP.
 
 Ref: docs/protocol/sleeve.md#choice-of-the-overlay.
 """

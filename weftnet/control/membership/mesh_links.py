@@ -5,10 +5,11 @@ The router reports what it has received from neighbours, and whether its heartbe
 acknowledged. This module turns both inputs into the router's desired state
 (:meth:`MeshLinks.snapshot`) and into commands to the mesh.
 
-When the router restarts, two kinds of connections are closed and made again. The first kind has a
-key: the new router does not know which sequence numbers were used with that key. The second kind
-was not yet both established and acknowledged: a neighbour acknowledges only one heartbeat, so the
-new router might wait forever. All other connections continue.
+When the router restarts, two kinds of connections are closed and made again. One is a connection
+with a key, because the new router does not know which sequence numbers were used with that key. The
+other is a connection whose first heartbeats were not yet acknowledged in both directions. A
+neighbour acknowledges only one heartbeat, so the new router might wait forever. All other
+connections continue.
 
 The snapshot says which connections were aborted, and whether control has only just started. In both
 cases the router keeps using the connections that it has (:mod:`weftnet.router.retention`).
@@ -153,8 +154,8 @@ class MeshLinks:
 
     ``offer`` lists the ciphers that this node offers. ``fast_path_off_reason`` and ``paths`` are
     copied into each :class:`~weftnet.contract.ipc.Snapshot`. ``esp`` is true if the user has set
-    the ciphers. A connection that agrees on secretbox then uses ESP with any neighbour, and not
-    only with Weave Net.
+    the ciphers. A connection that agrees on the cipher secretbox may then use the fast datapath
+    with ESP to any neighbour. Otherwise it does so only if the neighbour runs Weave Net.
     """
 
     def __init__(
@@ -185,7 +186,8 @@ class MeshLinks:
         self._parents: dict[PeerName, PeerName] = {}
         self._kept: _Topology | None = None
         self._taken: _Topology | None = None
-        #: The peers sorted by name, cached under a value of ``Peers.identities``.
+        #: The peers sorted by name, with the value of the change counter ``Peers.identities`` for
+        #: which the list was built.
         self._listed: tuple[int, dict[PeerName, PeerSpec]] = (-1, {})
         # Copy the routes now, so that a report shows our own broadcast route, which is still empty.
         self.routes_changed()
@@ -205,7 +207,10 @@ class MeshLinks:
         return True
 
     def passwords_changed(self) -> None:
-        """Renew the grants, since a connection may outlive the password with which it began."""
+        """Make each connection's :class:`PathGrant` again, with the node's present passwords.
+
+        A connection may outlive the password with which it began.
+        """
         for link in self._links.values():
             link.grant = self._grant(link)
 
@@ -276,9 +281,9 @@ class MeshLinks:
         return self._topology() is not self._taken
 
     def _add_last_resorts(self) -> None:
-        """Add routes over silent connections for the peers that have no other route.
+        """Route peers that have no other route over neighbours that do not answer echoes.
 
-        A neighbour that does not answer echoes may only have paused, or may still receive from us.
+        Such a *silent* neighbour may only have paused, or may still receive our frames.
         """
         self._last_resorts = set()
         peers, routed = self._mesh.peers, self._unicast
@@ -288,8 +293,9 @@ class MeshLinks:
         silent = {each.peer for each in links if each.state.is_given_up} & unrouted
         if not silent:
             return
-        # Flood to a silent neighbour only if it has no connection to a distant peer. When it wakes
-        # up, it would forward our floods to such a peer, which has already received them.
+        # Flood to a silent neighbour only if it has no connection to a *distant* peer, one that we
+        # reach through other relays. When the neighbour wakes up, it would forward our floods to
+        # such a peer, which has already received them.
         distant = routed.keys() - ourself.neighbours - {ourself.name}
         ends = filter(None, map(peers.get, silent))
         self._broadcast[ourself.name] |= {end.name for end in ends if not end.neighbours & distant}
@@ -318,8 +324,8 @@ class MeshLinks:
             link.fast_heard_us = event.kind == FAST_ACK
         if link is not None and event.overlay == FAST and event.kind == FAST_OFFER:
             link.fast_offer = event.data
-            # Join in if the neighbour has begun ESP, as earlier releases always do. Otherwise the
-            # neighbour would wait in vain.
+            # Use the fast datapath with ESP if the neighbour has sent an IPsec offer, as earlier
+            # releases always do. Otherwise the neighbour would wait in vain for our offer.
             link.fast |= link.cipher is Cipher.SECRETBOX
         if event.overlay != SLEEVE or link is None:
             return None
@@ -352,8 +358,9 @@ class MeshLinks:
             link.cipher = choose(*offers)
             link.key = datagram_key(link.cipher, event.key, event.transcript)
             link.renews_keys = event.renews_keys
-        # With secretbox, begin ESP only for Weave Net, or if the user has set the ciphers. ESP uses
-        # AES-GCM, and a Weftnet node that offers only secretbox has a CPU without AES instructions.
+        # With secretbox, begin ESP only for Weave Net, or if the user has set the ciphers. A
+        # Weftnet node that offers only secretbox has a CPU without AES instructions, on which ESP
+        # (AES-GCM) would be slow.
         begins_esp = link.cipher is Cipher.SECRETBOX and (link.bridge_loses or self._esp)
         if link.cipher is Cipher.NONE or begins_esp:
             link.fast, link.is_withheld = FAST in event.overlays, FAST not in event.ours

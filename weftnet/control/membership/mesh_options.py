@@ -51,7 +51,8 @@ def mesh_options(
         discovery=not settings.no_discovery,
         trusted_subnets=trusted_subnets,
         features=tuple((key, value) for key, value in offered.items() if value),
-        # Derive the short ID from the name, since neighbours keep using that of the previous run.
+        # Derive the short ID (our number in VXLAN datagrams) from the name, so that it is the same
+        # in each run. After a restart, neighbours keep using the short ID of the previous run.
         short_id=zlib.crc32(name.octets) % SHORT_IDS,
         # Start the connection numbers at random. A router that outlives this control process must
         # not confuse the connections of the next control process with those of this one.

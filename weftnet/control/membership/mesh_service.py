@@ -129,7 +129,7 @@ class MeshService:
         self.configured = ConfiguredPeers(self.node, settings, store, self._emit_topology)
         self.connect, self.forget = self.configured.connect, self.configured.forget
         self.own_addresses = OwnAddresses(self.node, settings.bridge)
-        #: None with ``--host``, since that address is the source regardless of the host's routes.
+        #: None with ``--host``, since connections then use that source address whatever the routes.
         self._own_routes = None if self.node.host else OwnRoutes(self.node)
         # Storing is debounced, since many connections are often established at the same time.
         self._neighbours = Reconciler(
@@ -272,6 +272,6 @@ class MeshService:
             self.signals.peer_timed_out.emit(event.peer)
 
     def _emit_topology(self, gone: tuple[PeerName, ...] = ()) -> None:
-        # Emit nothing before the configured peers are added, since a count of them would be wrong.
+        # Emit nothing before the configured peers are added, or subscribers would count too few.
         if self._peers_known:
             self.signals.topology_changed.emit(gone)

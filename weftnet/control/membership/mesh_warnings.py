@@ -41,8 +41,8 @@ _Key = TypeVar("_Key")
 _EACH_MAX: Final = 3
 #: A connection that is not established within this time is assumed to have blocked UDP.
 ESTABLISHED_WITHIN_S: Final = 5.0
-#: Time for which the warning of blocked UDP outlasts a connection, while the next one is awaited. A
-#: peer that stays down for longer has another problem.
+#: Time for which the warning of blocked UDP stays after the connection has ended, so that it lasts
+#: until the peer reconnects. A peer that stays down for longer has another problem than UDP.
 _EXPIRY_S: Final = 30.0
 #: Maximum number of peers that a legacy peer can handle, since it connects to all of them.
 LEGACY_PEERS_MAX: Final = 200
@@ -93,7 +93,7 @@ class MeshWarnings:
     def of_options(self) -> list[NodeWarning]:
         """List the warnings about the options.
 
-        A locked network admits nobody by password, so it gets no warnings about the password.
+        A locked network admits hosts only by their keys, so it gets no warnings about the password.
         """
         return [*(self._of_password if self._mesh.accepts_keyless else ()), *self._fixed]
 

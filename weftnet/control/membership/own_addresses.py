@@ -58,7 +58,7 @@ class OwnAddresses:
         """List the host's preferred addresses, followed by its addresses in the trusted subnets.
 
         Connections within the trusted subnets do not influence the choice of the preferred
-        addresses, because peers need these as a fallback.
+        addresses, because peers fall back to the preferred addresses if a trusted subnet fails.
         """
         options = self._node.options
         used = frozenset(ip for ip in self._used if ip and not options.trusts_ip(ip))

@@ -61,8 +61,9 @@ class OwnRoutes:
     def handle_mesh_event(self, event: events.Event) -> None:
         """Handle an event of the mesh."""
         match event:
-            # Leave out Weave Net routers, which announce no features. Such a router would refuse
-            # every second replacement, until its old connection times out.
+            # Leave out Weave Net routers, which announce no features. While such a router still has
+            # the old connection, it keeps the one with the lower random UID. It would therefore
+            # refuse half of the replacements, until its old connection times out.
             case events.ConnectionAdded() if event.features:
                 routed = _Routed(host_of(event.addr), event.source, event.outbound)
                 routed.path, routed.chosen = self._look_up(routed)

@@ -49,9 +49,9 @@ class SharedOptions:
 def store_shared(files: KeyFiles, options: ControlOptions, *, with_range: bool = False) -> None:
     """Store the shared options that differ from their defaults. Blocks.
 
-    If no allocation range is stored, a node keeps the range in its state file, which may be that of
-    a former network. With ``with_range``, the range is therefore stored even if it is the default.
-    Once the range is stored, later calls keep storing it.
+    If this file has no allocation range, a node keeps the range in its state file, which may be
+    that of a network that the host has left. With ``with_range``, the range is therefore stored
+    even if it is the default. Once the range is stored, later calls keep storing it.
 
     Raises:
         ConfigError: the file cannot be written.

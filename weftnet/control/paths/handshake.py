@@ -56,7 +56,7 @@ class PathSession:
         self._step = 0
 
     def expects(self, flight: Flight) -> bool:
-        """Return whether a flight is the next one, rather than, say, a duplicate from a detour."""
+        """Return whether a flight is the next one, rather than, say, a duplicate."""
         return (flight.uid, flight.step) == (self.uid, self._step + 1)
 
     def receive(self, flight: Flight) -> bytes | None:

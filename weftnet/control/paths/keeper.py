@@ -5,15 +5,15 @@ that the router still uses for datagrams although its TCP connection is gone.
 
 A peer is missing from the topology when its control process or the nodes in between are down, and
 its path should then stay. But a peer is also missing when it has been evicted. A path to a missing
-peer therefore stays only if the peer would still be allowed to connect. Control must confirm this
-with a ``PathVerdicts`` message; otherwise the router closes the path after a minute.
+peer therefore stays only if the peer would still be allowed to connect. Control must confirm such a
+path with a ``PathVerdicts`` message; otherwise the router closes the path after a minute.
 
 The router stores a *grant* with each path, which is a hash of the credentials under which the path
 was opened. A new control process can therefore also check the paths that the previous one opened.
 
 A retained connection is checked like a path, but stays open unless control ends it. This node's
-record lists the peers that it reaches over such connections. Distant nodes then keep their routes
-to these peers, and the peers' DNS names.
+gossiped record lists the peers that it reaches over such connections. Distant nodes then keep their
+routes to these peers, and the peers' DNS names.
 
 Ref: docs/protocol/paths.md#without-a-route, docs/protocol/mesh.md#when-control-is-down.
 """
@@ -35,11 +35,12 @@ from weftnet.mesh.interface import Mesh
 
 #: Time between checks while there are paths.
 CHECK_S: Final = 2.0
-#: Time for which a path outlasts its peer's absence from the topology, if the path's address is not
-#: allowed to join. This covers a restart of control.
+#: If a path's remote address is not allowed to join, the path ends once its peer has been missing
+#: from the topology for this time. The delay keeps the path open during a restart of control at
+#: either end, when the peer is missing only briefly.
 GRACE_S: Final = 10.0
-#: Time after which a retained connection is announced. Most restarts of control take less, and
-#: distant nodes keep their routes for ten seconds anyway.
+#: Time for which a peer must be missing before this node's record lists its retained connection.
+#: Most restarts of control take less, and distant nodes keep their routes for ten seconds anyway.
 ANNOUNCE_AFTER_S: Final = 3.0
 #: Time that both routers get to switch from a retained connection to the routes that control gives.
 REROUTED_S: Final = 5.0
@@ -125,7 +126,7 @@ class PathKeeper:
         return (path := self._paths.get(peer)) is not None and path.report.usable
 
     def forwarding(self) -> frozenset[int]:
-        """Return the peers whose routers still forward while control is down there, as integers."""
+        """Return, as integers, the peers whose control is down but whose routers still forward."""
         own = self._mesh.own_info()
         return frozenset(map(int.from_bytes, (*self._held, *_names(own.retained if own else b""))))
 
@@ -196,8 +197,8 @@ class PathKeeper:
     def _is_rerouted(self, peer: PeerName, path: _Path, now: float) -> bool:
         """Return whether both ends have dropped a connection, and had time to use another route.
 
-        A peer whose control process hangs stays in the topology for a while. Its record then still
-        lists this node as a neighbour, so the connection does not count as dropped.
+        A peer whose control process hangs stays in the topology for a while. The topology then
+        still shows its connection to this node, so the connection does not count as dropped.
         """
         mesh, record = self._mesh, self._mesh.peers.get(peer)
         has_given_up = record is not None and mesh.options.name not in record.neighbours

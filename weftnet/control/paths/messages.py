@@ -33,7 +33,7 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
 
     - ``own``: the sender's own addresses, each packed with its port.
     - ``seen``: the addresses under which neighbours see the sender, packed likewise.
-    - ``passwords``: a proof for each password that the sender may use.
+    - ``passwords``: for each password that the sender may use, a hash that proves it has it.
     - ``clear``: the sender trusts the other end's subnet, and accepts an unencrypted path.
     - ``renews``: the sender renews keys.
     """

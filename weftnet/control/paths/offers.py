@@ -103,7 +103,7 @@ class PathOffers(UnicastOnly):
         self._waiting: dict[PeerName, PathSession] = {}
         self._agreed_at: dict[PeerName, float] = {}
         #: The UIDs of each peer's recent offers. A stalled relay may deliver an offer late, after a
-        #: copy has already arrived by a detour.
+        #: copy has already arrived by another route.
         self._received: dict[PeerName, list[bytes]] = {}
         self._limits = RateLimits(burst=5, interval_s=1.0, sources_max=_PEERS_MAX)
 
@@ -131,7 +131,9 @@ class PathOffers(UnicastOnly):
         elif not (self._mesh.accepts_keyless or self._shares_keys(peer)):
             self._to_router(PathRefused(request.peer, NO_KEY))
         else:
-            # Two sites may use the same trusted subnet, so every second attempt is encrypted.
+            # A peer at another site may have an address in our trusted subnet, where we cannot
+            # reach it. An unencrypted path may use only such addresses, so every second attempt is
+            # encrypted.
             clear = not request.failures % 2 and any(map(self._trusts, info.ips))
             self._offer(peer, number, now, clear=clear)
 

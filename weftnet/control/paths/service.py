@@ -30,7 +30,7 @@ class DirectPathService:
         self._offers = PathOffers(mesh, ciphers, to_router)
         self._port = mesh.options.port
         #: The remote address and port of each path whose remote port differs from our own port, by
-        #: peer name. The packet filter needs these.
+        #: peer name. The packet filter needs these to keep containers from reaching those routers.
         self.other_ports: dict[bytes, tuple[str, int]] = {}
         self.other_ports_changed = Signal[[]]()
 

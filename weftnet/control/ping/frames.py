@@ -87,8 +87,8 @@ def solicitation(own_mac: bytes, address: Address, mac: bytes = b"") -> bytes:
 
     The IPv4 request is an ARP probe (RFC 5227). It has no sender address, so it changes no ARP
     cache. The IPv6 counterpart, duplicate address detection, is not suitable: it would disable a
-    tentative address, and its response is flooded. The solicitation therefore comes from the
-    link-local address of ``own_mac``, which no container has.
+    tentative address, and its response is flooded. An ordinary solicitation is sent instead. Its
+    source is the link-local address that is derived from ``own_mac``, which no container has.
     """
     wanted = address.packed
     if isinstance(address, IPv4Address):

@@ -12,8 +12,8 @@ import anyio
 
 from weftnet.control.ping.frames import SIZE_MIN, Reply
 
-#: Number of pings of each size that confirm a loss. A size is too large if all its pings are lost,
-#: while at most one of the small pings is lost.
+#: Number of full-size pings, and of small pings, that are sent to confirm a loss. A size is too
+#: large if all its pings are lost, while at most one of the small pings is lost.
 _TRIES: Final = 6
 #: Number of steps into which one round of the search divides the remaining range of sizes.
 _STEPS: Final = 12

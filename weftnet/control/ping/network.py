@@ -161,8 +161,8 @@ class Network:
         """Return whether a peer's router answers pings, or may do so."""
         if peer in self.infos:
             return Feature.PING in self.infos[peer].features
-        # A link may exist before the peer's record arrives, and after it is gone. Echoes then show
-        # the capability, since echoes and pings were added in the same release.
+        # A link may exist before the peer's record arrives, and after it is gone. A peer that
+        # answers echoes then counts as answering pings, since the same release added both.
         return self.is_static or (peer in self.links and self.links[peer].echoes)
 
     def owner(self, address: Address) -> PeerName | None:

@@ -74,7 +74,7 @@ class PingService:
             await (session.ping_all() if target is None else session.ping(target))
 
     def _lacks_record(self, network: Network, target: object) -> bool:
-        """Return whether a target's record is still missing, so that it would seem to be old."""
+        """Return whether a target's gossiped record is missing; it would then seem to lack ping."""
         old = set(self._mesh.legacy_peers() if self._mesh else ())
         unknown = network.routes.keys() - network.infos.keys() - old
         return any(target in (None, peer) and not network.answers(peer) for peer in unknown)

@@ -35,7 +35,8 @@ COUNT_RELAYED: Final = 10
 #: Maximum number of old peers with a link to this node that ``weft ping --all`` probes. The limit
 #: is needed because their ARP probes are flooded.
 OLD_LINKED_MAX: Final = 200
-#: The same limit for old peers without a link. It is lower, since ARP opens direct paths to them.
+#: The same limit for old peers without a link. It is lower, since each ARP probe of such a peer
+#: makes the router open a direct path to it.
 OLD_DISTANT_MAX: Final = 8
 _MACS_MAX: Final = 100_000
 #: Age at which the last heartbeat counts as overdue. An old neighbour sends one every 10 s.
@@ -178,7 +179,10 @@ class Session:
         return tasks.cancel_scope.cancel_called
 
     async def _examine(self, peer: PeerName, result: Result) -> None:
-        """Test what small pings do not show: the MTU, and the sleeve if frames use fastdp."""
+        """Test what small pings do not show: the MTU, and whether the sleeve works too.
+
+        The sleeve is tested only if frames use the fast path, since ARP still needs it then.
+        """
         if (path := result.path) is None:
             return
         if path.overlay == FAST and not await self._replies(peer):

@@ -107,7 +107,7 @@ class SocketProber:
     ) -> Reply | None:
         async with self._pacing:
             await anyio.sleep(1 / FRAMES_PER_S)
-        # Discard the timestamps that devices further along have added for the previous frame.
+        # Discard the send timestamps that later devices on its path added for the previous frame.
         self._take_send_times()
         waiter = _Waiter(mac)
         with suppress(OSError):  # A frame that the kernel refuses counts as lost.
@@ -185,7 +185,8 @@ def _receiver(device: str, program: Sequence[Instruction], resources: ExitStack)
     socket_filter.attach(sock, program)
     sock.setsockopt(uapi.SOL_PACKET, uapi.PACKET_IGNORE_OUTGOING, 1)
     sock.setsockopt(socket.SOL_SOCKET, uapi.SO_TIMESTAMPING, _STAMP_RECEIVED)
-    # Bind to all protocols. With a single protocol, the bridge would take the frames first.
+    # Bind to all protocols. A socket for a single protocol would get no frames on a bridge port,
+    # because the bridge takes them first.
     sock.bind((device, uapi.ETH_P_ALL))
     return sock
 

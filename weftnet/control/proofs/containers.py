@@ -1,8 +1,9 @@
 """Checks for ``weft doctor`` that containers reach each other by ARP, full-size pings, TCP and UDP.
 
-A container may ignore every probe except ARP and neighbour solicitations. A lost packet is
-therefore a failure only if the container cannot have caused the loss. For the same reason, a fault
-is reported only if it affects all probes to one host, or all probes from one sender.
+A container's own firewall may drop every probe except ARP and neighbour solicitations. A lost
+packet is therefore a failure only if the container cannot have caused the loss. For the same
+reason, a fault is reported only if it affects all probes to one host, or all probes from one
+sender (:mod:`weftnet.control.proofs.exchange`).
 
 If network policy may apply, no IP packets are sent, because they would be counted as denials. All
 functions block.
@@ -171,7 +172,7 @@ def probe_containers(
 
 
 def _pairs(senders: Sequence[Sender], targets: Iterable[Target]) -> Iterator[Pair]:
-    """Pair senders with targets, so that in each subnet every sender and host is in a few pairs."""
+    """Pair senders with targets in each subnet, so that each sender and host gets a few pairs."""
     sources: defaultdict[Network, list[tuple[Sender, Address]]] = defaultdict(list)
     for sender in senders:
         for address in sender.addresses:

@@ -88,7 +88,8 @@ class LocalHost:
             )
             for subnet in subnets
         ]
-        # The replies to the outbound traffic of Docker's containers return by its gateway bridge.
+        # Check Docker's gateway bridge too, since replies to its containers' outbound traffic
+        # return through that bridge.
         if any(map(is_of_docker_driver, self._records)):
             found += (diversion(one, GATEWAY_BRIDGE) for one in bridge_subnets(GATEWAY_BRIDGE))
         if faults := [*filter(None, found)][:_NAMED_MAX]:

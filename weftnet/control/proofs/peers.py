@@ -1,7 +1,7 @@
 """Checks for ``weft doctor`` that frames of full size reach the other hosts.
 
-It uses the pings of ``weft ping``. These enter the overlay at the router's port, so they do not
-test the bridge.
+It uses the pings of ``weft ping``. These enter the overlay at the router's own interface, so they
+do not test the bridge.
 """
 
 from __future__ import annotations

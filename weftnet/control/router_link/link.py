@@ -3,10 +3,10 @@
 This module does the I/O, and :mod:`weftnet.control.router_link.link_core` holds the protocol logic.
 One task accepts connections. Each connection has one task that reads and one that writes.
 
-If the router reads slowly, control merges all state changes into one message. Such a router may
-also miss a neighbour's acknowledgement of a probe, but it repeats its probes. Control disconnects a
-slow router only if WRITE_QUEUE_LEN messages are queued, and the next one must not be dropped. That
-happens if the router sends requests and never reads the responses.
+If the router reads slowly, control merges all state changes into one message. Control may also drop
+a neighbour's acknowledgement of a probe, which is harmless because the router repeats its probes.
+Control disconnects a slow router only if WRITE_QUEUE_LEN messages are queued, and the next one must
+not be dropped. That happens if the router sends requests and never reads the responses.
 """
 
 from __future__ import annotations

@@ -273,8 +273,9 @@ class LinkCore:
         self._router = session
         fresh = hello.instance != self._instance
         if fresh and self._instance is not None:
-            # The previous router process has used these keys with sequence numbers from 0 upwards.
-            # The new process would start at 0 again, and no number may be used twice with one key.
+            # Drop the encrypted connections. The previous router process has used their keys with
+            # sequence numbers from 0 upwards. The new process would start at 0 again, and no number
+            # may be used twice with one key.
             self.snapshot = without_keys(self.snapshot)
         self._instance = hello.instance
         self._paused = False

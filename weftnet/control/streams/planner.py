@@ -4,13 +4,13 @@ A *stream* is a second TCP connection to a neighbour, over which the routers sen
 blocked. The end that dialled the mesh connection requests a stream. The other end responds with a
 *ticket*, a random value that the dialer presents when it opens the stream.
 
-Routes count hops, and do not distinguish TCP from UDP. A stream may therefore only join two
-*islands*, which are sets of peers that have no other route for frames between them. Such a stream
-attracts no frame that UDP could forward.
+Routing counts hops, and does not distinguish TCP from UDP, so a stream could attract frames that
+UDP could forward. To prevent that, a stream may only join two *islands*, which are sets of peers
+that have no other route for frames between them.
 
 Streams that are opened at the same time may still form a cycle. Each peer publishes its streams in
-its record, so all peers agree on which stream of a cycle to retire. It is the last one when the
-streams are sorted by the names of their ends.
+its gossiped record, so all peers agree on which stream of a cycle to close (*retire*). It is the
+last one when the streams are sorted by the names of their ends.
 
 Ref: docs/protocol/paths.md#frames-over-tcp.
 """
@@ -86,7 +86,7 @@ class Link:
     is_established: bool = False
     #: A heartbeat of the neighbour has arrived.
     is_heard: bool = False
-    #: UDP has worked on this connection, so the mesh has not tried the other IP family.
+    #: UDP has worked on this connection. If it fails later, the other IP family is still untried.
     had_udp: bool = False
     replace_until: float = -math.inf
     #: The deadline of the attempt to open a stream; None if no attempt is in progress.
@@ -187,7 +187,10 @@ class StreamPlanner:
             self._await_route(link)
 
     def _await_route(self, link: Link) -> None:
-        """Delay the next request if UDP works, because the route awaits the neighbour's record."""
+        """Delay the next request for a stream if UDP works, although there is no route yet.
+
+        The route appears only when the neighbour's topology update has arrived.
+        """
         works = link.is_established and (link.is_heard or link.peer not in self._streamed)
         if works and not link.has_stream and link.attempt_until is None:
             link.retry_at = max(link.retry_at, self._mesh.now() + 2 * UPDATE_DEFERRAL_S)

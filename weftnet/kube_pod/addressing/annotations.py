@@ -1,7 +1,8 @@
 """This module parses the annotations that choose pods' addresses, and applies their rules. Sans-IO.
 
-The annotations are ``weft/ips`` and ``weft/subnet``. An IPv4 address and its mapped IPv6 address
-mean the same *ring address*: the IPv4 address as the IPAM ring records it, here as an integer.
+The annotations are ``weft/ips`` and ``weft/subnet``. A pod's IPv6 address is *mapped* from an IPv4
+address: it is the network's prefix, followed by the 32 bits of that address. Both forms mean the
+same *ring address*, which is the IPv4 address as the IPAM ring records it, here as an integer.
 
 The administrator sets a namespace's annotations. They confine the namespace's pods to some
 addresses, and keep all other pods out of those addresses. The tenant sets a pod's annotations,
@@ -307,7 +308,8 @@ class Rules(msgspec.Struct, frozen=True):
     def _refuse_foreign(self, asked: Range, own: list[Range]) -> None:
         """Refuse addresses that lie in a range of another namespace.
 
-        They are allowed if they also lie in one of our ``own`` ranges that is inside that range.
+        They are allowed if one of this namespace's ``own`` ranges contains them, and is itself
+        nested inside the other namespace's range.
         """
         ours = [one for one in own if one.covers(asked)]
         for theirs, name in self.reserved:

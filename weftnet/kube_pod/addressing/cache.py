@@ -51,8 +51,8 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 FILE: Final = "annotations.state"
-#: How long a pod that may have no annotations waits for the API server. The requests for an
-#: annotated pod have the time that its CNI ADD has left.
+#: Time limit for API requests about a pod that is not known to have annotations. Requests about an
+#: annotated pod may take all the time that its CNI ADD has left.
 BRIEF_S: Final = 3.0
 #: After a failed request, pods do not wait for the API server for this long, unless a watch works.
 _RETRY_S: Final = 30.0
@@ -152,7 +152,7 @@ class AnnotationCache:
         saved = _load(self._path)
         #: The leased addresses of this node's pods; call :meth:`save_soon` after a change.
         self.holdings = {} if saved.holdings is msgspec.UNSET else saved.holdings
-        #: The fixed addresses that Weftnet 0.3 has kept without Leases.
+        #: The addresses that Weftnet 0.3 has reserved for StatefulSets' pods, without Leases.
         self.inherited = saved.leases if saved.holdings is msgspec.UNSET else {}
         self._own.replace_items(saved.pods)
         self._namespaces.replace_items(saved.namespaces)
@@ -184,7 +184,10 @@ class AnnotationCache:
         return addr in self._in_namespaces
 
     def withhold(self, addr: int) -> bool:
-        """Skip a newly leased address until the watch shows it; return False if too many wait."""
+        """Make the allocator skip a newly leased address until the watch shows its Lease.
+
+        Return False if too many addresses are already skipped for that reason.
+        """
         if not self.is_reserved(addr):
             if len(self._interim) >= _INTERIM_MAX:
                 return False
@@ -233,7 +236,7 @@ class AnnotationCache:
     def _list_skipped(self) -> None:
         kept = dict(self._unreserved.items.values())
         for addr in self._kept.keys() - kept.keys():
-            if self._kept[addr].vacant_since is None:  # relabelled, or deleted by hand
+            if self._kept[addr].vacant_since is None:  # a Lease in use was relabelled or deleted
                 self._interim[Range(addr, addr + 1)] = time.monotonic() + _INTERIM_S
         self._kept = kept
         singles = (Range(addr, addr + 1) for addr in kept)

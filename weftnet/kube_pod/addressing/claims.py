@@ -4,8 +4,9 @@ An address that an annotation chooses is made unique by a Kubernetes Lease that 
 address. :class:`Claim` is the content of such a Lease.
 
 A Lease is *vacant* after its pod has released the address. A vacant Lease stays for the address's
-cooldown. If the address is the *fixed* address of a StatefulSet's pod, the Lease stays longer, for
-the next pod of that name.
+*cooldown*, the time in which a freed address is not reused. A StatefulSet's pod may have a *fixed*
+address, which its ordinal selects from the annotation. The vacant Lease of such an address stays
+longer, for the next pod of that name.
 
 Ref: docs/design/cluster.md#leases-of-addresses.
 """
@@ -25,7 +26,8 @@ from weftnet.ipam.address import AddressError, format_address, parse_address
 from weftnet.ipam.allocator.cooldown import COOLDOWN_S
 from weftnet.kube_api.leases import Lease, read_lease
 
-#: Labels: the address's /24, its holder's peer name, and a mark if no namespace reserves it.
+#: A Lease's labels: the address's /24, the holder's peer name, and a mark for an address that no
+#: namespace reserves.
 BLOCK: Final = "weft/block"
 _PEER: Final = "weft/peer"
 UNRESERVED: Final = "weft/unreserved"
@@ -33,9 +35,9 @@ _POD, _UID = "weft/pod", "weft/pod-uid"
 _PREFIX: Final = "weft-"
 _BLOCKS_MAX: Final = 64
 
-#: For this long after its pod has gone, no other pod gets a fixed address by asking for it.
+#: For this long after its pod has gone, a fixed address is refused even to a pod that names it.
 EXCLUSIVE_S: Final = 60.0
-#: For this long after its pod has gone, no other pod gets a fixed address without asking for it.
+#: For this long after its pod has gone, a fixed address is not given to a pod that names a subnet.
 RESERVED_S: Final = 3600
 #: Maximum number of vacant fixed addresses in one namespace, because no Kubernetes quota applies.
 VACANT_MAX: Final = 256
@@ -134,7 +136,9 @@ def around(addresses: Iterable[int]) -> str:
 
 
 def batches(pool: Sequence[int], rng: random.Random) -> Iterator[list[int]]:
-    """Yield a pool's addresses in batches: a list in order, a range at random to avoid collisions.
+    """Yield a pool's addresses in batches.
+
+    A list is yielded in order. A range is yielded in random order, so that nodes rarely collide.
 
     The first batch is a single address, which is usually free. Each later batch costs one list
     request for Leases. The batches of a range grow, so that even a full pool needs few requests.

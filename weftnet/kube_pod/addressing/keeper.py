@@ -1,8 +1,9 @@
 """This module keeps the Leases of pods' addresses in step with the pods that use them.
 
-It updates this node's Leases, and vacates the Leases that other nodes have abandoned.
-:mod:`weftnet.kube_pod.addressing.claims` explains the Leases. A *holding* is a leased address that
-a pod of this node uses.
+It updates this node's Leases, and marks as vacant the Leases that other nodes have abandoned.
+:mod:`weftnet.kube_pod.addressing.claims` explains the Leases, and its class ``Claim`` is a Lease's
+content. A *holding* is a leased address that a pod of this node uses. A *claim in the ring* is a
+request for one address to the peer that owns it in the IPAM ring.
 
 CNI DEL, garbage collection and recovery free only the allocation, not the Lease. The keeper
 compares allocations and Leases, so a crash or an outage of the API server only delays a release.
@@ -168,8 +169,8 @@ class LeaseKeeper:
         if self.is_ours(claim):
             return None if self._ipam.allocator.holder(claim.addr) is None else ""
         is_up = self._owners.is_reachable(claim.peer)
-        # Request the Node: after an outage of this host, its watch and its ring may both lack nodes
-        # that have joined meanwhile.
+        # Request the Node from the API server. After an outage of this host, both our watch and our
+        # IPAM ring may lack nodes that have joined meanwhile.
         node = await self._cache.request_node(claim.node)
         if node is None and self._nodes.own is not None and not is_up:
             peer = int(claim.peer)
@@ -180,7 +181,8 @@ class LeaseKeeper:
         if node is not None and node.peer not in ("", str(claim.peer)) and not is_up:
             return None  # the host was reinstalled, and has a new peer name
         if is_up:
-            # after a rollback the holder releases nothing, but the ring protects its addresses
+            # A holder that was rolled back to a release without Leases never releases one. Its
+            # Lease may be taken, because the IPAM ring still protects the addresses that it uses.
             is_old = node is not None and node.is_legacy and not self._owners.has_leases(claim.peer)
             return None if is_old else f"{claim.node} has not released it yet"
         return f"{claim.node} is unreachable, but still Ready" if node and node.is_ready else None
@@ -245,7 +247,7 @@ class LeaseKeeper:
         return max(1.0, min([_RECHECK_S if self._rivalled else math.inf, *due]))
 
     def _adopt(self) -> None:
-        """Turn annotated addresses without a Lease into holdings; an earlier release left them."""
+        """Turn annotated addresses that an earlier release left without a Lease into holdings."""
         allocator, network = self._ipam.allocator, cidr_of(self._ipam.default_subnet).range
         for record in self._attachments.registry.records:
             named = self._cache.watched_pod(record.label, "")
@@ -317,7 +319,7 @@ class LeaseKeeper:
             and (self.is_ours(claim) or self.may_be_abandoned(claim))
             and await self.why_held(claim) is None
         ):
-            # become the Lease's peer, so that this node watches it and deletes it when it expires
+            # Label the Lease with our peer name, so that we watch it and delete it when it expires.
             await self.write(replace(claim.vacated(now), peer=self._owners.peer), claim)
         elif claim.is_reserved and not self._cache.is_reserved(claim.addr):
             await self.write(claim, claim)
@@ -350,7 +352,7 @@ class LeaseKeeper:
 
     def _peer_removed(self, name: str) -> None:
         labels = claims.BLOCK
-        with suppress(ValueError):  # a nickname
+        with suppress(ValueError):  # if the name is a nickname, check all Leases
             labels = claims.of_peer(PeerName.parse(name))
         self._to_sweep.add(labels)
         self._sweeps.request()

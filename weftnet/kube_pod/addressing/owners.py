@@ -47,9 +47,10 @@ class Query(msgspec.Struct, frozen=True, tag=1):
 class Response(msgspec.Struct, frozen=True, tag=2):
     """An owner's response, with the state of the /24 around the queried address.
 
-    ``used`` has the addresses that the owner uses, and ``resting`` those in their cooldown.
-    ``is_certain`` is true if the sender owns the address, the address is not in hold-down, and the
-    sender withholds it from now on.
+    ``used`` has the addresses that the owner uses, and ``resting`` those that were freed too
+    recently to be reused. ``is_certain`` is true if the sender owns the address, and withholds it
+    from now on. It is false while the sender cannot be sure that the address is unused
+    (docs/protocol/addresses.md#hold-down).
     """
 
     number: _Number

@@ -2,7 +2,7 @@
 
 For each candidate address, the search takes the address's Lease, checks that the IPAM ring has not
 allocated the address, and attaches the pod. :mod:`weftnet.kube_pod.addressing.claims` explains the
-Leases.
+Leases, and the terms *vacant*, *fixed* and *cooldown*.
 
 Ref: docs/design/cluster.md#taking-an-address.
 """
@@ -58,7 +58,7 @@ class Parts(NamedTuple):
     keeper: LeaseKeeper
     ipam: IpamService
     plan: AddressPlan
-    #: The names of the Nodes by their addresses, those of their bridges included.
+    #: The names of the Nodes by IP address, including the addresses of the Nodes' bridges.
     node_addresses: Mapping[str, Sequence[str]]
 
 
@@ -85,13 +85,14 @@ class Search:
         self._cause = "all its addresses are reserved for other namespaces"
         #: Addresses that are in use without a Lease, each with the text of its refusal.
         self._used: dict[int, str] = {}
-        #: Addresses in their cooldown at their owners in the ring; None once they are acceptable.
+        #: Addresses that their owners in the ring have recently freed. The search tries these last,
+        #: and then sets this to None.
         self._cooling_down: set[int] | None = set() if len(pool) > 1 else None
         #: Maps each ring owner that has not responded to the pods that the API shows on its Node.
         self._pods_of: dict[int, dict[str, Pod]] = {}
 
     async def run(self, foreign: RangeSet) -> Attachment:
-        """Attach the pod with an address of the pool that is not ``foreign``.
+        """Attach the pod with an address of the pool that is not in the ranges ``foreign``.
 
         Raises:
             ClaimConflictError: all addresses are taken.
@@ -183,7 +184,7 @@ class Search:
         keeper.taking[addr] = False
         try:
             before = before and await self._vacant(before)
-            # a new Lease becomes a fixed one only once the pod has the address
+            # Mark a new Lease as fixed only later, once the pod has really got the address.
             is_kept = before is not None and before.is_fixed and before.pod == self._key
             claim = keeper.claim_for(addr, self._key, self._uid, is_fixed=is_kept)
             if (taken := await keeper.write(claim, before)) is None:
@@ -221,7 +222,9 @@ class Search:
         return vacant
 
     async def _check_ring(self, addr: int, *, was_leased: bool) -> bool:
-        """Refuse an address that the ring has allocated; return whether its owner needs no notice.
+        """Refuse an address that the ring has allocated.
+
+        Return False if the address's owner in the ring has still to be notified of the Lease.
 
         If the address must still be claimed through the ring, its entry in ``taking`` stays False.
         """
@@ -256,7 +259,8 @@ class Search:
     ) -> None:
         """Use the API to find the addresses in use at a ring owner that does not respond.
 
-        Also mark as used the owner's first addresses that the API cannot show to be free.
+        The API may not show all of them. If so, also mark as used the first addresses of the
+        owner's part of the ring, since the owner allocates these first.
         """
         cache, nodes, peer = self._cache, self._nodes.nodes, str(PeerName.from_int(state.owner))
         node = next((each for each in nodes.values() if each.peer == peer), nodes.get(state.nick))
@@ -272,7 +276,7 @@ class Search:
         is_unreported = any(not pod.address for pod in self._pods_of[state.owner].values())
         if node is None:
             count = 0 if was_leased else _LOWEST
-        elif node.peer == peer and node.bridge_addresses:  # an earlier release shows none
+        elif node.peer == peer and node.bridge_addresses:  # earlier releases omit these addresses
             count = _LOWEST if is_unreported and not (was_leased or cache.is_reserved(addr)) else 0
         elif (is_unreported and state.piece.size > 1) or node.is_ready:
             count = _LOWEST

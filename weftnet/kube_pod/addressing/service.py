@@ -125,7 +125,7 @@ class AnnotatedPods:
                 raise ClaimConflictError(f"address {address} belongs to the pod {claim.pod}")
 
     def _is_rolled_back(self, err: ApiError) -> bool:
-        """Return whether a rollback has removed our right to Leases, so that the ring decides."""
+        """Return whether a rollback has removed our right to Leases; the IPAM ring then decides."""
         return err.status in DENIED and self._owners.is_mixed
 
     async def __call__(
