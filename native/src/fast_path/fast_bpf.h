@@ -1,5 +1,5 @@
 /* fast_bpf.h - made from native/bpf/fast.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: a6e88257b302e7b182bce381c47b09a7c530aae7b47e21df00b69bed1d15887d */
+/* SHA-256 of the source: 9811090dc98fe097db29d6722f53bc1d25f08a4a1da0c7edd9edab9a1e1b4a34 */
 #ifndef WN_FAST_BPF_H
 #define WN_FAST_BPF_H
 

@@ -8,7 +8,7 @@
 
 #include <linux/types.h>
 
-/* The indices of the programs in the array through which the stubs call them. */
+/* The indices of the programs in the tail-call array. A tc hook has only a stub, which calls its program by index. */
 enum { WN_FAST_OUT = 0, WN_FAST_IN = 1 };
 
 /* The bit of the packet mark that our incoming IPsec association sets. Other programs may set this bit too. So it

@@ -1,5 +1,5 @@
 /* flows_bpf.h - made from native/bpf/flows.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 830e029fb256ad873e65a9d1073f131a2dfe18f176d4c037a4e6611ce42122a8 */
+/* SHA-256 of the source: a2fe366afa259e390af5804680580f1f93f5f45623e36198b79b286ef6bed2a3 */
 #ifndef WN_FLOWS_BPF_H
 #define WN_FLOWS_BPF_H
 

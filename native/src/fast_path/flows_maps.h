@@ -8,7 +8,7 @@
 
 #include "fast_maps.h"
 
-/* The indices of the programs in the array through which the stubs call them. */
+/* The indices of the programs in the tail-call array. A tc hook has only a stub, which calls its program by index. */
 enum { WN_HOOK_PORT_IN, WN_HOOK_PORT_OUT, WN_HOOK_UPLINK_IN, WN_HOOK_UPLINK_OUT, WN_HOOKS };
 
 /* The length of a period, during which the cache repeats what the ordinary path did to one packet. */

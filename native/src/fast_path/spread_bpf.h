@@ -1,5 +1,5 @@
 /* spread_bpf.h - made from native/bpf/spread.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 197b67300298b38b156e4942d9a9c8110648f11fc1837d6e27bbc6733ec83a81 */
+/* SHA-256 of the source: 3e726517f4bf4232f3c3cfc900b2c4edca65c0f2ef11f643ac3f0cfc0de2d59f */
 #ifndef WN_SPREAD_BPF_H
 #define WN_SPREAD_BPF_H
 
