@@ -52,7 +52,10 @@ class Check(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, is_repairable=True)
 
     def suspected(self) -> Check:
-        """Turn a suspect rule into a warning. Call this if containers cannot reach each other."""
+        """Turn the check of a suspect firewall rule into a warning.
+
+        Call this if containers cannot reach each other.
+        """
         if not self.is_suspect:
             return self
         return Check(self.name, WARN, self.detail, "check whether it drops the containers' packets")

@@ -66,8 +66,8 @@ _REACHABLE_MS: Final = "5000"
 #: Time to wait before checking again, so that a node that has just started can repair its bridge
 #: and its rules.
 _REPAIR_S: Final = 1.0
-#: The remedy for an overlap once a node has run here. It does not suggest another range, because
-#: the node would then lose its addresses and its peers.
+#: The remedy if a route overlaps the allocation range after a node has run here. It does not
+#: suggest another range, because the node would then lose its addresses and its peers.
 _KEEP_RANGE: Final = "remove the route, or accept it with the node's option --allow-overlap"
 
 
@@ -128,7 +128,7 @@ def examine(options: DoctorOptions) -> list[Check]:
 
 
 def with_node(node_checks: list[Check], host_checks: list[Check]) -> list[Check]:
-    """Merge the node's checks with the host's, omitting host checks that repeat a node's code."""
+    """Merge the node's checks with the host's, omitting host checks with the same warning code."""
     explained = {check.code for check in node_checks} - {None}
     if any(check.name == CONTAINERS and check.state != OK for check in node_checks):
         host_checks = [check.suspected() for check in host_checks]
@@ -158,7 +158,8 @@ async def _examine(options: DoctorOptions) -> list[Check]:
         checks += examine_docker_version(options.files)
     checks += examine_docker_host(os.environ, options.api)
     overlaps = {WarningCode.RANGE_OVERLAP, WarningCode.RANGE_INSIDE_ROUTE}
-    # A running node reports overlaps itself. In a pod, its remedy is worded for a cluster.
+    # Skip the overlap check if the running node has reported an overlap itself, because a node in a
+    # pod words the remedy for a cluster.
     is_reported = not overlaps.isdisjoint(each.code for each in from_report(options.node or {}))
     if options.launch.static is None and not (is_reported and options.has_own_range):
         checks += await _guarded("overlap", _overlap, options)
@@ -388,8 +389,8 @@ async def _packet_filter(options: DoctorOptions) -> list[Check]:
     if not _manages_rules(options):
         return [Check("packet filter", OK, "the node has no rules of its own")]
     checks = [await _table(options.bridge, Family.IPV4)]
-    # The IPv6 table protects the router's ports even if the overlay has no IPv6 prefix. In that
-    # case the table is reported only if it has a fault.
+    # The IPv6 table protects the router's TCP and UDP ports even if the overlay has no IPv6 prefix.
+    # In that case the table is reported only if it has a fault.
     if checks[0].state != WARN and Family.IPV6 in kernel_families():
         check = await _table(options.bridge, Family.IPV6)
         checks += [check] if check.state != OK or options.plan.prefix is not None else []
@@ -465,7 +466,8 @@ async def _forward_policy(options: DoctorOptions) -> list[Check]:
         return [Check(name, OK, "no other program drops what goes between containers")]
     checks = []
     for blocker in found:
-        # A rule that only keeps containers from other networks is OK: the operator intends that.
+        # A rule that only blocks traffic between containers and other networks is OK, because the
+        # operator intends that.
         result = {Scope.TOTAL: FAIL, Scope.PARTIAL: WARN}.get(blocker.scope, OK)
         detail, remedy = (
             f"{blocker.chain}: {blocker.detail}",

@@ -80,7 +80,7 @@ def _delegates_to_us(multus: NetworkList, directory: Path) -> bool:
 
 
 def unwritable(directory: Path) -> Check | None:
-    """Return a check that fails if ``directory`` is read-only, so no plugin can be installed."""
+    """Return a failed check if the plugins' ``directory`` is read-only, else None."""
     try:
         if not os.statvfs(directory).f_flag & os.ST_RDONLY:
             return None

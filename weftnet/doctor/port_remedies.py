@@ -126,8 +126,8 @@ def _ufw(
             rule = f"allow {words}" if is_inbound else f"allow out {words}"
             if is_denied:
                 yield f"ufw prepend {rule}"
-            # If a deny rule has the same conditions, "ufw prepend" does nothing. The plain command
-            # replaces that deny rule.
+            # If a deny rule has the same conditions, "ufw prepend" does nothing. So also suggest
+            # the command without "prepend", which replaces that deny rule.
             if not (is_denied and host):
                 yield f"ufw {rule}"
 

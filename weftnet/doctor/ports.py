@@ -4,8 +4,9 @@ The check traces sample packets through the host's rules. The node never opens a
 only names the blocking rule and the command that opens the port.
 
 The result is a failure if TCP is blocked for a peer that is unreachable, or if TCP is blocked
-completely for all peers. Anything else is a warning, because the network still works, although it
-may be slower or may work only until the next reconnect.
+completely for all peers. For a node with a static peers file, which uses no TCP, blocked UDP is a
+failure. Anything else is a warning, because the network still works, although it may be slower or
+may work only until the next reconnect.
 """
 
 from __future__ import annotations
@@ -106,7 +107,11 @@ class NodePorts(msgspec.Struct, frozen=True):
 
 
 def _peers(router: Mapping[str, Any]) -> Iterator[Peer]:
-    """Yield each neighbour with the address in use, and each other host with all known ones."""
+    """Yield each other host with its addresses.
+
+    A neighbour has only the address of its connection to this node. Any other host has all
+    addresses that are known for it.
+    """
     nicks = {each["Name"]: each["NickName"] for each in router.get("Peers") or ()}
     known = defaultdict[str, list[Mapping[str, Any]]](list)
     for peer in router.get("Peers") or ():
@@ -165,7 +170,10 @@ class _Kind(enum.Enum):
 
 
 class _Host(msgspec.Struct, frozen=True):
-    """A peer with its addresses and their outgoing interfaces. A ``peer`` of None is any host."""
+    """A peer with its addresses, and the local interface that leads to each.
+
+    If ``peer`` is None, the object is a placeholder for any host.
+    """
 
     peer: Peer | None
     family_remotes: tuple[tuple[Family, Remote], ...]

@@ -1,7 +1,7 @@
 """Checks of Docker: known bugs of its version, and leftovers that depend on Weave Net.
 
 Weftnet has no replacement for Weave Net's Docker proxy or its Swarm plugin. A container that
-depends on either keeps running after the migration, but fails at its next start.
+depends on either keeps running after the migration to Weftnet, but fails at its next start.
 
 Ref: Weave Net 2.8.1 proxy/proxy.go, containerShouldAttach; prog/net-plugin/config.json.
 """

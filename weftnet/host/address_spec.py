@@ -101,7 +101,8 @@ def is_host_address(cidr: Interface) -> bool:
 def check_length(address: Interface, present: Iterable[Interface]) -> None:
     """Refuse an address that is present with another prefix length.
 
-    If both were allowed, removing one of them would free the address of both.
+    If an interface could have the address with both lengths, removing one of them would free the
+    address in IPAM while the other still uses it.
 
     Raises:
         ConfigError: ``address`` is among ``present`` with another prefix length.

@@ -53,7 +53,8 @@ class BridgeState(msgspec.Struct, frozen=True):
         port_hairpin: the hairpin mode of the port to the router, or None if there is no such port.
         port_wrong: the settings that keep frames from reaching that port, each given as the
             iproute2 arguments that would correct it.
-        addresses: all IPv4 addresses, followed by the IPv6 addresses that a node has exposed.
+        addresses: all IPv4 addresses, followed by the IPv6 addresses that a node has added in
+            order to expose the host.
         of_range: the addresses that are marked as coming from the allocation range.
     """
 
@@ -177,7 +178,9 @@ def repair(
 
 
 def ignore_link_local(index: int) -> None:
-    """Stop a bridge from learning MACs from link-local frames such as LLDP, which bypass its rules.
+    """Stop a bridge from learning MACs from link-local frames such as LLDP.
+
+    Such frames bypass the packet filter's checks of a frame's sender.
 
     Raises:
         NetlinkError: the kernel refused.

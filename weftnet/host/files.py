@@ -9,9 +9,9 @@ host's root. It follows symbolic links as the host would.
 Files of the network namespace, such as ``/proc/sys/net`` and ``/sys/class/net``, need no
 translation: the node runs in the host's network namespace, so its own files show the host's state.
 
-dockerd may have a mount namespace of its own, as in Ubuntu's snap. Where Docker has mounted a
-container's network namespace, the host then sees only an empty file. In that case the namespace is
-opened through dockerd's root directory.
+dockerd may have a mount namespace of its own, as in Ubuntu's snap. The host then sees only an empty
+file at the path on which Docker has mounted a container's network namespace. In that case the
+network namespace is opened through dockerd's root directory.
 
 Ref: docs/reference/commands.md#weft-launch (``--proc-path``, ``--host-root``),
 docs/protocol/docker.md#dockers-mount-namespace.

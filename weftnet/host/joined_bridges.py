@@ -47,7 +47,7 @@ def type_of_bridge(bridge: str) -> str:
 
 
 def without_forward_delay(index: int, bridge: str) -> Request:
-    """Return the request that keeps the kernel from moving a listening port on to forwarding.
+    """Return the request that keeps the kernel from switching a LISTENING port to FORWARDING.
 
     Send it before the port comes up. The port's timer starts at that moment, and a later change of
     the delay does not stop the timer.
@@ -59,8 +59,8 @@ def join_bridges(bridge: str, other: str, *, blocked: bool = False) -> str:
     """Join ``other`` to ``bridge`` if they are not joined yet; return the port on ``bridge``.
 
     With ``blocked``, a new port forwards nothing until the running node has tested it for loops.
-    Without, the port forwards at once. If it makes a loop, the resulting broadcast storm delays the
-    node in noticing that.
+    Without ``blocked``, the port forwards at once. If the port then makes a loop, the broadcast
+    storm slows the node down, so that it takes longer to detect the loop.
 
     Raises:
         BridgeMissingError: one of the bridges does not exist, or ``other`` is down.

@@ -37,7 +37,8 @@ class KernelTable(msgspec.Struct, frozen=True):
     """A table of the kernel.
 
     ``what`` names its content. It has ``entries`` entries, and may have ``limit``. The last item of
-    ``settings`` is the sysctl for the limit. Any other items should be set to half of the limit.
+    ``settings`` is the sysctl for the limit. The other items are sysctls for a lower threshold,
+    which should be half of the limit.
     """
 
     what: str

@@ -7,7 +7,8 @@ The check considers the routes of all routing tables except the table ``local``.
 - the routes for the gateway addresses that the node adds to the user's bridges. Any other route
   through such a bridge counts, even the route for an address that another program has added.
 
-A route that is wider than a range is no conflict, because the bridge's more specific route wins.
+A route that is wider than a range is no conflict, because the bridge's more specific route wins. It
+does conflict if the host's own address for that route lies inside the range.
 
 Ref: docs/reference/host.md#overlap-check.
 """
@@ -81,10 +82,10 @@ class HostRoute(msgspec.Struct, frozen=True):
     is_connected: bool = False
 
     def conflicts_with_subnet(self, subnet: Network) -> bool:
-        """Return whether the route conflicts with a custom subnet.
+        """Return whether the route conflicts with a custom subnet, one outside the overlay's range.
 
-        Unlike for a range, a wider route conflicts too if it is that of a
-        directly connected network.
+        Unlike in :meth:`conflicts_with`, a route that is wider than the subnet conflicts too if it
+        leads to a directly connected network.
         """
         return self.network.overlaps(subnet) if self.is_connected else self.conflicts_with(subnet)
 
@@ -182,7 +183,7 @@ async def check_subnet(subnet: Network, bridge: str, allowed: Sequence[Network])
             continue
         by = f" by {route.device}" if route.device else ""
         other = f"launch the node with --allow-overlap {route.network}"
-        if route.device == GATEWAY_BRIDGE:  # The bridge gets another subnet when it is recreated.
+        if route.device == GATEWAY_BRIDGE:  # Docker will recreate this bridge with another subnet.
             other = f"run 'docker network rm {GATEWAY_BRIDGE}' while no container uses that bridge"
         raise OverlapError(
             f"the subnet {subnet} overlaps this host's route to {route.network}{by}",

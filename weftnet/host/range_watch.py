@@ -1,7 +1,8 @@
 """Watches the host's routes while a node runs, and warns if they overlap the overlay's addresses.
 
 The watched addresses are the allocation range, the IPv6 prefix, and the custom subnets of the
-host's networks. :mod:`weftnet.host.overlap` defines what counts as a conflict.
+host's networks, which lie outside these two. :mod:`weftnet.host.overlap` defines what counts as
+a conflict.
 
 Ref: docs/reference/host.md#overlap-check.
 """
@@ -26,10 +27,11 @@ from weftnet.host.route_checks import bridge_subnets, diversion
 from weftnet.linux.event_socket import watch_rtnetlink
 from weftnet.linux.routes import ROUTE_AND_RULE_GROUPS
 
-#: Interval of checks without an event. The kernel sends none for the routes of a link
-#: that goes down.
+#: Interval between checks when no netlink event arrives. These checks are needed because the kernel
+#: sends no event when it deletes the routes of a link that goes down.
 _INTERVAL_S: Final = 60.0
-#: After a check, pause for this multiple of its CPU time, since a BGP router has a million routes.
+#: After a check, pause for this multiple of the CPU time that the check took. A check can be
+#: expensive, since a BGP router has a million routes.
 _PAUSE_FACTOR: Final = 100
 _WARNINGS_MAX: Final = 3
 #: Docker names a bridge after the ID of its network.
@@ -49,7 +51,7 @@ class RangeWatch:
         self._checks = Reconciler("check the host's routes", self._check)
 
     def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
-        """Set the networks that the host has."""
+        """Set the named networks that are in use on this host."""
         custom: dict[Network, str] = {
             subnet: each.name
             for each in networks

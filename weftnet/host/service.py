@@ -281,7 +281,10 @@ class HostService:
         self._rules.request()
 
     def set_stored_ports(self, ports: Ports) -> None:
-        """Set the previous process's containers, to keep their rules until :meth:`set_ports`."""
+        """Set the containers that were stored before a restart.
+
+        Their rules then stay in place until :meth:`set_ports` supplies the current containers.
+        """
         self._ports = dict(ports)
 
     def set_networks(
@@ -365,13 +368,16 @@ class HostService:
         await self._require_parts(needed, "publish", "ports on all addresses")
 
     def add_outbound(self, subnets: Iterable[Network]) -> None:
-        """Give the containers in these open subnets outbound access, without exposing the host."""
+        """Give the containers in these subnets outbound access, without exposing the host.
+
+        The subnets are those of networks that are not isolated.
+        """
         if (wanted := tuple(dict.fromkeys((*self._outbound, *subnets)))) != self._outbound:
             self._outbound = wanted
             self._rules.request()
 
     def set_routers(self, neighbours: Iterable[tuple[str, int]]) -> None:
-        """Set address and port of each neighbour's router, which containers may not reach."""
+        """Set the address and port of each neighbour's router, to block containers from them."""
         usual = self.settings.router_port
         routers = tuple(sorted({each for each in neighbours if each[1] not in (0, usual, 0xFFFF)}))
         if routers != self._routers:
@@ -404,7 +410,7 @@ class HostService:
     async def require_rules(self, *, up_to_date: bool = False) -> None:
         """Ensure that the node's own rules are applied. If the last attempt failed, retry now.
 
-        With ``up_to_date``, also wait for the rules of the latest ports.
+        With ``up_to_date``, also wait until the rules for the current containers are applied.
 
         Raises:
             NftError: the rules could not be applied.
@@ -520,9 +526,10 @@ class HostService:
         return [each for each in Family if each in used]
 
     def _local_ranges(self) -> tuple[Network, ...]:
-        """Return the owned ranges, and their mapped IPv6 ranges if there is a prefix.
+        """Return the address ranges that this peer owns, and the corresponding IPv6 ranges, if any.
 
-        The IPv4 ranges are included even without IPv4, because the next process reads them back.
+        The IPv4 ranges are included even if the overlay is IPv6-only, because the node reads them
+        back from its rules after a restart.
         """
         plan, owned = self.settings.plan, self._owned or ()
         return owned if plan.prefix is None else (*owned, *map(plan.mapped, owned))
@@ -564,7 +571,7 @@ class HostService:
             rules = HostRules(
                 bridge,
                 tuple(self._routed(bridge)),
-                control_ports=(),  # The table of the node's own bridge already protects them.
+                control_ports=(),  # The table of the node's own bridge already protects the API.
                 router_port=self.settings.router_port,
                 pods_to_router=self.settings.pods_to_router,
             )
@@ -655,8 +662,8 @@ def make_host(
 ) -> HostService:
     """Create a node's host service.
 
-    Call this before ``ipam`` runs. The allocator then records the bridge's addresses, after which
-    the unknown ones can no longer be told apart.
+    Call this before ``ipam`` runs. A running allocator records all addresses of the bridge, so it
+    would be too late to find out which of them had no record.
     """
     settings = HostSettings.of(options, plan, control_ports)
     if ipam is None:

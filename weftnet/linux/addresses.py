@@ -41,8 +41,8 @@ class Mark(enum.IntEnum):
     NETWORK = 260
 
 
-#: The encoded attribute for ``Mark.NETWORK``. A host may have hundreds of such addresses, so
-#: callers search a message for these bytes instead of decoding it.
+#: The encoded attribute for ``Mark.NETWORK``. A host may have hundreds of such addresses. To save
+#: time, callers search a message for these bytes instead of decoding the message.
 NETWORK_MARK: Final = attribute(uapi.IFA_RT_PRIORITY, int(Mark.NETWORK))
 
 

@@ -18,7 +18,7 @@ VXLAN: Final = "vethwe-vx{}"
 #: The temporary device with which the control process tests whether the kernel supports the fast
 #: path. The placeholder is the node's port number.
 VXLAN_PROBE: Final = "vethwe-vt{}"
-#: The TAP that provides additional queues when a busy router runs several workers.
+#: The TAP device that provides additional queues when a busy router forwards in several threads.
 TAP_QUEUES: Final = "vethwe-queues"
 #: Weave Net's Open vSwitch datapath.
 FAST_DATAPATH: Final = "datapath"

@@ -1,7 +1,8 @@
 """This module identifies and removes the tc filters of the flow cache.
 
-The filters stay attached if the router is killed, but then have no effect. All calls block, and
-raise NetlinkError if the kernel refuses.
+The flow cache forwards established flows with BPF programs (docs/design/flow-cache.md). Its filters
+stay attached if the router is killed, but then have no effect. All calls block, and raise
+NetlinkError if the kernel refuses.
 """
 
 from __future__ import annotations

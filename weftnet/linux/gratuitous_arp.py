@@ -3,8 +3,8 @@
 It sends gratuitous ARP for IPv4, and unsolicited neighbour advertisements for IPv6. The first
 announcement is sent as soon as the interface has the address. It is repeated after 100 ms and after
 1 s, because the bridge port may not forward yet, and a router on another host may still be learning
-(docs/protocol/attachments.md#attaching-a-container). A background thread sends the repeats, so that
-no caller waits for them.
+where the MAC address is (docs/protocol/attachments.md#attaching-a-container). A background thread
+sends the repeats, so that no caller waits for them.
 
     Ethernet  ff:ff:ff:ff:ff:ff | own MAC | 0x0806
     ARP       0x0001 0x0800 6 4 0x0001 | own MAC | address | 00:00:00:00:00:00 | address
@@ -145,7 +145,10 @@ class ArpAnnouncer:
                     self.close()
 
     def cancel(self, key: str) -> None:
-        """Cancel the repeats for ``key``. Their sockets, which pin a namespace, are closed soon."""
+        """Cancel the repeats for ``key``.
+
+        Their sockets are closed soon, because an open socket keeps its network namespace alive.
+        """
         self._stop(lambda waiting: waiting.key == key)
 
     def close(self) -> None:

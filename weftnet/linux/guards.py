@@ -3,8 +3,9 @@
 A *guard* is an egress filter on an underlay interface. It drops unencrypted VXLAN datagrams to
 neighbours that use ESP. Its BPF program is "guard" in native/bpf/fast.bpf.c.
 
-Guards are attached only while they are needed. They require a clsact qdisc, and an interface with
-that qdisc cannot get the ingress qdisc that traffic shaping tools add first.
+Guards are attached only while they are needed, because they get in the way of traffic shaping
+tools. A guard requires a clsact qdisc, and an interface with that qdisc cannot get the ingress
+qdisc that such tools add.
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ class Guards:
             )
 
     def can_guard(self, index: int) -> bool:
-        """Return whether an interface has a guard or, if none exists yet, whether it could."""
+        """Return whether an interface has a guard.
+
+        If no interface has a guard yet, return whether this one could get a guard.
+        """
         if self.interfaces:
             return index in self.interfaces
         with RouteSocket() as netlink:

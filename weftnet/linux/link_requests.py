@@ -339,7 +339,7 @@ def add_address(
 
 
 def replace_address(index: int, address: Interface, protocol: int = 0) -> Request:
-    """Request that a link has an IPv4 address with this IFA_PROTO. The address may exist."""
+    """Request that a link has an IPv4 address with this IFA_PROTO, even if it has the address."""
     body = _address(index, address)
     body += _pack({uapi.IFA_PROTO: bytes([protocol]) if protocol else None})
     return Request(uapi.RTM_NEWADDR, body, str(address), rt.REPLACE)
@@ -427,7 +427,7 @@ def add_routes(index: int, routes: Iterable[Route], networks: Collection[Network
 
 
 def get_nsid(netns_fd: int) -> Request:
-    """Request the ID (nsid) that this namespace uses for another one. The kernel's "none" is -1."""
+    """Request the ID (nsid) that this namespace uses for another one; -1 means that it has none."""
     return Request(
         uapi.RTM_GETNSID, bytes(4) + attribute(uapi.NETNSA_FD, netns_fd), "the namespace's ID"
     )

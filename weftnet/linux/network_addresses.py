@@ -2,12 +2,14 @@
 
 These addresses are *marked*: their metric is ``Mark.NETWORK`` of :mod:`weftnet.linux.addresses`.
 
-A marked address without a subnet (/32 or /128) is an anycast gateway. It has host scope in IPv4 and
-is deprecated in IPv6, so that the kernel never selects it as a source address.
+A marked address without a subnet (/32 or /128) is an anycast gateway, which is a gateway address
+that every host has. It has host scope in IPv4 and is deprecated in IPv6, so that the kernel never
+selects it as a source address.
 
 IPv6 selects the source address that shares the longest prefix with the destination. For a
-destination just outside of a named network, that could be the address in that network. To prevent
-this, each subnet gets an address label, since labels take precedence over the prefix length.
+destination just outside of a named network, it could thus select the host's address in that
+network. To prevent this, each subnet gets an address label, since labels take precedence over the
+prefix length.
 
 Every function blocks, and raises NetlinkError if the kernel refuses.
 

@@ -40,7 +40,8 @@ class Budget(NamedTuple):
     def of(cls, files: int) -> Budget:
         """Divide a limit of open files into shares.
 
-        The shares that untrusted clients can fill have a fixed maximum, which also bounds memory.
+        The shares that untrusted clients can fill have a fixed maximum, which also limits the
+        memory that those clients can make the node use.
         """
         unit = max(files // 64, 1)
         parts = cls(

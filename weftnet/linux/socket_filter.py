@@ -22,7 +22,7 @@ _AND: Final = uapi.BPF_ALU | uapi.BPF_AND | uapi.BPF_K
 _JUMP_EQUAL: Final = uapi.BPF_JMP | uapi.BPF_JEQ | uapi.BPF_K
 _RETURN: Final = uapi.BPF_RET | uapi.BPF_K
 _WHOLE: Final = 0xFFFFFFFF
-#: Offset at which a load reads the packet's metadata, as an unsigned number.
+#: SKF_AD_OFF as an unsigned number. A load at this offset or above reads the packet's metadata.
 _METADATA: Final = uapi.SKF_AD_OFF & 0xFFFFFFFF
 
 #: An instruction: opcode, instructions to skip if true, instructions to skip if false, operand.

@@ -43,7 +43,7 @@ def underlay_addresses(in_use: Collection[str]) -> list[str]:
     """Return this host's best addresses of each family, IPv4 first. This call blocks.
 
     ``in_use`` holds the local addresses of existing connections, and these are the best. If a
-    family has no such address, the first of these groups that is not empty is used:
+    family has no such address, the result comes from the first non-empty group in this list:
 
     - the addresses of interfaces that have an address in ``in_use``;
     - the addresses of interfaces that have a default route;
@@ -141,8 +141,8 @@ def is_recursive(bridge: str, addr: str, source: str = "") -> bool:
     """
     if not addr or not (index := index_of(bridge)):
         return False
-    # Fall back to a lookup without a source: behind NAT, the source address in a peers file is not
-    # an address of this host.
+    # Fall back to a lookup without a source. ``source`` may come from a static peers file, and
+    # behind NAT that file has a public address, which is not an address of this host.
     if (_interface_to(addr, source) or _interface_to(addr)) != index:
         return False
     if index not in map(_interface_to, _ELSEWHERE):

@@ -139,7 +139,8 @@ class CommitQueue:
             return
         returned = self._task_returned = anyio.Event()
         try:
-            # Use a separate limiter, because the default pool may be full, as with name lookups.
+            # Use a separate limiter, because other work, such as name lookups, may occupy all
+            # threads of the default pool.
             await run_in_thread(self._await_outcome, change, limiter=anyio.CapacityLimiter(1))
         finally:
             self._task_returned = None

@@ -5,8 +5,8 @@
                                           for IPAM: "ipam_name", "ipam_range";
                                           for the take-over from Weave Net: "adopted", "adopting"
     peer        position, text            the configured peers, in the order given
-    ipam_ring   token, peer, version, free    the ring as this node knows it
-    ipam_seed   position, peer            the peers that seeded the ring
+    ipam_ring   token, peer, version, free    the IPAM ring: which peer owns which addresses
+    ipam_seed   position, peer            the peers that initialised the ring
     ipam_owned  address, prefix_len, ident, is_container, position    addresses in use, in order
     attachment  container, ifname, ...    the containers' interfaces, with bridge and addresses
 

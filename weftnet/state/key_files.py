@@ -4,11 +4,12 @@
     <db-prefix>members         the signed member list, and the hashes of this host's invite tokens
     <db-prefix>root-ID.key     a network's root key, until the user moves it off this host
     <db-prefix>next.key        the key that replaces a revoked one, while this host joins again
-    <db-prefix>shared          the network's shared options, as this host last ran with them
+    <db-prefix>shared          the options that all hosts share, as this host last ran with them
 
-Only root can read the files. They are kept outside the state file for two reasons. A standby node
-must read them while the running node has the state file locked. And an earlier release must still
-be able to open the state file after a rollback.
+Only root can read the files. They are kept outside the state file for two reasons. During an
+upgrade, the standby node that will replace the running node must read them while the running node
+has the state file locked. And an earlier release must still be able to open the state file after
+a rollback.
 
 Ref: docs/reference/host.md#host-keys.
 """

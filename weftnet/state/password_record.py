@@ -1,8 +1,9 @@
 """Records that a node last ran with a password or host keys, in the file ``<db-prefix>encrypted``.
 
-The file is empty, and only its existence matters. The record is kept outside the state file because
-a standby node cannot open that file, and because an operator moves it away when it is damaged.
-Earlier releases ignore the record.
+The file is empty, and only its existence matters. The record is kept outside the state file for two
+reasons. A standby node, which waits to replace the running node, cannot open the state file. And an
+operator moves a damaged state file away, which must not lose the record. Earlier releases ignore
+the record.
 """
 
 from __future__ import annotations

@@ -59,7 +59,8 @@ _REWRITE_HEADER: Final = f"PRAGMA user_version = {SCHEMA_VERSION}"
 #: This setting marks a file that a command has created, and on which no node has run yet.
 _NEW: Final = "new"
 _RETRY_S: Final = 2.0
-#: Free space that a disk needs to count as writable. An attach writes about a quarter of this.
+#: Free space that a disk needs to count as writable. Attaching a container writes about a quarter
+#: of this amount.
 _ROOM_BYTES: Final = 256 * 1024
 
 
@@ -133,7 +134,7 @@ class StateStore:
             self.forget_setting(_NEW)
 
     def has_served(self) -> bool:
-        """Return whether the node has a ring or a container, on which peers or users may rely."""
+        """Return whether the file has an IPAM ring or a container, on which others may rely."""
         return bool(self.rows("SELECT 1 FROM ipam_ring UNION ALL SELECT 1 FROM attachment LIMIT 1"))
 
     # --- identity --------------------------------------------------------------------------------
@@ -153,7 +154,8 @@ class StateStore:
     def set_name(self, name: PeerName) -> None:
         """Store the peer name.
 
-        If the disk refuses the node's first name, raise ConfigError. A later name is a hint.
+        If the disk refuses the node's first name, raise ConfigError. A later name is stored as a
+        hint, so a refused write is only deferred.
         """
         store = self.set_setting if self.setting("name") is None else self.set_or_defer
         store("name", str(name))
@@ -266,7 +268,8 @@ class StateStore:
         """Test whether the file can be written now, and set or clear :meth:`problem` accordingly.
 
         The test commits the file's header unchanged. That single page may fit on a disk that has no
-        room for an attach, so the free space is tested too. The call blocks while the disk stalls.
+        room to record a new container, so the free space is tested too. The call blocks while the
+        disk stalls.
 
         Raises:
             StateWriteError: as for :meth:`change`, or the disk is full.
@@ -416,7 +419,7 @@ class StateStore:
                 log.info("state file can be written again", extra=kv(file=str(self.path)))
 
     def _check_room(self) -> None:
-        """Raise StateWriteError unless the write-ahead log can grow by the pages of an attach."""
+        """Raise StateWriteError unless the write-ahead log can grow by ``_ROOM_BYTES``."""
         try:
             check_room(wal_path(self.path), _ROOM_BYTES)
         except OSError as err:
@@ -462,7 +465,7 @@ def put_name(connection: sqlite3.Connection, name: PeerName) -> None:
 
 
 def put_peers(connection: sqlite3.Connection, texts: Iterable[str]) -> None:
-    """Replace the user's peers, as a part of a change."""
+    """Replace the configured peers, as a part of a change."""
     connection.execute("DELETE FROM peer")
     connection.executemany(
         "INSERT INTO peer (position, text) VALUES (?, ?)", enumerate(dict.fromkeys(texts))

@@ -1,7 +1,8 @@
 """The I/O actions that :mod:`.core` yields and :mod:`.reconciler` performs.
 
 The reconciler sends each action's result back into the generator, or throws a WeftError into it. A
-*ring address* is the IPv4 address under which IPAM records an address of either family.
+*ring address* is the IPv4 address under which IPAM records an address of either family. An *ident*
+is the name under which IPAM allocates an address.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class ReadBridge(Action, frozen=True):
 
 
 class ReadGateways(Action, frozen=True):
-    """Return bridge and address of each gateway that a node has added to a user's bridge."""
+    """Return each gateway address that a node has added to a user's bridge, with that bridge."""
 
 
 class ReadUse(Action, frozen=True):
@@ -90,7 +91,7 @@ class Lookup(Action, frozen=True):
 
 
 class IsOwned(Action, frozen=True):
-    """Return whether a ring address is in this peer's part of the ring."""
+    """Return whether a ring address is in the part of the allocation range that this peer owns."""
 
     ring_address: IPv4Address
 
@@ -104,7 +105,10 @@ class Allocate(Action, frozen=True):
 
 
 class Claim(Action, frozen=True):
-    """Claim a ring address for the node's bridge. With ``confirmed``, wait for its owning peer."""
+    """Claim a ring address for the node's bridge.
+
+    With ``confirmed``, wait until the peer that owns this part of the range has agreed.
+    """
 
     ring_address: IPv4Interface
     confirmed: bool = False
@@ -119,6 +123,9 @@ class Release(Action, frozen=True):
 
 
 class Wait(Action, frozen=True):
-    """Perform an action that may wait for other peers. Other requests can run only during this."""
+    """Perform an action that may wait for other peers.
+
+    This wait is the only point within a request at which other requests can run.
+    """
 
     action: Allocate | Claim

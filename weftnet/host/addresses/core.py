@@ -3,18 +3,19 @@
 The methods are generators that yield :mod:`.actions`, which :mod:`.reconciler` performs. Terms:
 
 - A *ring address* is the IPv4 address under which IPAM records an address of either family.
-- An *exposed* address is on the node's bridge, and connects the host to the overlay. To
-*hide* it is
-  to remove it. A ring address and its mapped IPv6 address are exposed and hidden together.
-- A *retained* ring address was hidden while containers still use it as their gateway. If a new
-  container got that address, it would receive their outbound packets. So the address stays
-  allocated, under a separate ident.
+- The *mapped* address of a ring address is the corresponding address in the overlay's IPv6 prefix.
+- An *exposed* address is on the node's bridge, and connects the host to the overlay. To *hide* it
+  is to remove it. A ring address and its mapped address are exposed and hidden together.
+- A *retained* ring address was hidden while containers still route through it. If a new container
+  got that address, it would receive their outbound packets. So the address stays allocated, under
+  a separate ident (the name under which IPAM records an allocation).
 - A *gateway* is an address on a bridge that the user created. The node restores it for as long as
   that bridge has containers.
+- A *round* is one run of the ``reconcile_*`` methods.
 
-An address is first recorded in the allocator, then added to the bridge, and then given its rules.
-On removal, the record goes last. So after a crash at any step, the next start finds the record and
-exposes the address again.
+An address is first recorded in the allocator, then added to the bridge, and then given its packet
+filter rules. On removal, the allocator's record goes last. So after a crash at any step, the next
+start finds the record and exposes the address again.
 """
 
 from __future__ import annotations
@@ -51,14 +52,14 @@ from weftnet.ipam.mapping import AddressMapping, ring_address_of
 from weftnet.linux.errors import BridgeMissingError
 
 #: Key of the setting that stores what the allocator does not record: the exposed IPv6 addresses
-#: that are not mapped from the range, and the addresses that are exposed without masquerade.
+#: that are not mapped addresses, and the addresses that are exposed without masquerade.
 _EXPOSED: Final = "exposed"
 #: Keys of the settings that list the gateways as ``<bridge>=<address>``, by IP version. There are
 #: two because earlier releases read the first one and expect only IPv4 in it.
 _GATEWAYS: Final = {4: "gateways", 6: "gateways6"}
 SETTINGS: Final = (_EXPOSED, *_GATEWAYS.values())
 
-#: How long to wait for another address when the bridge has lost one.
+#: How long to wait for a replacement after a peer has refused an address of the bridge.
 _REPLACE_S: Final = 60.0
 
 
@@ -95,7 +96,7 @@ class AddressCore:
         self._index = 0
         self._refused: set[IPv4Interface] = set()
         self._unknown = set(unknown)
-        #: Addresses from a former range that containers still use.
+        #: Addresses from a former allocation range, in subnets that containers still use.
         self._outdated: set[Interface] = set()
         self._may_have_retained = True
         #: The result of :meth:`_served` in the last round; None before the first.
@@ -200,13 +201,15 @@ class AddressCore:
         return gone
 
     def hide_address(self, address: Interface) -> Steps[None]:
-        """Remove an address, its mapped address, rules and record."""
+        """Remove an address together with its mapped address, its rules and its record."""
         siblings = self._with_siblings(address)
         yield from self._store({}, self._mapping.ring_address(address) or address, *siblings)
         yield from self._withdraw(siblings, address)
 
     def reclaim(self, subnet: IPv4Network) -> Steps[set[IPv4Address]]:
-        """Reassign a retained ring address in ``subnet`` to the bridge, unless it has one there.
+        """Reassign a retained ring address in ``subnet`` to the bridge.
+
+        Do nothing if the bridge already holds an address in that subnet.
 
         Return the ring addresses that the bridge held before.
         """
@@ -248,7 +251,8 @@ class AddressCore:
     def reconcile_exposed(self) -> Steps[None]:
         """Restore the exposed addresses; then remove outdated ones that no container needs.
 
-        An address is outdated if it is from a former range, or is IPv4 on a now IPv6-only network.
+        An address is outdated if it is from a former allocation range, or if it is an IPv4 address
+        and the overlay is now IPv6-only.
         """
         is_restored = self._index and not self.differs(self.last_seen)
         if is_restored and all(map(self._is_current, self.exposed)):
@@ -299,8 +303,9 @@ class AddressCore:
     def replace_refused(self, refused: Iterable[IPv4Interface], *, at_once: bool) -> Steps[None]:
         """Replace the ring addresses that their owning peer has allocated to someone else.
 
-        This is Weave Net's issue 3620. The current ring may not have arrived yet, so an address is
-        replaced only if it was also refused at the previous call, or if ``at_once`` is true.
+        Weave Net's issue 3620 describes this conflict. A refusal may be wrong while this node's
+        copy of the IPAM ring is out of date. So an address is replaced only if it was also refused
+        at the previous call, or if ``at_once`` is true.
         """
         before, self._refused = self._refused, set(refused)
         subnets: dict[IPv4Network, bool] = {}
@@ -399,20 +404,20 @@ class AddressCore:
         return served
 
     def _restore_gateways(self, marked: set[tuple[str, Interface]]) -> Steps[NetlinkError | None]:
-        """Add missing gateways to their bridges and to ``marked``.
+        """Add missing gateways to their bridges and to ``marked``, the gateways that are present.
 
         Forget the gateways of bridges without containers. Return the last netlink error instead of
         raising it, so that the other bridges are still repaired.
         """
         served, failure = self._served(), None
         for bridge, versions in served.items() if served != self._last_served else ():
-            # earlier releases recorded gateways only in the allocator
+            # Earlier releases recorded gateways only in the allocator, so look there too.
             held = self._mapping.of_all((yield do.Lookup(expose_ident(bridge))))
             self._gateways |= {(bridge, each) for each in held if each.version in versions}
         self._last_served = served
         for bridge, address in sorted(self._gateways - marked, key=str):
             try:
-                if bridge not in self._served():  # containers may have come in the meantime
+                if bridge not in self._served():  # Ask again: the containers may have changed.
                     self._gateways.remove((bridge, address))
                 elif (yield do.Add(bridge, address)):
                     marked.add((bridge, address))
@@ -440,7 +445,10 @@ class AddressCore:
     def _expose_recorded(
         self, address: Interface, masquerade: bool, held_before: Collection[IPv4Address]
     ) -> Steps[None]:
-        """Expose an address that was just allocated or claimed. On failure, free a new record."""
+        """Expose an address that was just allocated or claimed.
+
+        If the kernel refuses, free the address, unless it is among ``held_before``.
+        """
         ring_address = ring_address_of(address.ip)
         if ring_address not in {each.ip for each in (yield do.Lookup(EXPOSE_IDENT))}:
             # The record was released during the wait, so the address may have another owner by now.
@@ -478,8 +486,8 @@ class AddressCore:
     ) -> Steps[None]:
         """Remove addresses and their rules, and then the record of ``recorded``.
 
-        The record stays if its ring address is still exposed in a nested subnet or
-        the other family.
+        The record stays if its ring address is still exposed with another prefix length, or in the
+        other address family.
         """
         had_rules, failure = self.exposed.keys() & addresses, None
         yield from self._remove(addresses, reason)

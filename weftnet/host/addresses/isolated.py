@@ -1,14 +1,18 @@
 """Manages the host's addresses in isolated networks.
 
-In each such network that it has containers on, the host has an address of its own. If the network
-was created with a gateway address, every host also has that address, as an *anycast gateway*.
+An isolated network is a subnet of the overlay that the packet filter separates from all others. In
+each such network that it has containers on, the host has an address of its own. If the network was
+created with a gateway address, every host also has that address, as an *anycast gateway*.
 
 The only stored state is the allocator's record of the host's *ring address*, which is the IPv4
 address under which IPAM records both families. An address is first recorded, then given its rules,
 and then added to the bridge. It is removed in the reverse order.
 
-If a container needs the host's own address, the host *moves* to another one. In a full subnet the
-host keeps only the anycast gateway's address, from which it cannot reach other hosts.
+If a container needs the host's own address, the host *moves* to another one. If the subnet has no
+free address, the host keeps only the anycast gateway's address. It cannot reach other hosts from
+that address, because they have the same one.
+
+The host *has* a network while a local runtime or ``weft attach`` uses that network.
 
 Ref: docs/protocol/packet-filter.md#addresses-in-named-networks.
 """
@@ -58,7 +62,8 @@ _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
 #: The pauses before each attempt to resolve the new holder of a gateway address.
 _RESOLVE_S: Final = (0.0, 0.1, 0.4, 0.6, 1.0, 1.0, 2.0)
 #: Timeouts for an allocation. The brief one suffices if the peers respond. The patient one also
-#: covers a silent peer, and the hold-down of a range (:mod:`weftnet.ipam.allocator.hold_down`).
+#: allows for a silent peer, and for a range from which the node may not allocate yet
+#: (:mod:`weftnet.ipam.allocator.hold_down`).
 _BRIEF_S, _PATIENT_S = 0.5, 6.0
 
 
@@ -124,10 +129,10 @@ class NetworkAddresses:
         self._announce = announce
         #: The isolated networks that the host has, by subnet.
         self._networks: dict[IPv4Network, NamedNetwork] = {}
-        #: Those of the networks in which the host has an address.
+        #: The host's addresses in each of these networks in which it has any.
         self.joined: dict[IPv4Network, Joined] = {}
-        #: The entries of ``joined`` that are applied to the rules and to the
-        #: bridge with ``_index``.
+        #: The entries of ``joined`` that have been applied to the rules and to the bridge.
+        #: ``_index`` is the interface index that the bridge had at that time.
         self._ready: dict[IPv4Network, Joined] = {}
         self._index = 0
         self._has_addresses = True
@@ -143,7 +148,7 @@ class NetworkAddresses:
         self._full: set[IPv4Network] = set()
 
     def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
-        """Set the networks that the host has, for the next round."""
+        """Set the networks that the host has. The next :meth:`reconcile` applies them."""
         self._networks = {each.subnet: _settings(each) for each in networks if each.isolated}
         self._full &= self._networks.keys()
 
@@ -185,7 +190,10 @@ class NetworkAddresses:
         pool: IPv4Network,
         timeout_s: float | None,
     ) -> None:
-        """Allocate a ring address, or mark the subnet as full if it has an anycast gateway.
+        """Allocate a ring address for the host in ``pool``.
+
+        If no address is free and the network has an anycast gateway, mark the subnet as full
+        instead of failing.
 
         Raises AllocationError.
         """
@@ -196,8 +204,8 @@ class NetworkAddresses:
             try:
                 await allocator.allocate(NETWORK_IDENT, pool, timeout_s=wait_s)
             except NoAddressError as err:
-                # The ring's counts may be stale and show free addresses at a peer that has none. So
-                # do not wait again for a subnet that was already found to be full.
+                # The IPAM ring may be stale and show free addresses at a peer that has none. So do
+                # not wait again for a subnet that was already found to be full.
                 if isinstance(err, PoolExhaustedError) or network.subnet in self._full:
                     break
             else:
@@ -247,7 +255,10 @@ class NetworkAddresses:
                 await anyio.sleep(_BRIEF_S)
 
     async def load(self) -> None:
-        """Fill ``joined`` from the records, so that the first rules of a process are complete."""
+        """Fill ``joined`` from the allocator's records.
+
+        The first packet filter rules that a new process applies then include these addresses.
+        """
         if self._networks:
             present = await run_in_thread(kernel.read, self._bridge)
             own = filter(
@@ -259,8 +270,8 @@ class NetworkAddresses:
     async def reconcile(self, ports: Ports | None) -> None:
         """Restore missing addresses, and release those of networks that the host no longer has.
 
-        An address is kept while any container in ``ports`` is in its subnet, or if
-        ``ports`` is None.
+        An address is kept while any container in ``ports`` is in its subnet. If ``ports`` is None,
+        the containers are unknown, and all addresses are kept.
         """
         async with self._lock:
             if not (self._networks or self._has_addresses) or not index_of(self._bridge):
@@ -311,7 +322,7 @@ class NetworkAddresses:
         return [each.ip for each in found]
 
     def _match(self, held: list[IPv4Address]) -> dict[IPv4Network, Joined]:
-        """Assign the ``held`` ring addresses to their networks. Of several, the oldest is used."""
+        """Assign the ``held`` ring addresses to their networks. Each network uses its oldest."""
         held = [each for each in held if each != self._leaving]
         lengths = {each.subnet.prefixlen for each in self._networks.values()}
         by_prefix = {

@@ -68,7 +68,7 @@ def remove_exposed(bridge: str, address: Interface) -> None:
 
 
 def _list_ipv4(host: RouteSocket, index: int) -> dict[Interface, bool]:
-    """Return the IPv4 addresses of a link, and whether each is marked as one of the range."""
+    """Return a link's IPv4 addresses, and whether each is marked as from the allocation range."""
     found = list_addresses(host, index, in_networks=True)
     return {one.address: one.protocol == OF_THE_RANGE for one in found if one.address.version == 4}
 
@@ -119,8 +119,8 @@ def add_gateway(bridge: str, address: Interface) -> bool:
         label = bridge[: _LABEL_LEN_MAX - len(_MARK)] + _MARK
         add = req.add_address(link.index, address, label)
         if (link.index, address, False) in there:
-            # Do not replace it if the subnet has other addresses, which the kernel
-            # might delete too.
+            # Do not replace the unmarked address if the bridge has other addresses in its subnet,
+            # because the kernel might delete those too.
             if sum(each.network == address.network for _, each, _ in there) > 1:
                 return False
             host.one(req.delete_address(link.index, address), errno.EADDRNOTAVAIL)

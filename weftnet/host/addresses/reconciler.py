@@ -2,7 +2,7 @@
 
 :class:`BridgeAddresses` takes the requests of CNI, the API and Kubernetes, and reconciles in the
 background. No other code adds, removes, allocates or releases the addresses of bridges.
-:mod:`.core` defines the terms *exposed*, *retained* and *ring address*.
+:mod:`.core` defines the terms *exposed*, *retained*, *ring address*, *gateway* and *round*.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ _T = TypeVar("_T")
 #: The pause between two rounds: often many containers start or end at the same time.
 _PAUSE_S: Final = 0.4
 _JOIN_S: Final = 20.0
-#: Interval of checks for address conflicts that peers report; peers are queried as often.
+#: Interval between checks whether a peer has refused one of the host's addresses. The peers are
+#: queried at the same interval.
 _CONFLICTS_S: Final = 5.0
 
 
@@ -97,8 +98,8 @@ class BridgeAddresses:
         self.routed: Mapping[str, Mapping[Interface, bool]] = self._core.routed
         self.warnings = self._core.warnings
         self._read_use = read_use
-        #: Emitted when an address was removed from the node's bridge, before its
-        #: record is released.
+        #: Emitted after an address was removed from the node's bridge, and before the allocator's
+        #: record of it is released.
         self.removed = Signal[[]]()
         self.networks = NetworkAddresses(own, allocator, partial(apply_rules, own), self._announce)
         self._subnet_routes = SubnetRoutes(own)
@@ -150,7 +151,10 @@ class BridgeAddresses:
         return ring_address
 
     async def take_subnets(self, subnets: set[IPv4Network]) -> None:
-        """Set the subnets of a runtime's networks, and update the routes for them at once."""
+        """Set the custom subnets of a runtime's networks, and add routes that reserve them.
+
+        A custom subnet lies outside the allocation range. See :mod:`.subnet_routes` for the routes.
+        """
         self._runtime_subnets = subnets
         try:
             await self._route_subnets()
@@ -229,12 +233,12 @@ class BridgeAddresses:
             await self._attached.wait()
 
     def set_ports(self, ports: Ports) -> None:
-        """Set the host's containers."""
+        """Set the host's containers, keyed by the name of each one's bridge port."""
         self._core.ports = ports
         self._rounds.request()
 
     def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
-        """Set the networks that the host has."""
+        """Set the named networks that are in use on this host."""
         self.networks.set_networks(networks)
         self._rounds.request()
 
@@ -271,7 +275,7 @@ class BridgeAddresses:
             )
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
-        """Reconcile until cancelled; report the start once existing gateways have their rules."""
+        """Reconcile until cancelled. Signal ``task_status`` once existing gateways have rules."""
         with closing(self._announcer):
             try:
                 await self._drive(self._core.reconcile_gateways(), shield=False)
@@ -302,7 +306,7 @@ class BridgeAddresses:
                 log.warning("address of the bridge not released", extra=kv(err=str(err)))
 
     async def _leave_refused(self, ring_address: IPv4Address) -> None:
-        """Give up an address that a peer has allocated too, even if the host cannot move."""
+        """Give up an address that a peer has allocated too, even if no other address is free."""
         try:
             await self.networks.move(ring_address)
         except WeftError as err:
@@ -359,7 +363,8 @@ class BridgeAddresses:
             case do.ReadGateways():
                 return await run_in_thread(kernel.list_gateways)
             case do.ReadUse(ring_address) if self.networks.is_gateway(ring_address):
-                # The allocator never hands out this address. Once released, it is anycast again.
+                # The allocator never hands out a network's gateway address, so it need not be
+                # retained. Once it is released, every host serves it as an anycast gateway again.
                 return Use.UNUSED
             case do.ReadUse(ring_address):
                 return await self._read_use(ring_address) if self._read_use else Use.UNKNOWN
@@ -406,7 +411,8 @@ class BridgeAddresses:
             log.debug("address not announced", extra=kv(err=str(err)))
             return
         own = Mac(sock.getsockname()[4])
-        # Keep the bridge's MAC as the Ethernet source, or routers would learn that ``at`` is here.
+        # Keep the bridge's MAC as the Ethernet source. Otherwise the routers would learn that the
+        # MAC ``at`` is on this host.
         frames = (announcement(at or own, each) for each in addresses)
         self._announcer.announce(
             self.own, sock, (frame[:6] + own.octets + frame[12:] for frame in frames)

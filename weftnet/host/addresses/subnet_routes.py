@@ -25,7 +25,7 @@ _METRIC: Final = 2048
 
 
 class SubnetRoutes:
-    """The owner of the node's IPv4 routes by ``bridge``."""
+    """Manages the IPv4 routes through ``bridge`` that the node has added."""
 
     def __init__(self, bridge: str) -> None:
         self._bridge = bridge

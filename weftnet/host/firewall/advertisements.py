@@ -1,10 +1,10 @@
 """Bridge rules that keep containers from changing the routes of a host. Sans-IO.
 
 IPv6 router advertisements, and ICMP redirects of both families, change the routes and addresses of
-a host that accepts them. Containers may exchange such messages among themselves. The rules drop the
-messages that come from any overlay port, on any bridge, and go to the host itself or to an uplink,
-which leads to other hosts. Advertisements from the host's real routers arrive on other ports and
-are not affected.
+a host that accepts them. Containers may exchange such messages among themselves. The rules drop a
+message that arrives on a bridge port of the overlay, and goes either to the host itself or to an
+uplink, which is a port that leads to other hosts. This also applies on bridges that are joined to
+the overlay. Advertisements from the host's real routers arrive on other ports and are not affected.
 
 The rules must also match frames with a VLAN tag, which the kernel has removed before the rules run.
 They therefore match the ICMP type as a raw byte. For a named ICMP field, nft would add a check of
@@ -31,7 +31,8 @@ _PRIORITY: Final = -250
 _PORTS: Final = "vethwe*"
 #: Usual names of a joined bridge's ports that lead to containers and virtual machines.
 _GUESTS: Final = ("veth*", "vnet*", "tap*")
-#: Matches the longest prefix of an interface name that nft takes literally and can list again.
+#: Matches the start of an interface name, up to the first character that nft would interpret
+#: specially or could not list again.
 _LITERAL: Final = re.compile(r'(?!@)[^*\\"\ufffd]*|')
 #: Protocol → types of its messages that change routes.
 _MESSAGES: Final[dict[int, list[int]]] = {

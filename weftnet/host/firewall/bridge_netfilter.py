@@ -1,8 +1,9 @@
 """Loads the kernel module ``br_netfilter``, which makes bridged packets traverse iptables.
 
-By default the module does so for all bridges. A firewall that drops forwarded packets would then
-disconnect virtual machines on other bridges. So a node that loads the module switches this default
-off, and enables filtering only for the overlay's bridge (:func:`weftnet.host.bridge.repair`).
+By default the module has that effect on all bridges. A firewall that drops forwarded packets would
+then disconnect virtual machines on other bridges. So a node that loads the module switches this
+default off, and enables filtering only for the overlay's bridge
+(:func:`weftnet.host.bridge.repair`).
 
 Ref: docs/reference/host.md#bridge-settings.
 """

@@ -4,9 +4,12 @@ The analysis distinguishes two ways in which a chain refuses a packet:
 
 - A *default* refuses the packets that no other rule has decided. It is the chain's policy, or an
   unconditional rule that all such packets reach. A default blocks the overlay only by accident, so
-  the node *lifts* it: it inserts accept rules before it
+  the node *lifts* it: it inserts accept rules before the default
   (:mod:`weftnet.host.firewall.chain_openings`).
 - Any other refusal is an explicit *deny*. The node leaves a deny in effect, and reports it.
+
+The traffic is described as *flows*, which are classes of packets
+(:mod:`weftnet.host.firewall.chain_flows`).
 """
 
 from __future__ import annotations
@@ -41,9 +44,9 @@ FORWARD: Final = "forward"
 BRIDGE: Final = "bridge"
 #: Chains are followed to this depth; nftables allows 16.
 DEPTH_MAX: Final = 32
-#: The hooks that packets between containers traverse. At the input and output hooks, only chains of
-#: the bridge family matter, because a drop there also stops ARP. The module ``chain_packets``
-#: analyses the node's own packets.
+#: The hooks that packets between containers traverse. At the input and output hooks, this module
+#: examines only chains of the bridge family, because their drops also stop ARP. The module
+#: ``chain_packets`` analyses the node's own packets.
 _BETWEEN: Final = ("prerouting", FORWARD, "postrouting")
 _HOOKS: Final = (*_BETWEEN, "input", "output")
 #: Family → the protocols that containers always need.

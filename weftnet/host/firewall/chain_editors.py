@@ -4,9 +4,10 @@ There is one editor for legacy iptables and ebtables, one for iptables-nft, and 
 
 A table of iptables-nft is read with iptables-nft, because nft does not show the options of iptables
 extensions. If iptables-nft refuses, as it does for rules that it cannot express, nft reads the
-table. Such a table is changed with nft wherever possible. The reason is the comments that mark the
-node's rules: iptables can read a comment that nft wrote. But ``nft list ruleset`` either loses a
-comment that iptables wrote, or prints it in a form that nft cannot load.
+table. Even if iptables-nft has read a table, nft makes the changes wherever possible. The reason is
+that the node marks its rules with comments. iptables can read a comment that nft wrote, but
+``nft list ruleset`` either loses a comment that iptables wrote, or prints it in a form that nft
+cannot load.
 
 Tables may hold long ban lists, so they are parsed in a worker thread.
 """
@@ -112,8 +113,9 @@ class _Iptables:
         late: list[tuple[str, ...]] = []
         for edit in edits:
             # Delete by specification, because deleting by number could hit another program's rule
-            # in a race. That removes the first equal rule. So if an old rule comes after the new
-            # position, it must be deleted first, or the deletion could hit the new rule.
+            # in a race. Such a deletion removes the first rule that matches the specification. So
+            # an old rule that comes after the insertion point must be deleted before the new rule
+            # is added, or the deletion could hit the new rule.
             deletions = [("-D", edit.chain, *split_words(each.listed)) for each in edit.old]
             at, ahead = edit.at, sum(each.handle <= edit.at for each in edit.old)
             if edit.new and ahead < len(edit.old):

@@ -91,7 +91,7 @@ class Flow:
         ]
 
     def match(self, rule: Rule) -> Match:
-        """Return how many of the packets match a rule."""
+        """Return how much of the flow matches a rule."""
         least = Match.ALL
         for each in rule.conditions:
             least = min(least, self._match(each, rule))

@@ -6,13 +6,14 @@ come before the openings, so they stay in effect. Rules that only log what the d
 drop come after the openings. In a base chain, an opening accepts. In a called chain it returns, so
 that the caller's later denies stay in effect too.
 
-A called chain may be *shared*, which means that INPUT or a ban also jumps to it. Those other paths
-must not be opened. If the shared chain has no denies, the openings go before the jump instead.
-Otherwise they match only packets that cannot arrive by the other paths, which is at most the
-traffic between containers.
+A called chain may be *shared*, which means that another rule also jumps to it, for example from
+INPUT or from a ban list. The openings must not let through the packets of those other callers. If
+the shared chain has no denies, the openings therefore go before the jump instead of into the chain.
+If it has denies, the openings match only traffic between containers, and are left out if that
+traffic could also come from the other callers.
 
-If a default would block the ports that Docker publishes for its own bridges, the openings also
-leave it in effect for the published ports of containers on the overlay.
+A default may also block the ports that Docker publishes for its own bridges. The openings then
+exclude the published ports of containers on the overlay, so that the default blocks those too.
 """
 
 from __future__ import annotations
@@ -98,7 +99,7 @@ def edits(chain: Chain, table: Table, bridge: str, openings: Iterable[Edit] = ()
         edit = wanted.get(name, Edit(name))
         old = tuple(rules[at] for at in ours)
         # Tolerate accept rules between our rules and the default. Otherwise two programs that both
-        # insist on the last place would keep moving their rules forever.
+        # want their rules directly before the default would keep moving them forever.
         behind = (each for each in rules[min(ours, default=edit.at) : edit.at] if each not in old)
         is_placed = all(at < edit.at for at in ours) and all(
             each.verdict == ACCEPT or _is_marked(each) for each in behind
@@ -179,9 +180,9 @@ class _Planner:
     def _default_zone(self, name: str, rules: list[Rule]) -> str:
         """Return the chain of firewalld's default zone if an opening can go at its end, else "".
 
-        The opening can go there if it bypasses no deny. It cannot go before the default itself:
-        firewalld 2 repeats the zone's default for each pair of interfaces, and finds its positions
-        in that chain by counting rules, so no other rule may be inserted there.
+        The opening can go there if it bypasses no deny. It cannot go directly before the default,
+        which is in firewalld's dispatch chain. firewalld 2 repeats the default there for each pair
+        of interfaces, and locates its own rules by counting, so no other rule may be inserted.
         """
         if not name.endswith(firewalld.DISPATCH):
             return ""
@@ -230,7 +231,8 @@ class _Planner:
                 return
             wanted = {"within": (*wanted["in"], *wanted["out"])}
         elif self._guards_dockers_ports(calls):
-            # A DNAT match written by nft would make an iptables table unreadable for Docker.
+            # If nft has to edit this iptables table, omit the DNAT match. In nft's form, that match
+            # would make the table unreadable for Docker.
             if not (chain.is_iptables and self._table.listed_by_nft):
                 wanted["untranslated"] = (*wanted["out"], UNTRANSLATED)
             wanted["out"] += (UNMARKED,)

@@ -170,7 +170,8 @@ class Tracer:
 
     def _refusals(self, chain: Chain, walk: _Walk) -> Iterator[Refusal]:
         unexplained = self._all & ~walk.passed
-        # Of several rules that may refuse a host's packet, report the last, which is certain to.
+        # If several rules may refuse a host's packet, report the last one. It is certain to refuse
+        # the packet if no earlier rule does.
         for path, hosts in reversed(walk.refused):
             if hosts := hosts & unexplained:
                 unexplained &= ~hosts
@@ -179,7 +180,10 @@ class Tracer:
                 yield Refusal(chain, path, remotes, visited)
 
     def _rules(self, chain: Chain) -> dict[str, list[tuple[Rule, int, int]]]:
-        """Return, by chain, the rules that may match any of the hosts. That skips most bans."""
+        """Return, by chain, the rules that may match any of the hosts.
+
+        This leaves out most rules of a ban list, since they name other addresses.
+        """
         if chain not in self._relevant:
             table = self._tables[chain]
             self._relevant[chain] = {

@@ -24,7 +24,7 @@ from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import split_lines, split_words
 from weftnet.linux.packet_filter.nft_chains import KernelRule
 
-#: Keys of the conditions about ports and bridges, named as nft names them.
+#: Keys of the conditions on interfaces and bridges, named as nft names them.
 IN, OUT, BRIDGE_IN, BRIDGE_OUT = "iifname", "oifname", "ibrname", "obrname"
 #: Keys of the conditions whose values are addresses, ``ADDRESS/LENGTH``, ``FIRST-LAST``, ``@SET``.
 SOURCE, DESTINATION = "saddr", "daddr"
@@ -34,7 +34,8 @@ PROTOCOL: Final = "protocol"
 TRANSPORT: Final = "transport"
 #: Key of the condition about the state of the connection.
 STATE: Final = "state"
-#: Keys of parts: a transport protocol by its name, and ports as ``PORT``, ``FIRST-LAST``, ``@SET``.
+#: Keys of the simpler conditions in ``Condition.parts``, which are called *parts* below. These keys
+#: are for a transport protocol by its name, and for ports as ``PORT``, ``FIRST-LAST`` or ``@SET``.
 L4_PROTOCOL, SOURCE_PORT, DESTINATION_PORT = "l4proto", "sport", "dport"
 #: Key of the part for TCP flags. Its values are the mask and the flags that must be set within it.
 FLAGS: Final = "flags"
@@ -77,7 +78,7 @@ _SPELLINGS: Final = {
     TRANSPORT: ("-p", "--dport", "--dports", "--sport", "--sports", "--icmp-type", "--icmpv6-type"),
 }
 _OPTIONS: Final = {option: key for key, options in _SPELLINGS.items() for option in options}
-#: Target of iptables → verdict. Other extensions change a packet and let it go on.
+#: The verdict of each iptables target. Any other target changes a packet and lets it go on.
 _TARGETS: Final = {each.upper(): each for each in _VERDICTS} | {
     "": LOG,
     "CONTINUE": LOG,
@@ -116,7 +117,8 @@ def condition(key: str, value: str, *, negated: bool = False) -> Condition:
 
 
 #: Conditions that the node adds to its accept rules on a host with Docker, to exclude published
-#: ports. A new connection to such a port has both a mark and DNAT, so it meets neither condition.
+#: ports. A new connection to such a port has DNAT, and a packet mark that the node's own table has
+#: set. So it meets neither condition.
 UNMARKED: Final = Condition(values=("unmarked",), parts=(condition(MARK, "0"),))
 UNTRANSLATED: Final = condition(STATE, "dnat", negated=True)
 #: The two conditions as iptables and nft write them.

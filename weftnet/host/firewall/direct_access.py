@@ -6,9 +6,9 @@ it arrives on the container's own bridge. This module calls those rules *shields
 them. A user who joins two bridges wants them connected. The node therefore inserts accept rules for
 the joined bridge's IPv4 and IPv6 subnets just before the shields.
 
-In two cases the node cannot do that, and the user must configure Docker to allow the access. One is
-that Docker uses its nftables back end, where no other table can override a drop. The other is that
-the accept rules would also bypass one of the operator's deny rules that follows the shields.
+In two cases the node cannot insert these rules, and the user must configure Docker to allow the
+access. One is that Docker uses its nftables back end, where no other table can override a drop. The
+other is that the operator has a deny rule after the shields, which the accept rules would bypass.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def remedy(bridge: str) -> str:
 
 
 def _shields(chain: Chain, table: Table, bridge: str, joined: Collection[str]) -> dict[int, str]:
-    """Return the joined bridge that each of Docker's rules shields, by the rule's index."""
+    """Map the index of each shield in ``chain`` to the joined bridge that it protects."""
     rules = enumerate(table.chains.get(chain.name, ()))
     return {at: name for at, rule in rules for name in shielded(rule, bridge) if name in joined}
 

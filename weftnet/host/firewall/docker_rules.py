@@ -14,7 +14,7 @@ from weftnet.host.firewall.chain_rules import DESTINATION, DROP, IN, Rule
 from weftnet.linux.packet_filter.iptables import find_iptables, legacy_tables, run_iptables
 from weftnet.linux.packet_filter.nft_chains import has_chain
 
-#: The chain for the operator's rules, which all packets to published ports pass.
+#: Docker's chain for the operator's own rules. All packets to published ports traverse it.
 USER_CHAIN: Final = "DOCKER-USER"
 #: Table and chain of Docker's DNAT rules, for its iptables back end and its nftables back end.
 _NAT_CHAINS: Final = (("nat", "DOCKER"), ("docker-bridges", "nat-PREROUTING"))

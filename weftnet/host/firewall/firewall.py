@@ -61,10 +61,10 @@ log = logging.getLogger(__name__)
 
 _HOOKS: Final = ("input", "output")
 RECONCILE_S: Final = 60.0
-#: This many repairs within twice ``RECONCILE_S`` mean that another program keeps reverting them.
+#: If this many repairs occur within twice ``RECONCILE_S``, another program keeps reverting them.
 _REPAIRS_MAX: Final = 20
-#: Limits the cost of rereading other programs' tables, such as long ban lists. For every this many
-#: rules that a check has read, a change in those tables waits one second longer for the next check.
+#: Limits the cost of rereading other programs' tables, such as long ban lists. After a check that
+#: has read N rules, changes in those tables cause no new check for N / _RULES_PER_S seconds.
 _RULES_PER_S: Final = 2000
 #: The families of the node's tables, with their numbers in notifications.
 TABLE_FAMILIES: Final = {
@@ -72,8 +72,8 @@ TABLE_FAMILIES: Final = {
     bridge_table.FAMILY: uapi.NFPROTO_BRIDGE,
     Family.IPV6.nft: uapi.NFPROTO_IPV6,
 }
-#: Maximum number of set elements in one netlink update. This many of the longest kind fit into one
-#: netlink attribute.
+#: Maximum number of set elements in one netlink update. Even with the longest kind of element, this
+#: number fits into one netlink attribute.
 _ELEMENTS_MAX: Final = 700
 
 
@@ -158,7 +158,8 @@ class Firewall:
         self._lock = anyio.Lock()
         #: The rules in the kernel; None if they are unknown, as after a failure.
         self._installed: HostRules | None = None
-        #: Family → fingerprint of the table after the last transaction.
+        #: For each family, the fingerprint (normalised listing) of its table after the last
+        #: transaction.
         self._fingerprints: dict[str, str | None] = {}
         #: Family → the commands that built the installed table, without the elements of its sets.
         self._tables: dict[str, list[Command]] = {}
@@ -172,7 +173,7 @@ class Firewall:
         self._tracking_due_s = 0.0
         self._repaired_at: deque[float] = deque(maxlen=_REPAIRS_MAX)
         self.statistics = FirewallStatistics()
-        #: Third-party chains that drop packets and were opened for the bridge.
+        #: Third-party chains that drop packets, and that have got accept rules for the bridge.
         self.opened: list[str] = []
         #: Explicit denies in third-party chains that stop a part of the overlay's traffic.
         self.denies: list[third_party.Blocker] = []
@@ -238,10 +239,12 @@ class Firewall:
         The node's own updates do not. A check runs several programs, which would slow down the
         start of the container for which the update was made.
         """
-        async with self._lock:  # Wait for a running transaction, whose generation is not known yet.
+        # Wait for a running transaction to end. Its generation, the counter value that identifies
+        # it in notifications, is not known before then.
+        async with self._lock:
             own = self._own_changes
-            # Network policy changes its rules at the same time as we do, so the exact generation of
-            # our own transaction may be unknown. OwnChanges.claim() allows for that.
+            # The network policy code may change its rules at the same time as we do, so the exact
+            # generation of our own transaction may be unknown. OwnChanges.claim() allows for that.
             return not all(
                 own.claim(each.generation) if self._is_own(each) else each.generation in own
                 for each in changes
@@ -342,8 +345,8 @@ class Firewall:
         self._read = found.read
         if found.changed:
             self._repaired_at.append(time.monotonic())
-        # If a table could not be read, keep the known isolated bridges, since it may
-        # still name them.
+        # If a table could not be read, keep the bridges that were known to be isolated, because
+        # that table may still have rules that isolate them.
         kept = rules.isolated_bridges if found.refused else frozenset()
         self.rules = replace(
             rules, strict=frozenset(found.strict), isolated_bridges=kept | found.isolated_bridges
@@ -359,7 +362,8 @@ class Firewall:
     async def _update(self, old: HostRules) -> None:
         """Change the installed rules to the desired ones.
 
-        Ports and owned ranges change often, so such changes avoid replacing the tables.
+        The containers and the address ranges that this peer owns change often, so such changes are
+        applied without replacing the tables.
         """
         new, self._installed = self.rules, None
         only_ports = replace(old, ports=new.ports) == new
@@ -421,7 +425,10 @@ class Firewall:
         return network_sets.fill_sets(family, self.rules.table, self._elements)
 
     async def _update_local_sets(self, old: HostRules, new: HostRules) -> bool:
-        """Change only the owned ranges; return False if more differs, or the kernel refuses."""
+        """Update only the sets of owned address ranges.
+
+        Return False if anything else differs, or if the kernel refuses.
+        """
         families = (each for each in self._families if each.nft in self._tables)
         changes = {each: ruleset.update_local_set(old, new, each) for each in families}
         commands = [command for each in changes.values() for command in each]
@@ -469,8 +476,8 @@ class Firewall:
     async def _take_fingerprint(self, family: str, commands: list[Command]) -> None:
         self._tables[family] = commands
         listing = await self._list(family)
-        # If another program has already changed the table, store "". That equals no fingerprint, so
-        # the next check repairs the table.
+        # If another program has already changed the table, store "". No real fingerprint is empty,
+        # so the next check finds a difference and repairs the table.
         is_ours = nft.holds(listing, commands)
         self._fingerprints[family] = nft.fingerprint(listing) if is_ours else ""
 

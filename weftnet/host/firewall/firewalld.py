@@ -19,7 +19,8 @@ from weftnet.linux.packet_filter import nft
 log = logging.getLogger(__name__)
 
 TABLE: Final = ("inet", "firewalld")
-#: End of the name of the chain in which firewalld 2 has the default for each pair of interfaces.
+#: The suffix of the name of firewalld 2's dispatch chain. That chain has the default verdict for
+#: each pair of interfaces.
 DISPATCH: Final = "FORWARD_POLICIES"
 _TOOL: Final = "firewall-cmd"
 _TRUSTED: Final = "trusted"

@@ -37,8 +37,8 @@ from weftnet.linux.packet_filter.nft import Command
 #: Comment and statements of each rule.
 _Rules = Iterator[tuple[str, list[Any]]]
 
-#: Excludes IGMP. The host's own IGMP reports have their outgoing interface as the incoming one too,
-#: so they would look like packets that are routed back to the bridge.
+#: Excludes IGMP. For the host's own IGMP reports, the kernel gives the outgoing interface as the
+#: incoming one too. So they would look like packets that are routed back to the bridge.
 _NOT_IGMP: Final = meta("l4proto", socket.IPPROTO_IGMP, "!=")
 
 
@@ -66,8 +66,8 @@ class Gateway:
         self._exposed = {
             address: exposed[address] for address in exposed if Family.of(address) is family
         }
-        #: The exposed addresses in isolated networks. With each, the user has asked the host to
-        #: route into that network.
+        #: The exposed addresses in isolated networks. By exposing such an address, the user has
+        #: asked the host to route into that network.
         self._opened = list(filter(isolation.subnet_of, self._exposed))
         self._into, self._out_of = meta("oifname", bridge), meta("iifname", bridge)
         self._from_named, self._to_named = self._among("saddr"), self._among("daddr")
@@ -147,7 +147,10 @@ class Gateway:
         return MASQUERADE if own is None else _snat(own)
 
     def postrouting(self) -> _Rules:
-        """Yield the source NAT of routed packets, which comes before that of open networks."""
+        """Yield the source NAT rules for routed packets.
+
+        They come before the source NAT rules for networks that are not isolated.
+        """
         # At this hook, only a routed packet has an incoming interface. Drop a packet that is routed
         # back to the bridge, because after SNAT it would look like one from the host itself.
         for name, end in (("from", self._from_named), ("to", self._to_named)):

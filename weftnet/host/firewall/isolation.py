@@ -12,6 +12,7 @@ Terms in this file:
 - An *open* frame belongs to no isolated network.
 - A *member* is a bridge port on an isolated network. A *closed* port is on isolated networks only,
   and may neither send nor receive open frames.
+- An *internal* network is one without outbound access.
 - A *foreign address* lies in an isolated subnet, but its interface is on no isolated network.
 - An *absent* subnet is a custom subnet (one outside the range) that only other hosts have.
 
@@ -63,7 +64,7 @@ from weftnet.linux.packet_filter.nft import Command
 #: Comment and statements of each rule.
 _Rules = Iterator[tuple[str, list[Any]]]
 
-#: After port security, and before br_netfilter, which applies NAT.
+#: The priority of the chains. They run after port security, and before br_netfilter applies NAT.
 _PRIORITY: Final = -240
 _IN: Final[Command] = {"meta": {"key": "iifname"}}
 _OUT: Final[Command] = {"meta": {"key": "oifname"}}
@@ -84,8 +85,9 @@ _ICMPV6: Final = (meta("protocol", "ip6"), meta("l4proto", socket.IPPROTO_ICMPV6
 _TYPE: Final = transport_bytes(0, 1)
 _SOLICITATION, _ADVERTISEMENT = 135, 136
 _MLD_REPORT: Final = (*_ICMPV6, match(_TYPE, {"set": [131, 132, 143]}))
-#: The source address that the MLD reports of closed ports get when they leave the host. It lets
-#: other hosts deliver these reports to their routers, which need them, but not to containers.
+#: The source address that the MLD reports of closed ports get when they leave the host. Other hosts
+#: recognise such a report by this address. They deliver it to their router process, which needs it,
+#: but not to containers.
 _REPORTER: Final = "fe80::ffff:ffff:ffff:fffe"
 _SOURCE6: Final = payload("ip6", "saddr")
 
@@ -103,7 +105,8 @@ class _Field:
         self.off_range = match(load, interval(family, whole), "!=")
         if has_custom:
             self.in_range, self.off_range = self.among(sets.RANGES), self.among(sets.RANGES, "!=")
-        #: The broadcast address of the range may also be that of a network.
+        #: Matches the broadcast address of the allocation range. That address may also be the
+        #: broadcast address of an isolated network.
         self.is_broadcast = match(load, interval(family, (last, last)))
         self.is_not_broadcast = match(load, interval(family, (last, last)), "!=")
 
@@ -198,7 +201,10 @@ def _kinds(isolation: Isolation) -> Iterator[tuple[str, _Kind]]:
 
 
 def _discovery(isolation: Isolation, message: int) -> list[Command]:
-    """Return the conditions for neighbour discovery whose target is a mapped address."""
+    """Return the conditions for neighbour discovery whose target is a mapped address.
+
+    A mapped address is the overlay's IPv6 prefix, followed by an IPv4 address of the range.
+    """
     start = isolation.range_in(Family.IPV6).network_address.packed[:12]
     return [*_ICMPV6, match(_TYPE, message), match(transport_bytes(8, 12), f"0x{start.hex()}")]
 
@@ -269,7 +275,7 @@ def _forward(rules: HostRules, isolation: Isolation) -> _Rules:
     if Family.IPV6 in isolation.families:
         rename = {"mangle": {"key": _SOURCE6, "value": _REPORTER}}
         # If rules may not rewrite the source, drop the report, or it would reach other hosts'
-        # containers. The router of this host then listens to all groups instead.
+        # containers. To make up for the lost reports, this host's router subscribes to all groups.
         verdict = rename if rules.rewrites else DROP
         yield "MLD for routers", [_TO_ROUTER, *_MLD_REPORT, _FROM_CLOSED, verdict]
     yield "the receiver's host decides", [_TO_ROUTER, RETURN]
@@ -325,9 +331,9 @@ def _target_in(subnet: IPv6Network) -> Iterator[Command]:
 def _external_to_internal(kinds: dict[str, _Kind], *for_host: Command) -> _Rules:
     """Yield the rules that drop packets to an internal network from a source outside the range.
 
-    With such a forged source, a container could send data out of an internal network. The
-    host would send its replies and ICMP errors to that source, and would forward that
-    source's DNS queries.
+    By forging such a source, a container could send data out of an internal network. The host would
+    send its replies and ICMP errors to the forged address, and would forward DNS queries that seem
+    to come from that address.
     """
     for name, routable in (("ip", []), ("ip6", [saddr(LINK_LOCAL, "!=")])):
         if name in kinds:
@@ -409,8 +415,9 @@ def _for_host(kinds: dict[str, _Kind]) -> _Rules:
 def _solicited_by_host(isolation: Isolation) -> _Rules:
     """Yield the rule that lets the host's neighbour solicitations into custom IPv6 subnets.
 
-    When the host forwards a packet, it solicits from its link-local address. In a custom subnet the
-    solicited-node group is not named either, so the frame would count as open and be dropped.
+    When the host forwards a packet, it solicits from its link-local address, which is not a named
+    address. In a custom subnet, the solicited-node group is not a named address either. So the
+    frame would count as open, and be dropped at a closed port.
     """
     if isolation.subnets6:
         group = _Field(payload("ip6", "daddr"), Family.IPV6, sets.SOLICITED, ((0, 0),))
@@ -443,9 +450,9 @@ def _check_hosts_receiver(source: _Field, to: _Field) -> _Rules:
 def _check_open(source: _Field, to: _Field) -> _Rules:
     """Yield the rules for a frame that belongs to none of its receiver's isolated networks.
 
-    A frame from a named address to an open address may pass. A member's own host would have dropped
-    it, so it must come from a node of an earlier release. There, containers of the default network
-    may have addresses in any subnet.
+    A frame from a named address to an address of no isolated network may pass. If a member had sent
+    it, the member's own host would have dropped it. So it must come from a node of an earlier
+    release, on which containers of the default network may have addresses in any subnet.
     """
     yield "to a network", [to.is_named, to.is_not_broadcast, DROP]
     yield "broadcast of a network", [to.is_broadcast, source.is_named, to.is_named, DROP]

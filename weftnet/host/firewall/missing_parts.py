@@ -52,7 +52,7 @@ def optional_for(rules: HostRules) -> frozenset[Part]:
 
 
 def port_security_problem(rules: HostRules, missing: Set[Part]) -> str:
-    """Return why port security is asked for and cannot be enforced, or ""."""
+    """Return the reason if port security is switched on but cannot be enforced, else ""."""
     if not rules.port_security or Part.BRIDGE not in missing:
         return ""
     return f"port security cannot be enforced: {describe({Part.BRIDGE})}"

@@ -85,7 +85,8 @@ def drop_echoes(where: Command) -> list[Command]:
     the pair (incoming port, incoming port) to a set, and then looks up (incoming port, outgoing
     port). A static set of all ports would need an update for every container.
     """
-    # Use names, because a saved ruleset with interface indexes fails to load if they do not exist.
+    # The set holds interface names. With indexes, a saved ruleset would fail to load once one of
+    # those interfaces is gone.
     pairs = {"type": ["ifname"] * 2, "flags": ["timeout"], "timeout": _SENDERS_KEPT_S}
     chain = _chain("echoes", "forward")
     statements = [

@@ -4,8 +4,9 @@ The sets hold the networks' addresses, and record which bridge port is on which 
 in :mod:`weftnet.host.firewall.isolation` and :mod:`weftnet.host.firewall.gateway` look them up.
 
 The elements change with every container of the host and every network of the mesh. So they are
-written and read by netlink, and are left out of the tables' commands and fingerprints. This module
-handles the elements for port security (:mod:`weftnet.host.firewall.port_sets`) in the same way.
+written and read by netlink. They are left out of the commands that build the tables, and out of the
+fingerprints by which the node detects changes of the tables. This module handles the elements for
+port security (:mod:`weftnet.host.firewall.port_sets`) in the same way.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ MACS, PORT_MACS = "member-macs", "member-port-macs"
 # The following sets exist for each family; see name_in.
 #: Pairs of a port and the addresses of its networks. For IPv6, also their solicited-node groups.
 PORT_NETWORKS: Final = "port-networks"
-#: The sets for the address spans of :class:`Isolation`. Releases use these names, so keep them.
+#: The sets for the address spans of :class:`Isolation`. Do not change these names, because released
+#: versions use them.
 NAMED: Final = "named"
 INTERNAL: Final = "internal"
 FOREIGN_ADDRESSES: Final = "outsiders"
@@ -48,8 +50,8 @@ FOREIGN_RANGES: Final = "foreign"
 ANYCAST: Final = "anycast"
 #: The host's own addresses on the bridge.
 HOST: Final = "host-addresses"
-#: RANGES has the allocation range and this host's custom subnets, and is empty if there are no such
-#: subnets. ABSENT has the custom subnets that only other hosts have.
+#: RANGES has the allocation range and this host's custom subnets, which lie outside that range. It
+#: is empty if this host has none. ABSENT has the custom subnets that only other hosts have.
 RANGES, ABSENT = "ranges", "absent"
 #: The solicited-node groups of NAMED.
 SOLICITED: Final = "solicited"
@@ -190,8 +192,8 @@ def _of_member(isolation: Isolation, ifname: bytes, port: Port) -> Iterator[Elem
         yield (_BRIDGE, PORT_MACS), ifname + mac + bytes(2)  # each field is padded to four bytes
     ring_spans = merged(span for subnet in subnets for span in isolation.subnets[subnet])
     for family in isolation.families:
-        # An address in a custom IPv6 subnet may have any low 24 bits, so its solicited-node group
-        # does not follow from the ring addresses and must be added separately.
+        # An address in a custom IPv6 subnet may have any low 24 bits. So its solicited-node group
+        # cannot be derived from the network's IPv4 addresses, and must be added separately.
         own = singles(
             one.ip for one in port.addresses if one.network in isolation.subnets6.values()
         )

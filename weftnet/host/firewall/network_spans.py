@@ -1,8 +1,9 @@
 """Describes the isolated networks as spans of addresses, for the packet filter. Sans-IO.
 
 A *span* is a run of consecutive addresses. Most spans here are of *ring addresses*: IPv4 addresses
-as the IPAM ring records them, from which a container's IPv6 address is derived. A *custom* subnet
-lies outside the allocation range or the IPv6 prefix.
+as the IPAM ring records them. A container's *mapped* IPv6 address is the overlay's IPv6 prefix,
+followed by its ring address. A *custom* subnet lies outside the allocation range or the IPv6
+prefix. A *foreign address* lies in an isolated subnet, but its interface is on no isolated network.
 
 Ref: docs/protocol/packet-filter.md#isolated-networks.
 """
@@ -39,8 +40,8 @@ class Isolation:
     - ``internal``: the addresses of the internal networks, which have no outbound access.
     - ``foreign_addresses``, ``foreign_ranges``: see :class:`NamedNetwork`.
     - ``subnets6``: the custom IPv6 subnets of this host's networks.
-    - ``contested``: those of ``subnets6`` that another network may use too. The whole subnet then
-      counts as foreign.
+    - ``contested``: those of ``subnets6`` that another network may use too. Such a subnet is
+      treated like ``foreign_ranges``: the network's members exchange no packets with it.
     - ``absent``: the custom subnets that only other hosts have. This host may use the same subnets
       on a LAN or a bridge, so it only keeps their traffic from crossing the router's port.
     """
@@ -67,9 +68,10 @@ class Isolation:
     ) -> Isolation | None:
         """Describe the networks ``enforced``, or return None if there is nothing to isolate.
 
-        The subnets in ``enforced`` must not overlap each other, but ``others`` may overlap them.
-        Those networks have no members on this host, but their frames must still not count as open.
-        ``closed`` are the addresses of containers on networks that are internal but not isolated.
+        The subnets in ``enforced`` must not overlap each other, but those in ``others`` may overlap
+        them. The networks in ``others`` have no members on this host, but their frames must still
+        be recognised as belonging to an isolated network. ``closed`` are the addresses of
+        containers on networks that are internal but not isolated.
         """
         ours = {each.subnet: each for each in enforced}
         if not (ours or closed or absent):
@@ -185,7 +187,8 @@ class Isolation:
         others = [each for each in port.addresses if not self.subnet_of(each)]
         if len(others) in (0, len(port.addresses)):
             return tuple(others)
-        # a member's mapped address may have a prefix length of its own
+        # A member's mapped address may have another prefix length than its network, so also
+        # compare by ring address.
         ring_addresses = {
             self.plan.ring_address(each.ip) for each in port.addresses if each not in others
         }

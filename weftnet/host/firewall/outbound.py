@@ -39,8 +39,8 @@ class Outbound(NamedTuple):
     def forward(self, closed: Collection[str]) -> _Rules:
         """Yield the rules that admit only replies and published ports from other interfaces.
 
-        Also drop packets from the subnets to the runtime bridges ``closed``, unless they go to a
-        published port.
+        Also drop packets from the subnets to the bridges in ``closed``, which belong to container
+        runtimes, unless the packets go to a published port.
         """
         for each in self.subnets:
             inbound = [meta("iifname", self.bridge, "!="), *self._to(each)]

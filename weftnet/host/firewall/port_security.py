@@ -6,11 +6,12 @@ rules, a frame from a container's port passes only if its source MAC is the cont
 and IPv4, the sender's IP address must be the container's too.
 
 The source 0.0.0.0 is allowed for ARP probes (RFC 5227). It is also allowed for DHCP broadcasts, but
-only from a container that has no address, because network policy identifies a pod by its source.
+only from a container that has no address. Network policy identifies a pod by its source address, so
+a pod could otherwise evade its policy with such broadcasts.
 
 IPv6 addresses are checked (:mod:`weftnet.host.firewall.port_security_ipv6`) if the overlay has an
-IPv6 prefix or any container has an IPv6 address. Otherwise only the MAC of an IPv6
-frame is checked.
+IPv6 prefix or any container has an IPv6 address. Otherwise, only the source MAC of an IPv6 frame
+is checked.
 
 Port security is off by default, because it breaks containers that share an address (VRRP) or that
 bridge for others. Ref: docs/protocol/packet-filter.md#bridged-frames.

@@ -42,8 +42,9 @@ class Reach(enum.Enum):
     ALL = enum.auto()
     #: The runtime serves the loopback addresses itself.
     EXCEPT_LOOPBACK = enum.auto()
-    #: Only the connections that a runtime's userland proxy makes. ``host_ip`` is then a second
-    #: address of the container, to which the proxy connects, and which only the host may reach.
+    #: Only the connections that a runtime's userland proxy makes. ``Published.host_ip`` is then not
+    #: an address of the host, but a second address of the container. The proxy connects to that
+    #: address, and only the host may reach it.
     FROM_HOST = enum.auto()
 
 
@@ -68,7 +69,10 @@ class Published(msgspec.Struct, frozen=True):
 
     @property
     def has_loopback(self) -> bool:
-        """True if connections to 127.0.0.0/8 are translated; nothing from ::1 can leave a host."""
+        """True if connections to the loopback address are translated.
+
+        This is never true for IPv6, because a packet from ::1 cannot leave a host.
+        """
         return self.reach is Reach.ALL and self.address.version == 4
 
     @property

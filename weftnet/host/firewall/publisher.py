@@ -23,9 +23,9 @@ class Publisher:
 
     - A connection from 127.0.0.1 can leave by the bridge only with ``route_localnet``. That setting
       would also let containers reach the host's loopback addresses, so it is on only while the
-      rules that prevent this are installed.
-    - The kernel translates every datagram of a UDP flow in the same way as the first one. So the
-      conntrack entries for a port are deleted when its target changes.
+      rules that block such access are installed.
+    - The kernel translates every datagram of a UDP flow in the same way as the first one. So when a
+      port gets a new target, its conntrack entries are deleted, or they would keep the old target.
     """
 
     def __init__(self, bridge: str) -> None:

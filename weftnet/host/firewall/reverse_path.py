@@ -1,8 +1,8 @@
 """Finds IPv6 reverse path filters in other programs' chains, such as firewalld's default one.
 
 Bridged packets traverse the prerouting chains. A reverse path filter there drops a packet unless
-the host would route its source address to the bridge. A host that is not exposed has no such route,
-so the filter drops all IPv6 traffic between the host's containers.
+the host would route its source address to the bridge. A host that has no address on the overlay (it
+is not *exposed*) has no such route, so the filter drops all IPv6 traffic between its containers.
 """
 
 from __future__ import annotations

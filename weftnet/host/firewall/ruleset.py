@@ -68,13 +68,14 @@ from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_HTTP_PORT, DEFAULT_PO
 #: Name and families of the tables for network policy (:mod:`weftnet.policy.kernel.layout`).
 POLICY_TABLE: Final = "weave_npc"
 #: Name of the tables that divert DNS responses to network policy. The prefix "weave-" makes older
-#: releases treat the tables as a node's own and leave them alone. The remainder is too long to be
-#: an interface name, so it cannot clash with the table of a bridge.
+#: releases treat the tables as a node's own and leave them alone. The table of a bridge is called
+#: "weave-BRIDGE". "domain-responses" is too long for an interface name, so the names cannot clash.
 DIVERSION_TABLE: Final = "weave-domain-responses"
 POLICY_FAMILIES: Final = ("inet", "bridge")
 #: Set of the ranges that this peer owns, named as Weave Net's ipset.
 LOCAL_SET: Final = "weaver-no-masq-local"
-#: Set of the addresses exposed without masquerade. No rule uses it; the next process reads it.
+#: Set of the addresses that are exposed without masquerade. No rule uses the set. It only lets the
+#: node recover this information after a restart.
 PLAIN_SET: Final = "exposed-without-masquerade"
 MULTICAST: Final[dict[Family, Network]] = {
     Family.IPV4: IPv4Network("224.0.0.0/4"),
@@ -126,11 +127,13 @@ class HostRules:
     - ``expect_npc``: true if a network policy controller decides about packets to containers.
     - ``docker_bridge``: name of Docker's bridge, "" for none.
     - ``docker_driver``: whether the node is a network driver for Docker.
-    - ``has_docker``: whether that driver has found Docker, and so may publish guarded ports.
+    - ``has_docker``: whether that driver has found Docker, and so may publish guarded ports (see
+      :class:`Published`).
     - ``has_prefix``: true if the network has an IPv6 prefix.
     - ``ranges``: the address range of the network, and its IPv6 prefix.
-    - ``strict``: the families in which a third-party chain that drops packets was opened for the
-      bridge. The node's table then drops what that chain would have dropped.
+    - ``strict``: the families in which the node has added accept rules for the bridge to a
+      third-party chain that drops packets. The node's table then drops the unsolicited packets to
+      the overlay that this chain would have dropped.
     - ``joined``: other bridges of this host that are joined to the overlay's bridge. The programs
       that own them, such as Docker, must not masquerade packets between these bridges.
     - ``unmanaged_ports``: ports of the bridge that the node did not create.
@@ -148,7 +151,7 @@ class HostRules:
     - ``rewrites``: false if rules may not write to a packet, as in a user namespace.
     - ``isolated_bridges``: the bridges that container runtimes isolate from their other networks.
     - ``network_addresses``: the host's own addresses in the isolated networks.
-    - ``anycast``: the ring addresses of the gateway addresses that every host has.
+    - ``anycast``: the isolated networks' gateway addresses that every host has, in IPv4 form.
     """
 
     bridge: str = DEFAULT_BRIDGE
@@ -210,7 +213,10 @@ class HostRules:
 
     @property
     def has_unrouted_ipv6(self) -> bool:
-        """True if containers have mapped addresses, but the host no IPv6 route to the bridge."""
+        """True if containers have IPv6 addresses, but the host has no IPv6 route to the bridge.
+
+        Only an overlay with an IPv6 prefix is considered.
+        """
         routed = {each.network for each in self.network_addresses}
         addresses = (
             address for port in self.ports.values() for address in port.addresses_in(Family.IPV6)
@@ -266,7 +272,10 @@ def replace_table(rules: HostRules, family: Family = Family.IPV4) -> list[Comman
 
 
 def update_local_set(old: HostRules, new: HostRules, family: Family = Family.IPV4) -> list[Command]:
-    """Return the commands that turn ``old`` into ``new``; none unless only owned ranges differ."""
+    """Return the commands that turn ``old`` into ``new``, if only ``local_ranges`` differs.
+
+    If anything else differs, return no commands.
+    """
     if old.local_ranges is None or new.local_ranges is None:
         return []
     if replace(old, local_ranges=new.local_ranges) != new:
@@ -323,8 +332,9 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
     if rules.joined and not rules.pods_to_router:
         yield "spoofed", "prerouting", "filter", _FILTER, _spoofed(rules)
     if published:
-        # A container may also be on a network of its runtime, which publishes the same ports. The
-        # container's default route goes through the overlay, so our rules must come first.
+        # A container may also be on a network of its runtime, which publishes the same ports. Our
+        # rules must come before the runtime's, because the container sends its replies by its
+        # default route, which goes through the overlay.
         for name, hook in (("published", "prerouting"), ("published-local", "output")):
             yield name, hook, "nat", _DSTNAT - 1, _published(published, family, hook)
     if any(each.reach is Reach.ALL for each in published):
@@ -406,16 +416,16 @@ def _published(published: list[Published], family: Family, hook: str) -> _Rules:
 def _proxied(addresses: Iterable[Address | None]) -> _Rules:
     """Yield the rules that let only the host reach the container addresses that a proxy uses.
 
-    Docker before version 28 lets other machines on the LAN route to these addresses. That would
-    bypass the operator's rules, which name the overlay address because ``docker inspect`` shows
-    only that address.
+    Docker before version 28 lets other machines on the LAN route to these addresses. Such traffic
+    would bypass the operator's firewall rules. Those rules name the container's overlay address,
+    because ``docker inspect`` shows no other.
     """
     for address in dict.fromkeys(filter(None, addresses)):
         yield f"only the host reaches {address}", [daddr(address), {"drop": None}]
 
 
 def _swap_mark(addresses: Iterable[Address], old: int, new: int) -> _Rules:
-    """Yield the rules that replace the mark ``old`` on new connections to these containers' ports.
+    """Yield rules that change the mark ``old`` to ``new`` on new connections to published ports.
 
     The node's accept rules in the operator's chains do not match a DNAT connection that has a mark,
     so the operator's default policy applies to it. Any mark has that effect, so a mark that the
@@ -430,7 +440,7 @@ def _swap_mark(addresses: Iterable[Address], old: int, new: int) -> _Rules:
 def _to_published(rules: HostRules, family: Family) -> _Rules:
     """Yield the source NAT that makes the replies of published ports return through this host.
 
-    A client keeps its source address if the replies take that path anyway. That is so if the
+    A client keeps its source address if the replies return through this host anyway. They do if the
     container's default route leads through this host, and the client is neither a container nor
     127.0.0.1.
     """
@@ -466,7 +476,8 @@ def _revoked(family: Family) -> _Rules:
     Resets and ICMP errors may pass, so that both ends learn that the flow has ended.
     """
     accept: Command = {"accept": None}
-    # A packet without a conntrack entry has no ct mark, so the next rule would not accept it.
+    # A packet without a conntrack entry has no ct mark. It would not match the rule "other flows",
+    # and would be rejected.
     yield "no flow", [NO_FLOW, accept]
     yield "other flows", [match({"ct": {"key": "mark"}}, REVOKED_MARK, "!="), accept]
     yield "ICMP errors", [match({"ct": {"key": "state"}}, "related", "in"), accept]
@@ -488,7 +499,8 @@ def _from_joined(rules: HostRules, family: Family) -> _Rules:
     """Yield the rules that keep other programs from masquerading packets of joined bridges.
 
     An accept would not stop a later chain, such as Docker's, from masquerading. But the kernel
-    translates a packet's source only once, so these rules translate it to the source that it has.
+    translates a packet's source only once, so these rules pre-empt that chain by translating the
+    source address to itself.
     """
     if not rules.joined:
         return
@@ -536,8 +548,8 @@ def _to_other_routers(rules: HostRules, family: Family) -> _Rules:
     """Yield the rules that keep containers from the routers of other hosts.
 
     Masquerade would give the containers' packets this host's address, which those routers trust. We
-    cannot know every address of the other hosts, so the router ports are blocked
-    at any destination.
+    cannot know every address of the other hosts, so the routers' TCP and UDP port numbers are
+    blocked for every destination.
     """
     if rules.pods_to_router:
         return
@@ -558,7 +570,11 @@ def _to_other_routers(rules: HostRules, family: Family) -> _Rules:
 
 
 def _container_bridges(rules: HostRules) -> list[str]:
-    """List the bridges of containers; the last gives the Docker driver's outbound access."""
+    """List the bridges that have containers.
+
+    If the node is a Docker driver, the list ends with the bridge by which Docker gives containers
+    outbound access.
+    """
     names = (rules.bridge, rules.docker_bridge, GATEWAY_BRIDGE if rules.docker_driver else "")
     return list(filter(None, dict.fromkeys(names)))
 
@@ -566,8 +582,8 @@ def _container_bridges(rules: HostRules) -> list[str]:
 def _spoofed(rules: HostRules) -> _Rules:
     """Yield the rules that drop packets with a forged source from joined bridges to the router.
 
-    The router's ports cannot simply be blocked there, because a joined LAN may also
-    be the underlay.
+    The router's TCP and UDP ports cannot simply be blocked on those bridges, because a joined LAN
+    may also be the underlay.
     """
     to_router = [
         TCP_OR_UDP,

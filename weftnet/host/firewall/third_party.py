@@ -4,14 +4,13 @@ Docker sets the policy of iptables' FORWARD chain to DROP, and firewalld rejects
 of its own chain. An accept in the node's own table cannot override such a *default*. So the node
 *opens* the chain: just before the default, it inserts rules that accept packets from and to the
 bridge (:mod:`weftnet.host.firewall.chain_openings`). If someone adds a deny rule after them, the
-node moves its rules behind that rule. The node's own table then drops the unsolicited packets to
-the overlay that the chain would have dropped
-(:attr:`~weftnet.host.firewall.ruleset.HostRules.strict`). The accept rules are removed when the
-chain no longer drops packets, and at reset.
+node moves its rules behind that rule. The accept rules are removed when the chain no longer drops
+packets, and at ``weft reset``. While a chain is open, the node's own table drops the unsolicited
+packets to the overlay that the chain would have dropped
+(:attr:`~weftnet.host.firewall.ruleset.HostRules.strict`).
 
-The node also opens the forward chains of ebtables and of the nftables family ``bridge``. It
-does not override their chains at other hooks, or any explicit deny rule, but reports these
-with a remedy.
+The node also opens the forward chains of ebtables and of the nftables family ``bridge``. It never
+overrides a chain at another hook, or an explicit deny rule. It only reports these, with a remedy.
 
 Reading a legacy table would create it, so the node reads only the tables that exist. An nftables
 table may be owned by one program, and no other program can then change it. The node must ask the
@@ -55,7 +54,8 @@ from weftnet.linux.packet_filter.iptables import find_iptables, legacy_tables
 from weftnet.linux.packet_filter.nft_elements import find_keys
 
 BACKEND_VARIABLE: Final = "IPTABLES_BACKEND"
-#: Maximum number of deny rules reported for one chain and scope. A ban list would fill pages.
+#: Maximum number of deny rules reported for one chain and :class:`Scope`. Without a limit, a ban
+#: list would fill pages.
 _NAMED_MAX: Final = 3
 _ATTEMPTS: Final = 3
 #: The chains in which Docker, CNI's firewall plugin and netavark drop packets to their bridges.

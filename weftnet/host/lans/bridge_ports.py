@@ -89,11 +89,12 @@ class BridgePorts:
         self.router = 0
         #: Ports by index.
         self.ports: dict[int, BridgePort] = {}
-        #: Names of links that use the bridge as their lower device, such as VLANs, by index.
+        #: Names of the links that are stacked on the bridge, by index. Such a link, for example a
+        #: VLAN, uses the bridge as its lower device.
         self.stacked: dict[int, str] = {}
 
     def snapshot(self) -> object:
-        """Return a value that changes whenever the set of ports or of links on the bridge does."""
+        """Return a value that changes whenever the set of ports or of stacked links changes."""
         ports = {(each.name, each.role, each.other) for each in self.ports.values()}
         return ports, set(self.stacked.items())
 
@@ -131,7 +132,9 @@ class BridgePorts:
             self.ports, self.stacked = found.ports, found.stacked
 
     def set_forwarding(self, port: BridgePort, forwards: bool) -> None:
-        """Make a port forward, or only listen and flush its FDB entries.
+        """Set a port's state to FORWARDING, or to LISTENING if ``forwards`` is false.
+
+        In the second case, also delete the MAC addresses that the bridge has learned on the port.
 
         Raises:
             NetlinkError: the kernel refused, as it does while spanning tree runs.
@@ -161,14 +164,14 @@ class BridgePorts:
 
 
 class _Scan(msgspec.Struct, frozen=True):
-    """The result of one scan: ports of ``bridge`` and links that use it, by index."""
+    """The result of one scan: the ports of ``bridge`` and the links stacked on it, by index."""
 
     bridge: int
     ports: dict[int, BridgePort]
     stacked: dict[int, str]
 
     def read_all(self, host: RouteSocket) -> None:
-        """Read every link that may be a port of the bridge, or use it."""
+        """Read every link that may be a port of the bridge, or stacked on it."""
         for each in _ports_of(host, self.bridge):
             if not _is_own(each.name):
                 self.take(host, each.index, find_link_of(host, each.index))

@@ -1,8 +1,9 @@
 """Detects and breaks forwarding loops through the LANs and bridges that are joined to the overlay.
 
-:mod:`weftnet.host.lans.loop_guard` explains the probing and decides which ports may forward. This
-module does the I/O: it sends and receives the probes, and sets the ports' states in the kernel. One
-task waits on all descriptors: for link changes, and for probes from the LANs or from the router.
+:mod:`weftnet.host.lans.loop_guard` explains the probing and decides which ports may forward. As in
+that module, a *connection* is a bridge port that leads to a LAN. This module does the I/O: it sends
+and receives the probes, and sets the ports' states in the kernel. One task waits on all
+descriptors: for link changes, and for probes from the LANs or from the router.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ _RETRY_S: Final = 1.0
 _LOCAL_MAC: Final = b"\x06"
 #: Maximum number of VLANs to send probes in. A host on a LAN could make up any number of VLANs.
 _VLANS_MAX: Final = 32
-#: How long a loop through a port that the user added is reported after the last returned probe.
+#: Time for which a loop through a user-added port is still reported after its last probe returned.
 _REPORT_S: Final = 10.0
 _TYPE_OFFSET: Final = 12
 #: Room for a few frames. In a loop thousands arrive each second, and one of them is enough.
@@ -233,7 +234,7 @@ class JoinedLans:
     # ---------------------------------------------------------------------------------------------
 
     async def _refresh(self, poll: select.epoll) -> None:
-        """Read the links that have changed, and update sockets and guard."""
+        """Read the links that have changed, and update the sockets and the :class:`LoopGuard`."""
         before = self._ports.snapshot()
         try:
             await run_in_thread(self._ports.refresh, self._stale)
@@ -297,7 +298,7 @@ class JoinedLans:
                 self._sockets[index].send(probe.frame(self._mac, vlan))
 
     def _learn(self, vlans: Iterable[int]) -> None:
-        """Send probes in these VLANs, too."""
+        """Add these VLANs to those in which probes are sent."""
         fresh = [vlan for vlan in vlans if vlan and vlan not in self._vlans]
         if fresh:
             self._vlans = [*self._vlans, *fresh][-_VLANS_MAX:]
@@ -305,7 +306,7 @@ class JoinedLans:
                 sock.ignore_vlans(self._vlans)
 
     async def _apply_phases(self) -> None:
-        """Make the veth pair of each joined bridge forward or not, as the guard has decided."""
+        """Unblock or block the veth pair of each joined bridge, as the LoopGuard has decided."""
         for port in list(self._ports.ports.values()):
             connection = self._guard.get(port.index)
             if connection is None or port.role is not Role.JOIN:

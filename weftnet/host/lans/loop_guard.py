@@ -10,15 +10,15 @@ Connections to the same LAN see each other's probes, and rank themselves by age,
 
 - A new connection starts to forward only after TEST_S in which no probe has returned. If another
   connection to the LAN forwards, or is being tested and ranks first, the new one waits up to
-  TEST_LONGEST_S. The two hosts may not be connected over the overlay yet.
-- If probes return to a connection that forwards, it stops at once if a forwarding
-connection to that
-  LAN ranks before it. Otherwise it waits for the other connections to stop, and stops if
-  they do not.
+  TEST_LONGEST_S. The reason is that the two hosts may not be connected over the overlay yet, and
+  until then no probe can return.
+- If probes return to a connection that forwards, that connection stops at once if another
+  forwarding connection to the LAN ranks before it. Otherwise it waits for the other connections to
+  stop, and stops if they do not.
 - A stopped connection keeps sending probes. It is tested again once none has returned for HOLD_S.
 
-A port that the user has added to the bridge is only reported, never stopped. The veth pairs of
-joined bridges stop instead.
+Only the veth pairs of ``weft attach-bridge`` are ever stopped. If the user has added a port to the
+bridge directly, a loop through that port is only reported.
 """
 
 from __future__ import annotations
@@ -47,7 +47,11 @@ _OTHERS_MAX: Final = 32
 
 
 class LanConnection(msgspec.Struct):
-    """A port that leads to a LAN. ``joined_ms`` is 0 if the node must not stop it."""
+    """A port that leads to a LAN.
+
+    ``joined_ms`` is the wall-clock time at which the node began to watch the port, and determines
+    its rank. It is 0 if the node must not stop the port.
+    """
 
     index: int
     ident: bytes

@@ -1,9 +1,9 @@
 """This module looks up conntrack entries, and deletes stale ones.
 
-For example, a node that stops deletes the entries of its data path. The kernel makes the NAT
-decision for the first datagram of a flow, and keeps the decision while the flow is active. If
-the host has moved to another network, such a stale decision would isolate a restarted node from
-its peers.
+For example, a node that stops deletes the entries of the UDP flows between its router and other
+hosts. The kernel makes the NAT decision for the first datagram of a flow, and keeps the decision
+while the flow is active. If the host has moved to another network, such a stale decision would
+isolate a restarted node from its peers.
 
 For each dump, the kernel walks its whole hash table, which takes milliseconds even if the table is
 empty. Listing an entry costs the kernel about seven times as much as skipping one. But a filter
@@ -46,8 +46,8 @@ _COUNT: Final = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 _DUMPS_MAX, _ENTRIES_PER_DUMP = 4, 5000
 #: Offsets in a message: the address family in its nfgenmsg, and the first attribute.
 _FAMILY_AT, _ATTRIBUTES_AT = 16, 20
-#: A search never ignores the entries with its mark. Entries normally do not have this mark, so a
-#: search with it may ignore any entry.
+#: ``DumpSearch.ignore`` works only if the search was given a conntrack mark, and it never skips the
+#: entries with that mark. This is a mark that entries normally do not have, so any may be skipped.
 _NO_MARK: Final = 0xFFFFFFFF
 #: For each family, a pattern that captures the source address of a tuple. The address follows the
 #: attribute headers of CTA_TUPLE_IP and of the address itself.
@@ -183,7 +183,8 @@ def dumps_for(addresses: Collection[bytes]) -> list[bytes]:
     """
     ipv4 = [each for each in addresses if len(each) == 4]
     dumps = [
-        # If the server is behind a Service, only the reply tuple has its address.
+        # Filter the reply tuple too. If the server is behind a Kubernetes Service, only that tuple
+        # has the server's address.
         _filter(
             Family.IPV4,
             direction,

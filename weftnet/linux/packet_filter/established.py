@@ -1,8 +1,9 @@
 """This module reads and adjusts the conntrack entries of flows that the flow cache forwards.
 
-Conntrack sees only some packets of such a flow. A TCP entry tracks the window, and would classify
-the packets after a gap as INVALID. So this module makes the entry liberal
-(IP_CT_TCP_FLAG_BE_LIBERAL), as the kernel's own flowtables do.
+The flow cache (docs/design/flow-cache.md) bypasses the packet filter, so conntrack sees only some
+packets of such a flow. A TCP entry tracks the window, and would classify the packets after a gap as
+INVALID. So this module makes the entry *liberal* (IP_CT_TCP_FLAG_BE_LIBERAL), which means that it
+accepts packets outside of the window. The kernel's own flowtables do the same.
 
 A liberal entry no longer follows the sequence numbers, so two of its flags become stale, and this
 module clears them. IP_CT_TCP_FLAG_MAXACK_SET would make a later RST invalid.
@@ -99,7 +100,7 @@ class EstablishedFlows(NetlinkSocket):
         super().__init__(uapi.NETLINK_NETFILTER)
 
     def find(self, key: bytes) -> Entry | None:
-        """Return the entry for a key of either direction, or None if it must not be cached."""
+        """Return the entry for a key of either direction, or None if the flow cannot be cached."""
         response = self.request(GET_ENTRY, _select(key))
         found = read_attributes(response[HEADER.size + _NFGENMSG_LEN :])
         status = _number(found[uapi.CTA_STATUS]) & (uapi.IPS_SEEN_REPLY | uapi.IPS_FIXED_TIMEOUT)

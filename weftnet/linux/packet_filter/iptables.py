@@ -18,7 +18,7 @@ _EBTABLES_MODULE: Final = "ebtable_"
 TOOLS: Final = {"ip": "iptables", "ip6": "ip6tables", "bridge": "ebtables"}
 #: These options make iptables wait up to 5 s for other programs that change the same rules.
 #: ebtables runs without them, because it would need a lock file that services usually cannot write.
-#: The kernel refuses most ebtables changes that are based on an outdated table.
+#: That is fairly safe, because the kernel refuses most ebtables changes to an outdated table.
 _WAIT: Final = ("-w", "5")
 _WORD: Final = re.compile(r'"((?:[^"\\]|\\.)*)"|(\S+)')
 _ESCAPED: Final = re.compile(r"\\(.)")

@@ -38,7 +38,8 @@ OLDEST: Final = (1, 0, 2)
 #: Since this version, nft stores user data in named sets that crashes older versions of nft.
 _NEW_SETS: Final = (1, 1, 2)
 _TIMEOUT_S: Final = 20.0
-#: Interval between two checks whether missing parts of nftables have become available.
+#: Interval between checks whether missing parts of nftables have become available. A *part* is a
+#: table family or an expression that a kernel may be built without; see ``nft_parts.py``.
 _PROBE_S: Final = 60.0
 _STDERR_LEN_MAX: Final = 400
 _VOLATILE: Final = frozenset({"handle", "packets", "bytes", "count", "index", "position"})
@@ -189,7 +190,7 @@ def _may_lack_part(stderr: str) -> bool:
 
 
 class MissingParts:
-    """The optional parts of nftables that the kernel lacks, as found by one owner of tables."""
+    """The optional parts of nftables that the kernel lacks, as one caller has discovered them."""
 
     def __init__(self) -> None:
         self.parts: frozenset[Part] = frozenset()

@@ -149,7 +149,10 @@ def has_owner(family: str, table: str) -> bool:
 
 
 def is_dormant(family: str, table: str) -> bool:
-    """Return whether a table's chains are off their hooks. Blocks, and may raise OSError."""
+    """Return whether a table is dormant, so that no packet enters its chains.
+
+    This call blocks, and may raise OSError.
+    """
     return bool(
         int.from_bytes(_read_table(family, table).get(uapi.NFTA_TABLE_FLAGS, b""))
         & uapi.NFT_TABLE_F_DORMANT

@@ -18,13 +18,15 @@ from weftnet.base.ip import Family
 from weftnet.linux import uapi
 from weftnet.linux.netlink import NetlinkSocket, attribute
 
-#: The ``NFT_MSG_*`` type, flags and attributes of a message. :func:`change_table` adds the table.
+#: The ``NFT_MSG_*`` type, flags and attributes of a message. The attributes omit the table's name,
+#: which :func:`change_table` inserts into each message.
 Message = tuple[int, int, bytes]
 
 #: Data types of set keys. The kernel only stores these numbers; ``nft`` needs them to print a set.
 #: Ref: include/datatype.h of the nftables program.
 TYPE_INTEGER, TYPE_IPADDR, TYPE_IP6ADDR, TYPE_ETHERTYPE, TYPE_INET_SERVICE = 4, 7, 8, 10, 13
-#: The width of each field's type in the data type of a concatenation.
+#: The data type of a concatenated key is one number that packs the types of all its fields. Each
+#: field's type takes this number of bits.
 TYPE_BITS: Final = 6
 #: The data type and the length of a set key that is an address.
 ADDRESS_KEY: Final = {Family.IPV4: (TYPE_IPADDR, 4), Family.IPV6: (TYPE_IP6ADDR, 16)}

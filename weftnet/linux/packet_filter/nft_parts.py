@@ -59,7 +59,7 @@ class Part(Enum):
 
     @property
     def table(self) -> Part:
-        """The part for the family of the table in which this part is probed."""
+        """The part that stands for the table family in which this part is probed."""
         return next(each for each in Part if each.family == (self.family or "ip"))
 
 

@@ -37,7 +37,10 @@ class _Transaction:
 
 
 class OwnChanges:
-    """The latest transactions of one owner of tables. Test a change with ``generation in own``."""
+    """The latest transactions of one subsystem, the *owner* of some tables.
+
+    To test whether a change comes from them, write ``generation in own``.
+    """
 
     def __init__(self) -> None:
         self._transactions: deque[_Transaction] = deque(maxlen=_KEPT)

@@ -52,7 +52,7 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 def queue_statement(queue: int) -> bytes:
-    """Return the nftables expression that queues a packet, or drops it if the queue is unread."""
+    """Return the nftables expression that queues a packet, or drops it if nobody is listening."""
     return expression(
         "queue", number(uapi.NFTA_QUEUE_NUM, queue, 2), number(uapi.NFTA_QUEUE_TOTAL, 1, 2)
     )

@@ -42,7 +42,7 @@ EXEMPT_MARK: Final = 0x77650035
 #: A socket with ``EXEMPT_MARK`` can send to this port to reach the original, redirected port.
 ALIAS_PORT: Final = 65053
 #: The priority of our NAT chains. The first translation wins, so they run before the chains that
-#: publish ports for runtimes (-100) and for the node.
+#: publish containers' ports, both those of runtimes (-100) and those of the node.
 _BEFORE_DNAT: Final = -102
 _BEFORE_CONNTRACK, _AFTER_FILTERS = -500, 10_000
 #: Offsets of the source and the destination address in the IP header.
@@ -166,7 +166,8 @@ def _port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Me
             for offsets in (_DESTINATION, _SOURCE)
         )
         for protocol, port in zip(_CHECKSUM, each.ports, strict=True):
-            # A server that listens on all addresses would otherwise be reachable from the uplink.
+            # Drop packets that are sent directly to the server's own port. A server that listens
+            # on all addresses would otherwise be reachable from the uplink.
             if each.target not in each.addresses:
                 yield rule(
                     "input", _port_is(protocol, _DESTINATION_PORT, port), verdict(uapi.NF_DROP)

@@ -1,4 +1,6 @@
-"""This module revokes established flows with a conntrack mark, which the node's rules reject.
+"""This module ends established flows: it gives them a conntrack mark that the node's rules reject.
+
+Such a flow is *revoked*. Network policy revokes the flows that it no longer allows.
 
 Deleting a conntrack entry would not end a connection. If the server sent the next packet, conntrack
 would track it as a new connection in the opposite direction, which the policy may allow. So the
@@ -7,7 +9,7 @@ bit is already used by some other program.
 
 Even rejected packets renew an entry. For a protocol without a handshake, such as UDP, a flow in
 the opposite direction between the same ports could then never begin. So such entries also get a
-fixed timeout.
+fixed timeout, which packets do not renew.
 
 The conntrack table may have millions of entries. C code selects the entries with the given
 addresses. It also skips the entries that differ from an allowed flow only in the client's port. A
@@ -81,7 +83,8 @@ def mark_flows(
     """Set or clear the mark of each flow from or to these addresses, as ``judge`` decides.
 
     ``on_tcp_revoked`` is called for each of the two sockets of a newly revoked TCP connection.
-    ``checkpoint`` is called every few hundred flows. This call blocks.
+    ``checkpoint`` is called every few hundred flows, and can abort the call by raising an
+    exception. This call blocks.
 
     Raises:
         NetlinkError: the kernel refused.

@@ -65,7 +65,8 @@ def enable_if_safe(family: Family, bridge: str) -> list[str]:
     """Call :func:`enable_forwarding`, unless the host may await its first router advertisement.
 
     That is the case if the host has neither a default route nor a global IPv6 address. Its uplink
-    is then unknown, so ``accept_ra`` cannot be raised there.
+    is then unknown, so ``accept_ra`` cannot be set to 2 there, and a forwarding host would ignore
+    the advertisement.
     """
     if family is Family.IPV6 and forwarding_changes(family, bridge) and not uplinks():
         configured = {name for *_, scope, _, name in _rows(PROC / "if_inet6") if scope == "00"}

@@ -109,7 +109,7 @@ class Sets(Protocol):
 
 
 class _Load(msgspec.Struct, frozen=True):
-    """A register with a known field, and the masks that have been applied to it."""
+    """A register that holds a known field. ``convert`` applies the bit masks that followed."""
 
     register: bytes
     field: Field
@@ -233,7 +233,7 @@ class _Decoder:
         operation = number(attributes, uapi.NFTA_EXTHDR_OP)
         tests_presence = number(attributes, uapi.NFTA_EXTHDR_FLAGS) & uapi.NFT_EXTHDR_F_PRESENT
         if operation == uapi.NFT_EXTHDR_OP_IPV6 and not tests_presence:
-            self.rule.exclude()  # Packets with an extension header are not cached.
+            self.rule.exclude()  # The flow cache never forwards packets with an extension header.
         maximum_segment_size = b"\x02"  # This TCP option occurs only in SYN segments.
         varies = (
             operation == uapi.NFT_EXTHDR_OP_TCPOPT
@@ -288,12 +288,13 @@ class _Decoder:
             self._add_by_name(each)
         flags = number(definition, uapi.NFTA_SET_FLAGS)
         is_verdict_map = attributes.get(uapi.NFTA_LOOKUP_DREG) == _VERDICT_REGISTER
-        # Packets and timeouts change such a set without a notification, so its elements
-        # are unknown.
+        # Packets and timeouts change a dynamic set without a notification, so treat its elements
+        # as unknown.
         is_dynamic = flags & (uapi.NFT_SET_TIMEOUT | uapi.NFT_SET_EVAL)
         if is_dynamic or (self._load and self._load.register != register):
             self._load = None
-        # Do not read the elements, since such a set can be huge.
+        # If the key is not a known field, the elements cannot decide the result. Do not read them,
+        # since a set can be huge.
         if self._load is None and not is_verdict_map:
             self.rule.require_unknown()
             return

@@ -29,9 +29,9 @@ _PER_FLOW: Final = frozenset(
     vlan""".split()  # noqa: SIM905 - a list takes 37 lines
 )
 #: Matches that apply only to packets with an IPv6 extension header, even if the match is inverted.
-#: Such packets are not cached.
+#: The flow cache never forwards such packets.
 _EXTENSION_HEADERS: Final = frozenset({"dst", "frag", "hbh", "rt", "srh"})
-#: Matches that count packets in state which other rules read.
+#: Matches that count packets, and keep the count where other rules can read it.
 _ACCOUNTING: Final = frozenset({"nfacct", "quota", "recent"})
 _LOGGING: Final = frozenset({"AUDIT", "LOG", "NFLOG", "TRACE", "log", "nflog"})
 #: Targets that modify a packet. The flow cache either repeats their effect, or they need to see
@@ -152,8 +152,8 @@ def _conntrack(rule: RuleBuilder, revision: int, data: bytes) -> None:
 
 
 def _packet_type(rule: RuleBuilder, _: int, data: bytes) -> None:
-    # The match of ebtables has another layout. That does no harm, because the packet type is
-    # unknown at the link layer anyway.
+    # The pkttype match of ebtables has another layout, and is misread here. That does no harm,
+    # because the model treats the packet type as unknown at the link layer anyway.
     kind, inverted = struct.unpack("=ii", data[:8].ljust(8, b"\0"))
     rule.require(Field.PACKET_TYPE, lambda value: (value[0] == kind) != bool(inverted))
 

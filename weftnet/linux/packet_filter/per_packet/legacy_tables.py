@@ -168,7 +168,8 @@ def _decode_ip_entry(rule: RuleBuilder, entry: bytes, target: int, names: dict[i
         elif verdict < 0:
             add_target(rule, "QUEUE")
         elif verdict in names:
-            # Other offsets are no chains: a rule without a target jumps to the next rule.
+            # Only an offset in ``names`` is a jump to a chain. A rule without a target also has an
+            # offset, that of the next rule.
             rule.finish(Verdict.GOTO if flags & layout.goto else Verdict.JUMP, names[verdict])
     rule.finish()
 

@@ -129,8 +129,8 @@ class Nftables:
 
     def _list_chains(self) -> None:
         self._tables.clear()
-        # A dump may skip chains if others are deleted meanwhile. So repeat the dump after a change;
-        # it is unlikely to skip the same chain twice.
+        # A dump may skip chains if others are deleted meanwhile. So repeat the dump after a change,
+        # and merge the results. Two dumps are unlikely to skip the same chain.
         for _ in range(_LISTINGS_MAX):
             generation = nft.request_generation(self._kernel)
             for message in self._dump(uapi.NFT_MSG_GETTABLE):
@@ -207,8 +207,8 @@ class Nftables:
     def _rules(self, family: int, name: bytes, table: _Table, chain: str) -> Sequence[Rule]:
         if chain not in table.chains:
             if not (found := self._chain(family, name, chain)):
-                # The chain was not deleted: its name is not UTF-8, so the lookup by the decoded
-                # name failed.
+                # If the name has a replacement character, the chain may well exist. Its real name
+                # is not UTF-8, so the lookup by the decoded name failed.
                 if "\ufffd" in chain:
                     raise OSError(errno.EILSEQ, "the name of a chain is not UTF-8")
                 return ()

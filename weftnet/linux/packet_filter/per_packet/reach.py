@@ -1,7 +1,8 @@
 """This module searches a table for a per-packet rule that cached packets would reach. Sans-IO.
 
-``__init__.py`` defines such rules, and ``rules.py`` defines the classes of packets. The search
-reads only the chains that cached packets would reach. A rule counts only if a packet can still be
+``__init__.py`` defines such rules, and ``rules.py`` defines the classes of packets. *Cached*
+packets are those that the flow cache forwards past the packet filter. The search reads only the
+chains that these packets would otherwise reach. A rule counts only if a packet can still be
 accepted after it, because a flow that is dropped anyway is never cached. So the usual log rule or
 rate-limited reject at the end of a chain does not count.
 """
@@ -35,7 +36,7 @@ class Finding(msgspec.Struct, frozen=True):
     expression: str
 
     def describe(self, table: str) -> str:
-        """Return one line for the user, with "?" for unprintable characters in foreign names."""
+        """Return one line for the user, with "?" for each unprintable character in a name."""
         text = f"a rule in {table}, chain {self.chain} needs each packet ({self.expression})"
         return "".join(each if each.isprintable() else "?" for each in text)
 

@@ -1,4 +1,4 @@
-"""This module models the effect of a filter rule on the packets that the flow cache bypasses.
+"""This module models the effect of a filter rule on the packets that the flow cache forwards.
 
 The model is the same for nftables, iptables and ebtables, and is Sans-IO.
 

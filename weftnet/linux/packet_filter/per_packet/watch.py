@@ -24,7 +24,7 @@ _POLL_S: Final = 0.2
 #: The polling interval while a rule keeps the flow cache off. A delay is harmless then.
 _POLL_WHILE_OFF_S: Final = 2.0
 #: Interval at which nftables is read from scratch while the flow cache is off. This is needed
-#: because the kernel removes the owned tables of an ended process without a notification.
+#: because the kernel sends no notification when it removes a table whose owning process has ended.
 _REREAD_WHILE_OFF_S: Final = 60.0
 #: The exceptions that the decoders raise for data with an unknown layout.
 UNREADABLE: Final = (LookupError, struct.error)
