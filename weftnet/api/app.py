@@ -6,7 +6,7 @@ status, report, metrics, ``/connect`` and ``/forget``.
 An error response is one line of plain text, and no input from a client may cause a traceback.
 :mod:`weftnet.api.guard` checks what each caller is allowed to do.
 
-Ref: docs/reference/http-api.md#rules, vectors.
+Ref: docs/reference/http-api.md#rules, and the test vectors in tests/vectors.
 """
 
 from __future__ import annotations
@@ -368,7 +368,7 @@ def _cleaned(path: str) -> str:
 
 
 async def _not_allowed(_: Request, __: Exception) -> Response:
-    # The response has no Allow header, because each route knows only its own method.
+    # The 405 response has no Allow header, because each route knows only its own method.
     return Response(status_code=405)
 
 

@@ -230,7 +230,8 @@ class _Endpoints:
         expose = await host.run(_expose, host.netlink, self._host.bridge)
         found: dict[str, list[dict[str, Any]]] = {"Attachments": [], "Stopped": []}
         for each in self._attachments.registry.records:
-            # An attachment that a container runtime made lasts until that runtime removes it.
+            # An attachment that a container runtime made is listed until that runtime removes it,
+            # even if its interface is gone.
             is_attached = each.network or has_link(each)
             found["Attachments" if is_attached else "Stopped"].append(self._record(each))
         return _json({**found, "Expose": expose, "NamedNetworks": bool(self._host.networks)})

@@ -199,10 +199,15 @@ class _Handlers:
                 await self._ipam.prime(timeout_s)
             else:
                 await self._wait_for_ring(timeout_s)
-        return Response()  # As in Weave Net, the status is 200 even if this node leaves the ring.
+        # As in Weave Net, the status is 200 even if the wait was cancelled because this node has
+        # left the ring.
+        return Response()
 
     async def _wait_for_ring(self, timeout_s: float | None) -> None:
-        """Wait for a ring without starting the consensus vote, for clients that may only read."""
+        """Wait until the ring exists, but do not start the vote of the peers that creates it.
+
+        This is for clients that may only read.
+        """
         with anyio.move_on_after(timeout_s):
             while not self._ipam.allocator.has_ring:  # noqa: ASYNC110
                 await anyio.sleep(_RING_POLL_S)

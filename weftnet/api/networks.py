@@ -30,8 +30,8 @@ _ABSENT: Final = (
 class NetworkHost(msgspec.Struct, frozen=True):
     """The operations on a node's networks that the routes need.
 
-    ``remove`` removes a network from this host, or raises ConfigError. ``forget`` also gives up the
-    network on behalf of the hosts that are unreachable.
+    ``remove`` removes a network from this host, or raises ConfigError. ``forget`` also deletes, on
+    all nodes, the records that unreachable hosts have of the network.
     """
 
     view: Callable[[NodeView], NetworksView]

@@ -181,11 +181,12 @@ class NodeView(msgspec.Struct, frozen=True):
 
     @property
     def is_ready(self) -> bool:
-        """True when the router forwards and no request waits for the ring to be initialised.
+        """True when the router forwards and no request for an address waits for the first ring.
 
-        A request that waits while the peers still vote on the ring may wait forever, so the node is
-        not ready. A later request that waits for free addresses depends on other peers, and does
-        not count against this node.
+        The ring is the table of which peer owns which addresses, and the peers create it by a vote.
+        A request that waits during that vote may wait forever, so the node is not ready. A later
+        request that waits for free addresses depends on other peers, and does not count against
+        this node.
         """
         if self.ready is None:
             return False

@@ -11,10 +11,10 @@ For END and PORT see :mod:`weftnet.policy.queries.explain`. An explanation is te
 clients that accept it. The status is 400 if the query is invalid or this node enforces no policy.
 
 A denial is the record of a denied connection. Denials reveal who talks to whom in every namespace,
-so access is restricted. Over TCP, a pod on the host's network and a port-forward both appear as
-root. Reading the whole cluster's denials therefore needs a token or the Unix socket, which only the
-node's pod and the host can open. Root may read this node's own denials over TCP, since root may
-also change the node over TCP.
+so access is restricted. Over TCP, a pod on the host's network and a ``kubectl port-forward`` both
+appear as root. Reading the whole cluster's denials therefore needs a token or the Unix socket,
+which only the node's pod and the host can open. Root may read this node's own denials over TCP,
+since root may also change the node over TCP.
 
 Ref: docs/reference/policy.md, docs/reference/http-api.md,
 docs/operate/security.md#who-sees-denied-connections.

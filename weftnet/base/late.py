@@ -1,7 +1,7 @@
 """A reference to an object that is created later than the object that needs it.
 
-If a dependency already exists, pass it to the constructor instead. ``Late`` is only for two objects
-that need each other. If the reference is never set, reading it raises an error, whereas a
+If the needed object already exists, pass it to the constructor instead. ``Late`` is only for two
+objects that need each other. If the reference is never set, reading it raises an error, whereas a
 placeholder callback would hide the mistake.
 """
 

@@ -94,8 +94,9 @@ class Start:
 def pin(packages: Iterable[str]) -> None:
     """Pin the standard library and these packages, except for modules that are loaded already.
 
-    If an installer changed files while the process was starting, the loaded modules may come from
-    two releases. The process then executes itself again, so call this before any other work.
+    If an installer changed files while the process was starting, the loaded modules may come
+    from two releases. The process then executes itself again, so call this function before any
+    other work.
     """
     if (start := Start.noted) is None:
         return

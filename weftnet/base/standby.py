@@ -63,7 +63,8 @@ def wait_for_activation(blocker: Callable[[], str] = str) -> bool:
     """Wait until the parent closes standard input; return whether this process is a successor.
 
     A process that was not started as a standby does not wait. ``blocker`` returns the reason why a
-    successor cannot take over yet, or "". The successor reports :data:`PREPARED` only after "".
+    successor cannot take over yet, or "". The successor reports :data:`PREPARED` only once
+    ``blocker`` has returned "".
     """
     if (role := os.environ.pop(STANDBY, "")) == EARLY:
         _wait_until_closed()

@@ -5,8 +5,9 @@ hanging disk. Log lines, messages and tracebacks therefore all go into one bound
 thread writes them. Lines that do not fit in the queue, or whose write fails, are dropped and
 counted.
 
-As long as the reader keeps up, a caller waits briefly until its line is written. The log therefore
-has the last lines of a killed process, and shows an event before the node reports it elsewhere.
+As long as the reader keeps up, a caller waits briefly until its line is written. Even the last
+lines of a killed process therefore reach the log. An event also appears in the log before the node
+reports it elsewhere.
 """
 
 from __future__ import annotations

@@ -28,8 +28,8 @@ async def run_in_thread(
     """Call ``function`` as ``anyio.to_thread.run_sync`` does, but wait if no thread can be started.
 
     anyio starts a thread whenever all its workers are busy. That fails if the host or the cgroup
-    has no free process ID. anyio never ends its last worker, so the call can wait until an existing
-    worker is free.
+    has no free process ID. The call then waits until an existing worker is free. Such a worker
+    exists, because anyio never ends its last one.
     """
     has_begun = has_waited = False
 

@@ -1,4 +1,4 @@
-"""The watchdog, which has a process replaced if its event loop hangs.
+"""The watchdog, which detects a hung event loop, so that the process can be restarted.
 
 The event loop sends the keep-alive ``WATCHDOG=1`` to the node's supervisor, or to systemd. Missing
 keep-alives alone do not prove a hang: the host may be short of CPU, and a restart would only add to

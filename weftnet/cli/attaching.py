@@ -101,7 +101,8 @@ def _locate(name: str, options: AttachOptions) -> Container:
     try:
         return find(name)
     except UnknownContainerError:
-        # Other users cannot see root's containers, so report a missing sudo first.
+        # Only root can see root's containers, so the likely cause is a missing sudo. Report
+        # that first.
         if os.geteuid() != 0:
             client.check_access(options.http_addr)
         raise

@@ -320,8 +320,9 @@ def _not_running(addresses: Sequence[HttpAddr]) -> NodeUnreachableError:
         text = f"the node does not respond at {where}; wait for its start, or see 'docker logs'"
         return NodeUnreachableError(text, EXIT_NOT_RUNNING)
     locks = {each.path: RunLock(each.path) for each in addresses if isinstance(each, UnixAddr)}
-    # weft launch leaves its lock file next to the socket until weft reset or the next boot. If
-    # neither the socket nor that file exists, no node has been launched since then.
+    # weft launch puts a lock file next to the socket, which stays until weft reset or the next
+    # boot. If neither the socket nor that file exists, no node has been launched since the last
+    # reset or boot.
     if not all(os.path.lexists(path) or os.path.lexists(lock.path) for path, lock in locks.items()):
         return NodeUnreachableError(
             f"no node is running on this host (nothing at {where}); start one with "

@@ -34,7 +34,8 @@ def main() -> int:
             pinned_files.Start()
             if sys.argv[1] == "launch":  # control pins its files later, after its imports
                 pinned_files.pin(pinned_files.SUPERVISOR)
-        # The spare idles on every node, so it does not load the parser.
+        # The spare, a sidecar of the node's pod, idles on every node. To save memory, it does not
+        # load the command-line parser.
         if sys.argv[1:] == ["kube-spare"]:
             from weftnet.kube_pod import spare
 

@@ -61,7 +61,7 @@ def _weft(
     version: Annotated[bool, typer.Option("--version", help="Print the version and exit.")] = False,
     local: Annotated[bool, typer.Option("--local", hidden=True)] = False,
 ) -> None:
-    # This check is all that --local does, since every command runs locally.
+    # This check for root is all that --local does, since every command runs locally.
     if local and os.geteuid() != 0:
         print(NOT_ROOT, file=sys.stderr)
         raise typer.Exit(EXIT_USER_ERROR)

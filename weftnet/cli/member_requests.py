@@ -41,7 +41,8 @@ def _call(http_addr: str, method: str, path: str, body: object = None) -> Any:
 def _is_from_earlier_release(err: client.ApiError) -> bool:
     """Return whether the node lacks the endpoint, or a field of the request.
 
-    Released nodes refuse an unknown field like any other bad request, so only the text shows it.
+    Released nodes refuse an unknown field like any other bad request, so only the error's text
+    identifies this case.
     """
     return err.status == HTTPStatus.NOT_FOUND or "unknown field" in str(err)
 

@@ -126,7 +126,10 @@ class NodeUnderTest:
         return options, warnings or valid
 
     def _outdated_note(self, launch: Launch) -> running.Note | None:
-        """Return the running node's note, if it responds and its stored settings have changed."""
+        """Return the running node's record of its launch, if the stored settings now differ.
+
+        The result is None if the node does not respond.
+        """
         node = self._process
         if node is None or node.settings is None or node.has_settings(launch.settings):
             return None
@@ -198,7 +201,7 @@ class NodeUnderTest:
     def _ended(self, bridge: str) -> Check:
         """Return the check of a node that was launched here, and whose processes have ended."""
         has_note = self._socket is not None and RunLock(self._socket).has_note()
-        # A first launch that was refused also leaves a note, but no bridge.
+        # A first launch that was refused also leaves its record (the note), but creates no bridge.
         has_died = has_note and not is_missing(bridge)
         detail = "the node has died, or its start has failed" if has_died else "the node is stopped"
         count = 0

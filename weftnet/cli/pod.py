@@ -21,7 +21,7 @@ def in_pod() -> bool:
     """Return whether this process runs in a container of the DaemonSet's pod."""
     if spare.VARIABLE in os.environ:
         return True
-    # A manifest without the spare (weft kube-spare) does not set that variable.
+    # A manifest without the sidecar weft kube-spare does not set that variable.
     return b"kube-node" in _words(1, "cmdline") and "KUBERNETES_SERVICE_HOST" in os.environ
 
 

@@ -1,4 +1,4 @@
-"""Has the steps by which ``weft reset``, ``hand-back`` and ``kube-uninstall`` remove a node."""
+"""The steps by which ``weft reset``, ``hand-back`` and ``kube-uninstall`` remove a node."""
 
 from __future__ import annotations
 

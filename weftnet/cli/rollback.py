@@ -46,7 +46,9 @@ class Rollback:
 
     @contextmanager
     def returning(self, *, is_running: bool) -> Iterator[None]:
-        """Write the stopped node's state for Weave Net. The caller removes the node's in the block.
+        """Convert the stopped node's state for Weave Net.
+
+        Within the block, the caller removes the node's own state.
 
         If Weave Net ``is_running`` already, it would not read a new state file. The method then
         prints commands that claim the addresses which Weave Net cannot find by itself.

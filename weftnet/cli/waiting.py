@@ -25,7 +25,8 @@ _QUIET_POLLS: Final = 15
 def reporting_waits(http_addr: str, ident: str) -> Iterator[None]:
     """Print what requests for ``ident`` and its interfaces wait for, while the block runs.
 
-    ``ident`` is the owner of the addresses, or "" for the initialisation of the ring.
+    ``ident`` is the name under which the addresses are allocated, such as a container's ID. It is
+    "" for a request that only waits until the peers have divided the range among themselves.
     """
     done = threading.Event()
     threading.Thread(target=_poll, args=(http_addr, ident, done), daemon=True).start()

@@ -1,9 +1,10 @@
 """The list of connections that this node has recently denied, each with the deciding rule.
 
-Through NFLOG, the kernel logs a sample of the packets that it drops, or would drop without audit
-mode. Clients retransmit, so each connection is reported at most once a minute. Reports are also
-rate-limited for each *tenant*, which is usually the sender's namespace. A flood from one tenant
-can therefore neither use up the CPU nor push the denials of other tenants out of the list.
+Through NFLOG, the kernel logs a sample of the packets that it drops, or would drop if they were not
+in audit mode, in which denied packets still pass. Clients retransmit, so each connection is
+reported at most once a minute. Reports are also rate-limited for each *tenant*, which is usually
+the sender's namespace. A flood from one tenant can therefore neither use up the CPU nor push the
+denials of other tenants out of the list.
 
 One end of a denied connection is often a pod that this node does not watch. The denial is then
 held back while the node asks the API server which pod has that address. Such a request is
@@ -55,7 +56,8 @@ _REPEAT_S: Final = 60.0
 _SEEN_MAX: Final = 10_000
 #: Maximum length of a reason. The description of a rule may list thousands of addresses.
 _REASON_LEN_MAX: Final = 500
-#: How long the pod at an address is cached. IPAM waits longer before it reuses a freed address.
+#: How long the pod at an address is cached. IPAM waits longer before it reuses a freed address, so
+#: the cached pod is not mistaken for a new one.
 _POD_CACHE_S: Final = 20.0
 #: The pause after a request for a pod: its minimum as a multiple of the request's duration, and
 #: its maximum in seconds.
@@ -76,7 +78,7 @@ class Enforced(Protocol):
         ...
 
     def pod_at(self, address: str, /) -> Pod | None:
-        """Return the pod that has an address, if it is watched."""
+        """Return the pod that has an address, if this node watches that pod in the API."""
         ...
 
     def pod_on(self, port_name: str, /) -> Pod | None:

@@ -79,7 +79,7 @@ class OwnPods:
         self._mesh_changed.set()
 
     def after_round(self, api: ApiChanges, claims: Mapping[str, Claims]) -> None:
-        """Update this object from the changes that a round of the policy service has applied."""
+        """Update this object from the changes that the policy service has just applied."""
         for key, policy in api.policies.items():
             self._with_range_rule.discard(key)
             self._unbound_ports.pop(key, None)
@@ -104,7 +104,7 @@ class OwnPods:
             self.changed.emit()
 
     def long_unknown(self) -> list[str]:
-        """List the local pods that have been isolated for _UNKNOWN_S since the API lacks them.
+        """List the local pods that the API has lacked for _UNKNOWN_S, and that are thus isolated.
 
         The list is empty while the watches of the API server have a problem.
         """

@@ -220,9 +220,10 @@ class Revoker:
     async def run(self, catch_up_s: float = BRIEF_S) -> None:
         """Sweep at once, and after each change, until cancelled.
 
-        After a crash, this node lacks the pod addresses that were announced last. For the first
-        ``catch_up_s``, while any known pod has no address, sweeps therefore leave the flows of
-        unknown addresses alone. The time is limited because a pod that cannot start never gets one.
+        After a crash, this node lacks the pod addresses that other nodes announced just before it.
+        For the first ``catch_up_s``, while any known pod has no address, sweeps therefore leave the
+        flows of unknown addresses alone. The time is limited because a pod that cannot start never
+        gets an address.
         """
         self._catches_up_until = anyio.current_time() + catch_up_s
         self.notify(None)

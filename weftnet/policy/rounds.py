@@ -87,7 +87,8 @@ class Rounds:
     def run(self, api: ApiChanges, announced: Mapping[str, Claims], host: HostState) -> Tables:
         """Apply the changes, and return the tables.
 
-        If only the elements of live sets have changed, the result is the same object as before.
+        If only the elements of sets that are updated in place (``LiveSet``) have changed, the
+        result is the same object as before.
         """
         with self.lock:
             if (failed := self._unfinished) is not None:
@@ -135,7 +136,7 @@ class Rounds:
         return whole, {**addresses.announced, **lost_claims, **announced}
 
     def _update_aliases(self, host: HostState) -> None:
-        """Update ``_aliases``, leaving out addresses that a Node shows but containers now have."""
+        """Update ``_aliases``. Leave out any alias that has since been given to a container."""
         here = {address for interface in host.attached for address in interface.addresses}
         aliases = {
             at: node

@@ -184,7 +184,7 @@ class PolicyService:
             self._reconcile,
             interval_s=lambda: self._refusals.retry_s(),  # noqa: PLW0108  it is made later
         )
-        #: Set when somebody waits for the next round.
+        #: Set when a caller waits for the next round, and wants the pause between rounds skipped.
         self._urgent = Trigger()
         self._api_changed = Notification()
         file = SavedFile(settings.state / snapshot.FILE, settings.socket)
@@ -542,7 +542,7 @@ class PolicyService:
         return self.rounds.tables.pods > 0 or not self.rounds.has_run
 
     def _follow_moves(self) -> None:
-        """Report the addresses of other hosts that have changed their pod to ``_stale_flows``.
+        """Report to ``_stale_flows`` each address on another host whose pod has changed.
 
         This detects the reuse of an address even if the gossip about it was lost.
         """
@@ -603,7 +603,9 @@ class PolicyService:
         The poll keeps these addresses current even while they cannot be written to the Node.
         """
         self._update_own_host()
-        if self.rounds.has_run:  # before the first round, restored claims are not tied to pods
+        # Before the first round, restored claims are not yet tied to their pods, and would
+        # expire wrongly.
+        if self.rounds.has_run:
             self._channel.expire()
 
     def _update_own_host(self) -> None:

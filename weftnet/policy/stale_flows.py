@@ -165,7 +165,7 @@ class CleanAddresses:
             self._changed.set()
 
     def lent(self, address: str) -> None:
-        """Note that a pod of another host has an address, for example a fixed one by annotation."""
+        """Note that a pod of another host has one of this node's addresses, as by an annotation."""
         if is_within(number_of(address), self._owned):
             self._left[address] = math.inf
 
@@ -180,7 +180,8 @@ class CleanAddresses:
         while True:
             await self._changed.wait()
             if self._scanned == self._owned:
-                # wait until the entries of freed addresses are deleted; peers may still add more
+                # Wait until the entries of freed addresses are deleted. Until then, traffic from
+                # other hosts may still add entries.
                 await anyio.sleep(BATCH_S + 1)
             self._changed.clear()
             owned, settled = self._owned, anyio.current_time() - BATCH_S

@@ -142,7 +142,10 @@ def _ring(count: int) -> Layout:
 
 
 def _triangle() -> Layout:
-    """Place two other hosts below this host. In a row, this host would sit between the two."""
+    """Place two other hosts below this host, in a triangle.
+
+    In a row, this host would be in the way of the line between the other two.
+    """
     top, down = Point(WIDTH / 2, 40.0, 0.0, 0.0), 160.0
     across = 0.6 * _ACROSS_PX
     distance = math.hypot(across, down)

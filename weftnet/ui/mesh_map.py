@@ -2,8 +2,9 @@
 
 A line's width shows the throughput, and its colour the state of the path. In a small network, every
 host has its name and figures, and thin lines show the connections between the other hosts. In a
-larger mesh that is nearly full, the thin lines show only the missing connections. In a large
-network the hosts are dots, and :func:`draw_labels` names only the notable ones.
+larger mesh in which nearly all hosts are connected to each other, the thin lines show only the
+missing connections. In a large network the hosts are dots, and :func:`draw_labels` names only the
+notable ones.
 """
 
 from __future__ import annotations

@@ -127,7 +127,7 @@ class Host(msgspec.Struct, frozen=True):
 
 
 class Piece(msgspec.Struct, frozen=True):
-    """A part of the allocation range: ``size`` addresses from the ring address ``start``.
+    """A part of the allocation range: ``size`` addresses from the IPv4 address ``start``.
 
     ``owner`` is the key of the host that owns the part. ``used`` counts its allocated addresses.
     """
@@ -139,7 +139,9 @@ class Piece(msgspec.Struct, frozen=True):
 
 
 class Addresses(msgspec.Struct, frozen=True):
-    """The allocation range and its pieces in order. There are no pieces until the ring exists.
+    """The allocation range and its pieces in order.
+
+    There are no pieces until the peers have divided the range among themselves.
 
     ``status`` is the state of the allocation in words, ``waiting`` the number of requests on this
     host that wait for a free address.

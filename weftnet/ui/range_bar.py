@@ -47,7 +47,7 @@ def is_worth_drawing(view: Overview) -> bool:
 
 
 def draw_range(parent: Element, view: Overview, chosen: str, *, narrow: bool = False) -> None:
-    """Draw the bar into ``parent`` if the ring exists. A ``narrow`` bar omits the summary."""
+    """Draw the bar into ``parent``, if the range has owners. ``narrow`` omits the summary."""
     known = view.addresses
     if known is None or not known.pieces:
         return

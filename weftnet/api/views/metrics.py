@@ -4,7 +4,7 @@ Weave Net's metrics keep their names (``weave_…``); Weftnet's own are named ``
 keeps no counters: those of the data path come from the router's C code. A value that is unknown is
 left out, so the data path has no metrics while no router runs.
 
-Ref: docs/reference/metrics.md#metrics, vectors.
+Ref: docs/reference/metrics.md#metrics, and the test vectors in tests/vectors.
 """
 
 from __future__ import annotations
@@ -362,7 +362,8 @@ def _connections(view: NodeView) -> Iterator[Metric]:
 def _routes(view: NodeView) -> Iterator[Metric]:
     """Yield the metrics of the paths to the peers.
 
-    In a thin mesh, idle paths are counted but not listed, since N nodes would export N² series.
+    In a thin mesh, where each node connects to only a few peers, idle paths are counted but not
+    listed, since N nodes would export N² series.
     """
     counts = GaugeMetricFamily(
         "weft_routes",

@@ -283,7 +283,7 @@ def _neighbour(
 
 
 def _absent(view: NodeView, members: Mapping[str, MemberRecord]) -> Iterator[tuple[str, str]]:
-    """Yield the name and nickname of each unreachable IPAM owner and of each valid member.
+    """Yield name and nickname of each unreachable owner of addresses, and of each valid member.
 
     The web UI shows these hosts even while they are not in the mesh.
     """
@@ -398,7 +398,8 @@ def _container(each: Attachment, traffic: Mapping[str, Traffic]) -> Container:
 def denial_list(found: ClusterDenials, query: Query) -> DenialList:
     """Return the latest denials that match the search, newest first.
 
-    The rows are shared fairly among tenants, so that one tenant cannot crowd out the others.
+    The rows are shared fairly among tenants (usually the senders' namespaces), so that one tenant
+    cannot crowd out the others.
     """
     matching = [
         each

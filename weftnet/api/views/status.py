@@ -3,7 +3,7 @@
 Weave Net's lines come first and are reproduced word for word. Weftnet only adds to them: lines such
 as Router and Warning, and the attributes after ``mtu=``. Text that other peers chose is escaped.
 
-Ref: docs/reference/scripting.md#status-texts, vectors.
+Ref: docs/reference/scripting.md#status-texts, and the test vectors in tests/vectors.
 """
 
 from __future__ import annotations

@@ -16,7 +16,8 @@ escaped, because other peers may have chosen them. The template's literal text i
 Templates come from clients, so the number of steps, the nesting depth and the output length are
 bounded. Parsing raises only :class:`TemplateError`, and rendering only :class:`RenderError`.
 
-Ref: docs/reference/http-api.md#rules, vectors; Go text/template for the wording of errors.
+Ref: docs/reference/http-api.md#rules, the test vectors in tests/vectors; Go text/template for the
+wording of errors.
 """
 
 from __future__ import annotations

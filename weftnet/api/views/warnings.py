@@ -1,6 +1,7 @@
 """The list of all warnings of a node, for status, report, metrics and the web UI.
 
-It collects the warnings of the node's subsystems, and adds those that need facts from several.
+It collects the warnings of the node's subsystems, and adds those that need facts from
+several subsystems.
 """
 
 from __future__ import annotations
@@ -56,7 +57,8 @@ def warnings(view: NodeView) -> list[NodeWarning]:
             found += (_with_nicks(each, view) for each in part.warnings)
     if any(each.code is WarningCode.NOT_A_MEMBER for each in found):
         found = [each for each in found if each.code not in _MISLEADING]
-    # Several files share the state file's disk and fail together, so keep only the first warning.
+    # Several files are on the same disk as the state file, and their writes fail together. Keep
+    # only the first such warning.
     for repeated in [each for each in found if each.code is WarningCode.STATE_NOT_WRITABLE][1:]:
         found.remove(repeated)
     order = list(Severity)

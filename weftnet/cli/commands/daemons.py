@@ -47,8 +47,9 @@ def control(options: ControlOptions, context: typer.Context) -> None:
     if not print_only(options):
         check_kernel()
         check_take_over(options)
-        # Treat the port as given, so that the shared options do not change it. The router runs as a
-        # separate service, and would keep its own port.
+        # Treat the port as set by the user, so that the port of the host's inviter does not replace
+        # it (see weftnet.options.shared). The router runs as a separate service, and would keep its
+        # own port.
         options = with_shared(options, explicit(context) | {"port"})
         with _recording_options(options, context):
             run_control(options)

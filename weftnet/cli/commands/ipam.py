@@ -131,7 +131,8 @@ def rmpeer(
 def _listed_member(http_addr: str, peer: str) -> str:
     """Return the peer name of ``peer`` if it is an unreachable member of a locked network.
 
-    The key of such a peer is still valid. Returns "" in any other case.
+    A locked network accepts only the host keys in its member list, and this peer's key is still
+    valid there. Returns "" in any other case.
     """
     try:
         listed = client.call_json(http_addr, "GET", "/members")

@@ -1,8 +1,8 @@
 """Implements ``weft kube-init``, ``kube-node``, ``kube-spare`` and ``kube-uninstall``, for pods.
 
 A pod is configured by its environment, with Weave Net's variable names, so that existing manifests
-keep working. This module turns the variables into options of ``weft launch``. Control reads some of
-the variables itself (:mod:`weftnet.kube_pod.settings`).
+keep working. This module turns the variables into options of ``weft launch``. The node's control
+process reads some of the variables itself (:mod:`weftnet.kube_pod.settings`).
 """
 
 from __future__ import annotations

@@ -72,7 +72,8 @@ class LegacyCommand(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Remove Weave Net's legacy options with a warning, and parse the other arguments."""
-        # The root command checks this too, but never sees the stored options.
+        # Refuse a misplaced join token. The root command does so too, but never sees the
+        # stored options.
         if not ctx.resilient_parsing:
             refuse_stray_tokens([ctx.info_name, *args])
         flags = {name for param in self.params if _is_flag(param) for name in param.opts}
@@ -177,7 +178,8 @@ def _with_stored(options: LaunchOptions, planned: Launch) -> LaunchOptions:
         os.environ.update(planned.settings.to_environ())
     found = planned.options()
     password = options.password or found.password
-    # Check for a forgotten password here, because older releases left control no record of it.
+    # Refuse a launch that omits the password which the stored options had. Control makes this check
+    # too, but older releases left no record for control that a password was in use.
     sources = (password, found.password_file, os.environ.get(VARIABLE), found.no_password)
     if planned.had_password() and not any(sources) and not uses_host_keys(found):
         raise forgotten_password(in_pod=False)

@@ -37,7 +37,8 @@ if TYPE_CHECKING:
 
 app = typer.Typer()
 
-#: Time that the changed ring gets to reach other peers before this node stops, as in Weave Net.
+#: Time for other peers to learn of the handed-over addresses before this node stops, as in
+#: Weave Net.
 GOSSIP_S: Final = 0.5
 _HAND_OVER_TIMEOUT_S: Final = 20.0
 _DOCKER_TIMEOUT_S: Final = 120.0
@@ -183,7 +184,8 @@ def reset(
     node = Removal("reset", db_prefix, control_socket)
     require_stoppable("reset", control_socket, force=force)
     if sockets := client.unix_sockets(http_addr):
-        # Without access to the socket, the node would be mistaken for another router.
+        # Check access first. Without access to the socket, this command would mistake the node for
+        # a router that is not ours.
         client.check_access(sockets)
     bridge = weave_bridge or last_bridge(db_prefix)
     node.refuse_other_router(bridge or DEFAULT_BRIDGE, http_addr)

@@ -268,7 +268,10 @@ def _list_tokens(http_addr: str, *, as_json: bool) -> None:
 
 
 def _explain_migration(http_addr: str, *, asks: bool) -> None:
-    """Print the remaining steps to host keys, if the network had peers before its first invite."""
+    """Print the remaining steps to move the network to host keys.
+
+    There are such steps only if the network had peers before its first invite.
+    """
     listed = member_list(http_addr)
     if listed["Locked"]:
         return
@@ -433,7 +436,7 @@ def remove(
 
 
 def _ask_which(invited: list[str]) -> list[str]:
-    """Return the hosts of a revoked admin that the user wants to keep."""
+    """Return those hosts, invited by a revoked admin, that the user wants to keep as members."""
     if invited and not is_interactive():
         raise OptionError(
             "--keep",

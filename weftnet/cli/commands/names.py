@@ -157,7 +157,7 @@ def dns_lookup(
 
 
 def _qualified(http_addr: str, name: str) -> str:
-    """Add the domain to NAME.NETWORK, if a container of that isolated network has the name."""
+    """Append the DNS domain to NAME.NETWORK, if that isolated network has a container NAME."""
     bare, _, network = name.partition(".")
     if not network or name.endswith(".") or _is_local(http_addr, name):
         return name

@@ -140,7 +140,10 @@ def reload() -> None:
 
 
 def _own_runner() -> runners.Runner | None:
-    """Return the runner of the host's node; None if it is a process of another installation."""
+    """Return the runner of the host's node; None if it is a process of another installation.
+
+    The runner is the object that starts and replaces the node (:mod:`weftnet.cli.launch.runners`).
+    """
     runner = runners.find_running(DEFAULT_CONTROL_SOCKET, is_hosts_own=True)
     if isinstance(runner, runners.Background) and runner.node is not None:
         return runner if runner.node.interpreter().parent == Path(sys.executable).parent else None
@@ -178,8 +181,8 @@ def _removals(unset: Sequence[str], words: Sequence[str], *, no_password: bool) 
         if name not in _FIELDS:
             meant = "".join(f"; did you mean {each}?" for each in similar(name, _FIELDS, ())[:1])
             raise OptionError("--unset", f"there is no option {name}{meant}")
-    # Also remove each typed option, because the parser drops --flag=false. The caller adds the
-    # others back.
+    # Also remove each option that the user has typed. The parser drops --flag=false, so the stored
+    # flag would otherwise stay. The caller adds the other typed options back with their new values.
     names += (word.partition("=")[0] for word in words)
     found = [_FIELDS[name] for name in names if name in _FIELDS]
     return {field: [] for field in (*found, *(PASSWORDS if no_password else ()))}
@@ -194,7 +197,7 @@ def _peers(file: Stored, added: Sequence[str], removed: Sequence[str]) -> list[s
 
 
 def _check_removals(launch: Launch, fields: Sequence[str]) -> None:
-    """Raise OptionError if a variable of the file would keep a removed option in effect."""
+    """Raise OptionError if a variable in weft.env would keep a removed option in effect."""
     for option in (_DECLARED[field] for field in fields if field not in ONCE):
         if not option.pod and launch.variables.get(option.variable):
             remedy = f"remove that from {launch.path}"
@@ -202,7 +205,7 @@ def _check_removals(launch: Launch, fields: Sequence[str]) -> None:
 
 
 def _check_encryption(launch: Launch) -> None:
-    """Raise ConfigError if a stopped node would refuse its next start for a lost password."""
+    """Raise ConfigError if a stopped node would refuse to start because its password is gone."""
     options = launch.options()
     has_lost = launch.had_password() and not launch.has_password() and not uses_host_keys(options)
     if launch.once:

@@ -47,9 +47,10 @@ def stop(
 
 @contextmanager
 def _between_restarts(control_socket: Path, notify: Callable[[str], None]) -> Iterator[None]:
-    """Wait for a restart by handover to end, and keep another from starting during the block.
+    """Wait until a running restart has ended, and keep another from starting during the block.
 
-    Two nodes run during such a restart, and a stop would end only one of them.
+    In a restart by handover, the old and the new node run at the same time, and a stop would end
+    only one of them.
     """
     lock = RunLock(control_socket, REPLACE_NAME)
     with ExitStack() as held:

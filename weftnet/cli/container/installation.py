@@ -45,10 +45,10 @@ _LINKED: Final = (*_DIRECTORIES, DOCKER_SOCKET, NAMED, Path("/etc/weft"), Path("
 _PROGRAMS: Final = ("systemctl", "firewall-cmd", "modprobe")
 #: The directories of the host in which those programs are searched.
 _PATH: Final = ("/usr/sbin", "/usr/bin", "/sbin", "/bin", "/run/current-system/sw/bin")
-#: The content of a driver's spec file, from which dockerd reads the driver's address while the
-#: driver's socket is missing. The address is too long for a socket, so dockerd's call fails at
-#: once, and Docker's error message quotes this text. Without the file, each look-up would take
-#: 15 s.
+#: The content of the spec file of Weftnet's Docker driver. While the driver's socket is missing,
+#: dockerd reads the driver's address from this file. The address is deliberately too long for a
+#: socket, so dockerd's call fails at once, and Docker's error message quotes this text. Without the
+#: file, each look-up would take 15 s.
 _SPEC: Final = (
     b"unix:///(the Weftnet node does not run; start its container, and it will start the "
     b"containers on its networks that have a restart policy)\n"
@@ -129,7 +129,7 @@ def uninstall(*, for_weave_net: bool) -> None:
     """Undo :func:`install`, but keep the spec files while Docker has networks of the driver.
 
     With ``for_weave_net``, the spec files are always removed. Weave Net takes over the remaining
-    networks, and relies on Docker waiting for its plugin.
+    networks, and relies on Docker waiting for its plugin, which the spec files would prevent.
 
     Raises:
         WeftError: a file cannot be removed, or Docker does not respond.
@@ -192,7 +192,8 @@ def _receives_mounts(directory: Path) -> bool:
 def _link_program(name: str) -> None:
     """Put a script first on the image's PATH that runs the host's program, if there is one.
 
-    A restart writes nothing unless the host has changed, since the disk may be full.
+    When the container restarts, the script is rewritten only if the host has changed, since the
+    disk may be full.
     """
     script = Path(sys.prefix, "bin", name)
     for path in (f"{directory}/{name}" for directory in _PATH):

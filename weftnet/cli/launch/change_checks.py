@@ -1,8 +1,8 @@
 """Checks new options before a command stores them or stops the running node.
 
-A node that has served before starts with only a warning if its host lacks something, such as a
-free port. These checks treat that as an error if the option is new, because the user can still
-correct it.
+A node that has served containers before starts with only a warning if its host lacks something,
+such as a free port. These checks treat that as an error if the option is new, because the user can
+still correct it.
 """
 
 from __future__ import annotations

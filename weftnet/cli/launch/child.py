@@ -18,8 +18,8 @@ from weftnet.base.watchdog import HANG_SIGNAL, Stall
 from weftnet.linux.parent import PARENT
 from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
 
-#: Number of samples of a child's state per half time-out, while the child sends no keep-alives. The
-#: samples decide whether it hangs.
+#: While a child sends no keep-alives, its state is sampled this many times in each half of the
+#: watchdog's time-out. The samples decide whether it hangs.
 _SAMPLES: Final = 15
 #: Time that a hung child gets to print its stacks. Printing blocks if nobody reads the log.
 _STACKS_S: Final = 1.0

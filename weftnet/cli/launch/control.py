@@ -114,7 +114,8 @@ def _run_control(options: ControlOptions) -> None:
 def refusing_mistakes() -> Iterator[None]:
     """Turn a ConfigError in the block into StartRefusedError if the options are stored ones.
 
-    A restart would repeat the mistake, and systemd does not restart the node after that error.
+    A restart would only repeat the mistake. After a StartRefusedError, systemd does not restart
+    the node.
     """
     try:
         yield

@@ -97,7 +97,8 @@ def start(launch: Launch, runner: Runner) -> Outcome:
         with interrupts.unwinding(), _storing(launch):
             runner.start(launch)
     except ConfigError:
-        # Check the file only after a failure, because the checks would slow down every start.
+        # Check the settings file only after a failure, because the checks would slow down
+        # every start.
         if not launch.changed():
             _check(launch, runner)
         elif launch.had_options():
@@ -230,7 +231,8 @@ def _announce(launch: Launch, runner: Runner, outcome: Outcome) -> Outcome:
 def _keep_shared(launch: Launch) -> list[str]:
     """Return the shared options that are dropped from the file but that a member keeps using.
 
-    Each is returned as ``--name=value``. See :mod:`weftnet.options.shared`.
+    Shared options are those that a joining host takes from its inviter
+    (:mod:`weftnet.options.shared`). Each is returned as ``--name=value``.
     """
     dropped = set(launch.changed()).intersection(shared.FIELDS) - launch.explicit()
     files = KeyFiles(launch.options().db_prefix)
@@ -259,7 +261,8 @@ def _storing(launch: Launch) -> Iterator[None]:
     options = launch.options()
     record, files = PasswordRecord(options.db_prefix), KeyFiles(options.db_prefix)
     with ExitStack() as undo:
-        # After a failure, the password record must match the previous options again.
+        # The password record says that the node has used a password. After a failure, it must match
+        # the previous options again.
         had_password = record.exists()
         undo.callback(lambda: record.save(had_password or files.members.exists()))
         if launch.had_password():  # older releases did not write the password record
@@ -269,7 +272,8 @@ def _storing(launch: Launch) -> Iterator[None]:
         yield
         undo.pop_all()
     _save_or_warn(launch)
-    # Ignore errors, since the node may see other files than this process.
+    # Print the warnings about the password. Ignore errors, since the node may be able to read files
+    # that this process cannot.
     with suppress(ConfigError):
         for each in find_password(options.password_file, os.environ).warnings:
             if each.code is not WarningCode.NO_PASSWORD:

@@ -1,7 +1,7 @@
 """Joins a network by a token before the host's node starts.
 
-Since the node does not run yet, it can still take the network's shared
-options (:mod:`weftnet.options.shared`).
+Since the node does not run yet, it can still adopt the *shared options* of the inviting host, such
+as the allocation range (:mod:`weftnet.options.shared`).
 """
 
 from __future__ import annotations
@@ -110,7 +110,8 @@ class FirstJoin:
     def _store(self, name: PeerName, known: Stored | None, admitted: Admitted) -> JoinResult:
         """Store the result of the join, and return it.
 
-        The member list is stored last, because a repeated launch ignores the token once it exists.
+        The member list is stored last. Once the list exists, a repeated launch ignores the token,
+        and would not store anything that is still missing.
         """
         stored = joining.conclude(self._token, name, admitted.key, known, admitted.response)
         if (joined := joining.outcome(name, known, stored)).applied:

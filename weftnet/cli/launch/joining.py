@@ -52,9 +52,11 @@ _OF_JOINING: Final = (
     WarningCode.PASSWORD_MISMATCH,
     WarningCode.ADDRESS_CONFLICT,
 )
-#: Time for a separately seeded ring to give way to the network's ring.
+#: Maximum wait for a connection once this host's IPAM ring was rejected because it was initialised
+#: separately. In that time, the network's ring may replace it.
 _RING_S: Final = 15.0
-#: Time for conflicts of this host's addresses to show after the first connection.
+#: Time to wait after the first connection, so that conflicts over this host's addresses can appear
+#: as warnings.
 _CLAIMS_S: Final = 2.0
 
 
@@ -140,7 +142,8 @@ def ask_node(options: LaunchOptions, token: Token) -> JoinResult:
         sockets, body = client.sockets_of(options.http_addr), {"Token": token.encode(), **more}
         return client.call_json(sockets, "POST", "/members/join", body, timeout_s=_REQUEST_S)
 
-    # A node of release 0.4, recognised by its missing note, accepts no "Peers" and returns null.
+    # A node of release 0.4 accepts no "Peers", and returns null. It is recognised by having no note
+    # (running.Note) in its lock file.
     peers = _peers(options, token) if _note(options) else []
     with _explaining_wait():
         found = post(Peers=peers) if peers else post()

@@ -145,7 +145,7 @@ def replace(
     manager = Notifier({} if log else environ)
     if log is None:
         environ[MANAGER] = environ["NOTIFY_SOCKET"]
-        # systemd tells only the process of ExecStart= about the watchdog
+        # Pass the watchdog's time-out on, since systemd sets it only for the process of ExecStart=.
         environ["WATCHDOG_USEC"] = predecessor.environ().get("WATCHDOG_USEC", "0")
     deadline_s = time.monotonic() + _REPLACE_S
     with (

@@ -61,12 +61,15 @@ class Services:
     def replace(self, launch: Launch) -> None:
         """Replace the running node. Raises ConfigError."""
         if service.hands_over(self.units):
-            with launch.staging():  # a power cut must not leave untried options in the file
+            # Keep the new options in a second file until they have worked, so that a power cut
+            # cannot leave untried options in weft.env.
+            with launch.staging():
                 service.reload()
         else:
             launch.save(with_once=True)
             self._restarted = self.units if self._concerns_router(launch) else self.units[:1]
-            if service.is_stopped(self.units[0]):  # a restart would start it again
+            # The user has stopped the service, and a restart would start it again.
+            if service.is_stopped(self.units[0]):
                 raise ConfigError(f"{self.units[0]} is stopped; repeat the command")
             service.restart(self._restarted)
         if not self._has_options(launch):

@@ -24,7 +24,8 @@ SPLIT_UNITS: Final = ("weft-control.service", "weft-router.service")
 #: The prefix of a warning. :func:`find_reason` skips such lines in the log of a failed start.
 WARNING: Final = "warning: "
 _POLL_S: Final = 0.1
-#: Maximum age of a journal entry that explains a failure. An older one may belong to another.
+#: Maximum age of a journal entry that explains a failure. An older one may belong to an
+#: earlier failure.
 _RECENT_S: Final = 60.0
 _BOOTED: Final = Path("/run/systemd/system")
 
@@ -45,7 +46,8 @@ def is_running(names: Sequence[str], pid: int | None) -> bool:
     """Return whether these units run a node; ``pid`` is the holder of a node's lock, if any."""
     if not names or pid == 0:  # 0 is a process of another pid namespace
         return False
-    # The node has another control socket, or runs as the two services of release 0.5.
+    # No process holds the lock if the node has another control socket, or if it runs as the two
+    # services of release 0.5.
     if pid is None:
         return _succeeds("is-active", names[0])
     return _property(names[0], "MainPID") == str(pid)

@@ -45,7 +45,7 @@ ENV_FILE: Final = Path("/etc/weft/weft.env")
 GUEST_FILE: Final = Path(f"{DEFAULT_PREFIX}launch.env")
 #: This variable is set for a service whose WEFT_ARGS are staged, and not yet in the file.
 STAGED: Final = "WEFT_STAGED"
-#: A launch that has no options other than these uses the stored options.
+#: If the command line of a launch has no options other than these, the stored options are used.
 _KEEPING: Final = (ONCE - {"no_stored_options"}) | {"resume", "standby"}
 #: The options that ``--no-password`` removes.
 PASSWORDS: Final = ("password", "password_file", "old_password_file")
@@ -178,7 +178,8 @@ class Launch:
         """Return the settings of ``weft launch``. A launch without options uses the stored ones."""
         keeps = typed_in(context) <= _KEEPING
         gone = [*(PASSWORDS if options.no_password else ()), *["peers"] * options.resume]
-        # The caller's variables, such as WEAVE_MTU, change their own options and keep all others.
+        # A variable of the caller, such as WEAVE_MTU, changes only its own option. The other stored
+        # options are kept.
         changes: Words = {field: [] for field in gone} | given(options, typed_in(context))
         launch = cls(stored, changes, keeps=keeps, no_password=options.no_password)
         launch._is_launch = True
@@ -237,8 +238,8 @@ class Launch:
     def save(self, *, with_once: bool = False) -> None:
         """Store the options. Raises ConfigError.
 
-        ``with_once`` also stores the words in ``once``, which a starting service can only
-        read there.
+        ``with_once`` also stores the words in ``once``, because a starting service gets its options
+        only from the file.
         """
         if self._stored is not None and (self._is_launch or self.changed() or self.once):
             self._stored.save([*(self.once if with_once else ()), *self.arguments])

@@ -1,10 +1,10 @@
-"""The supervisor of ``weft launch`` runs control and router as child processes.
+"""The supervisor of ``weft launch``, which runs control and router as child processes.
 
 Start: both children import their modules at the same time, but the router then waits until control
 is ready. A wrong option or peers file therefore ends the node before the host is changed. The
-service manager gets READY when control reports that the router forwards. If the spare of a pod
-(:mod:`weftnet.kube_pod.spare`) runs the node, the router does not wait, because the options have
-worked before.
+service manager gets READY when control reports that the router forwards. If the pod's sidecar
+(:mod:`weftnet.kube_pod.spare`) runs the node in place of a killed container, the router does not
+wait, because the options have worked before.
 
 Crashes: if a child exits with 1 or 78 before the node was ever ready, it has refused to start and
 printed the reason. The supervisor then exits with the same code. After any other exit the child is
@@ -266,7 +266,7 @@ class Supervisor:
             if not await self._step_aside(self._lock):
                 self._scope.cancel()
                 return
-            # With this variable, the restarted control keeps the peers of weft connect.
+            # With this variable, the restarted control keeps the peers that weft connect has added.
             environ = {**environ, REPLACES: "[]"}
 
     async def _run_router(self, environ: Mapping[str, str]) -> None:
@@ -293,7 +293,7 @@ class Supervisor:
         return await child.watch(slot.name, self._hang_s, partial(self._ready.hangs, slot.name))
 
     async def _watch_prepared(self, slot: _Slot, child: Child) -> None:
-        """End this node if a child dies on standby, so that it is not taken for a replacement."""
+        """End this node if a child dies on standby, so that no other node hands over to it."""
         self._give_up(slot, await self._watch(slot, child))
 
     def _give_up(self, slot: _Slot, status: int) -> None:
@@ -385,8 +385,9 @@ class Supervisor:
         if (router := self._router.child) is None:
             return
         with anyio.move_on_after(HANDOVER_S) as waiting:
-            # Stop waiting if the other node is killed. It takes the node's lock before it releases
-            # the standby's lock, so one of the two is held for as long as it lives.
+            # Stop waiting if the other node is killed. That node takes the node's lock before it
+            # releases the lock that marks it as a standby, so it holds one of the two for as long
+            # as it lives.
             while router.alive and (lock.is_wanted() or lock.is_held()):
                 with anyio.move_on_after(_POLL_S):
                     await router.wait()

@@ -18,9 +18,9 @@ There is one table for each address family that needs it, with these chains:
 
 RESOLVER is ``ip saddr . th sport @resolvers``. In these hooks, the source is still the DNS server's
 own address, not yet that of its Service. Port security keeps other pods from forging that address.
-Two more kinds of responses are diverted: those from a backend of the DNS Service that this node
-does not know yet, and those with a source port in ``@ports``. The ``output`` chain does not use
-conntrack, because a node-local DNS cache turns connection tracking off.
+Two more kinds of responses are diverted: those that come through the DNS Service from a backend
+which this node does not know yet, and those with a source port in ``@ports``. The ``output`` chain
+does not use conntrack, because a node-local DNS cache turns connection tracking off.
 
 The tables stay when this process ends, and the kernel then drops the queued responses until the
 next process reads the queue. After a rollback, the earlier release reads the same queue. If no
@@ -107,7 +107,7 @@ _ANONYMOUS: Final = "__set%d"
 #: The types of keys as nft lists them, with their lengths.
 _PORT, _ETHER_TYPE = (TYPE_INET_SERVICE, 2), (TYPE_ETHERTYPE, 2)
 _LOOPBACK: Final = {Family.IPV4: "127.0.0.1", Family.IPV6: "::1"}
-#: A mask for each byte of a name, which makes upper and lower case letters equal.
+#: ANDing each byte of a name with this mask makes upper and lower case letters equal.
 MASK: Final = 0xDF
 KEYS_MAX: Final = 64
 #: The size of a register of nftables.
@@ -332,7 +332,8 @@ def _content(family: Family, heartbeat_port: int, to_queue: bytes) -> Iterator[M
 
     is_abandoned = meta(uapi.NFT_META_PROTOCOL) + lookup("alive", inverted=True)
     yield rule("responses", is_abandoned, verdict(uapi.NF_ACCEPT))
-    # most responses have no answer records: those for search domains, and for a missing family
+    # Most responses have no answer records, and need not be read: those to a name with a search
+    # domain appended, and those for an address family that the name lacks.
     has_answers = match(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 8 + 6, uapi.NFT_CMP_NEQ, bytes(2))
     yield rule("responses", udp, has_answers, verdict(uapi.NFT_GOTO, "names"))
     yield rule("responses", tcp, verdict(uapi.NFT_GOTO, "hold"))

@@ -26,7 +26,7 @@ from weftnet.policy.saved_file import SavedFile
 log = logging.getLogger(__name__)
 
 FILE: Final = "policy-domains.state"
-#: The file is compacted when its lines exceed twice the number of live entries by this many.
+#: The file is compacted when it has this many lines more than twice the number of live entries.
 _SLACK: Final = 1000
 _encoder: Final = msgspec.json.Encoder()
 

@@ -1,16 +1,17 @@
 """Tracks the addresses that each local pod has resolved by DNS, and may therefore reach. Sans-IO.
 
 An *entry* records that a pod has resolved a name to an address. If the name matches a
-``domainNames`` peer in the pod's rules, the entry gives the pod a *right* to reach the address.
+``domainNames`` peer (a list of name patterns) in the pod's egress rules, the entry gives the pod a
+*right* to reach the address.
 
 Each pod has its own entries and its own limit, and gains nothing from another pod's queries.
 Entries survive a change of the pod's policies, and end with the pod. An entry for an IPv4 address
 is stored under the pod's IPv4 address, and likewise for IPv6, whichever family the response used.
 
-Programs cache addresses far longer than the TTL allows. An entry therefore lasts until its TTL is
-over and the pod has neither resolved nor used it for a minimum time. If a pod has too many entries,
-idle ones are evicted before that minimum time, but never before the end of their TTL. A pod that
-has reached its hard limit learns no new addresses.
+Programs cache addresses far longer than the TTL allows. An entry therefore expires only when two
+conditions hold: its TTL is over, and the pod has neither resolved nor used it for a minimum time.
+If a pod has too many entries, idle ones are evicted before that minimum time, but never before the
+end of their TTL. A pod that has reached its hard limit learns no new addresses.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ IDLE_S: Final = 60
 #: If an address is still used this long after its TTL, the client evidently caches addresses. The
 #: time is longer than conntrack's TIME_WAIT, so a connection that has just closed does not count.
 _CACHED_S: Final = 180
-#: An entry's lifetime is extended only by at least this much, since each change is written to disk.
+#: Minimum extension of an entry's lifetime. Smaller ones are skipped, since each change is written
+#: to disk.
 _CHANGE_MIN_S: Final = 5
 
 #: A ``domainNames`` peer, the address of a pod, and an address that the peer lets this pod reach.
@@ -202,7 +204,8 @@ class LearnedAddresses:
                     for key, (valid_until, seen_at) in pod.entries.items()
                     if max(valid_until, seen_at + IDLE_S) <= now
                 )
-                # entries that a client caches are evicted only if they alone exceed the limit
+                # Entries that a client evidently caches (see _CACHED_S) are evicted only if there
+                # are more than ENTRIES_KEPT of them.
                 kept = min(sum(is_cached for is_cached, _, _ in idle), ENTRIES_KEPT)
                 for _, _, key in idle[: min(excess, len(idle) - kept)]:
                     self._delete(address, *key)

@@ -38,8 +38,9 @@ HOLD_S: Final = 5.0
 QUEUED_MAX, QUEUED_SHARE, CROWDED = 1024, 32, 16384
 #: If the resolver runs on this host, each queued datagram still occupies its send buffer (208 KiB
 #: by default). Once that buffer is full, the resolver blocks until half of it is free
-#: (sock_def_write_space). So the pods whose queues have not been empty for BURST_S together may
-#: occupy only SEND_BUFFER_BYTES, which is less than that half.
+#: (sock_def_write_space). A limit therefore applies to each pod whose queue has not been empty
+#: for BURST_S. All such pods together may occupy only SEND_BUFFER_BYTES, which is less than half
+#: of the buffer.
 BURST_S, SEND_BUFFER_BYTES = 1.0, 96 << 10
 
 #: A packet's ID in the queue, and the deadline after which it is dropped.
@@ -108,7 +109,7 @@ class ResponseReader:
             self._busy_since.setdefault(pod, now)
 
     def _fills_send_buffer(self, pod: str, now: float) -> bool:
-        """Return whether a pod's burst is over, and it has used its share of SEND_BUFFER_BYTES."""
+        """Return whether a pod, busy for BURST_S or more, has used its send buffer share."""
         if now - self._busy_since.get(pod, now) < BURST_S:
             return False
         sharing = sum(now - since >= BURST_S for since in self._busy_since.values())
@@ -148,7 +149,9 @@ class ResponseReader:
             )
             return
         pending = self._pending.get(self._learned.identity_at(pod), {})
-        if is_tcp and packet.payload:  # this may retransmit a segment that was read but dropped
+        # This may be the retransmission of a segment that was read but dropped. It yields no
+        # addresses then, so it waits for all of the pod's pending commits.
+        if is_tcp and packet.payload:
             needed = max(pending.values(), default=-1)
         else:
             keys = (

@@ -90,7 +90,8 @@ class Resolvers(msgspec.Struct, frozen=True):
         """Return whether to trust a response from ``source``.
 
         ``namespace`` is that of the pod which has the source address, or "" if no pod has it. It is
-        checked because an EndpointSlice may briefly list an address that another pod has got.
+        checked because an EndpointSlice may briefly keep the address of a DNS pod after an
+        unrelated pod has got that address.
         """
         if source in self.configured or (is_local and source in self.node_local):
             return True

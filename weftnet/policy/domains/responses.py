@@ -1,9 +1,9 @@
 """Extracts from a DNS response the addresses of the name that was queried. Sans-IO.
 
 The parser follows the chain of CNAME records from the queried name. It returns only the records at
-the end of that chain that have the queried type, A or AAAA. The addresses count for the queried
-name alone. The owner of one zone therefore cannot assign addresses to a name in another zone,
-whatever records it adds to its responses.
+the end of that chain that have the queried type, A or AAAA. The addresses are attributed to the
+queried name alone, not to the names in the chain. The owner of one zone therefore cannot assign
+addresses to a name in another zone, whatever records it adds to its responses.
 
 Only the names are decoded by dnspython. Its parser for whole messages takes many times as long as
 this one, because it builds every record of every section.

@@ -5,8 +5,9 @@
            └──────────────────────── the response passes ◀────────────────────┘
 
 The kernel diverts DNS responses to a netfilter queue. The reader extracts their addresses, which
-are saved in the journal file. A *round* of the policy service then adds them to nftables sets. Only
-after that is the response passed on, so the pod's first packet to such an address is allowed.
+are saved in the journal file. A *round*, one pass of the policy service's main loop, then adds them
+to nftables sets. Only after that is the response passed on, so the pod's first packet to such an
+address is allowed.
 
 While no local pod has a rule with domain names, nothing is diverted, watched or saved.
 """
@@ -280,7 +281,9 @@ class DomainService:
         """Yield warnings that say why ``domainNames`` rules may fail to allow new addresses."""
         if not self.sets.pods:
             return
-        if in_user_namespace():  # there the kernel may drop a queued packet that was rewritten
+        # In a user namespace, the kernel may drop a queued packet that was rewritten to a
+        # TCP reset.
+        if in_user_namespace():
             text = "in a user namespace, DNS over TCP may time out where domainNames would reset it"
             yield NodeWarning(WarningCode.USER_NAMESPACE, text, subject="domainNames")
         known = self._resolvers.current
@@ -387,7 +390,8 @@ class DomainService:
     async def _retry(self) -> None:
         if self.sets.pods:
             self._commits.request()
-        # if the API server refuses to list the resolvers, nothing else requests a round
+        # Request the round that updates the diversion. If the API server refuses to list the
+        # resolvers, no other event would request it.
         if self._problem or self._diverted not in (None, self._wanted()):
             self._policy.request()
 

@@ -18,8 +18,8 @@ from weftnet.policy.rules.model import Domains
 class DomainSets:
     """The sets of all ``domainNames`` peers.
 
-    Only the thread that runs a round of the policy service changes the sets. Any thread may use
-    ``learned`` while it holds ``lock``.
+    The sets are changed only by the thread in which the policy service computes its tables. Any
+    thread may use ``learned`` while it holds ``lock``.
     """
 
     def __init__(self, learned: LearnedAddresses | None = None) -> None:

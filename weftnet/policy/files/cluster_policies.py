@@ -1,7 +1,8 @@
 """Reads a ClusterNetworkPolicy from a manifest, and validates it against its CRD's schema. Sans-IO.
 
-The schema does not catch every mistake: it accepts an unknown selector operator, for example. Such
-a policy is accepted with a note for the user, and its faulty part fails closed, as on a node.
+The schema does not catch every mistake: it accepts an unknown selector operator, for example.
+Such a policy is accepted with a note for the user, and its faulty part allows nothing, as on a
+running node.
 
 Ref: kubernetes-sigs/network-policy-api 0.3.1, the experimental channel's definition.
 """

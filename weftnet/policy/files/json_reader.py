@@ -45,8 +45,9 @@ def read_documents(file: str, chunks: Iterable[bytes]) -> Iterator[Document]:
 class _Scanner:
     """Scans the outermost JSON object and its ``items``. Python's decoder reads the values in them.
 
-    The text before ``_start`` has already been yielded. ``_opening`` has the fields of an
-    unfinished List from that text, so that they can be passed on if the YAML reader takes over.
+    The text before ``_start`` has already been yielded. If that text began a List that is not
+    finished yet, ``_opening`` keeps the List's fields. They are passed on if the YAML reader
+    takes over.
     """
 
     def __init__(self, stream: TextStream) -> None:

@@ -60,7 +60,7 @@ class ManifestReader:
         self._objects = dict(base.objects)
         self._defaulted = base.defaulted
         self._earlier_notes = base.notes
-        #: The text of a note → the full note, which names the first place where it applied.
+        #: The text of a note for the user → that text with the first place where it applied.
         self._notes: dict[str, str] = {}
         self._counts: Counter[str] = Counter()
 

@@ -148,7 +148,8 @@ def _chunks(name: str, file: BinaryIO) -> Iterator[bytes]:
         length += len(chunk)
         _check_length(name, length)
         yield chunk
-    # read(n), unlike read(), does not raise if an HTTP response ends early
+    # Check for missing bytes: read(n), unlike read(), does not raise if an HTTP response
+    # ends early.
     if getattr(file, "length", None):
         raise ConfigError(f"--file: {name}: the response is incomplete")
 

@@ -11,9 +11,9 @@ select the pod. A chain's name is a letter for its kind, followed by a hash of i
     x-…       a denial. It logs a sample of the packets, counts them, and drops them. In audit mode
               it accepts them instead.
 
-A Pass rule must skip the rest of its tier, but in nftables a chain cannot make its caller return.
-A policy's Pass rules are therefore placed in the tier's chain, between the jumps to the policy's
-other rules.
+The tiers are Admin, NetworkPolicy and Baseline, in the order of evaluation. A Pass rule must skip
+the rest of its tier, but in nftables a chain cannot make its caller return. A policy's Pass rules
+are therefore placed in the tier's chain, between the jumps to the policy's other rules.
 
 Pods with the same policies share an entry chain. IPv4 and IPv6 have separate chains, unless the
 rules are identical.
@@ -41,7 +41,8 @@ from weftnet.policy.rules.model import Action, Direction, Policy, Port, Rule, Ti
 
 #: The NFLOG group that receives a sample of the denied packets.
 LOG_GROUP: Final = 6783
-#: The set that has the pair (address, address) for each address of a selected local pod.
+#: The set that has the pair (address, address) for each address of a selected local pod. A rule
+#: compares source and destination with it to recognise a pod's packets to itself.
 SELF_SET: Final = "self"
 #: The set with the senders of recently denied packets.
 LOGGED_SET: Final = "logged"
@@ -124,7 +125,7 @@ def translate(
 
 
 def _numbered(policy: Policy, path: Path) -> list[Rule]:
-    """Return a policy's rules for a path, each named after its number for use in comments.
+    """Return a policy's rules for one kind of traffic, each named by its number for comments.
 
     The rules of a NetworkPolicy have no order, so rules with the same ports are merged into one.
     """
@@ -174,7 +175,9 @@ def _deny(
     counters: list[Command] = [{"counter": name} for name in names] or [{"counter": None}]
     log: Command = {"log": {"group": LOG_GROUP, "prefix": prefix}}
     rules = [[{"set": update}, _REASON_LIMIT, log], [*counters, verdict]]
-    if path is Path.GROUPS:  # the bridge also floods unicast for other pods; do not log or count it
+    # The bridge table also sees unicast for other pods, which the bridge floods. Do not log or
+    # count those frames.
+    if path is Path.GROUPS:
         rules.insert(0, [_IS_UNICAST, verdict])
     return {"goto": {"target": parts.add_chain("x", ({"expr": each} for each in rules))}}
 

@@ -134,7 +134,7 @@ class Compiler:
         return [each.policy for each in ordered]
 
     def trial(self, policies: Iterable[Policy]) -> list[Table]:
-        """Return unhooked tables with only these policies, to test if the kernel accepts them."""
+        """Return tables with only these policies and no hooks, to test if the kernel takes them."""
         parts = {ROUTED: Parts(), BRIDGED: Parts()}
         for policy in policies:
             for (traffic, _), each in self._known[id(policy)].translations.items():
@@ -236,7 +236,8 @@ class Compiler:
         peers: dict[Profile | None, frozenset[Domains]]
         peers = {each: frozenset(self._domains_of(each)) for each in profiles}
         none = frozenset[Domains]()
-        # each sandbox has its own interface names, so key and names together identify it
+        # A pod's identity is its key with its interface names, since each new sandbox gets
+        # new names.
         return {
             address: Subject(
                 " ".join((pod.key, *pod.ports)), peers.get(selected.get(pod), none), pod.addresses

@@ -48,7 +48,8 @@ from weftnet.policy.kernel.tables import Table
 log = logging.getLogger(__name__)
 
 _RETRY_S: Final = 2.0
-#: _REPAIRS_MAX repairs within _REPAIRS_WITHIN_S mean that another program keeps reverting them.
+#: _REPAIRS_MAX repairs within _REPAIRS_WITHIN_S mean that another program keeps undoing
+#: the repairs.
 _REPAIRS_MAX: Final = 20
 _REPAIRS_WITHIN_S: Final = 60.0
 _CONFLICT_PAUSE_S: Final = 5.0
@@ -98,8 +99,9 @@ class Enforcer:
     async def apply(self, compute: Callable[[], Tables]) -> None:
         """Compute tables in a worker thread, and apply them in place of the current ones.
 
-        Only ``compute`` may change live sets, because no repair reads them while it runs. If
-        ``compute`` raises, the current rules stay, and the next call replaces the tables entirely.
+        Live sets (:class:`weftnet.policy.kernel.tables.LiveSet`) may be changed only within
+        ``compute``, because only then is no repair reading them. If ``compute`` raises, the current
+        rules stay, and the next call replaces the tables entirely.
 
         Raises:
             NftError: the kernel refused; the current rules stay, and :meth:`watch` tries again.
@@ -178,7 +180,8 @@ class Enforcer:
     async def _repair(self, changes: list[TableChange], *, lost: bool) -> None:
         if not (lost or self.problem or any(map(_is_ours, changes))):
             return
-        # notifications were lost at most up to the current generation; later ones will be queued
+        # If notifications were lost, they are of the current generation or earlier. Later
+        # notifications will be queued.
         lost_until = read_generation() if lost else None
         async with self._lock:  # wait for a running transaction of ours to record its generation
             external = self._is_external(changes, lost_until)

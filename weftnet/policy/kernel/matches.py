@@ -1,9 +1,9 @@
 """Translates the peers and ports of a policy rule to nftables match expressions. Sans-IO.
 
-The kernel finds a set by a linear search, so the duration of a transaction grows with the square of
-the number of sets. This module therefore uses few sets. A short list of addresses or ports becomes
-one nftables rule for each item. A longer list becomes a named set, which all rules with the same
-list share. No anonymous sets are used.
+The kernel looks up a set's name by a linear search, so the duration of a transaction grows with the
+square of the number of sets. This module therefore uses few sets. A short list of addresses or
+ports becomes one nftables rule for each item. A longer list becomes a named set, which all rules
+with the same list share. No anonymous sets are used.
 
 The kernel tests rules one after the other for each new connection. If a NetworkPolicy has many
 rules, they are therefore *pooled*: their networks and ports become the elements of hash sets, one
@@ -155,7 +155,8 @@ class Matcher:
             yield []
             return
         selectors = sorted({each for each in rule.peers if isinstance(each, PodSelector)}, key=repr)
-        # prefer one set for each selector: more rules can share it than a set for a combination
+        # Prefer one set for each selector. More rules can share such a set than a set for a
+        # combination of selectors.
         is_many = len(selectors) > _COMPARED_MAX
         for wanted in [tuple(selectors)] if is_many else [(each,) for each in selectors]:
             name = self._follow(self._parts.followed, "p", wanted)
@@ -213,7 +214,8 @@ class Matcher:
         names = list(dict.fromkeys(each for each in rule.ports if isinstance(each, NamedPort)))
         if self._path is not Path.GROUPS:
             yield from map(self._named_port, names)
-        elif names and rule.action is not Action.ACCEPT:  # multicast has no port names: fail closed
+        # Named ports cannot be resolved for multicast, so a Deny or Pass rule matches all ports.
+        elif names and rule.action is not Action.ACCEPT:
             yield []
 
     def _named_port(self, port: NamedPort) -> Match:

@@ -31,7 +31,7 @@ class Path(Enum):
 
 
 class Traffic(msgspec.Struct, frozen=True):
-    """The packets of one family on one path."""
+    """The packets of one address family and one :class:`Path`."""
 
     path: Path
     family: Family

@@ -130,7 +130,8 @@ class PodIndex:
 
     def _candidates(self, selector: PodSelector) -> tuple[Collection[str], int]:
         """Return a small superset of a selector's pods, and the cost of finding that superset."""
-        # each condition is a list of groups of pods, and a selected pod is in a group of each list
+        # Each condition is a list of groups of pods. For every condition, a selected pod is in at
+        # least one of the groups.
         conditions = [
             [self._by_label.get((requirement.key, value), _NONE) for value in requirement.values]
             for requirement in selector.pods.requirements

@@ -59,7 +59,10 @@ class Selection(msgspec.Struct, frozen=True):
 
 
 class Profile(msgspec.Struct, frozen=True, eq=False):
-    """The selections of a pod. Pods with the same namespace, policies and families share one."""
+    """All :class:`Selection` objects of a pod.
+
+    Pods with the same namespace, policies and families share one profile.
+    """
 
     selections: tuple[Selection, ...]
 

@@ -24,7 +24,8 @@ from weftnet.linux.packet_filter.nft import Command
 
 #: An element of a set: text, or a tuple for sets whose keys have several parts.
 Element = str | tuple[str | int, ...]
-#: Hex digits of the hash in a name. Users choose the content, so they must not find a collision.
+#: Number of hex digits of the hash in a name. Users choose the hashed content, so the hash must be
+#: too long for them to find a collision.
 _DIGEST_LEN: Final = 28
 _DYNAMIC_MAX: Final = 8192
 _PROTOCOLS: Final = {"tcp": 6, "udp": 17, "sctp": 132}

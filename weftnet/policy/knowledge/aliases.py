@@ -6,7 +6,8 @@ announce their aliases by gossip instead.
 
 Two Nodes can show the same alias, or the same Node address: a Node object may outlive its host, and
 a restore of etcd brings deleted Nodes back. This module therefore stores the addresses under the
-name of each Node, and derives the map from them.
+name of each Node, and derives the map from them, so that a change of one Node does not erase the
+other's entry.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class Aliases:
         return {at: node for at, node in (self._unlisted | listed | self._own).items() if node}
 
     def change_nodes(self, nodes: Mapping[str, Host | None]) -> None:
-        """Apply changed Nodes by name, with None for a deleted Node. The first call has all."""
+        """Apply changed Nodes by name; None means deleted. The first call passes all Nodes."""
         for name, host in nodes.items():
             if host == self._nodes.get(name):
                 continue
@@ -82,7 +83,7 @@ class Aliases:
         self._removed = names
 
     def set_own(self, host: Host) -> None:
-        """Set this host's aliases, which count even while its Node cannot be written."""
+        """Set this host's aliases. They apply even if they cannot be written to its Node."""
         if (own := _paired(*host)) != self._own:
             self._own, self.has_changes = own, True
 

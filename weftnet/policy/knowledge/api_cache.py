@@ -51,7 +51,8 @@ log = logging.getLogger(__name__)
 
 #: A list of pods that takes longer than this is reported as a problem.
 LIST_S: Final = 3.0
-#: How long a scope is watched after its last use, so that short-lived pods cause no lists.
+#: How long a scope is watched after its last use, so that short-lived pods do not each cause a new
+#: list request.
 LINGER_S: Final = 300.0
 #: A pod that leaves one label selector's watch is kept for this time. If it was relabelled, it can
 #: meanwhile appear in the watch of another selector.
@@ -82,7 +83,10 @@ class WatchedPods:
         self._moving: dict[str, float] = {}
 
     def require(self, scopes: Collection[Scope], now: float) -> None:
-        """Set the needed scopes. Once a needed CLUSTER scope is listed, no other is needed."""
+        """Set the needed scopes.
+
+        If they include CLUSTER and its list has arrived, the other scopes are no longer needed.
+        """
         if CLUSTER in scopes and CLUSTER in self.stores and self.stores[CLUSTER].synced:
             scopes = [CLUSTER]
         for scope in scopes:
@@ -283,7 +287,7 @@ class ApiCache:
                 await self._wake.wait(due - now)
 
     def set_coverage(self, coverage: Coverage, *, denies_unwatched: bool) -> None:
-        """Set what the Nodes' records say about unwatched pods.
+        """Set what the Nodes have published about the pods that this node does not watch.
 
         ``denies_unwatched`` is true if a Deny rule for all pods matches every unwatched pod by its
         address alone.
@@ -410,7 +414,7 @@ class ApiCache:
         return ""
 
     def stale_s(self) -> float:
-        """Return the duration of the current :meth:`problem`, including the silence before it."""
+        """Return for how long the caches have been stale because of :meth:`problem`, or 0."""
         if not self.problem():
             return 0.0
         since = min((each.stale_at for each in self._failing()), default=self._missing_since)

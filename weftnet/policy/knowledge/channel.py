@@ -81,8 +81,9 @@ class PodChannel:
     def set_pods(self, attached: Sequence[Attached], is_deleted: Callable[[PodRef], bool]) -> None:
         """Set the containers of this host, and announce which pods have come and gone.
 
-        If a detached pod ``is_deleted`` from the API, another pod may have taken its address long
-        ago. Its withdrawal is therefore sent as state, not as an event that has just happened.
+        ``is_deleted`` returns whether the API no longer has a pod. If such a pod is detached,
+        another pod may have taken its address long ago. Its withdrawal is therefore sent as
+        ``Kind.STATE``, not as an event that has just happened.
         """
         kind = Kind.STATE if self._own is None else Kind.EVENT
         before, self._own = self._own or (), tuple(each for each in attached if each.pod)
@@ -201,7 +202,8 @@ class PodChannel:
             # withdrawals were lost or never sent.
             self.aliases.discard(address)
             for each in rivals:
-                # if a pod moves with its address, the two nodes' messages may arrive out of order
+                # If a pod of the same name moves to another node with its address, the two nodes'
+                # messages may arrive out of order. The withdrawal is then only a guess.
                 is_guess = each.pod == pod.pod
                 until = now + (BRIEF_S if is_guess else KEEP_S)
                 self.claims.put(address, each, until, has=False, is_guess=is_guess)

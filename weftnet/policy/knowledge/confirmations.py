@@ -35,8 +35,9 @@ class Confirmations:
         self._gossip = gossip
         self._number = 0
         self._missing: dict[int, set[PeerName]] = {}
-        #: Subject → the peers that have failed to confirm a request in time. Later requests do not
-        #: wait for them until they respond again, so that they delay only one container's start.
+        #: Subject of a request, such as "new pod" → the peers that have failed to confirm such a
+        #: request in time. Later requests do not wait for these peers until they respond again, so
+        #: that a silent peer delays only one container's start.
         self._silent = defaultdict[str, set[PeerName]](set)
         self._confirmed = Notification()
         self._owed: deque[tuple[PeerName, int, list[str]]] = deque(maxlen=_OWED_MAX)

@@ -1,4 +1,4 @@
-"""The records by which Nodes let each other tell pod addresses from other addresses. Sans-IO.
+"""The records that Nodes publish to distinguish pod addresses from other addresses. Sans-IO.
 
 A policy rule for all pods must match every pod's address, but watching all pods is expensive. So a
 node uses the IPAM ring, the table of which peer owns which part of the address range. An address in
@@ -59,8 +59,9 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     ) -> NodeRecord:
         """Make the record of a Node that owns the ranges ``owned`` in the ring.
 
-        ``others`` are addresses as text, and ``allocated`` are further ones as ring addresses. Any
-        of them that are also in ``pods`` count as addresses of pods.
+        ``others`` and ``allocated`` are the addresses that do not belong to pods, the former as
+        text and the latter as ring addresses. Any of them that are also in ``pods`` count as
+        addresses of pods.
         """
         ring_addresses, foreign = _in_ring(pods, plan)
         not_pods = _in_ring(others, plan)[0].union(allocated) - ring_addresses

@@ -40,7 +40,8 @@ class PodRef(msgspec.Struct, frozen=True, gc=False):
         return self.pod == other.pod and (self.uid == other.uid or not (self.uid and other.uid))
 
 
-#: The gossip about one address, oldest first: True if a pod has it, False if it has released it.
+#: The *claims* about one address, which nodes have sent by gossip, oldest first. The value is True
+#: if the pod has the address, and False if it has released the address.
 Claims = Mapping[PodRef, bool]
 #: An address, and its pods before and after a change.
 Move = tuple[str, PodRef | None, PodRef | None]

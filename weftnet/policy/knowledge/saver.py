@@ -63,5 +63,6 @@ class Saver:
         del state, content
         await anyio.sleep(max(_URGENT_PAUSE_S, length * _URGENT_PAUSE_S_PER_BYTE))
         await self._urgent.wait(max(_PAUSE_S, length * _PAUSE_S_PER_BYTE))
-        if error is not None:  # the disk has refused, and only the substitute file is up to date
+        # The disk has refused the write. Only the substitute file (see SavedFile) is up to date.
+        if error is not None:
             raise error

@@ -41,7 +41,8 @@ from weftnet.policy.rules.model import (
 SCOPES_MAX: Final = 128
 #: If a selector of pod labels spans more namespaces than this, one watch by label replaces theirs.
 _NAMESPACES_MAX: Final = 3
-#: Maximum number of namespaces tested against selectors in one go, since that blocks other tasks.
+#: Maximum number of namespaces that one call tests against selectors, since other tasks cannot
+#: run meanwhile.
 _COMPARED_MAX: Final = 200_000
 #: Maximum number of Nodes without a record whose pods are watched separately for each Node.
 _NODES_MAX: Final = 16
@@ -78,7 +79,8 @@ def peers_of(
 
     ``denies_unwatched`` is true if a Deny rule for all pods matches every unwatched pod.
     """
-    own = {(each.namespace, *each.labels.items()): each for each in own}.values()  # no replicas
+    # examine only one of several replicas
+    own = {(each.namespace, *each.labels.items()): each for each in own}.values()
     spaces = {"", *(each.namespace for each in own)}
     near = [each for each in policies if each.subject.namespace in spaces]
     near.sort(key=lambda each: each.order)
@@ -90,7 +92,7 @@ def peers_of(
 
     @cache
     def add(at: int, direction: Direction, denies_others: bool) -> bool:
-        """Add the needs of a policy. Return ``denies_others`` for the policy before it."""
+        """Add a policy's needs. Return the ``denies_others`` to use for the preceding policy."""
         name = str(near[at])
         for rule in reversed(near[at].rules.get(direction, ())):
             found.update(dict.fromkeys(_needs(rule, direction, denies_others=denies_others), name))
@@ -103,7 +105,9 @@ def peers_of(
         return denies_others
 
     for selection, tier, direction in product(selections, Tier, Direction):
-        # True if the later rules of the tier deny all traffic of the pods that they do not select
+        # True if the later rules of the tier deny all traffic of the pods that they do not select.
+        # An unwatched pod is then denied anyway, so an earlier Deny rule needs only the pods that
+        # it selects.
         denies_others = False
         for at in reversed(selection):
             if near[at].tier is tier:
@@ -149,7 +153,9 @@ def _needs(rule: Rule, direction: Direction, *, denies_others: bool) -> Sequence
         return [ALL_PODS] if rule.action is Action.PASS else []
     if denies_others or not selectors:
         return selectors
-    return [CLUSTER]  # otherwise an unselected pod would be denied like a new, unknown one
+    # Watch all pods. Otherwise a pod that the rule does not select would be unattributed, and the
+    # rule would deny it too.
+    return [CLUSTER]
 
 
 class Scopes:

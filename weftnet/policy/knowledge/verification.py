@@ -45,7 +45,8 @@ LAG_S: Final = 1.0
 #: pause between attempts.
 _URGENT_TIMEOUT_S: Final = 2.0
 _URGENT_PAUSES_S: Final = (0.1, 2.0)
-#: The revision that stands in for a collection which is not served. No watch ever exceeds it.
+#: The revision that is used for a kind of object which the API server does not serve. No watch ever
+#: exceeds it.
 _NEVER: Final = 1 << 64
 
 
@@ -62,7 +63,7 @@ def _read_version(raw: msgspec.Raw) -> str:
 
 
 def is_current(watched: Mapping[str, str], revision: int, listed: ApiList[str]) -> bool:
-    """Return whether a watch at ``revision`` has each object of a list in that or a later state."""
+    """Return whether a watch at ``revision`` is at least as new as a list, for each object."""
 
     def agrees(key: str) -> bool:
         if (version := watched.get(key)) is None:
@@ -170,9 +171,13 @@ class Verifier:
                     self._changed.notify_all()
         finally:
             self._starting -= Counter([pod])
-            if not pod.uid:  # without a UID, the next pod of that name would count as verified
+            # Forget the result: without a UID, the next pod of that name would count as
+            # verified too.
+            if not pod.uid:
                 self._verified.discard(pod)
-            elif pod not in self._verified:  # a slow server may need longer than a start waits
+            # Keep verifying in the background, since a slow server may need longer than the pod's
+            # start waits.
+            elif pod not in self._verified:
                 self._refused.add(pod)
                 self._pods_changed.set()
 

@@ -87,7 +87,7 @@ class Cluster(msgspec.Struct, frozen=True):
     resolved: Resolved = {}
     prefix: str = ""
     ip_families: str = "ipv4"
-    #: The addresses that, for a node, may belong to pods which it does not know.
+    #: The addresses that a node treats as possibly belonging to pods which it does not know.
     pod_ranges: tuple[Range, ...] = ()
     #: The addresses that nothing but a pod can have.
     only_pods: tuple[Range, ...] = ()
@@ -178,7 +178,8 @@ def _rolled_out(before: Iterable[Member], given: Iterable[ManifestPod]) -> tuple
     """
     members = {(each.pod.key, each.is_template): each for each in before}
     for each in given:
-        # skip owned templates: an export also has the ReplicaSets of a Deployment's old versions
+        # Skip templates that have an owner. An export of a cluster also has the ReplicaSets of a
+        # Deployment's old versions.
         if (each.has_network or each.host_network) and not (each.is_template and each.owner):
             member = Member(each.pod, each.node, each.host_network, each.is_template)
             members[each.pod.key, each.is_template] = member

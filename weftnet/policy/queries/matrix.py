@@ -160,7 +160,10 @@ class Reachability:
         return row
 
     def _singled_out(self, rule: Rule, direction: Direction) -> dict[int, Hashable]:
-        """Return the ends that a rule singles out, each with its ports that the rule names."""
+        """Return the ends that a rule treats differently from the others.
+
+        If an egress rule has named ports, each pod is mapped to its ports with those names.
+        """
         found = (at for peer in rule.peers or () for at in self._matching(peer))
         names = {each.name for each in rule.ports or () if isinstance(each, NamedPort)}
         if direction is Direction.INGRESS or not names:
@@ -243,7 +246,10 @@ class _TooManyChangesError(ConfigError):
 
 
 class _Unit(NamedTuple):
-    """One class of pods or addresses in a group, with an example end for each cluster state."""
+    """One class of pods or addresses in a group.
+
+    It has an example end for each *state*: the cluster as it is, or before and after a change.
+    """
 
     group: str
     ends: tuple[End | None, ...]

@@ -105,7 +105,9 @@ def parse_port(text: str) -> tuple[str, int | str]:
 
 
 def open_ports(rules: Rules, direction: Direction, own: End, other: End) -> tuple[Ports, Ports]:
-    """Return the ports that the policies of ``own`` allow, and those that pass given audit mode.
+    """Return the ports that the policies of ``own`` allow, and the ports that actually pass.
+
+    The second set also has the denied ports that audit mode lets through.
 
     Raises:
         ConfigError: the rules between these ends have too many different ports.

@@ -2,8 +2,8 @@
 
 In audit mode, a connection that policies deny is counted and logged, but not blocked. The cluster's
 setting is the default, and the label ``weft/policy`` on a namespace overrides it. The label alone
-cannot put the Admin tier into audit mode, because that tier must hold whatever the owners of a
-namespace do.
+cannot put the Admin tier of ClusterNetworkPolicies into audit mode, because the owners of a
+namespace must not be able to turn that tier off.
 """
 
 from __future__ import annotations

@@ -5,10 +5,11 @@ A ``nodes`` peer matches the addresses of the Nodes that it selects.
 By default, a pod can reach its own node whatever the policies say about addresses. Only a rule with
 a ``nodes`` peer can deny that, because the purpose of such rules is to isolate pods from hosts.
 
-A host has more addresses than its Node object lists, and the kubelet listens on all of them. So if
-a rule selects the pod's own Node, or has that Node's address under ``except``, the same applies to
-every address of that host. DNS is the exception: for port 53 only the actual address counts,
-because a node-local DNS cache listens on one of the unlisted addresses.
+A host has more addresses than its Node object lists, and the kubelet listens on all of them. So a
+rule that selects the pod's own Node matches every address of that host. A rule that has that
+Node's address under ``except`` matches none of them. DNS is the exception: for port 53 only the
+packet's destination address is compared, because a node-local DNS cache listens on one of the
+unlisted addresses.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ class _Node:
     #: The highest sequence numbers in its queries and in its responses, used to reject replays.
     queried: int = 0
     responded: int = 0
-    #: The number of the last denial that this node has fetched from it, or skipped.
+    #: The number of the other node's last denial that this node has fetched or skipped.
     number: int = 0
     asked_at: float = -math.inf
     waiting_since: float = math.inf

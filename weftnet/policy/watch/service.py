@@ -110,7 +110,11 @@ class ClusterWatch(UnicastOnly):
     # --- from the mesh (Gossiper) ----------------------------------------------------------------
 
     def on_unicast(self, source: PeerName, data: bytes, _now: float) -> None:
-        """Handle a query or response. Only drop a bad one, as the relaying peer is not to blame."""
+        """Handle a query or response.
+
+        A bad message is dropped without ending the connection, since the peer that relayed it is
+        not to blame.
+        """
         try:
             response = self._current().receive(data)
         except RemoteProtocolError as err:
