@@ -17,6 +17,7 @@ from tests.tree import METADATA, ROOT, tracked
 from weftnet.base.version import VERSION
 
 LOCK = (ROOT / "requirements.lock").read_text(encoding="utf-8")
+PAGES_WITH_VERSION = ("docs/start/install.md", "docs/operate/monitoring.md")
 
 
 def run(tree: Path, *argv: str, **environ: str) -> subprocess.CompletedProcess[str]:
@@ -28,7 +29,7 @@ def run(tree: Path, *argv: str, **environ: str) -> subprocess.CompletedProcess[s
 def tree(tmp_path: Path) -> Path:
     """Return a copy of the files that the scripts read."""
     names = ("tools", "CHANGELOG.md", "pyproject.toml", "*.lock", "*.yaml", "*/version.py")
-    for file in tracked(*names, "docs/start/install.md"):
+    for file in tracked(*names, *PAGES_WITH_VERSION):
         copy = tmp_path / file.relative_to(ROOT)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, copy)
@@ -63,6 +64,9 @@ def test_a_new_version_reaches_every_manifest(tree: Path) -> None:
     assert set(re.findall(r"localhost/weftnet:(\S+)", text)) == {"7.8.9rc1"}
     assert "\nversion: 7.8.9-rc1\nappVersion: 7.8.9rc1\n" in text
     assert 'VERSION: Final = "7.8.9rc1"' in (tree / "weftnet/base/version.py").read_text()
+    install, monitoring = ((tree / page).read_text() for page in PAGES_WITH_VERSION)
+    assert "`weft 7.8.9rc1+g" in install
+    assert "Version: 7.8.9rc1 " in monitoring
 
 
 @pytest.mark.parametrize("wrong", ["", "v1.2.3", "1.2", "1.2.3+local"])

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Set Weftnet's version, the Helm chart's version, and the image tag in every manifest: tools/version.sh NEW
+# Set Weftnet's version, the Helm chart's version, the image tags, and the manual's examples: tools/version.sh NEW
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh
@@ -10,6 +10,7 @@ new=${1:-}
 sed -i "s/^VERSION: Final = .*/VERSION: Final = \"$new\"/" weftnet/base/version.py
 sed -i "s|image: localhost/weftnet:.*|image: localhost/weftnet:$new|" deploy/*/*.yaml weftnet/lab/kubernetes/*.yaml
 sed -i -E "s|(localhost/weftnet:)[^ ]+|\\1$new|" docs/start/install.md
+sed -i -E "s/(\`weft |^ +Version: )${version//./\\.}([+ ])/\\1$new\\2/" docs/start/install.md docs/operate/monitoring.md
 semver=$(sed -E 's/\.?(dev|rc)/-\1/' <<<"$new") # Helm takes no other form
 sed -i -e "s/^version: .*/version: $semver/" -e "s/^appVersion: .*/appVersion: $new/" deploy/helm/weftnet/Chart.yaml
 say "$version is now $new"
