@@ -218,7 +218,7 @@ class Gateways:
         """Apply the packet filter's rules for the bridge's IPv4 addresses that ``routes`` lead to.
 
         IPv6 needs nothing here. An IPv6 address that the node added already has its rules. Any
-        other IPv6 address belongs to a routed network, which needs no masquerading.
+        other IPv6 address is assumed to belong to a routed network, and gets no rules.
         """
         wanted = {one.gateway for one in routes}
         for one in (await self._bridges.get(bridge)).addresses if wanted else ():

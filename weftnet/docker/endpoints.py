@@ -289,11 +289,12 @@ class Endpoints:
             is_first = not self._sandboxes.joined(path)
             if is_first and has_ipv4 and settings.multicast:
                 reply["StaticRoutes"] = [_MULTICAST]
-        # Give Docker the gateway, so that Docker adds the default route, except in two cases:
+        # Give Docker the gateway, so that Docker adds the default route, except in these cases:
         # - The container publishes ports. If it had a gateway, Docker would not connect it to
         #   docker_gwbridge, and might revoke the ports that it publishes on another bridge.
         # - The node itself has to configure the interface, and the namespace does not exist yet.
         #   When Docker later adds the default route, it would have no route to the gateway.
+        # - The container has no IPv4 address, and its network has no gateway of its own.
         if setup.hop is not None and not setup.bindings and (exists or not setup.placed):
             if record.addresses[-1].version == 6 and (has_ipv4 or setup.gateway):
                 reply["GatewayIPv6"] = str(self._plan.mapped(setup.hop))

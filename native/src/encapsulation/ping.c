@@ -117,8 +117,8 @@ void wn_ping_arrived(wn_datapath *dp, wn_frame *frame, uint32_t now_s)
     if (frame->len > QUOTED_KIND_AT && frame->data[PROTOCOL_AT] == IPPROTO_ICMP) {
         handle_icmp_error(dp, frame, now_s);
     } else if (!ping || memcmp(ping->to, own_name(dp), WN_NAME_LEN) != 0) {
-        /* The ping is malformed, or is for another peer. That happens because a peer without support for pings floods
-         * the pings that are addressed to it. */
+        /* The ping is malformed, or is for another peer. The latter happens because a peer without support for pings
+         * floods the pings that are addressed to it. */
         frame->deliver = 0;
         wn_count(dp, WN_C_DROP_PING, 1);
     } else if (ping->kind == WN_PING_REQUEST && (!mtu || frame->len <= mtu + WN_ETH_LEN)) {
