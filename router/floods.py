@@ -95,8 +95,8 @@ class Step(Enum):
 class Querier:
     """The schedule of multicast queries. It is stopped until :meth:`start` is called.
 
-    A *round* consists of two queries and then a *sweep*, which removes the memberships that no
-    listener has confirmed.
+    A *round* consists of two queries and then a *sweep*. The sweep removes a membership if its
+    listener has not responded, and has also left the group or disappeared from the FDB.
     """
 
     def __init__(self) -> None:

@@ -1,9 +1,10 @@
 """Builds the C data path's forwarding tables from the state that control sends. Sans-IO.
 
 The data path refers to peers by small indices. Each known peer has a *peer index*, and each
-neighbour also has a *forwarder index*, which selects the state for sending datagrams to it. An
-index never changes while its peer is known, because FDB entries and forwarders store it. A change
-of the state builds new tables, and swaps them in atomically.
+neighbour also has a *forwarder index*, which selects the state for sending datagrams to it. A peer
+keeps its peer index while it is known, and its forwarder index while it is a neighbour, because FDB
+entries and forwarders store these indices. A change of the state builds new tables, and swaps them
+in atomically.
 
 There are two states. The *desired* state is what control has sent. The *applied* state, by which
 frames are forwarded, is the desired state with these additions:
@@ -461,8 +462,8 @@ class PeerTable:
 
         Our own floods go over such a path, and so does unicast if there is no other route at all.
         A held route, or a route of last resort (over a silent connection), may lead through a dead
-        relay. In that case floods take both that route and the path, provided that the peer
-        suppresses the duplicates.
+        relay. In that case floods take both that route and the path, provided that both the peer
+        and the route's next hop suppress duplicates.
         """
         unrouted = self.pinned.keys() - state.connections.keys()
         unrouted -= {route.dst for route in self._desired.unicast if not route.last_resort}

@@ -24,7 +24,8 @@
 /* The interval on a link without frames. */
 #define IDLE_MS 30000u
 
-/* The margin on top of the round-trip time after which a response is overdue. */
+/* The margin for a late response. Retries begin after half the round-trip time plus this margin. The loss estimate
+ * (loss.c) waits for the whole round-trip time plus this margin. */
 #define OVERDUE_MS 200u
 /* The time without a response after which a link is silent. The shorter value applies to a suspected link, for which
  * another sign of a failure has been seen (WN_SIGN_SUSPECT). */

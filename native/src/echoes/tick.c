@@ -18,7 +18,8 @@
 #define MISSED_MS 2500u
 /* How long missing responses are excused after the peer has announced a pause. */
 #define PAUSE_MS 4000u
-/* A round-trip time is measured again if it differs from the median by a factor of two, plus this margin. */
+/* The round-trip time is measured again if the last sample and the median differ too much: half of the larger value
+ * exceeds the smaller value by more than this margin. */
 #define JITTER_US 250u
 
 /* A link is idle after this long without frames. */
@@ -33,8 +34,8 @@
 #define QUEUED_US 5000u
 /* Saturation is also assumed from this rate of frames on, because a policer or a short queue drops without a delay. */
 #define SATURATING_PER_S 1000u
-/* The estimate of the round-trip time without queuing (base_us) creeps up by this step, since the underlay's route may
- * become longer. */
+/* The estimate of the round-trip time without queuing (base_us) rises by this step with each sample, as long as the
+ * sleeve has no loss. The estimate must be able to rise, since the underlay's route may become longer. */
 #define BASE_CREEP_US 100u
 /* If a response takes this much longer than the median, one of the two hosts is assumed to have paused. */
 #define LATE_US 200000u

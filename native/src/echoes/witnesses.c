@@ -3,7 +3,7 @@
  * The loss may occur on the uplink of either end, or on the line between two sites. A detour would then have the same
  * loss, and more hops. To rule that out, each end measures its links to some other neighbours, called witnesses. In its
  * echo requests on the lossy link, it names its clean witnesses in turn: those that it reaches with little loss. Frames
- * leave the lossy link only if some witness is clean for both ends.
+ * leave the lossy link if some witness is clean for both ends. wn_witness_agrees has a weaker rule for a partial mesh.
  *
  * A witness is named by its tag, the last four bytes of its peer name. Every host chooses the neighbours with the
  * lowest tags, so in a full mesh all hosts have the same witnesses.

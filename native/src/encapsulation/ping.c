@@ -45,8 +45,8 @@ void wn_ping_captured(const wn_tables *tables, wn_frame *frame)
         frame->relay = 1;
 }
 
-/* Add a hop to a ping's trace. Both ends of a hop record it, because either end may be a legacy peer that does not. The
- * receiver's entry replaces the sender's. */
+/* Add a hop to a ping's trace. Both ends of a hop record it, because the other end may not support pings, and then
+ * records nothing. The receiver's entry replaces the sender's. */
 static void record_hop(wn_frame *frame, const uint8_t *from, const uint8_t *to, int flags)
 {
     struct wn_ping *ping = header_of(frame);

@@ -53,8 +53,8 @@ static bool may_be_duplicate(const resolver *r, const wn_frame *frame)
     return r->tables->overlaps && (!frame->here || r->now_ms < r->tables->peers[frame->src_peer].overlap_until_ms);
 }
 
-/* Resolve a frame that is addressed to us. It is flooded further, unless it is meant only for selected peers (a
- * directed frame), is a duplicate, or is for our bridge. */
+/* Resolve a frame that is addressed to us. The frame is flooded further if forwards_flood allows that, unless it is
+ * meant only for selected peers (a directed frame), is a duplicate, or is unicast for a MAC address on our bridge. */
 static void resolve(resolver *r, wn_frame *frame)
 {
     const wn_peer *source = &r->tables->peers[frame->src_peer];

@@ -17,8 +17,8 @@
  *     and our output matches its bytes. For input on which Weave Net would loop or crash, the result is WN_ERR_RANGE.
  *
  * For IPv6, the repeated headers include all extension headers before the fragment header. A fragment header is added
- * if the packet has none (RFC 8200 4.5). The RFC does not let routers fragment, so we do that only to packets for which
- * no ICMP error may be sent.
+ * if the packet has none (RFC 8200 4.5). The RFC does not let routers fragment. We fragment a packet anyway if no ICMP
+ * error may be sent for it, or if the path to a neighbour has an MTU below IPv6's minimum of 1280.
  *
  * Ethernet padding after the end of the packet is removed. Frames shorter than 60 bytes are padded again.
  *
