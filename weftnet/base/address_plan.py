@@ -120,7 +120,8 @@ class AddressPlan(msgspec.Struct, frozen=True):
         """Return the ring address of a mapped IPv6 address, or None for any other IPv6 address.
 
         An IPv4 address is returned unchanged. If the IPv6 address has a prefix length below 96,
-        such as /64, the result has the prefix length 0.
+        such as /64, the result has the prefix length 0. In a custom IPv6 subnet, the result instead
+        gets the prefix length of the network's IPv4 subnet.
         """
         if isinstance(address, IPv4Address):
             return address

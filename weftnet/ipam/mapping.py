@@ -139,11 +139,13 @@ class AddressMapping(msgspec.Struct, frozen=True):
     default_subnet: IPv4Network = _EVERYWHERE
 
     def serves(self, ring_address: IPv4Address) -> bool:
-        """Return whether an address is in the allocation range or in a known custom subnet."""
+        """Return whether an address is in the range, or in a custom subnet of this host."""
         return ring_address in self.universe or self.plan.custom.slot_of(ring_address) is not None
 
     def ring_address(self, address: Interface) -> IPv4Interface | None:
         """Return the IPv4 form of an address; None for an IPv6 address that is not a mapped one.
+
+        The result is also None for a mapped address whose IPv4 form :meth:`serves` rejects.
 
         If the subnet of a mapped address is wider than the range, as a /64 is, the result gets the
         prefix length of the default subnet. Outside the default subnet it gets that of the range.

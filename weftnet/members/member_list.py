@@ -181,7 +181,10 @@ class MemberList:
         return key in self.revocations or key in self.left
 
     def ids(self, *, extra: bool = False) -> list[bytes]:
-        """List the IDs of the records by present admins, or with ``extra`` of the extra records."""
+        """List the IDs of the admissions and revocations by present admins.
+
+        With ``extra``, list the IDs of all other records instead.
+        """
         return [ident for ident in self._records if (ident in self._extra) is extra]
 
     def has_record(self, ident: bytes) -> bool:

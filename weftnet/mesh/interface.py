@@ -223,7 +223,10 @@ class Mesh:
         self._core.dialer.met_before = dict(peers)
 
     def count_other_configured_peers(self) -> int:
-        """Count the configured peers other than this node itself. An inviter counts as one."""
+        """Count the configured peers other than this node itself.
+
+        If this host joined by a token, the result is at least 1, for its inviter.
+        """
         dialer = self._core.dialer
 
         def may_be_another(addr: str) -> bool:
@@ -348,7 +351,7 @@ class Mesh:
 
     @property
     def unicasts_lost(self) -> int:
-        """The number of gossip unicasts, sent or relayed, for which this node had no route."""
+        """The number of gossip unicasts, sent or relayed, that had no loop-free route."""
         return self._core.gossip.unicasts_lost
 
     @property

@@ -131,8 +131,9 @@ class OutgoingConnections:
     def note_silence(self, connection: Connection, now: float) -> bool:
         """Record that a connection loses its datagrams; return True to try the other family now.
 
-        The result is True only once for each address. After that, the overlay's own time-out ends
-        each connection, and the families take turns.
+        The result is True only once for each IP address, until datagrams reach that address again.
+        In the meantime, the overlay's own time-out ends each connection, and the families take
+        turns.
         """
         dialer = self._dialer
         record = connection.peer and dialer.records.get(connection.peer.name)

@@ -5,7 +5,8 @@ times out. So a burst of allocations does not fragment the ring. A requesting pe
 of our free addresses. Its requests are also rate-limited, because a peer that requests in a loop
 would otherwise take all of our space.
 
-A peer is *lost* if it is unreachable, or has not responded to a request within ``SILENT_S``.
+A peer is *lost* if it is unreachable, or has not responded within ``SILENT_S`` to a request for
+addresses of an isolated network.
 
 Ref: docs/protocol/addresses.md#donation, docs/protocol/addresses.md#denials.
 """

@@ -293,7 +293,8 @@ class Lifecycle:
             return
         heir = context.peers.heir(state.ring.heir, self._heirs)
         if heir:
-            # Never choose this heir again: if it hands the ranges back, it has left too.
+            # Do not choose this heir again during this departure: if it hands the ranges back, it
+            # has left too.
             self._heirs.add(heir)
             state.hand_over(heir, now)
             context.out.broadcast(owned)

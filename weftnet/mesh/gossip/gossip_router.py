@@ -47,7 +47,8 @@ ROUND_MAX_S: Final = 2.0
 _MESSAGES_MAX: Final = 4096
 
 SURROGATES_MAX: Final = 64
-#: A neighbour with at most this number of connections is a *leaf*, and gets every topology update.
+#: A neighbour is a *leaf* if it has at most this number of connections, and fewer than half as many
+#: as this node. This node sends a leaf every topology update that the leaf may lack.
 LEAF_CONNECTIONS_MAX: Final = 8
 #: Average limit of the bytes that a :class:`WholeGossiper` sends in one round of periodic gossip.
 ROUND_BYTES: Final = 256_000
