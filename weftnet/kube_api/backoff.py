@@ -1,6 +1,6 @@
 """This module paces a client's retries while the API server is unreachable, fails or throttles.
 
-All requests of a process share one back-off, so that an outage does not multiply the retries.
+All requests of one client share one back-off, so that an outage does not multiply the retries.
 """
 
 from __future__ import annotations

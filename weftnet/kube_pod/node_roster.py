@@ -159,8 +159,8 @@ class NodeRoster:
             return
         if self.has_locked_node:
             self.lock = Lock.LOCKED
-        # Nodes of release 0.4 do not show whether they are locked. If no other Nodes have keys,
-        # this node's lock stays unchanged.
+        # Nodes of release 0.4 do not show whether they are locked. If all Nodes with keys are of
+        # that release, this node's lock stays unchanged.
         elif self._locks or (keyless_nodes and not self.sources(outside=False)):
             self.lock = Lock.UNLOCKED
 

@@ -207,9 +207,10 @@ class MeshLinks:
         return True
 
     def passwords_changed(self) -> None:
-        """Make each connection's :class:`PathGrant` again, with the node's present passwords.
+        """Make each connection's :class:`PathGrant` again after a change of the passwords.
 
-        A connection may outlive the password with which it began.
+        A connection may outlive the password with which it began. The new grant uses the newest
+        password that the connection's peer has proved.
         """
         for link in self._links.values():
             link.grant = self._grant(link)

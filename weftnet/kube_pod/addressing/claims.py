@@ -37,7 +37,8 @@ _BLOCKS_MAX: Final = 64
 
 #: For this long after its pod has gone, a fixed address is refused even to a pod that names it.
 EXCLUSIVE_S: Final = 60.0
-#: For this long after its pod has gone, a fixed address is not given to a pod that names a subnet.
+#: For this long after its pod has gone, a fixed address goes to no other pod unless that pod
+#: asks for the address.
 RESERVED_S: Final = 3600
 #: Maximum number of vacant fixed addresses in one namespace, because no Kubernetes quota applies.
 VACANT_MAX: Final = 256
