@@ -23,9 +23,9 @@ from weftnet.linux.settings.ipv6 import ipv6_problem, setting_name
 from weftnet.linux.settings.sysctl import NET, read
 
 _PROC: Final = Path("/proc/thread-self/net")
-#: Two files for each family's neighbour table. The first has the counters for the whole machine,
-#: but exists only in the initial network namespace. The second is the fallback, and lists the
-#: neighbours of this namespace only.
+#: The files that show the size of each family's neighbour table. The first has the counters for the
+#: whole machine, but exists only in the initial network namespace. The second is a fallback that
+#: lists the neighbours of this namespace only. IPv6 has no such fallback.
 _NEIGHBOURS: Final = {"ipv4": ("stat/arp_cache", "arp"), "ipv6": ("stat/ndisc_cache", "")}
 _CONNECTIONS: Final = "netfilter/nf_conntrack"
 #: Fraction of the limit above which a table is too small.

@@ -141,7 +141,7 @@ class Hook(msgspec.Struct, frozen=True):
 
 
 def add_clsact(index: int, name: str) -> Request:
-    """Request a clsact qdisc. While it is being added, the interface drops outgoing packets."""
+    """Request a clsact qdisc. If the interface is up, it briefly drops outgoing packets."""
     return _clsact(uapi.RTM_NEWQDISC, index, name, rt.MAKE)
 
 

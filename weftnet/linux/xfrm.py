@@ -136,8 +136,8 @@ class Ipsec:
         """Add an association, and wipe ``key``, which holds 32 bytes of key and 4 bytes of salt.
 
         Raises:
-            NetlinkError: the kernel refused. EEXIST means that the receiving host already has an
-                association with this SPI.
+            NetlinkError: the kernel refused. EEXIST means that this kernel already has an
+                association with the same destination address and SPI.
         """
         algorithm = struct.pack("=64sII", _ALGORITHM, len(key) * 8, _ICV_BITS)
         aead = bytearray(algorithm) + key

@@ -576,10 +576,11 @@ class PolicyService:
     # --- other tasks -----------------------------------------------------------------------------
 
     async def _apply_request(self, addresses: list[str]) -> None:
-        """Apply a node's announcement of new pods, before this node confirms the announcement.
+        """Apply what other nodes have announced, before this node confirms their requests.
 
-        Only nodes of earlier releases ask for this. They neither withdraw a freed address nor delay
-        its reuse, so the address's conntrack entries must be deleted now.
+        A node may ask for the confirmation of its Node's record, and then names no address. Nodes
+        of earlier releases name the ``addresses`` of their new pods. They neither withdraw a freed
+        address nor delay its reuse, so the conntrack entries of these addresses are deleted now.
         """
         if self._may_filter:
             await self.next_round()

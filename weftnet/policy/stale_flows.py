@@ -180,8 +180,8 @@ class CleanAddresses:
         while True:
             await self._changed.wait()
             if self._scanned == self._owned:
-                # Wait until the entries of freed addresses are deleted. Until then, traffic from
-                # other hosts may still add entries.
+                # Wait for the next batch, which deletes the entries of freed addresses. Such an
+                # address is then clean, unless other hosts keep sending to it.
                 await anyio.sleep(BATCH_S + 1)
             self._changed.clear()
             owned, settled = self._owned, anyio.current_time() - BATCH_S

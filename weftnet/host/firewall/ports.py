@@ -53,8 +53,9 @@ class Published(msgspec.Struct, frozen=True):
 
     A ``host_ip`` of None means all addresses of the host in the family of ``address``.
     ``keeps_source`` is true if the container's default route leads through this host, so that it
-    can reply to a client's own address. ``is_guarded`` is true if the default policy of the
-    operator's forward chains must apply to the port, as it does to ports on Docker's own bridges.
+    can reply to a client's own address. ``is_guarded`` is true if the default of the operator's
+    forward chains (their policy, or an unconditional drop) must apply to the port, as it does to
+    ports on Docker's own bridges.
     """
 
     protocol: str

@@ -9,8 +9,9 @@ packets, and at ``weft reset``. While a chain is open, the node's own table drop
 packets to the overlay that the chain would have dropped
 (:attr:`~weftnet.host.firewall.ruleset.HostRules.strict`).
 
-The node also opens the forward chains of ebtables and of the nftables family ``bridge``. It never
-overrides a chain at another hook, or an explicit deny rule. It only reports these, with a remedy.
+The node also opens the forward chains of ebtables and of the nftables family ``bridge``. It does
+not open their chains at other hooks, and it overrides no explicit deny rule. It only reports such
+chains and rules, with a remedy.
 
 Reading a legacy table would create it, so the node reads only the tables that exist. An nftables
 table may be owned by one program, and no other program can then change it. The node must ask the

@@ -33,8 +33,8 @@ def refuse_advertisements(link: Link) -> list[str]:
     if not name.isascii():  # The real name may not be UTF-8, and was then decoded with losses.
         with suppress(OSError):
             name = socket.if_indextoname(link.index)
-    # For IPv4, the kernel also consults the setting for "all" unless the host forwards. A node's
-    # host must forward anyway, so the interface's setting is enough.
+    # On a host that does not forward, the kernel would still accept IPv4 redirects if the setting
+    # for "all" is on. A node's host must forward anyway, so the interface's setting is enough.
     sysctl.ensure(sysctl.NET / "ipv4/conf" / name / "accept_redirects", "0")
     ipv6 = sysctl.NET / "ipv6/conf" / name
     changed = [key for key in _SETTINGS if sysctl.ensure(ipv6 / key, "0")]

@@ -20,6 +20,8 @@ The bridge table blocks the traffic on the Ethernet segment that the inet table 
   peer. Neighbour discovery and MLD are exempt. Unlike ARP, these two also traverse the inet table,
   where they need an accept rule because conntrack does not track them.
 
+A pod whose policies are all in audit mode is exempt from these restrictions.
+
 The rules, sets and maps of a family exist only while a selected pod has an address in that family.
 Both tables keep working when no Weftnet process runs.
 """

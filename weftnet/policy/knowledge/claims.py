@@ -117,7 +117,12 @@ class ClaimStore:
         return True
 
     def persistent(self, pod: KnownPod) -> dict[str, bool]:
-        """Like :meth:`of_pod`, but return only the claims that the API does not reflect yet."""
+        """Like :meth:`of_pod`, but return only the claims that the API cannot replace yet.
+
+        If the API shows no address that the pod still has, these are all of the pod's claims.
+        Otherwise they are the claims about those addresses in the API that were withdrawn, even if
+        the pod has announced them again since.
+        """
         claims, shown = dict(self._claims_of(pod)), pod.pod.addresses
         left = {at for at, each in claims.items() if not (each.has or each.is_guess)}
         is_outdated = left.issuperset(shown)

@@ -39,7 +39,8 @@ from weftnet.policy.rules.model import (
 
 #: Maximum number of scopes. Each takes a connection, and a node may run pods of 110 namespaces.
 SCOPES_MAX: Final = 128
-#: If a selector of pod labels spans more namespaces than this, one watch by label replaces theirs.
+#: If a selector requires a pod label and spans more namespaces than this, one watch by label
+#: replaces the watches of those namespaces.
 _NAMESPACES_MAX: Final = 3
 #: Maximum number of namespaces that one call tests against selectors, since other tasks cannot
 #: run meanwhile.
