@@ -241,7 +241,8 @@ class WeaveNet:
     def _served(self, call: Call, netns: Netns, networks: Iterable[Network]) -> list[Network]:
         """Return the first network of each IP family.
 
-        If the container is attached already, leave out the families in which it has no address.
+        If the interface already exists in ``netns``, leave out the families in which it has no
+        address, because a running container gets no new family.
         """
         first: dict[int, Network] = {}
         for network in networks:

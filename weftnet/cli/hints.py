@@ -17,8 +17,8 @@ from weftnet.base.node_container import in_container
 
 #: An argument that is meant as an address, valid or not, rather than as a container.
 ADDRESS: Final = re.compile(r".*:.*|[0-9]+(\.[0-9]+){3}(/.*)?|[0-9]+(\.[0-9]+)+/.*")
-#: Matches a token, or a piece of one, in upper or lower case. A piece that is too short to match is
-#: harmless, because a token's secret begins only at the 60th character.
+#: Matches a token, or a piece of one, in upper or lower case. If a token is cut off too early to
+#: match, the remaining text is harmless, because the secret begins only at the 60th character.
 _TOKEN: Final = re.compile(
     r"""
     weft1 (?: [a-z2-7]{20} | [h-z2-7][aeimquy4][ab][a-z2-7]{10} ) [a-z0-9]*  # length, flags, key

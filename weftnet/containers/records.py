@@ -205,7 +205,8 @@ def _route(text: str) -> Route:
 def is_of_docker_driver(record: Attachment) -> bool:
     """Return whether an attachment is an endpoint of Docker.
 
-    The check uses the prefix "docker:". A CNI network cannot have it, since its name has no colon.
+    An endpoint's ``network`` begins with "docker:". The function only checks for a colon, because
+    the name of a CNI network cannot contain one.
     """
     return ":" in record.network
 

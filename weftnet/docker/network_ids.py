@@ -347,8 +347,9 @@ class Networks:
     async def acquire_subnet(self, subnet: ip.Network) -> None:
         """Acquire the networks for which the user has given this subnet.
 
-        Several networks may share a subnet of the allocation range. A refusal is ignored in that
-        case, and reported when Docker creates an endpoint on the refused network.
+        If the subnet is in the allocation range, a refusal is ignored here, because several
+        networks may share such a subnet. The refusal is reported when Docker creates an endpoint on
+        the refused network. For a custom subnet, this method raises the error.
         """
         is_own = is_custom(subnet, self._addresses)
         text = str(subnet if is_own else ring_subnet_of(subnet, self._addresses))

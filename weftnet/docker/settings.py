@@ -1,8 +1,8 @@
 """Reads and checks the settings of a Docker network.
 
-The driver ignores no setting silently: it either honours the setting, or refuses it with a message
-that names it. For the terms *placeholder*, *token* and *custom subnet*, see
-:mod:`weftnet.docker.subnets`.
+The driver either honours a setting, or refuses it with a message that names it. The option that
+names a bridge is an exception: the driver accepts it and ignores it. For the terms *placeholder*,
+*token* and *custom subnet*, see :mod:`weftnet.docker.subnets`.
 
 Ref: docs/reference/runtimes.md#docker-options.
 """

@@ -280,8 +280,8 @@ class EngineSync:
     async def _depth(self, found: Description, networks: set[str], limit: int = _DEPTH_MAX) -> int:
         """Return a container's position in the start order; 0 if it needs none of ``networks``.
 
-        A container on one of the networks has depth 1. A container that shares a namespace of
-        another container has at least that container's depth plus one.
+        A container on one of the networks has depth 1. If a container shares a namespace of
+        another container whose depth is not 0, its own depth is at least that depth plus one.
         """
         depth, config = 0 if networks.isdisjoint(found.networks) else 1, found.host_config
         for mode in (config.network_mode, config.pid_mode, config.ipc_mode) if limit > 1 else ():

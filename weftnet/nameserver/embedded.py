@@ -287,7 +287,8 @@ class PodmansResolver(_RuntimeResolver):
     async def _find_server(self) -> str | None:
         """Return an address of aardvark-dns, or None.
 
-        Any of its addresses will do, because each serves the names of all of podman's bridges.
+        Any of its addresses will do, because each serves the names on all of the podman bridges
+        that the container is on.
         """
         if self._server is None and anyio.current_time() >= self._retry_at:
             query = dns.message.make_query(f"_.{PODMAN_DOMAIN}", "A").to_wire()

@@ -37,7 +37,8 @@ app = typer.Typer()
 
 _DECLARED: Final = declared(LaunchOptions)
 _FIELDS: Final = {each.name: field for field, each in _DECLARED.items() if each.name != POSITIONAL}
-#: The options of ``weft launch`` that ``weft set`` refuses, because they are not stored settings.
+#: The options of ``weft launch`` that ``weft set`` refuses, because they are not settings of the
+#: host's own node.
 _REFUSED: Final = (ONCE - {"no_password"}) | {
     *("standby", "password", "version", "print_peer_name", "kubernetes", "control_socket")
 }

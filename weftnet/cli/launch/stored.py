@@ -178,8 +178,8 @@ class Launch:
         """Return the settings of ``weft launch``. A launch without options uses the stored ones."""
         keeps = typed_in(context) <= _KEEPING
         gone = [*(PASSWORDS if options.no_password else ()), *["peers"] * options.resume]
-        # A variable of the caller, such as WEAVE_MTU, changes only its own option. The other stored
-        # options are kept.
+        # A variable of the caller, such as WEAVE_MTU, changes only its own option. Unlike an option
+        # on the command line, it does not cause the other stored options to be dropped.
         changes: Words = {field: [] for field in gone} | given(options, typed_in(context))
         launch = cls(stored, changes, keeps=keeps, no_password=options.no_password)
         launch._is_launch = True
