@@ -115,7 +115,7 @@ _HOST = {
             at_first=HARMLESS,
         ),
     ),
-    "the node starts slowly, after a long absence, or without the options for range and port": (
+    "the node starts slowly, or after a long absence, or without its range and port options": (
         Fault("slow-start", host.slow_start, HARMLESS),
         Fault("long-absence", host.long_absence, HARMLESS),
         Fault("options-left-out", host.options_left_out, HARMLESS, on_first_host=True, daily=False),
