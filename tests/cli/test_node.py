@@ -161,6 +161,13 @@ def test_an_unknown_endpoint(served: Served) -> None:
     assert caught.value.exit_code == 4
 
 
+@pytest.mark.parametrize(("words", "exit_code"), [("dns-lookup web", 4), ("status dns", 1)])
+def test_a_command_for_dns_says_why_a_node_may_have_none(served, words, exit_code):
+    done = weft(*words.split(), *_at(served))
+    assert done.returncode == exit_code
+    assert "a node serves no DNS if it runs with --no-dns" in done.stderr
+
+
 def test_report(served: Served) -> None:
     raw = weft("report", "--json", *_at(served))
     assert json.loads(raw.stdout)["Router"]["Name"] == "ce:01:00:00:00:01"

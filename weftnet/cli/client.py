@@ -41,6 +41,8 @@ TIMEOUT_S: Final = 10.0
 #: Timeout of a request that changes the node, which may have to resolve many host names.
 _CALL_TIMEOUT_S: Final = 60.0
 _RETRY_S: Final = 0.5
+#: The beginnings of the paths that exist only while the node serves DNS.
+_DNS_PATHS: Final = ("/dns-", "/domain", "/name", "/status/dns")
 
 #: The fields of a query string or a form.
 Fields = Sequence[tuple[str, str]]
@@ -219,6 +221,8 @@ def check(response: HttpResponse) -> HttpResponse:
     message = "; ".join(line for line in response.text.splitlines() if line.strip())
     if response.status == HTTPStatus.NOT_FOUND:
         message = f"the node has no endpoint {response.path}: {message}".removesuffix(": ")
+        if response.path.startswith(_DNS_PATHS):
+            message += "; a node serves no DNS if it runs with --no-dns, with --static or in a pod"
     raise ApiError(message or f"the node returned HTTP status {response.status}", response.status)
 
 

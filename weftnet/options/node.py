@@ -683,8 +683,8 @@ class LaunchOptions(RouterOptions, ControlOptions):
     join_file: Path | None = _common(
         "--join-file",
         None,
-        "Join by the token in this file. A token with several uses needs this option, because "
-        "every local user can read a command line.",
+        "Join by the token in this file. Give a token with several uses by this option or by "
+        "'--join -', because every local user can read a command line.",
         metavar="FILE",
     )
     password: str | None = _internal(
