@@ -108,8 +108,11 @@ class Control(abc.ABC):
         report: RouterReport | None = None
         with contextlib.suppress(RouterUnavailableError):
             report = await self.link.request_report(macs_max)
+        # Read what has to agree with the router's report first, since the subsystems may take time.
+        core, membership = self.link.core, self.membership(report)
+        router_pid, ready = core.router_pid, core.ready
+        snapshot, path_mtus = core.snapshot, core.path_mtus
         views = await self.subsystem_views()
-        core = self.link.core
         log_failure = {LOG_TASK: problem} if (problem := log_problem()) else {}
         now_s = time.time()
         exits = self.restarts.recent(now_s)
@@ -117,11 +120,11 @@ class Control(abc.ABC):
             version=VERSION,
             port=self.options.port,
             control_pid=os.getpid(),
-            router_pid=core.router_pid,
-            membership=self.membership(report),
-            snapshot=core.snapshot,
-            ready=core.ready,
-            path_mtus=core.path_mtus,
+            router_pid=router_pid,
+            membership=membership,
+            snapshot=snapshot,
+            ready=ready,
+            path_mtus=path_mtus,
             report=report,
             now_s=now_s,
             remedies=self.remedies,
