@@ -3,10 +3,10 @@
  * The coalesced super-frames are segmented again. That must give the same frames as the run without coalescing, in the
  * same order within each flow. A frame with a wrong checksum must not come out with a correct one.
  *
- * If the bridge has a small MTU, no longer IP packet may come out. The two runs are not compared in that case, since
- * the frames may have been fragmented.
+ * If the bridge has a small MTU, no IP packet that exceeds this MTU may come out. The two runs are not compared in that
+ * case, since the frames may have been fragmented.
  *
- * Input: MTUs (1) | operations; see add_record() */
+ * Input: one byte that selects the MTUs, followed by operations; see add_record(). */
 #include "packets/bytes.h"
 #include "base/datapath.h"
 #include "node.h"

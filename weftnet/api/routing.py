@@ -40,8 +40,8 @@ FIELDS_MAX: Final = 1000
 
 Endpoint = Callable[[Request], Awaitable[Response]]
 
-#: The column of :data:`_STATUSES` for an endpoint, by the first segment of its path. The default
-#: is column 0.
+#: The HTTP status of an error depends on the endpoint, so the table :data:`_STATUSES` below has
+#: three columns. This maps the first segment of an endpoint's path to its column; the default is 0.
 _COLUMNS: Final = {"attach": 1, "audit": 1, "expose": 2}
 
 

@@ -63,7 +63,10 @@ class PeerKinds:
 
     @cached_property
     def old(self) -> frozenset[PeerName]:
-        """The reachable Nodes without the feature WITHDRAWALS, and peers of unknown features."""
+        """The reachable Nodes that lack the feature WITHDRAWALS, and peers of unknown features.
+
+        A Node without that feature does not understand gossip that a pod has released its address.
+        """
         peers, infos = self._mesh.peers, self._mesh.peer_infos().items()
         others = (
             name for name, each in infos if Feature.WITHDRAWALS in each.features or not each.node
@@ -122,7 +125,8 @@ class RangeTracker:
         #: The owner of each token (first address of a part) of the ring, at the last update.
         self._tokens: dict[int, int] = {}
         self._own: NodeRecord | None = None
-        #: This host's non-pod addresses that peers need not confirm any more.
+        #: This host's non-pod addresses for which :meth:`announce` need not ask the peers to
+        #: confirm that they have applied our record.
         self._confirmed: set[int] | None = None
         self._is_settled = False
         self._publishing = Reconciler(
@@ -140,7 +144,10 @@ class RangeTracker:
             ipam.committed.connect(self._on_ipam)
 
     async def run(self) -> None:
-        """Follow this host and the others until cancelled; call :meth:`update` before."""
+        """Keep this host's record and the enforcement's pod ranges up to date, until cancelled.
+
+        Call :meth:`update` first.
+        """
         self._kube.node_cache.follow(lambda *_: self._updates.request())
         self._policy.own.changed.connect(self._publishing.request)
         async with anyio.create_task_group() as tasks:
@@ -189,7 +196,7 @@ class RangeTracker:
         self._publish()
 
     def _publish(self, request: int = 0) -> None:
-        """Publish this host's record, once its pods are known and the host has its address."""
+        """Publish this host's record, once its pods are known and it has its overlay address."""
         exposed = [str(each.address.ip) for each in self._host.exposed]
         if self._ipam is None or not (exposed or self._kube.serves):
             return
@@ -239,7 +246,11 @@ class RangeTracker:
         return [(entry.peer, (start, end - 1)) for entry, (start, end) in pieces if start < end]
 
     def _records(self, owners: set[int]) -> dict[int, NodeRecord]:
-        """Return the peers' records. An owner that is down or starting keeps its last one."""
+        """Return the peers' records.
+
+        ``owners`` are the peers that own a part of the ring. If such a peer is down or starting,
+        its last record is kept.
+        """
         before = self._policy.ranges.records
         records = {peer: each for peer, each in before.items() if peer in owners}
         for name in self._mesh.legacy_peers():

@@ -11,9 +11,9 @@ so no connection may depend on them:
   upgrades one connection at a time.
 
 A revoked host stops dialling an address if that address has refused it, and if its own list also
-says that it is revoked. Both conditions are needed. So neither one peer's refusal nor a record that
-only this host has can cut it off from the other peers. A change of the list, ``weft connect`` and a
-restart each allow another attempt.
+says that it is revoked. Both conditions are needed. So a refusal by a single peer cannot cut the
+host off from the other peers, and nor can a revocation that only the host's own list contains. A
+change of the list, ``weft connect`` and a restart each allow another attempt.
 
 Ref: docs/protocol/members.md#versions.
 """
@@ -36,7 +36,8 @@ from weftnet.mesh.options import MeshOptions
 UPGRADE_INTERVAL_S: Final = 0.2
 #: The first and the longest pause after a failed upgrade. Each pause is twice the previous one.
 RETRY_S: Final = 1.0, 60.0
-#: The close reasons of a connection that the peer has refused, with and without host keys.
+#: The close reasons of a connection that the peer has refused. The first occurs on a connection
+#: with host keys, and the second on a connection without them.
 _REFUSALS: Final = (CloseReason.NOT_A_MEMBER, CloseReason.CLOSED_BY_PEER)
 
 

@@ -15,10 +15,11 @@ The channel differs from Weave Net's in these points:
   that Weave Net and earlier releases would reject their messages.
 - Entries of an unknown router are kept for a minute, since they may arrive before the topology
   update that announces the router.
-- The names of a router that has left stay for ten seconds, because its containers are still
-  reachable while its control process restarts. The names of a router that timed out are removed at
-  once. In both cases the names stay for as long as a direct path to the router works. That is a UDP
-  path that forwards frames without a connection of the mesh.
+- The names of a router that has left stay for ten seconds. A router also leaves the mesh when its
+  control process restarts, and its containers are still reachable during that restart. The names
+  of a router that timed out are removed at once. In both cases the names stay for as long as a
+  direct path to the router works. That is a UDP path that forwards frames without a connection of
+  the mesh.
 
 Ref: docs/protocol/dns.md#relaying-messages; docs/protocol/mesh.md#gossip.
 """
@@ -184,7 +185,11 @@ class NameChannel:
 
     @property
     def is_settled(self) -> bool:
-        """False while names wait to expire or merge. Call :meth:`topology_changed` until True."""
+        """False while the names of a departed router, or of a router not yet known, are kept.
+
+        The former wait to expire, and the latter to be merged. Call :meth:`topology_changed` until
+        this property is True.
+        """
         return not (self._departures.leaving or self._early)
 
     def fell_silent(self, peer: PeerName) -> None:

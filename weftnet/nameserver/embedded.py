@@ -197,7 +197,7 @@ class DockersResolver(_RuntimeResolver):
     """A client of Docker's embedded resolver.
 
     The event ``described`` is set once Docker's description of the container has arrived. Only then
-    does the responder's scope have all of the container's networks.
+    is the responder's ``scope``, its list of the container's networks, complete.
     """
 
     def __init__(
@@ -208,7 +208,11 @@ class DockersResolver(_RuntimeResolver):
         responder.is_paused = not described.is_set()
 
     async def forward(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:
-        """Respond with the addresses on the first network that has the name; else ask Docker."""
+        """Respond with the addresses of the queried name, or else pass the query to Docker.
+
+        The container's networks are searched in Docker's order. The first network that has the
+        name provides the addresses.
+        """
         responder = self.responder
         if responder.is_paused:
             if not self.share.take(client):
@@ -261,7 +265,10 @@ class PodmansResolver(_RuntimeResolver):
         self._pause_s = 0.05
 
     async def forward(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:  # noqa: ARG002
-        """Return the addresses on all of the container's networks, or else a forwarded response."""
+        """Respond with the addresses that the queried name has on all of the container's networks.
+
+        If the overlay does not have the name, forward the query and return the response.
+        """
         server, scope = await self._find_server(), self.responder.scope
         name = name_of(query)
         bare = name.removesuffix(f".{PODMAN_DOMAIN}")

@@ -1,8 +1,9 @@
 """Parses and edits ``weft.env``, the file with a node's options and variables. Sans-IO.
 
-The syntax is that of systemd's ``EnvironmentFile=``. A line that systemd reads as its author
-intended keeps systemd's meaning. This parser also understands what people often write and systemd
-misreads: ``export``, a byte order mark, a trailing comment, and a backslash before CR LF.
+The syntax is that of systemd's ``EnvironmentFile=``. If systemd reads a line in the way that the
+user meant it, this parser reads it in the same way. The parser also understands what people often
+write and systemd misreads: ``export``, a byte order mark, a trailing comment, and a backslash
+before CR LF.
 
 A mistake that would make the node lose its options or its password is an error. Any other line
 without effect causes a warning. No message quotes a value, because the value may be a password.
@@ -39,8 +40,9 @@ _GUESSES: Final = {
 
 _MARK: Final = "\ufeff"
 _QUOTED: Final = r""" '[^']*' | "(?:\\.|[^"\\])*" """
-#: One statement: an assignment, or any other line. Quotes are removed only up to the first unquoted
-#: character of a value. Later quotes stay, and only keep a "#" from starting a comment.
+#: One statement: an assignment, or any other line. Only the quoted parts at the start of a value
+#: lose their quotes, so ``A="x"y"z"`` has the value ``xy"z"``. The later quotes stay in the value,
+#: and only keep a "#" from starting a comment.
 _STATEMENT: Final = re.compile(
     rf"""
     (?P<lead> [ \t{_MARK}]*+ (?:export[ \t]+)? )
@@ -109,6 +111,7 @@ class EnvFile:
     def misread(self) -> dict[str, str]:
         """Return the node's variables that systemd may have dropped, or read differently."""
         # After a byte order mark, systemd mistakes even a comment for the start of an assignment.
+        # So if the file has such a mark, treat all of the node's variables as possibly misread.
         return {
             name: each.value
             for name, each in self._assigned.items()

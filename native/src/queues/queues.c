@@ -1,6 +1,9 @@
 /* queues.c - the flow queues, which implement FQ-CoDel (RFC 8290): a queue for each flow, with a fair share and CoDel.
  *
- * queues.h defines the terms run, job and link. Parallel workers and super-frames need these deviations from the RFC:
+ * A run is a series of consecutive frames of one flow, which are queued as a unit. A job consists of the runs that a
+ * worker takes and forwards at once. A link is the TCP stream or the per-peer sockets of one neighbour.
+ *
+ * Parallel workers and super-frames need these deviations from the RFC:
  *
  *   - A flow is in only one job at a time. So different flows are forwarded in parallel, and each flow stays in order.
  *   - The quantum of a bulk flow is a whole job. Its receiver thus gets several super-frames at once, and wakes up and
@@ -175,7 +178,7 @@ static void shorten(wn_queues *queues, wn_flow_queue *flow, bool keep_started)
 }
 
 /* Shorten all queues that are more than half as long as the longest. Return false if that freed nothing. The search
- * visits every queue, so one call has to free many bytes. */
+ * visits every queue, so each call frees many bytes in order to amortise that cost. */
 static bool make_room(wn_queues *queues, bool keep_started)
 {
     const size_t before = queues->bytes;
@@ -375,8 +378,8 @@ wn_run *wn_queues_take(wn_queues *queues, uint64_t now_ns)
 {
     job taken = {.end = &taken.runs};
     queues->is_interactive = now_ns < queues->interactive_until_ns;
-    /* Light and bulk flows get alternate jobs. New flows begin as light, so a steady supply of new flows could
-     * otherwise starve the bulk flows. */
+    /* Light and bulk flows get alternate jobs. A new flow is light if its first run costs more than SPARSE_BYTES, so a
+     * steady supply of new flows could otherwise starve the bulk flows. */
     while (!taken.runs && (wn_queues_have_sparse(queues) || wn_queues_have_bulk(queues))) {
         if (!wn_queues_have_sparse(queues))
             queues->was_light = queues->lists[WN_LIGHT].head && !(queues->was_light && queues->lists[WN_BULK].head);

@@ -35,7 +35,10 @@ def mesh_options(
     offered[Feature.TRUSTED] = "true" if trusted_subnets else ""
     chosen = {field: getattr(settings, field) for field in declared(MeshSettings)}
     chosen["conn_limit"] = min(settings.conn_limit or budget.peers, budget.peers)
-    if settings.no_direct_paths:  # Without direct paths, a thin mesh would relay most frames.
+    # In a thin mesh, each node connects to only a few peers, and reaches the rest by direct paths
+    # (UDP paths between unconnected peers). Without direct paths it would relay most frames, so
+    # use a full mesh. The limit 0 means that the mesh never becomes thin.
+    if settings.no_direct_paths:
         chosen["full_mesh_limit"] = 0
     return MeshOptions(
         **chosen,
@@ -51,8 +54,8 @@ def mesh_options(
         discovery=not settings.no_discovery,
         trusted_subnets=trusted_subnets,
         features=tuple((key, value) for key, value in offered.items() if value),
-        # Derive the short ID (our number in VXLAN datagrams) from the name, so that it is the same
-        # in each run. After a restart, neighbours keep using the short ID of the previous run.
+        # After a restart, neighbours keep using the short ID (our number in VXLAN datagrams) of
+        # the previous run. So derive the short ID from the name, which makes it equal in all runs.
         short_id=zlib.crc32(name.octets) % SHORT_IDS,
         # Start the connection numbers at random. A router that outlives this control process must
         # not confuse the connections of the next control process with those of this one.

@@ -87,7 +87,7 @@ def desired_tables(
 
 
 async def try_rules(rules: HostRules, ranges: Iterable[Network]) -> frozenset[Part]:
-    """Test whether the kernel accepts the tables of a host that is exposed in ``ranges``.
+    """Test whether the kernel accepts the tables of a host with an address in each of ``ranges``.
 
     Nothing is changed. Return the optional parts of nftables that the kernel lacks.
 
@@ -147,7 +147,8 @@ class Firewall:
     def __init__(
         self, rules: HostRules, backend: third_party.Backend = third_party.Backend.AUTO
     ) -> None:
-        #: The desired rules. A check sets ``strict``, ``untracked`` and ``isolated_bridges``.
+        #: The desired rules. A check sets three of their fields from what it finds on the host:
+        #: ``strict``, ``untracked`` and ``isolated_bridges``. :class:`HostRules` explains them.
         self.rules = rules
         self._backend = backend
         self._families = kernel_families()
@@ -243,8 +244,9 @@ class Firewall:
         # it in notifications, is not known before then.
         async with self._lock:
             own = self._own_changes
-            # The network policy code may change its rules at the same time as we do, so the exact
-            # generation of our own transaction may be unknown. OwnChanges.claim() allows for that.
+            # We learn the generation of our transaction by reading the counter before and after
+            # it. If the network policy code changes its rules in between, we know only a range of
+            # generations. OwnChanges.claim() allows for that.
             return not all(
                 own.claim(each.generation) if self._is_own(each) else each.generation in own
                 for each in changes
@@ -345,7 +347,8 @@ class Firewall:
         self._read = found.read
         if found.changed:
             self._repaired_at.append(time.monotonic())
-        # If a table could not be read, keep the bridges that were known to be isolated, because
+        # ``isolated_bridges`` are the bridges that container runtimes isolate from their other
+        # networks. If a table could not be read, keep the bridges that were found earlier, because
         # that table may still have rules that isolate them.
         kept = rules.isolated_bridges if found.refused else frozenset()
         self.rules = replace(

@@ -3,8 +3,9 @@
 A *connection* here is a bridge port that leads to a LAN. If two hosts join the same LAN to the
 overlay, they make a loop: LAN, first host, overlay, second host, LAN. Every broadcast frame would
 circulate forever. So each connection regularly sends a probe (:mod:`weftnet.host.lans.loop_probe`)
-into its LAN. If the probe returns by another path, usually from the router, there is a loop. This
-works whichever software the other host runs.
+into its LAN. If the probe returns by another path, there is a loop. It usually returns from the
+overlay, through the port of this node's router process. This test works whichever software the
+other host runs.
 
 Connections to the same LAN see each other's probes, and rank themselves by age, oldest first.
 

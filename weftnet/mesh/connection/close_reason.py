@@ -1,8 +1,8 @@
 """The reasons for closing a connection, and the consequences of each reason.
 
-A *close notice* gives the reason to the other end. Weave Net's protocol has no such message, so a
-refused peer sees only the end of the stream. The notice is therefore a gossip unicast on a channel
-of Weftnet's own. Weave Net discards unicasts on channels that it does not have.
+A *close notice* gives the reason to the other end, which would otherwise see only the end of the
+stream. Weave Net's protocol has no such message, but Weave Net discards gossip unicasts on channels
+that it does not have. The notice is therefore a gossip unicast on a channel of Weftnet's own.
 
 Ref: docs/protocol/mesh.md#connections, docs/protocol/mesh.md#dialling.
 """
@@ -61,7 +61,10 @@ class CloseReason(enum.StrEnum):
 
 
 class DialError(enum.StrEnum):
-    """The failures of a dial that need advice other than for a time-out. Compare with ``is``."""
+    """The failures of a dial for which a warning gives the user a specific remedy.
+
+    All other failures get the same remedy as a time-out. Compare the members with ``is``.
+    """
 
     REFUSED = "connection refused"
     NO_ADDRESS = "its name has no address"

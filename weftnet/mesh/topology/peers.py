@@ -14,8 +14,9 @@ The table keeps these rules:
 A *short ID* is a random 12-bit number that identifies a peer in VXLAN datagrams. Only the kernel's
 fast path uses short IDs; sleeve does not. If several peers claim the same number, the one with the
 lowest name owns it, and the others choose a new one. In a large mesh, a node chooses a new one only
-if a neighbour is a *legacy peer*, which runs Weave Net or a release before 0.3.0. To other peers,
-the kernel can forward on direct paths, which need no short ID.
+if a neighbour is a *legacy peer*, which runs Weave Net or a release before 0.3.0. To peers that are
+not legacy peers, the kernel can forward without a short ID, on *direct paths*. These are UDP paths
+between two routers that need no connection of the mesh.
 
 Ref: docs/protocol/mesh.md#short-ids, vectors ``peer_names.json``,
 docs/protocol/mesh.md#peer-registration, docs/protocol/mesh.md#topology; vectors
@@ -125,8 +126,9 @@ class Peers:
         self.losses = 0
         #: While :meth:`set_draining` is in effect, our connections in their real state; else None.
         self._drained: Connections | None = None
-        #: The peers whose datagrams have stopped, as merged records newly report. The reader of
-        #: this set clears it.
+        #: The peers that may have gone silent: a merged record still lists a connection to such a
+        #: peer, but no longer as established. If that connection leads to this node, the set gets
+        #: the record's own peer instead. The reader of this set clears it.
         self.suspects: set[PeerName] = set()
         self._reached: tuple[int, frozenset[PeerName]] = (-1, frozenset())
         self._rng = rng
@@ -163,8 +165,8 @@ class Peers:
     def acquire_or_add(self, newcomer: Peer) -> tuple[Peer, bool]:
         """Acquire a peer as :meth:`acquire` does; if it is unknown, add ``newcomer`` first.
 
-        An introduction never overwrites a known record. The second result is True if this node's
-        own record has changed, because the newcomer has taken its short ID.
+        ``newcomer`` never overwrites the record of a known peer. The second result is True if this
+        node's own record has changed, because the newcomer has taken this node's short ID.
         """
         if (peer := self.acquire(newcomer.name)) is not None:
             return peer, False

@@ -130,8 +130,8 @@ class PodIndex:
 
     def _candidates(self, selector: PodSelector) -> tuple[Collection[str], int]:
         """Return a small superset of a selector's pods, and the cost of finding that superset."""
-        # Each condition is a list of groups of pods. For every condition, a selected pod is in at
-        # least one of the groups.
+        # Each "In" requirement of the selector gives one condition: a list with one group of pods
+        # for each allowed value of the label. A selected pod is in some group of every condition.
         conditions = [
             [self._by_label.get((requirement.key, value), _NONE) for value in requirement.values]
             for requirement in selector.pods.requirements
