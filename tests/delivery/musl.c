@@ -1,4 +1,4 @@
-/* What differs with musl: the gate has to prefer its writer, and the workers need a larger stack.
+/* What differs with musl: the read-write lock has to prefer its writer, and the workers need a larger stack.
  * Link it with --wrap=epoll_wait. It prints the stack size of a worker. */
 #include "base/datapath.h"
 
@@ -22,24 +22,24 @@ static void *writer(void *unused)
 
 static void *late_reader(void *unused)
 {
-    wn_gate_enter(&dp->gate);
+    wn_rdlock(&dp->step_lock);
     late_readers_turn = __atomic_add_fetch(&finished, 1, __ATOMIC_SEQ_CST);
-    wn_gate_leave(&dp->gate);
+    wn_rdunlock(&dp->step_lock);
     return unused;
 }
 
-/* A reader is inside and a writer waits: a second reader has to wait behind the writer. */
+/* While one reader holds the lock and a writer waits, a second reader has to wait behind the writer. */
 static bool the_writer_comes_first(void)
 {
     pthread_t first, second;
-    wn_gate_enter(&dp->gate);
+    wn_rdlock(&dp->step_lock);
     pthread_create(&first, NULL, writer, NULL);
-    while (!__atomic_load_n(&dp->gate.closing, __ATOMIC_SEQ_CST))
+    while (!__atomic_load_n(&dp->step_lock.has_writer, __ATOMIC_SEQ_CST))
         usleep(1000);
     pthread_create(&second, NULL, late_reader, NULL);
     usleep(200000); /* time to overtake, if it could */
     bool none_passed = __atomic_load_n(&finished, __ATOMIC_SEQ_CST) == 0;
-    wn_gate_leave(&dp->gate);
+    wn_rdunlock(&dp->step_lock);
     pthread_join(first, NULL);
     pthread_join(second, NULL);
     return none_passed && writers_turn == 1 && late_readers_turn == 2;
@@ -63,7 +63,7 @@ int main(void)
         fputs("a reader has overtaken the writer\n", stderr);
         return 1;
     }
-    const int idle_port = socket(AF_UNIX, SOCK_DGRAM | SOCK_NONBLOCK, 0);
+    const int idle_port = socket(AF_UNIX, SOCK_DGRAM | SOCK_NONBstep_lock, 0);
     wn_workers *workers =
         wn_workers_start(dp, &(wn_workers_settings){.port_fd = idle_port, .sockets.frag = {-1, -1}, .workers = 1});
     while (!__atomic_load_n(&stack_bytes, __ATOMIC_SEQ_CST))

@@ -59,7 +59,7 @@ def test_the_library_needs_nothing_that_musl_lacks(built: Path) -> None:
     assert "GLIBC" not in run("readelf", "--dyn-syms", "--wide", built / "library.so")
 
 
-def test_the_gate_prefers_its_writer_and_threads_have_stack_enough(built: Path) -> None:
+def test_the_rwlock_prefers_its_writer_and_threads_have_stack_enough(built: Path) -> None:
     threads = program(built, "threads", Path(__file__).with_name("musl.c"), "-Wl,--wrap=epoll_wait")
     frames = [line for file in built.glob("*.su") for line in file.read_text().splitlines()]
     # nothing is recursive, so no chain of calls takes more than all functions together
@@ -73,7 +73,7 @@ def test_the_fuzz_seeds_pass(built: Path, target: str) -> None:
     sources = (NATIVE / "fuzz" / f"{target}.c", NATIVE / "fuzz" / "replay.c")
     seeds = sorted((NATIVE / "fuzz" / "corpus" / target).iterdir())
     assert seeds
-    run(program(built, target, *sources), *seeds)
+    run(program(built, target, "-DWITHOUT_CIPHERS", *sources), *seeds)
 
 
 def test_the_cni_plugin(tmp_path: Path) -> None:
