@@ -335,11 +335,10 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     int ciphers[FORWARDERS] = {WN_CIPHER_NONE};
     for (uint16_t f = TO_B; f <= TO_C; f++) {
         const uint8_t choice = take8(&from);
+#ifndef WITHOUT_CIPHERS /* The test with musl defines this, since it has no cipher libraries to link with. */
         ciphers[f] = (int[]){WN_CIPHER_NONE, WN_CIPHER_GCM, WN_CIPHER_SECRETBOX, WN_CIPHER_NONE}[choice >> 3 & 3];
-#ifdef WITHOUT_CIPHERS /* The test with musl has no cipher libraries to link with. */
-        ciphers[f] = WN_CIPHER_NONE;
-#endif
         CHECK(wn_forwarder_set_key(dp, f, ciphers[f], KEYS[f], 1) == WN_OK);
+#endif
         const uint32_t overhead = ciphers[f] ? WN_OVERHEAD_ENCRYPTED : WN_OVERHEAD_PLAIN;
         CHECK(wn_forwarder_set_mtu(dp, f, mtus[choice & 7], overhead, choice >> 7) == WN_OK);
     }

@@ -63,7 +63,7 @@ int main(void)
         fputs("a reader has overtaken the writer\n", stderr);
         return 1;
     }
-    const int idle_port = socket(AF_UNIX, SOCK_DGRAM | SOCK_NONBstep_lock, 0);
+    const int idle_port = socket(AF_UNIX, SOCK_DGRAM | SOCK_NONBLOCK, 0);
     wn_workers *workers =
         wn_workers_start(dp, &(wn_workers_settings){.port_fd = idle_port, .sockets.frag = {-1, -1}, .workers = 1});
     while (!__atomic_load_n(&stack_bytes, __ATOMIC_SEQ_CST))
