@@ -82,7 +82,9 @@ def _compile(tree: Path, program: Path) -> None:
 def _profile(program: Path, super_frames: int) -> Counter[str]:
     output = program.with_name("callgrind.out")
     options = ["--tool=callgrind", "--compress-strings=no", "--compress-pos=no"]
-    options += ["--toggle-collect=work", f"--callgrind-out-file={output}"]  # the workers alone
+    # Count only within the workers' thread function, which release 0.5.0 calls "work".
+    options += ["--toggle-collect=run_worker", "--toggle-collect=work"]
+    options.append(f"--callgrind-out-file={output}")
     _run("valgrind", *options, program, str(super_frames))
     return parse(output.read_text(encoding="utf-8").splitlines())
 
