@@ -106,8 +106,9 @@ class HostMoves:
                         await nft.transact(commands, netns=netns)
                         await self._host.run(netns.run, partial(delete_flows, _DNS_PORT))
         except WeftError:
-            # Only an attachment of CNI or podman has a memo. Ignore the error for one of
-            # `weft attach`, whose routes are repaired by other code.
+            # Only CNI and podman store a record of their own in the field ``memo``. Without one,
+            # the attachment is from `weft attach`. Other code repairs its routes, so the error is
+            # ignored.
             if has_link(record) and record.memo:
                 raise
         return _moved(record, hops)
