@@ -7,7 +7,7 @@ name: weft
 
 services:
   weft:
-    image: localhost/weftnet:0.6.0.dev0
+    image: localhost/weftnet:0.6.0
     container_name: weft
     entrypoint:
       - sh
