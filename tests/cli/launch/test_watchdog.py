@@ -194,6 +194,13 @@ def test_a_standby_whose_child_hangs_is_not_ready_and_ends(tmp_path: Path) -> No
         assert not (tmp_path / "ready").exists()
 
 
+def test_keep_alives_do_not_make_a_standby_announce_itself_again(tmp_path: Path) -> None:
+    with _node(tmp_path, STANDS_BY="1") as weft:
+        until_sync((tmp_path / "ready").exists, "standing by")
+        time.sleep(HANG_S)
+        assert weft.stderr.count("standing by for the node that runs here") == 1
+
+
 def test_a_ready_file_that_cannot_be_written_is_written_later(tmp_path: Path) -> None:
     ready = tmp_path / "missing" / "ready"
     with _node(tmp_path, READY_FILE=str(ready)) as weft:

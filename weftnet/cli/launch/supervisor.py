@@ -455,12 +455,16 @@ class Supervisor:
             self._reporter = None
 
     def _prepared(self, slot: _Slot, variables: Mapping[str, str]) -> None:
-        """Handle a message from a child on standby."""
+        """Handle a message from a child on standby.
+
+        The node announces itself as a standby once, when the second child is prepared. The
+        keep-alives that follow must not renew its readiness, which ends soon after a takeover.
+        """
         if PREPARED in variables:
             self._unprepared.discard(slot.name)
         if UNREADY in variables:
             self._ready.set_fault(variables[UNREADY])
-        if not self._unprepared:
+        if PREPARED in variables and not self._unprepared:
             log.info("standing by for the node that runs here")
             self._notifier.send(STATUS="standing by", **{PREPARED: 1})
             self._ready.stand_by()
