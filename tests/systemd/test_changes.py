@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -101,6 +102,7 @@ def test_the_doctor_proves_the_network_and_finds_a_restart_loop(
 
 def test_options_change_without_a_lost_packet(hosts: tuple[Machine, Machine]) -> None:
     one, two = hosts
+    began_s = time.time()  # the journal also has the nodes that earlier tests have killed
     address = connect(hosts)
     pids = [main_pid(host) for host in hosts]
     with no_ping_lost(one, "c1", address):
@@ -123,7 +125,8 @@ def test_options_change_without_a_lost_packet(hosts: tuple[Machine, Machine]) ->
         host.run("systemctl", "reload", "weft")
         assert main_pid(host) == pid
         host.run("systemctl", "stop", "weft")
-        log = host.shell("journalctl --sync; journalctl --unit=weft")
+        log = host.shell(f"journalctl --sync; journalctl --unit=weft --since=@{began_s:.6f}")
+        assert log.count("standing by for the node that runs here") == 1
         assert "SIGKILL" not in log
         assert "not our child" not in log
         assert host.run("systemctl", "show", "-P", "Result", "weft") == "success\n"
