@@ -10,7 +10,7 @@ import os
 import random
 import signal
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import suppress
 
 import anyio
@@ -29,6 +29,8 @@ OPTIONS = (
 #: The processes of the first hosts are never replaced, so that their leaks show.
 SPARED = 2
 _STEP_S = 4.0
+#: The time in which a router that was frozen forwards the frames that have queued up for it.
+_BACKLOG_S = 2.0
 #: On both sides of the time-outs of a link, of retained routes, and of a TCP connection.
 _DURATIONS_S = (1, 3, 6, 12, 30)
 _NO_UDP = """table inet chaos {
@@ -37,14 +39,24 @@ _NO_UDP = """table inet chaos {
 
 
 class Chaos:
-    """The faults of one seed. ``guests`` are the attached containers, by their DNS names."""
+    """The faults of one seed.
+
+    ``guests`` are the attached containers, by their DNS names. ``kills`` counts, by host name, how
+    often a process or a whole node was killed.
+    """
 
     def __init__(self, lab: Lab, seed: int) -> None:
         self.guests: dict[str, Guest] = {}
+        self.kills = Counter[str]()
         self._lab = lab
         self._rng = random.Random(seed)
         self._locks = defaultdict(anyio.Lock)
         self._ended_logs: list[str] = []
+        self._thawed_at: list[float] = []
+
+    def is_forwarding_backlog(self, at: float) -> bool:
+        """Return whether a frozen host had just been continued at this monotonic time."""
+        return any(0 <= at - thawed_at < _BACKLOG_S for thawed_at in self._thawed_at)
 
     def logs(self) -> list[str]:
         return [*self._ended_logs, *(host.weft.stderr() for host in self._lab.hosts)]
@@ -97,15 +109,18 @@ class Chaos:
                 guest.end()
 
     async def _kill_router(self, host: Host, duration_s: float) -> None:
+        self.kills[host.name] += 1
         _signal(host.pids("router"), signal.SIGKILL)
         await anyio.sleep(duration_s)
 
     async def _kill_control(self, host: Host, duration_s: float) -> None:
+        self.kills[host.name] += 1
         _signal(host.pids("control"), signal.SIGKILL)
         await anyio.sleep(duration_s)
 
     async def _crash(self, host: Host, duration_s: float) -> None:
         self._ended_logs.append(host.weft.stderr())
+        self.kills[host.name] += 1
         await host.kill_weft()
         await self._start_after(host, duration_s)
 
@@ -128,6 +143,7 @@ class Chaos:
         pids = [pid for role in ("launch", "control", "router") for pid in host.pids(role)]
         _signal(pids, signal.SIGSTOP)
         await anyio.sleep(duration_s)
+        self._thawed_at.append(time.monotonic())
         _signal(pids, signal.SIGCONT)
 
     async def _block_udp(self, host: Host, duration_s: float) -> None:

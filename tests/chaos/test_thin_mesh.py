@@ -49,6 +49,7 @@ class Checks:
 
     def __init__(self, lab: Lab, chaos: Chaos, listeners) -> None:
         self._hosts, self._guests, self._listeners = lab.hosts, chaos.guests, listeners
+        self._kills = chaos.kills
 
     async def losses_or_duplicates(self) -> list:
         guests, flows = list(self._guests.values()), []
@@ -74,10 +75,12 @@ class Checks:
         return [each for audit in audits for each in audit["Leaks"] + audit["Problems"]]
 
     async def warnings(self) -> list:
+        """A host that was killed more than once is right to report a crash loop."""
         return [
             (host.name, each)
             for host in self._hosts
             for each in (await host.report())["WarningDetails"] or ()
+            if each["Code"] != "process-restarted" or self._kills[host.name] < 2
         ]
 
 
@@ -103,9 +106,12 @@ async def test_all_is_well_after_the_faults():
             with NumberedTraffic(listeners, destinations, per_s=2) as traffic:
                 await chaos.run(STEPS)
             calm_at = time.monotonic()
-            doubled = max(traffic.flows(), key=lambda each: each.doubled)
-            print(time.strftime("%T"), "calm;", doubled)
-            assert doubled.doubled <= STEPS, "frames have looped"
+            flows = traffic.flows()
+            print(time.strftime("%T"), "calm;", max(flows, key=lambda each: each.doubled))
+            for flow in flows:
+                # A frozen router's backlog repeats many floods at once. A loop goes on.
+                copies = [at for at in flow.doubled_at if not chaos.is_forwarding_backlog(at)]
+                assert len(copies) <= STEPS // 3, f"frames have looped: {flow}"
 
             assert len({each.ipv4 for each in chaos.guests.values()}) == len(chaos.guests)
             await until_none(checks.losses_or_duplicates, calm_at + FRAMES_S)

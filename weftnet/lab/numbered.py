@@ -17,7 +17,7 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise, permutations
 from typing import Final, Self
@@ -42,7 +42,8 @@ class Flow:
 
     ``gap_s`` is the longest time without a datagram. ``last_loss_at`` is when the last lost
     datagram was sent, and ``last_arrival_at`` is when the last datagram arrived. Both are values of
-    ``time.monotonic``, or 0 if there was no such datagram.
+    ``time.monotonic``, or 0 if there was no such datagram. ``doubled_at`` has the arrival time of
+    each duplicate.
     """
 
     sender: str
@@ -53,6 +54,7 @@ class Flow:
     gap_s: float
     last_loss_at: float
     last_arrival_at: float
+    doubled_at: tuple[float, ...] = field(default=(), repr=False)
 
 
 def join_group(container: Container) -> socket.socket:
@@ -121,7 +123,12 @@ class NumberedTraffic:
 
     def _flow(self, sender: int, receiver: int, destination: int) -> Flow:
         arrivals = self._arrivals[sender, receiver, destination]
-        numbers = {number for number, _ in arrivals}
+        numbers: set[int] = set()
+        doubled_at = []
+        for number, at in arrivals:
+            if number in numbers:
+                doubled_at.append(at)
+            numbers.add(number)
         losses = [at for number, at in enumerate(self._sent_at) if number not in numbers]
         times = [self._sent_at[0], *(at for _, at in arrivals), self._sent_at[-1]]
         return Flow(
@@ -129,10 +136,11 @@ class NumberedTraffic:
             self._containers[receiver].name,
             self._destinations[destination],
             lost=len(losses),
-            doubled=len(arrivals) - len(numbers),
+            doubled=len(doubled_at),
             gap_s=max(later - earlier for earlier, later in pairwise(times)),
             last_loss_at=max(losses, default=0.0),
             last_arrival_at=arrivals[-1][1] if arrivals else 0.0,
+            doubled_at=tuple(doubled_at),
         )
 
     def _run(self) -> None:
