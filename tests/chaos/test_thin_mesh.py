@@ -75,7 +75,7 @@ class Checks:
         return [each for audit in audits for each in audit["Leaks"] + audit["Problems"]]
 
     async def warnings(self) -> list:
-        """A host that was killed more than once is right to report a crash loop."""
+        """Return all warnings, except a true report that a host was killed repeatedly."""
         return [
             (host.name, each)
             for host in self._hosts
