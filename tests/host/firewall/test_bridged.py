@@ -15,12 +15,17 @@ from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ruleset import HostRules
 
-#: Two containers on the bridge; here their ends are in the same namespace.
+#: Two containers on the bridge; here their ends are in the same namespace. The kernel may tell the
+#: bridge of a port's carrier up to a second late, so the script waits until both ports forward.
 CONTAINERS = """
 ip link add weave type bridge; ip link set weave up
 for n in 1 2; do
     ip link add vethwepl$n type veth peer name c$n; ip link set vethwepl$n master weave up
     ip link set c$n up
+done
+for try in $(seq 100); do
+    if [ "$(bridge link show | grep -c 'state forwarding')" = 2 ]; then break; fi
+    sleep 0.05
 done
 """
 FILTER = "nft add table bridge x; nft add chain bridge x f '{ type filter hook %s priority 0; %s }'"
