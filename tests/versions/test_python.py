@@ -147,5 +147,6 @@ def test_the_demo(weft: str) -> None:
 def test_the_quick_tests_pass_on_the_python_of_the_packages(tmp_path: Path) -> None:
     (python,) = ROOT.glob(f"build/{run('dpkg', '--print-architecture').strip()}/cpython/bin/python")
     run(*GIT, "clone", "--quiet", ROOT, tmp_path)
-    run("env", "MAKEFLAGS=", f"WEFT_PYTHON={python}", "make", "-C", tmp_path, "test")
+    variables = ("MAKEFLAGS=", "PYTEST_ARGS=", f"WEFT_PYTHON={python}")
+    run("env", *variables, "make", "-C", tmp_path, "test")
     assert run(tmp_path / ".venv/bin/python", "-V") == run(python, "-V")
