@@ -55,7 +55,7 @@ class Chaos:
         self._thawed_at: list[float] = []
 
     def is_forwarding_backlog(self, at: float) -> bool:
-        """Return whether a frozen host had just been continued at this monotonic time."""
+        """Return whether a frozen host had resumed shortly before the monotonic time ``at``."""
         return any(0 <= at - thawed_at < _BACKLOG_S for thawed_at in self._thawed_at)
 
     def logs(self) -> list[str]:

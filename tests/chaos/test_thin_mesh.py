@@ -109,7 +109,8 @@ async def test_all_is_well_after_the_faults():
             flows = traffic.flows()
             print(time.strftime("%T"), "calm;", max(flows, key=lambda each: each.doubled))
             for flow in flows:
-                # A frozen router's backlog repeats many floods at once. A loop goes on.
+                # A router that resumes after a freeze forwards its queued floods, which arrive as
+                # duplicates. Only duplicates at other times indicate a forwarding loop.
                 copies = [at for at in flow.doubled_at if not chaos.is_forwarding_backlog(at)]
                 assert len(copies) <= STEPS // 3, f"frames have looped: {flow}"
 
