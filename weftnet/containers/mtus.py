@@ -35,8 +35,9 @@ from weftnet.host.files import HostFiles
 from weftnet.linux import link_requests as req
 from weftnet.linux.errors import lacks_resources
 from weftnet.linux.links import Link, find_link, find_link_of, nsid_of
-from weftnet.linux.netns import Netns
+from weftnet.linux.netns import Netns, process_netns_paths
 from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.options.common import PROC
 from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
@@ -44,12 +45,8 @@ log = logging.getLogger(__name__)
 #: The key in the state file of the MTU that containers were last given.
 _SETTING: Final = "container_mtu"
 _POLL_S: Final = 5.0
-#: The directories that are searched for network namespaces: those of runtimes, and /proc.
-_NETNS_DIRECTORIES: Final = (
-    ("/var/run/netns", "*"),
-    ("/var/run/docker/netns", "*"),
-    ("/proc", "[0-9]*/ns/net"),
-)
+#: The directories in which runtimes mount network namespaces.
+_NETNS_DIRECTORIES: Final = ("/var/run/netns", "/var/run/docker/netns")
 
 
 class Namespaces:
@@ -79,10 +76,17 @@ class Namespaces:
 
 
 def _namespace_paths(files: HostFiles) -> Iterator[str]:
-    for directory, pattern in _NETNS_DIRECTORIES:
+    """Yield the paths of the namespaces that runtimes have mounted, then those of all processes."""
+
+    def places(directory: str) -> Iterable[str]:
         # A pod without the host's PID namespace finds the host's /proc below the host's root.
-        for place in dict.fromkeys((files.path(directory), f"{files.root}{directory}")):
-            yield from map(str, Path(place).glob(pattern))
+        return dict.fromkeys((files.path(directory), f"{files.root}{directory}"))
+
+    for directory in _NETNS_DIRECTORIES:
+        for place in places(directory):
+            yield from map(str, Path(place).glob("*"))
+    for place in places(PROC):
+        yield from process_netns_paths(place)
 
 
 def resize(host: RouteSocket, end: Link, netns: Netns, mtu: int) -> str:

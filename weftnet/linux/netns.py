@@ -179,6 +179,16 @@ class _NamespaceThread(threading.Thread, Generic[T]):
         return self._results.pop()
 
 
+def process_netns_paths(proc: str) -> list[str]:
+    """Return the path of the network namespace of each process in the /proc mounted at ``proc``.
+
+    The paths are not checked, so the caller must expect that a process has ended. A glob pattern
+    that checked them would abort: the directory of an ending process fails lookups with ESRCH,
+    which ``Path.glob`` does not ignore in Python 3.11.
+    """
+    return [f"{process}/ns/net" for process in Path(proc).glob("[0-9]*")]
+
+
 def _refusal(path: str, err: OSError | ValueError) -> Exception:
     if isinstance(err, ValueError):
         return NetnsError(f"{path!r} is not a valid path")

@@ -28,7 +28,8 @@ from weftnet.cli.launch.child import Child
 from weftnet.cli.terminal import notify
 from weftnet.containers.runtimes.api_client import Docker
 from weftnet.containers.runtimes.names import DOCKER_SOCKET
-from weftnet.options.common import DEFAULT_HTTP_ADDR
+from weftnet.linux.netns import process_netns_paths
+from weftnet.options.common import DEFAULT_HTTP_ADDR, PROC
 
 _PING_S: Final = 3.0
 _POLL_S: Final = 0.25
@@ -76,7 +77,7 @@ def _outlive_containers() -> None:
     before: list[str] = []
     deadline = time.monotonic() + _QUIET_S
     while (paths := _namespaces()) and time.monotonic() < deadline:
-        if paths != before or _inodes(paths) & _inodes(Path("/proc").glob("[0-9]*/ns/net")):
+        if paths != before or _inodes(paths) & _inodes(process_netns_paths(PROC)):
             before, deadline = paths, time.monotonic() + _QUIET_S
         time.sleep(_POLL_S)
     time.sleep(_POLL_S)  # ReleaseAddress follows the last DeleteEndpoint
@@ -91,7 +92,7 @@ def _namespaces() -> list[str]:
         return []
 
 
-def _inodes(paths: Iterable[str | Path]) -> set[tuple[int, int]]:
+def _inodes(paths: Iterable[str]) -> set[tuple[int, int]]:
     found = set()
     for path in paths:
         with suppress(OSError):
