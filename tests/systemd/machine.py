@@ -36,6 +36,8 @@ HOME = "/root"
 _GROUPS = ("/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd", "/sys/fs/cgroup")
 _SWITCH = "switch0"
 _REPLACED = re.compile(r"daemon: network \S+ not found|the node is replacing it")
+#: Matches the status of a process whose PID is 1 in its own PID namespace.
+_IS_INIT = re.compile(r"^NSpid:.*\t1$", re.MULTILINE)
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 #: Mounts that end with the shell, and then the program that becomes the shell's process.
 _BOOT = """
@@ -55,6 +57,18 @@ Name=host0
 Address={address}/24
 IPv6AcceptRA=no
 """
+
+
+def _init_below(nspawn: int) -> int:
+    """Return the child of systemd-nspawn that is the host's first process, or 0 if none is yet.
+
+    Its other children only prepare the host, and may end at any moment.
+    """
+    for child in Path(f"/proc/{nspawn}/task/{nspawn}/children").read_text().split():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            if _IS_INIT.search(Path(f"/proc/{child}/status").read_text()):
+                return int(child)
+    return 0
 
 
 class Switch:
@@ -143,13 +157,11 @@ class Machine:
             self._nspawn = subprocess.Popen(
                 argv, env=self._environ, stdin=subprocess.DEVNULL, stdout=console, stderr=console
             )
-        children = Path(f"/proc/{self._nspawn.pid}/task/{self._nspawn.pid}/children")
 
         def is_up() -> bool:
             assert self._nspawn is not None
             assert self._nspawn.poll() is None, (self._directory / "console").read_text()
-            found = children.read_text().split()
-            self._leader = int(found[0]) if found else 0
+            self._leader = self._leader or _init_below(self._nspawn.pid)
             return self._state() not in ("", "initializing", "starting", "offline", "unknown")
 
         until_sync(is_up, f"the boot of {self.name}", timeout_s=300)
