@@ -75,7 +75,7 @@ class Checks:
         return [each for audit in audits for each in audit["Leaks"] + audit["Problems"]]
 
     async def warnings(self) -> list:
-        """Return all warnings, except a true report that a host was killed repeatedly."""
+        """Return all warnings, except process-restarted on a host that the test killed twice."""
         return [
             (host.name, each)
             for host in self._hosts
@@ -110,7 +110,8 @@ async def test_all_is_well_after_the_faults():
             print(time.strftime("%T"), "calm;", max(flows, key=lambda each: each.doubled))
             for flow in flows:
                 # A router that resumes after a freeze forwards its queued floods, which arrive as
-                # duplicates. Only duplicates at other times indicate a forwarding loop.
+                # duplicates. A change of routes may duplicate a frame too, but many duplicates at
+                # other times indicate a forwarding loop.
                 copies = [at for at in flow.doubled_at if not chaos.is_forwarding_backlog(at)]
                 assert len(copies) <= STEPS // 3, f"frames have looped: {flow}"
 

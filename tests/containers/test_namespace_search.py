@@ -14,7 +14,7 @@ from tests.containers.wires import RealBridge, interface, with_a_process
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import PlatformError
 from weftnet.containers.interfaces import DesiredInterface
-from weftnet.containers.mtus import Namespaces
+from weftnet.containers.namespace_search import Namespaces
 from weftnet.host.files import HostFiles
 from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
@@ -26,6 +26,7 @@ def directory_of_an_ended_process() -> Iterator[Path]:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         directory = os.open(f"/proc/{process.pid}", os.O_RDONLY)
     try:
+        # The descriptor keeps the directory, so every lookup in it meets the kernel's ESRCH.
         path = Path(f"/proc/self/fd/{directory}")
         with pytest.raises(ProcessLookupError):
             (path / "ns").stat()

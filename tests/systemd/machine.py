@@ -62,7 +62,7 @@ IPv6AcceptRA=no
 def _init_below(nspawn: int) -> int:
     """Return the child of systemd-nspawn that is the host's first process, or 0 if none is yet.
 
-    Its other children only prepare the host, and may end at any moment.
+    The other children of systemd-nspawn only prepare the host, and may end at any moment.
     """
     for child in Path(f"/proc/{nspawn}/task/{nspawn}/children").read_text().split():
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):

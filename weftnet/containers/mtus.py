@@ -12,9 +12,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
@@ -27,17 +26,16 @@ from weftnet.base.reconciler import Reconciler
 from weftnet.base.text import list_some
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import has_ipv6
+from weftnet.containers.namespace_search import Namespaces
 from weftnet.containers.records import Attachment, Key
 from weftnet.containers.registry import AttachmentRegistry, LockedContainer
 from weftnet.contract.networks import NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.host.files import HostFiles
 from weftnet.linux import link_requests as req
 from weftnet.linux.errors import lacks_resources
-from weftnet.linux.links import Link, find_link, find_link_of, nsid_of
-from weftnet.linux.netns import Netns, process_netns_paths
+from weftnet.linux.links import Link, find_link, find_link_of
+from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
-from weftnet.options.common import PROC
 from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
@@ -45,48 +43,6 @@ log = logging.getLogger(__name__)
 #: The key in the state file of the MTU that containers were last given.
 _SETTING: Final = "container_mtu"
 _POLL_S: Final = 5.0
-#: The directories in which runtimes mount network namespaces.
-_NETNS_DIRECTORIES: Final = ("/var/run/netns", "/var/run/docker/netns")
-
-
-class Namespaces:
-    """Finds a container's network namespace when only the host end of its veth pair is known."""
-
-    def __init__(self, host: RouteSocket, files: HostFiles) -> None:
-        self._host = host
-        self._paths: dict[int, str] = {}
-        self._unread = _namespace_paths(files)
-
-    def of(self, end: Link) -> Netns:
-        """Open the namespace with the other end of a link.
-
-        Raises:
-            WeftError: it was not found, or cannot be opened.
-        """
-        while end.peer_nsid not in self._paths:
-            if (path := next(self._unread, None)) is None:
-                raise PlatformError("enter", f"the namespace behind {end.name}", "it has no path")
-            try:
-                with Netns.open(path) as netns:
-                    nsid = nsid_of(self._host, netns.fileno())
-            except WeftError:  # a process has ended, or a file is no namespace
-                continue
-            self._paths.setdefault(nsid, path)
-        return Netns.open(self._paths[end.peer_nsid or 0])
-
-
-def _namespace_paths(files: HostFiles) -> Iterator[str]:
-    """Yield the paths of the namespaces that runtimes have mounted, then those of all processes."""
-
-    def places(directory: str) -> Iterable[str]:
-        # A pod without the host's PID namespace finds the host's /proc below the host's root.
-        return dict.fromkeys((files.path(directory), f"{files.root}{directory}"))
-
-    for directory in _NETNS_DIRECTORIES:
-        for place in places(directory):
-            yield from map(str, Path(place).glob("*"))
-    for place in places(PROC):
-        yield from process_netns_paths(place)
 
 
 def resize(host: RouteSocket, end: Link, netns: Netns, mtu: int) -> str:

@@ -182,9 +182,9 @@ class _NamespaceThread(threading.Thread, Generic[T]):
 def process_netns_paths(proc: str) -> list[str]:
     """Return the path of the network namespace of each process in the /proc mounted at ``proc``.
 
-    The paths are not checked, so the caller must expect that a process has ended. A glob pattern
-    that checked them would abort: the directory of an ending process fails lookups with ESRCH,
-    which ``Path.glob`` does not ignore in Python 3.11.
+    A process may end at any moment, so the caller must expect paths that cannot be opened. Do not
+    replace this function by a glob for ``[0-9]*/ns/net``: a lookup in the directory of an ending
+    process fails with ESRCH, and in Python 3.11 that error aborts ``Path.glob``.
     """
     return [f"{process}/ns/net" for process in Path(proc).glob("[0-9]*")]
 

@@ -19,7 +19,8 @@ from weftnet.base.errors import ConfigError, NetlinkError, WeftError
 from weftnet.base.ip import IPV6_MTU_MIN
 from weftnet.containers.interfaces import has_ipv6
 from weftnet.containers.inventory import container_end, host_ends
-from weftnet.containers.mtus import Namespaces, resize
+from weftnet.containers.mtus import resize
+from weftnet.containers.namespace_search import Namespaces
 from weftnet.contract.overlays import WEAVE_NET_MTU
 from weftnet.host.files import HostFiles
 from weftnet.linux import openvswitch

@@ -21,7 +21,7 @@ from typing import Final, TypeVar
 
 from weftnet.base.errors import WeftError
 from weftnet.base.ip import Address, Family, Interface
-from weftnet.containers.mtus import Namespaces
+from weftnet.containers.namespace_search import Namespaces
 from weftnet.containers.records import Attachment
 from weftnet.control.ping import frames
 from weftnet.control.ping.sockets import neighbour_socket
