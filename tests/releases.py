@@ -29,6 +29,7 @@ RELEASES: Final[dict[str, str]] = {
     "0.3.0": "133686b",
     "0.4.0": "f00b6b06",
     "0.5.0": "0ef93876",
+    "0.6.0": "7cba2079",
 }
 #: The last release without IPv6.
 OLD_ROUTER: Final = RELEASES["0.2.0"]

@@ -7,7 +7,7 @@ name: weft
 
 services:
   weft:
-    image: localhost/weftnet:0.6.0
+    image: localhost/weftnet:0.7.0.dev0
     container_name: weft
     entrypoint:
       - sh

@@ -83,7 +83,7 @@ spec:
       - operator: Exists
       initContainers:
       - name: uninstall
-        image: localhost/weftnet:0.6.0
+        image: localhost/weftnet:0.7.0.dev0
         args: [kube-uninstall, --host-root=/host]
         env:
         - name: NODE_NAME
@@ -115,7 +115,7 @@ spec:
         - {name: xtables-lock, mountPath: /run/xtables.lock}
       containers:
       - name: done # a DaemonSet's pod cannot complete
-        image: localhost/weftnet:0.6.0
+        image: localhost/weftnet:0.7.0.dev0
         command: [sleep, infinity]
         securityContext:
           runAsUser: 65534

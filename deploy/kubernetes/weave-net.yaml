@@ -202,7 +202,7 @@ spec:
           - {key: name, operator: In, values: [weave-net, weave-net-reserve]}
       initContainers:
       - name: weave-init
-        image: localhost/weftnet:0.6.0
+        image: localhost/weftnet:0.7.0.dev0
         args: [kube-init]
         envFrom:
         - configMapRef: # IPALLOC_RANGE, WEAVE_MTU and the others
@@ -242,7 +242,7 @@ spec:
         - {name: network-manager, mountPath: /host/etc/NetworkManager/conf.d}
       containers:
       - name: weave
-        image: localhost/weftnet:0.6.0
+        image: localhost/weftnet:0.7.0.dev0
         # /dev is the one writable directory that every start of a container finds empty
         args: [kube-node, --standby, --ready-file=/dev/weft.ready]
         envFrom:
@@ -313,7 +313,7 @@ spec:
         - {name: networkd, mountPath: /host/etc/systemd/network, readOnly: true}
         - {name: network-manager, mountPath: /host/etc/NetworkManager/conf.d, readOnly: true}
       - name: weave-spare # runs the node while the kubelet starts a killed `weave` again
-        image: localhost/weftnet:0.6.0
+        image: localhost/weftnet:0.7.0.dev0
         args: [kube-spare]
         env: # all settings come from `weave`
         - name: WEFT_SPARE_SOCKET
@@ -434,7 +434,7 @@ spec:
           - {key: name, operator: In, values: [weave-net, weave-net-reserve]}
       containers:
       - name: reserve
-        image: localhost/weftnet:0.6.0
+        image: localhost/weftnet:0.7.0.dev0
         command: [sh, -c, "trap exit TERM; sleep infinity & wait"]
         resources:
           requests:

@@ -13,7 +13,7 @@ import os
 from typing import Final
 
 #: Change it with ``make version NEW=...``, which changes the manifests too.
-VERSION: Final = "0.6.0"
+VERSION: Final = "0.7.0.dev0"
 
 _HERE: Final = os.path.dirname(os.path.realpath(__file__))
 _SHOWN_LEN: Final = 7

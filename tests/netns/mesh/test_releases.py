@@ -20,7 +20,7 @@ from weftnet.lab.lab import Lab
 pytestmark = netns(600)  # the first run builds the releases
 
 #: What the builds of the releases call themselves.
-VERSIONS = ["0.1.0", "0.1.0", "0.3.0.dev0", "0.4.0.dev0", "0.5.0.dev0"]
+VERSIONS = ["0.1.0", "0.1.0", "0.3.0.dev0", "0.4.0.dev0", "0.5.0.dev0", "0.6.0"]
 
 
 async def resolves(client: Guest, server: str, named: Guest) -> bool:

@@ -17,7 +17,7 @@ spec:
       - operator: Exists
       containers:
       - name: web
-        image: localhost/weftnet:0.6.0
+        image: localhost/weftnet:0.7.0.dev0
         imagePullPolicy: Never
         command: [sh, -c, 'echo "$NODE" >index.html && exec python3 -m http.server --bind :: 80']
         workingDir: /srv
