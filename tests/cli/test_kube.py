@@ -51,7 +51,6 @@ def test_environment_of_weaves_manifest() -> None:
         "--conn-limit=50",
         "--ipalloc-range=10.40.0.0/16",
         "--ipalloc-init=consensus=3",
-        "--expect-npc",
         "--metrics-addr=0.0.0.0:6782",
         "--log-level=debug",
         "--trusted-subnets",

@@ -43,7 +43,6 @@ OF_THE_POD = {
 OPTIONS = {
     "CONN_LIMIT": ("30", "conn_limit", 30),
     "DOCKER_BRIDGE": ("br7", "docker_bridge", "br7"),
-    "EXPECT_NPC": ("1", "expect_npc", True),
     "EXTRA_ARGS": ("--no-discovery", "no_discovery", True),
     "HOSTNAME": ("node7", "nickname", "node7"),
     "HOST_ROOT": ("/host", "host_root", "/host"),
@@ -68,8 +67,8 @@ SETTINGS = {
     "WEAVE_EXPOSE_IP": "10.32.0.7/12",
     "WEAVE_PASSWORD": "made up for this test",
 }
-#: These turn off what a node never does: a check for updates, and the init container's work.
-ALWAYS_SO = {"CHECKPOINT_DISABLE", "INIT_CONTAINER"}
+#: These ask for what always holds: no check for updates, an init container, and enforced policies.
+ALWAYS_SO = {"CHECKPOINT_DISABLE", "INIT_CONTAINER", "EXPECT_NPC"}
 
 
 def parsed(name: str, environ: dict[str, str], *words: str) -> dict[str, Any]:
@@ -126,8 +125,14 @@ def test_all_others_get_a_warning() -> None:
     for is_pod, expected in ((True, others), (False, others - OF_THE_POD)):
         assert {line.split()[0] for line in variable_warnings(environ, in_pod=is_pod)} == expected
     assert variable_warnings(dict.fromkeys(environ, ""), in_pod=True) == []
-    (line,) = variable_warnings({"EXPECT_NPC": "0"}, in_pod=True)
-    assert line.startswith("EXPECT_NPC=0 ")
+
+
+@pytest.mark.parametrize("value", ["0", "1"])
+def test_only_the_option_turns_network_policy_off(value: str) -> None:
+    environ = {"EXPECT_NPC": value}
+    assert in_pod(environ) == in_pod({})
+    assert variable_warnings(environ, in_pod=True) == []
+    assert in_pod(environ | {"EXTRA_ARGS": "--expect-npc"})["expect_npc"] is True
 
 
 @pytest.mark.parametrize(

@@ -87,13 +87,7 @@ _IGNORED_IN_A_POD: Final = {
 def variable_warnings(environ: Mapping[str, str], *, in_pod: bool) -> list[str]:
     """Return a warning for each variable that is set and lacks the effect it has in Weave Net."""
     ignored = _IGNORED_VARIABLES | (_IGNORED_IN_A_POD if in_pod else {})
-    found = [f"{name} has no effect: {why}" for name, why in ignored.items() if environ.get(name)]
-    if in_pod and environ.get("EXPECT_NPC") == "0":
-        found.append(
-            "EXPECT_NPC=0 does not turn network policy off, as it does in Weave Net; remove the "
-            "variable, or set it to 1 so that the node enforces no policy"
-        )
-    return found
+    return [f"{name} has no effect: {why}" for name, why in ignored.items() if environ.get(name)]
 
 
 def strip_legacy(

@@ -529,10 +529,7 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
         pod_default=True,
     )
     expect_npc: bool = _host(
-        "--expect-npc",
-        False,
-        "Leave network policy to an external controller, such as weave-npc.",
-        pod="EXPECT_NPC",
+        "--expect-npc", False, "Leave network policy to an external controller, such as weave-npc."
     )
     policy_audit: bool = _policy(
         "--policy-audit",

@@ -107,6 +107,6 @@ def of_controllers(names: Iterable[str]) -> Iterator[NodeWarning]:
         yield NodeWarning(
             WarningCode.OTHER_POLICY_CONTROLLER,
             f"{name} enforces network policy here, too, so both have to allow a connection",
-            "remove it, or start Weftnet with EXPECT_NPC=1",
+            "remove it, or leave network policy to it with --expect-npc",
             name,
         )
