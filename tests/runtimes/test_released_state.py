@@ -99,8 +99,9 @@ async def expect(host: Host, read: Callable[[Host], Awaitable[set[str]]], wanted
         pytest.param(
             "0ef93876", ON_BRIDGES | ON_NETWORKS, OF_BRIDGES | KEPT_BY_0_4, marks=pytest.mark.daily
         ),
+        ("7cba2079", ON_BRIDGES | ON_NETWORKS, OF_BRIDGES | KEPT_BY_0_4),
     ],
-    ids=["133686b", "f00b6b06", "0ef93876"],
+    ids=["133686b", "f00b6b06", "0ef93876", "7cba2079"],
 )
 async def test_a_host_after_a_reboot(commit: str, bridges: set[str], addresses: set[str]) -> None:
     """Docker has not started yet, so the fate of its persistent attachments is unknown."""
@@ -148,7 +149,10 @@ async def test_a_host_whose_containers_run_on(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("commit", "keys"),
-    [("133686b", {}), ("f00b6b06", {"WEFT_HOST_KEYS": "1"}), ("0ef93876", {"WEFT_HOST_KEYS": "1"})],
+    [
+        ("133686b", {}),
+        *((commit, {"WEFT_HOST_KEYS": "1"}) for commit in ("f00b6b06", "0ef93876", "7cba2079")),
+    ],
 )
 async def test_a_pod_after_a_reboot_without_the_api_server(
     commit: str, keys: dict[str, str], tmp_path: Path

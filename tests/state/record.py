@@ -1,14 +1,15 @@
 """Run a release's nodes, and copy their state directories into ``stored/COMMIT/``. Needs root.
 
-    PATH=$PATH:$PWD/build/bin .venv/bin/python -m tests.state.record 0ef93876
+    PATH=$PATH:$PWD/build/bin .venv/bin/python -m tests.state.record 7cba2079
 
 ``host/`` is of a node with Docker, CNI networks and a peer, ``pod/`` of one in Kubernetes.
 ``admin/``, ``member/`` and ``revoked/`` are of one network with host keys and networks by name, and
 ``tokens.json`` has that admin's tokens. All nodes are dual-stack; the members take the prefix and
 the DNS domain from their admin. The steps are those for the latest release.
 
-The state file becomes an SQL dump, the machine's boot id becomes ``BOOT``, and private keys are
-left out; nothing else is changed. Ids and times differ in each run, so a release is recorded once.
+The state file becomes an SQL dump, the machine's boot id becomes ``BOOT``, the installation's path
+becomes the package's, and private keys are left out; nothing else is changed. Ids and times differ
+in each run, so a release is recorded once.
 """
 
 from __future__ import annotations
@@ -340,7 +341,8 @@ def copy(host: Host, target: Path) -> None:
         files |= {str(each.relative_to(source)): each.read_bytes() for each in source.glob(pattern)}
     for name, content in files.items():
         (target / name).parent.mkdir(parents=True, exist_ok=True)
-        (target / name).write_bytes(content.replace(boot_id().encode(), BOOT.encode()))
+        packaged = content.replace(sys.prefix.encode(), b"/usr/lib/weftnet")
+        (target / name).write_bytes(packaged.replace(boot_id().encode(), BOOT.encode()))
 
 
 async def main(commit: str) -> None:

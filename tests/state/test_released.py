@@ -55,10 +55,14 @@ from weftnet.state.store import StateStore
 US, THEM = PeerName.parse("ce:01:00:00:00:01"), PeerName.parse("ce:02:00:00:00:02")
 DIRECTORIES = ["133686b/host", "133686b/pod"]
 DIRECTORIES += [
-    f"{commit}/{each}" for commit in ("f00b6b06", "0ef93876") for each in ("host", "pod", *ROLES)
+    f"{commit}/{each}"
+    for commit in ("f00b6b06", "0ef93876", "7cba2079")
+    for each in ("host", "pod", *ROLES)
 ]
 #: Settings that only a running node reads, so the tests of whole nodes cover them.
 READ_BY_NODES = {"boot", "container_mtu", "gateways", "gateways6", "cni-inherited-networks"}
+#: The path of the program that wrote the state, which is no part of the node's network.
+READ_BY_NODES |= {"installation"}
 
 
 def test_format_3(tmp_path: Path) -> None:
@@ -228,7 +232,8 @@ def test_every_file_and_row_has_a_loader(name: str, tmp_path: Path) -> None:
         columns = ", ".join(each[1] for each in execute(f"PRAGMA table_info({table})")[:2])
         for row in execute(f"SELECT {columns} FROM {table}"):
             execute(f"DELETE FROM {table} WHERE ({columns}) = (?, ?)", *row)
-            assert row[0] in READ_BY_NODES or load(tmp_path) != whole, (table, row)
+            is_exempt = row[0] in READ_BY_NODES or row == (configured_peers._MET, "")  # no entry
+            assert is_exempt or load(tmp_path) != whole, (table, row)
             database.write_bytes(content)
 
 
