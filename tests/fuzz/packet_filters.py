@@ -111,7 +111,7 @@ def listings(data: bytes) -> None:
     leftovers.plan(text, "weave")
     nft.fingerprint(listing)
     nft.holds(listing, [])
-    nft.networks(listing, "s")
+    nft.elements(listing, "s")
 
 
 def _check(finding: Finding | None) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
-from ipaddress import IPv4Interface, IPv4Network, IPv6Interface
+from ipaddress import IPv4Interface, IPv6Interface
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -243,21 +243,6 @@ async def test_a_bridge_without_ipv6_keeps_ipv4_and_says_why() -> None:
         sh(warning.remedy.split("'")[1])
         sh("ip link set weave alias changed")
         await has(host, NUMBER, MAPPED)
-
-
-@pytest.mark.slow
-@in_netns
-async def test_owned_ranges_have_mapped_ranges() -> None:
-    sh(BRIDGE)
-    addresses, start = FakeAddresses(), int(IPv4Network("10.32.0.0/12").network_address)
-    async with node(addresses, no_masq_local=True) as host:
-        await host.addresses.expose(DEFAULT)
-        for size, mapped in ((4096, "fd00:32::a20:0/116"), (8192, "fd00:32::a20:0/115")):
-            host.set_local_ranges([(start, start + size)])
-            await until(lambda: f"{{ {mapped} }}" in ruleset(), mapped)  # noqa: B023
-        before = ruleset()
-    async with node(addresses, no_masq_local=True):
-        assert ruleset() == before
 
 
 @pytest.mark.slow

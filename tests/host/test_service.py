@@ -237,16 +237,18 @@ async def test_without_masquerade_survives_a_restart() -> None:
 async def test_a_restart_keeps_every_rule_all_the_time() -> None:
     sh(BRIDGE)
     addresses = FakeAddresses()
+    ports = {"vethwepl1": Port(addresses=(IPv4Interface("10.40.0.7/12"),))}
     async with running(addresses, no_masq_local=True) as host:
         await host.addresses.expose(DEFAULT)
-        start = int(IPv4Interface("10.32.0.0/12").ip)
-        host.set_local_ranges([(start, start + 4096)])
-        await until(lambda: "10.32.0.0/20" in text(), "owned range")
+        await host.apply_ports(ports)
         before = text()
-    async with running(addresses, no_masq_local=True) as host:
+        assert "elements = { 10.40.0.7 }" in before
+    host = HostService(HostSettings(no_masq_local=True), addresses)
+    host.set_stored_ports(ports)
+    async with anyio.create_task_group() as tasks:
+        await tasks.start(host.run)
+        tasks.cancel_scope.cancel()
         assert text() == before
-        host.set_local_ranges([(start, start + 8192)])
-        await until(lambda: "10.32.0.0/19" in text(), "owned range")
         assert host.view().counters["failures"] == 0
 
 
@@ -342,10 +344,8 @@ def test_a_global_setting_is_left_alone() -> None:
 
 
 @in_netns
-async def test_ranges_and_ports_reach_the_rules() -> None:
-    start = int(IPv4Interface("10.32.0.0/12").ip)
+async def test_ports_reach_the_rules() -> None:
     async with running() as host:
-        host.set_local_ranges([(start, start + 256)])  # not asked for: no rule
         ports = [Port(addresses=(IPv4Interface(f"10.{n}.0.1/24"),)) for n in (1, 2)]
         host.set_ports({"vethwepl1": ports[0], "vethwepl2": ports[1]})
         await until(lambda: "multicast of other subnets" in text(), "isolation")
@@ -457,7 +457,7 @@ def test_too_many_specs() -> None:
 
 def test_settings_become_rules() -> None:
     rules = HostSettings(bridge="b", no_masq_local=True, backend=Backend.NONE).rules()
-    assert (rules.bridge, rules.local_ranges) == ("b", ())
+    assert (rules.bridge, rules.no_masq_local) == ("b", True)
 
 
 def test_ports_of_the_api() -> None:

@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Collection, Container, Iterable, Set
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from ipaddress import IPv4Address, IPv4Interface
 from typing import Final
 
 import anyio
@@ -103,7 +103,6 @@ class HostView(msgspec.Struct, frozen=True):
 class HostSettings(msgspec.Struct, frozen=True):
     """The node's options for its host. :class:`HostRules` describes the fields of the same names.
 
-    ``no_masq_local`` keeps the source addresses of packets to ranges that this peer owns.
     ``port_security`` makes containers send only with their own addresses. If ``packet_filter`` is
     false, another program manages the packet filter, and the node does not touch it.
     """
@@ -149,11 +148,11 @@ class HostSettings(msgspec.Struct, frozen=True):
         return self.packet_filter and self.backend is not Backend.NONE
 
     def rules(self) -> HostRules:
-        """Return the packet filter's rules for a node without exposed addresses or owned ranges."""
+        """Return the packet filter's rules for a node without addresses or containers."""
         return HostRules(
             bridge=self.bridge,
             has_prefix=self.plan.prefix is not None,
-            local_ranges=() if self.no_masq_local else None,
+            no_masq_local=self.no_masq_local,
             control_ports=self.control_ports,
             router_port=self.router_port,
             pods_to_router=self.pods_to_router,
@@ -199,7 +198,6 @@ class HostService:
             announce_to_peers,
         )
         # Inputs of the packet filter; see _desired_rules.
-        self._owned: tuple[IPv4Network, ...] | None = None
         self._ports: Ports = {}
         self._admitted: dict[str, Port] = {}
         self._universe = None if addresses is None else addresses.universe
@@ -263,19 +261,11 @@ class HostService:
             tasks.start_soon(partial(self._bridge_check.run, at_once=True))
             task_status.started()
 
-    def set_local_ranges(self, ranges: Iterable[tuple[int, int]]) -> None:
-        """Set the address ranges (start, end; end exclusive) that this peer owns.
+    def set_ports(self, ports: Ports) -> None:
+        """Set the host's containers, keyed by the name of each one's bridge port.
 
         Like the other setters, this returns at once, and the rules are updated in the background.
-
-        Does nothing without ``no_masq_local``.
         """
-        if self.settings.no_masq_local:
-            self._owned = ruleset.cover(ranges)
-            self._rules.request()
-
-    def set_ports(self, ports: Ports) -> None:
-        """Set the host's containers, keyed by the name of each one's bridge port."""
         self._ports = dict(ports)
         self.addresses.set_ports(self._ports)
         self._rules.request()
@@ -525,15 +515,6 @@ class HostService:
         used = {*self.settings.plan.families, *(Family.of(each.address) for each in self.exposed)}
         return [each for each in Family if each in used]
 
-    def _local_ranges(self) -> tuple[Network, ...]:
-        """Return the address ranges that this peer owns, and the corresponding IPv6 ranges, if any.
-
-        The IPv4 ranges are included even if the overlay is IPv6-only, because the node reads them
-        back from its rules after a restart.
-        """
-        plan, owned = self.settings.plan, self._owned or ()
-        return owned if plan.prefix is None else (*owned, *map(plan.mapped, owned))
-
     def _desired_rules(self) -> HostRules:
         """Return the desired state of the packet filter for the node's own bridge."""
         others = sorted(self._other_ports, key=lambda port: port.name)
@@ -541,7 +522,6 @@ class HostService:
         return replace(
             self.settings.rules(),
             exposed=tuple(self.exposed),
-            local_ranges=self._local_ranges() if self.settings.no_masq_local else None,
             ranges=self._ranges,
             has_docker=self._has_docker,
             ports={**self._ports, **self._admitted},
@@ -595,8 +575,6 @@ class HostService:
             for family in {Family.IPV4, *map(Family.of, present)}:
                 listing = await nft.list_table(family.nft, table)
                 plain += map(str, nft.elements(listing, ruleset.PLAIN_SET))
-                if family is Family.IPV4 and self._owned is None:
-                    self._owned = tuple(sorted(nft.networks(listing, ruleset.LOCAL_SET)))
         except PlatformError as err:
             log.warning("state of the previous process not taken over", extra=kv(err=str(err)))
             return dict.fromkeys(present)
@@ -678,11 +656,9 @@ def make_host(
         for each in ring_addresses_on_bridge(options.bridge, plan, universe)
         if not universe.contains(each.addr) and not (is_same_range and records.ident_at(each.addr))
     ]
-    host = HostService(
+    return HostService(
         settings, ipam, unknown, state, read_use=read_use, announce_to_peers=announce_to_peers
     )
-    ipam.ranges_changed.connect(host.set_local_ranges)
-    return host
 
 
 def ring_addresses_on_bridge(

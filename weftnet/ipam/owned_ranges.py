@@ -1,10 +1,8 @@
 """This module tracks which ranges of addresses this peer owns in IPAM's ring.
 
-The host's configuration depends on these ranges, for example with ``--no-masq-local``. Most changes
-of the ring only update a count of free addresses. This module recognises the changes that move a
-boundary or change an owner, without reading the whole ring.
-
-Ref: docs/protocol/addresses.md#owned-ranges-on-the-host.
+Other parts of the node follow these ranges. Most changes of the ring only update a count of free
+addresses. This module recognises the changes that move a boundary or change an owner, without
+reading the whole ring.
 """
 
 from __future__ import annotations

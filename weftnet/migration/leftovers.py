@@ -39,7 +39,6 @@ from weftnet.base.log import kv
 from weftnet.base.reconciler import keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall.expressions import match, payload
-from weftnet.host.firewall.ruleset import LOCAL_SET
 from weftnet.linux import netlink as nl
 from weftnet.linux import uapi
 from weftnet.linux.errors import lacks_resources
@@ -271,7 +270,7 @@ def _interface(key: str, bridge: str, op: str = "==") -> Command:
 
 def is_set(name: str) -> bool:
     """Return whether an ipset belongs to Weave Net."""
-    return name == LOCAL_SET or name.startswith(SET_PREFIX)
+    return name == "weaver-no-masq-local" or name.startswith(SET_PREFIX)
 
 
 # Rules: shell ------------------------------------------------------------------------------------

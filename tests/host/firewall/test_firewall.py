@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import random
 from dataclasses import replace
-from ipaddress import IPv4Interface, IPv4Network, IPv6Interface
+from ipaddress import IPv4Interface, IPv6Interface
 
 import anyio
 import pytest
@@ -28,7 +27,7 @@ from weftnet.linux.packet_filter.nft import Command
 EXPOSED = (Exposed(IPv4Interface("10.32.0.1/12")),)
 FULL = HostRules(
     exposed=(*EXPOSED, Exposed(IPv4Interface("10.2.0.1/16"), masquerade=False)),
-    local_ranges=(IPv4Network("10.32.0.0/13"), IPv4Network("10.40.0.7/32")),
+    no_masq_local=True,
     docker_bridge="docker0",
     joined=("docker0",),
 )
@@ -36,7 +35,7 @@ THIRD_PARTY = """
 nft add table ip other
 nft add chain ip other c '{ type nat hook postrouting priority 90; }'
 nft add rule ip other c counter comment '"mine"'
-nft add set ip other weaver-no-masq-local '{ type ipv4_addr; }'
+nft add set ip other local-containers '{ type ipv4_addr; }'
 nft add table inet weave
 nft add table bridge other
 """
@@ -47,7 +46,7 @@ async def test_the_kernel_accepts_every_rule() -> None:
     for rules in (
         HostRules(),
         FULL,
-        HostRules(strict=frozenset(Family), expect_npc=True, local_ranges=()),
+        HostRules(strict=frozenset(Family), expect_npc=True, no_masq_local=True),
     ):
         commands = ruleset.replace_table(rules)
         await nft.transact(commands)
@@ -56,7 +55,6 @@ async def test_the_kernel_accepts_every_rule() -> None:
     await nft.transact(ruleset.replace_table(FULL))
     found = await nft.list_table("ip", "weave")
     assert nft.elements(found, ruleset.PLAIN_SET) == ["10.2.0.1"]
-    assert len(nft.elements(found, ruleset.LOCAL_SET)) == 2
 
 
 @in_netns
@@ -89,14 +87,14 @@ async def test_applying_the_same_rules_changes_nothing() -> None:
 @in_netns
 async def test_damage_right_after_the_installation_is_repaired() -> None:
     """The damage comes before the firewall has read its own table back."""
-    rules = HostRules(exposed=FULL.exposed, local_ranges=FULL.local_ranges, joined=("lan",))
+    rules = HostRules(exposed=FULL.exposed, joined=("lan",))
     firewall, transact = Firewall(rules), nft.transact
     await firewall.reconcile()
     before = text()
     for damage in (
         "nft flush chain ip weave joined; nft delete chain ip weave joined",
         "nft delete set ip weave exposed-without-masquerade",
-        "nft flush set ip weave weaver-no-masq-local",
+        "nft flush set ip weave exposed-without-masquerade",
         "nft flush chain ip weave input",
     ):
 
@@ -131,10 +129,10 @@ DAMAGE = [
     "nft delete table ip weave",
     "nft flush table ip weave",
     "nft flush chain ip weave postrouting",
-    "nft flush set ip weave weaver-no-masq-local",
+    "nft flush set ip weave local-containers",
     "nft insert rule ip weave forward drop",
     "nft add chain ip weave forward '{ policy drop; }'",
-    "nft add element ip weave weaver-no-masq-local { 192.0.2.1 }",
+    "nft add element ip weave local-containers { 192.0.2.1 }",
     "nft flush ruleset",
     "nft delete table bridge weave",
     "nft flush set bridge weave ports",
@@ -199,28 +197,6 @@ async def test_a_leftover_of_our_name_is_replaced() -> None:
     assert "hook forward" in text()
 
 
-@pytest.mark.slow
-@in_netns
-async def test_owned_ranges_by_difference() -> None:
-    rng = random.Random(7)
-    firewall = Firewall(HostRules(local_ranges=()))
-    await firewall.reconcile()
-    start = int(IPv4Interface("10.32.0.0/12").ip)
-    for _ in range(40):
-        borders = sorted(rng.sample(range(1 << 8), rng.randrange(6) * 2))
-        owned = [
-            (start + a, start + b)
-            for a, b in zip(borders[::2], borders[1::2], strict=frozenset(Family))
-        ]
-        await firewall.apply(HostRules(local_ranges=ruleset.cover(owned)))
-        listing = await nft.list_table("ip", "weave")
-        networks = nft.networks(listing, ruleset.LOCAL_SET)
-        found = {int(address) - start for network in networks for address in network}
-        assert found == {each - start for a, b in owned for each in range(a, b)}
-        assert await firewall.reconcile() is False
-    assert firewall.statistics.failures == 0
-
-
 @in_netns
 async def test_isolation_comes_and_goes() -> None:
     firewall = Firewall(HostRules())
@@ -268,14 +244,14 @@ async def test_port_security_is_taken_by_the_kernel_and_watched() -> None:
 
 @in_netns
 async def test_a_new_container_starts_no_check_and_hides_no_damage() -> None:
-    firewall = Firewall(HostRules(port_security=True, local_ranges=FULL.local_ranges))
+    firewall = Firewall(HostRules(port_security=True, no_masq_local=True))
     await firewall.reconcile()
     async with watched(firewall):
         checks = firewall.statistics.reconciles
         await firewall.apply(replace(firewall.rules, ports=PORTS))
         await anyio.sleep(0.5)
         assert firewall.statistics.reconciles == checks
-        sh("nft flush set ip weave weaver-no-masq-local")
+        sh("nft flush chain ip weave input")
         await firewall.apply(replace(firewall.rules, ports={}))
         await until(lambda: firewall.statistics.restored == 1, "restored")
 
@@ -395,7 +371,6 @@ async def test_backend_none_removes_old_rules_and_installs_none() -> None:
     async with anyio.create_task_group() as tasks:
         await tasks.start(host.run)
         assert sh("nft list ruleset; iptables-legacy -S") == before
-        host.set_local_ranges([(0, 256)])
         await host.addresses.add("weave", EXPOSED[0].address)
         await host.apply_ports(PORTS)
         await host.addresses.route("storage", IPv4Interface("10.41.0.1/16"))

@@ -70,15 +70,13 @@ async def test_a_refusal_names_only_missing_parts_that_it_needs() -> None:
 @pytest.mark.slow
 @in_netns
 async def test_other_rules_are_applied_and_new_parts_noticed() -> None:
-    rules = replace(EXPOSED, joined=("lan",), revoked_flows=True, local_ranges=())
+    rules = replace(EXPOSED, joined=("lan",), revoked_flows=True, no_masq_local=True)
     firewall = Firewall(rules)
     with lacking("bridge", "ip6", "fib", "reject") as kernel, pytest.MonkeyPatch.context() as patch:
         patch.setattr(nft, "_PROBE_S", 0.0)
         await firewall.reconcile()
         assert firewall.missing == {Part.BRIDGE, Part.IPV6, Part.FIB_IPV4, Part.REJECT_IPV4}
         rules = replace(rules, ports={"vethwepl1": OPEN, "vethwepl2": MEMBER})
-        await firewall.apply(rules)
-        rules = replace(rules, local_ranges=(IPv4Network("10.32.0.0/13"),))
         await firewall.apply(rules)
         assert await firewall.reconcile() is False
         assert "masquerade from 10.32.0.0/12" in rule_comments("ip", "weave")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import json
 import random
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from ipaddress import IPv4Interface
 from typing import Any
 
 import pytest
@@ -63,7 +63,7 @@ def test_only_tables_of_ours_are_touched(bridge: str) -> None:
     rules = HostRules(
         bridge=bridge,
         exposed=(OVERLAY,),
-        local_ranges=(IPv4Network("10.32.0.0/13"),),
+        no_masq_local=True,
         joined=("docker0",),
         unmanaged_ports=("eth1", "veth7"),
         uplinks=("eth1",),
@@ -108,7 +108,7 @@ def test_nothing_is_exposed_at_first() -> None:
     ("rules", "chains"),
     [
         (HostRules(), []),
-        (HostRules(exposed=(PLAIN,), local_ranges=()), []),
+        (HostRules(exposed=(PLAIN,), no_masq_local=True), []),
         (HostRules(exposed=(OVERLAY,)), ["postrouting"]),
         (HostRules(joined=("docker0",)), ["joined"]),
     ],
@@ -119,10 +119,10 @@ def test_there_is_no_nat_chain_without_a_nat_rule(rules: HostRules, chains: list
 
 
 def test_exposed_subnets() -> None:
-    rules = HostRules(exposed=(OVERLAY, PLAIN), local_ranges=())
+    rules = HostRules(exposed=(OVERLAY, PLAIN), no_masq_local=True)
     assert comments(rules, "postrouting") == [
         "bridged packets keep their source",
-        "no masquerade to owned ranges",
+        "no masquerade to local containers",
         "multicast from 10.32.0.0/12",
         "masquerade to 10.32.0.0/12",
         "masquerade from 10.32.0.0/12",
@@ -144,7 +144,12 @@ def test_two_addresses_of_one_subnet_make_one_set_of_rules() -> None:
 
 def test_with_a_policy_controller_we_accept_nothing_into_the_overlay() -> None:
     rules = HostRules(exposed=(OVERLAY,), expect_npc=True, strict=frozenset(Family))
-    assert comments(rules, "forward") == [*TO_ROUTERS, "overlay to elsewhere", "answers to overlay"]
+    assert comments(rules, "forward") == [
+        *TO_ROUTERS,
+        "untranslatable from 10.32.0.0/12",
+        "overlay to elsewhere",
+        "answers to overlay",
+    ]
 
 
 def test_strict_drops_last() -> None:
@@ -179,7 +184,10 @@ def test_forward_protects_the_routers_of_other_hosts() -> None:
 
 def test_every_rule_has_a_comment_of_its_own() -> None:
     rules = HostRules(
-        exposed=(OVERLAY, PLAIN), local_ranges=(), docker_bridge="docker0", strict=frozenset(Family)
+        exposed=(OVERLAY, PLAIN),
+        no_masq_local=True,
+        docker_bridge="docker0",
+        strict=frozenset(Family),
     )
     found = nft.wanted_comments(ruleset.replace_table(rules))
     assert len(set(found)) == len(found)
@@ -216,37 +224,6 @@ def test_port_security_skips_ports_with_unknown_mac() -> None:
         "own-macs": [{"concat": ["vethwepl1", "02:00:00:00:00:01"]}],
         "own-addresses": [{"concat": ["vethwepl1", "10.1.0.1"]}],
     }
-
-
-# ---- owned ranges ----
-
-
-def test_cover_merges_neighbours() -> None:
-    start = int(IPv4Address("10.32.0.0"))
-    assert ruleset.cover([(start + 256, start + 512), (start, start + 256), (7, 7)]) == (
-        IPv4Network("10.32.0.0/23"),
-    )
-    assert ruleset.cover([(2**32 - 1, 2**32)]) == (IPv4Network("255.255.255.255/32"),)
-
-
-@pytest.mark.slow
-def test_the_difference_leads_from_one_cover_to_the_next() -> None:
-    rng = random.Random(4)
-    old, kernel = HostRules(local_ranges=()), set[IPv4Network]()
-    for _ in range(300):
-        borders = sorted(rng.sample(range(1 << 12), rng.randrange(8) * 2))
-        owned = list(zip(borders[::2], borders[1::2], strict=frozenset(Family)))
-        new = HostRules(local_ranges=ruleset.cover(owned))
-        for command in ruleset.update_local_set(old, new):
-            ((verb, content),) = command.items()
-            networks = set(nft.networks([{"set": content["element"]}], ruleset.LOCAL_SET))
-            assert kernel >= networks if verb == "delete" else kernel.isdisjoint(networks)
-            kernel ^= networks
-        assert kernel == set(new.local_ranges or ())
-        old = new
-        addresses = {int(each) for network in kernel for each in network}
-        assert addresses == {each for start, end in owned for each in range(start, end)}
-        assert ruleset.update_local_set(old, new) == []
 
 
 # ---- third-party chains ----

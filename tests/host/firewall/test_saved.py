@@ -36,7 +36,7 @@ NAMED = [
 ]
 EVERYTHING = HostRules(
     exposed=tuple(Exposed(each, n == 1) for n in SUBNETS for each in SUBNETS[n]),
-    local_ranges=(ip_network("10.32.0.0/16"), ip_network("fd00:1::/80")),
+    no_masq_local=True,
     other_routers=(("192.0.2.2", 7000), ("2001:db8::2", 7000)),
     docker_bridge="docker0",
     docker_driver=True,

@@ -71,7 +71,7 @@ def test_masquerade_in_both_directions(world: HostWithoutRouter, tool: str) -> N
     assert world.source_seen(inner, other, POD, 80) == FAR
 
 
-def test_owned_ranges_keep_the_clients_address(world: HostWithoutRouter) -> None:
+def test_local_containers_see_the_clients_address(world: HostWithoutRouter) -> None:
     pods = {each: container(world, number, each) for number, each in enumerate((POD, FAR))}
     servers = {each: world.listen(pod, each, 80) for each, pod in pods.items()}
     served = serve(world, no_masq_local=True)
@@ -81,9 +81,9 @@ def test_owned_ranges_keep_the_clients_address(world: HostWithoutRouter) -> None
         return [world.source_seen(servers[each], world.outside, each, 80) for each in (POD, FAR)]
 
     assert seen() == [GATEWAY, GATEWAY]
-    start = int(IPv4Address("10.32.0.0"))
-    served.call_sync(served.service.set_local_ranges, [(start, start + (1 << 19))])
-    until_sync(lambda: seen() == [OUTSIDE, GATEWAY], "our own only")
+    ports = {"vethwepl2": Port(addresses=(IPv6Interface(f"{FAR}/108"),))}
+    served.call_sync(served.service.set_ports, ports)
+    until_sync(lambda: seen() == [GATEWAY, OUTSIDE], "only the container of this host")
 
 
 def test_published_ports(world: HostWithoutRouter) -> None:

@@ -149,7 +149,7 @@ def test_the_hosts_own_packets_are_not_taken_for_bridged_ones(world: HostWithout
     assert source == GATEWAY
 
 
-def test_owned_ranges_keep_the_clients_address(world: HostWithoutRouter) -> None:
+def test_local_containers_see_the_clients_address(world: HostWithoutRouter) -> None:
     near = world.container(1, f"{POD}/12", gateway=GATEWAY)
     far = world.container(2, "10.40.0.10/12", gateway=GATEWAY)
     servers = world.listen(near, POD, 80), world.listen(far, "10.40.0.10", 80)
@@ -165,11 +165,10 @@ def test_owned_ranges_keep_the_clients_address(world: HostWithoutRouter) -> None
         ]
 
     assert seen() == [GATEWAY, GATEWAY]
-    start = int(IPv4Interface("10.32.0.0/13").ip)
-    served.call_sync(served.service.set_local_ranges, [(start, start + (1 << 19))])
-    until_sync(lambda: seen() == [OUTSIDE, GATEWAY], "our own only")
-    served.call_sync(served.service.set_local_ranges, [(start + (1 << 19), start + (1 << 20))])
-    until_sync(lambda: seen() == [GATEWAY, OUTSIDE], "the other half")
+    for address, sources in ((POD, [OUTSIDE, GATEWAY]), ("10.40.0.10", [GATEWAY, OUTSIDE])):
+        ports = {"vethwepl1": Port(addresses=(IPv4Interface(f"{address}/12"),))}
+        served.call(served.service.apply_ports, ports)
+        assert seen() == sources
 
 
 #: What Docker 28 writes for its default bridge.

@@ -62,9 +62,7 @@ def test_launch_expose_crash_reset(tmp_path: Path) -> None:
         assert node.does("expose") == "10.32.0.1\n"
         assert "10.32.0.1/12" in sh("ip -4 -br addr show weave")
         assert "(1 active)" in node.does("status", "ipam")
-        until_sync(
-            lambda: "10.32.0.0/12 }" in sh("nft list set ip weave weaver-no-masq-local"), "set"
-        )
+        assert "@local-containers" in sh("nft list chain ip weave postrouting")
         sh("nft delete table ip weave")
         until_sync(lambda: "exposed 10.32.0.0/12" in sh("nft list ruleset"), "the rules again")
 

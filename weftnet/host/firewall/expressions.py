@@ -31,6 +31,10 @@ ESTABLISHED: Final[Command] = {
         "right": ["established", "related"],
     }
 }
+#: NAT skips a packet that conntrack calls invalid, such as a FIN after the entry has expired.
+INVALID: Final[Command] = {
+    "match": {"op": "in", "left": {"ct": {"key": "state"}}, "right": "invalid"}
+}
 NO_FLOW: Final[Command] = {
     "match": {"op": "in", "left": {"ct": {"key": "state"}}, "right": ["invalid", "untracked"]}
 }

@@ -7,7 +7,7 @@ optional part of nftables, the rules that need that part are left out
 (:mod:`weftnet.host.firewall.missing_parts`). :mod:`weftnet.host.firewall.reconciler` decides when
 to check.
 
-Ref: docs/protocol/packet-filter.md#tables; docs/protocol/addresses.md#owned-ranges-on-the-host.
+Ref: docs/protocol/packet-filter.md#tables.
 """
 
 from __future__ import annotations
@@ -365,8 +365,7 @@ class Firewall:
     async def _update(self, old: HostRules) -> None:
         """Change the installed rules to the desired ones.
 
-        The containers and the address ranges that this peer owns change often, so such changes are
-        applied without replacing the tables.
+        The containers change often, so such changes are applied without replacing the tables.
         """
         new, self._installed = self.rules, None
         only_ports = replace(old, ports=new.ports) == new
@@ -374,7 +373,7 @@ class Firewall:
             await self._replace_tables()
         elif only_ports and self._port_rules.of(old) == self._port_rules.of(new):
             await self._change({})
-        elif only_ports or not await self._update_local_sets(old, new):
+        else:
             tables = desired_tables(new, () if only_ports else self._families, self.missing)
             await self._change(
                 {family: table for family, table in tables.items() if table != self._tables[family]}
@@ -422,25 +421,11 @@ class Firewall:
             rules.host_addresses,
             rules.ports,
             port_security=rules.port_security,
+            no_masq_local=rules.no_masq_local,
         )
 
     def _fill_sets(self, family: str) -> list[Command]:
         return network_sets.fill_sets(family, self.rules.table, self._elements)
-
-    async def _update_local_sets(self, old: HostRules, new: HostRules) -> bool:
-        """Update only the sets of owned address ranges.
-
-        Return False if anything else differs, or if the kernel refuses.
-        """
-        families = (each for each in self._families if each.nft in self._tables)
-        changes = {each: ruleset.update_local_set(old, new, each) for each in families}
-        commands = [command for each in changes.values() for command in each]
-        if not commands or not await _try(commands):
-            return False
-        for family in filter(changes.get, changes):
-            table = without(ruleset.replace_table(new, family), self.missing)
-            await self._take_fingerprint(family.nft, table)
-        return True
 
     async def _replace_tables(self) -> None:
         """Replace all tables at once; if the kernel refuses, replace each that it accepts."""
@@ -489,8 +474,6 @@ class Firewall:
             if nft.fingerprint(await self._list(family)) != expected:
                 return False
         rules = self.rules
-        if rules.isolation is None and not rules.port_security:
-            return True
         read = partial(network_sets.read, port_security=rules.port_security)
         wanted = {each for each in self._elements if each[0][0] in self._tables}
         return await run_in_thread(read, rules.table, rules.isolation, self._tables) == wanted

@@ -20,6 +20,7 @@ from weftnet.host.firewall.expressions import (
     DNATED,
     DROP,
     ESTABLISHED,
+    INVALID,
     MASQUERADE,
     NOT_DNATED,
     REPLY,
@@ -111,6 +112,8 @@ class Gateway:
         yield "published ports, from a network", [DNATED, *outbound, ACCEPT]
         whole = daddr(self._isolation.range_in(self._family))
         yield "from a network to the range", [whole, *outbound, DROP]
+        masqueraded = (saddr(one.network, "!=") for one in self._opened if not self._exposed[one])
+        yield "untranslatable from a network", [INVALID, *outbound, *masqueraded, DROP]
         if self._opened:
             yield "replies from an exposed network", [ESTABLISHED, REPLY, *outbound, ACCEPT]
         if names := sorted(runtime_bridges):

@@ -6,7 +6,7 @@ in :mod:`weftnet.host.firewall.isolation` and :mod:`weftnet.host.firewall.gatewa
 The elements change with every container of the host and every network of the mesh. So they are
 written and read by netlink. They are left out of the commands that build the tables, and out of the
 fingerprints by which the node detects changes of the tables. This module handles the elements for
-port security (:mod:`weftnet.host.firewall.port_sets`) in the same way.
+port security (:mod:`weftnet.host.firewall.port_sets`) and of the set ``LOCAL`` in the same way.
 """
 
 from __future__ import annotations
@@ -53,6 +53,9 @@ HOST: Final = "host-addresses"
 #: RANGES has the allocation range and this host's custom subnets, which lie outside that range. It
 #: is empty if this host has none. ABSENT has the custom subnets that only other hosts have.
 RANGES, ABSENT = "ranges", "absent"
+#: The addresses of this host's containers, in the tables ip and ip6. The set is filled only with
+#: ``--no-masq-local``, and does not depend on isolated networks.
+LOCAL: Final = "local-containers"
 #: The solicited-node groups of NAMED.
 SOLICITED: Final = "solicited"
 #: Caches of the frames that have passed the checks. Rules add to them, and any change of networks
@@ -72,6 +75,7 @@ Element = tuple[_Place, Key]
 _OF_PORT_SECURITY: Final[dict[_Place, Command]] = {
     (_BRIDGE, name): {"type": kind} for name, kind in port_sets.TYPES.items()
 }
+_OF_LOCAL: Final[dict[_Place, Command]] = {(each.nft, LOCAL): {} for each in Family}
 
 
 def name_in(family: Family, name: str) -> str:
@@ -128,11 +132,13 @@ class Contents:
         ports: Ports,
         *,
         port_security: bool = False,
+        no_masq_local: bool = False,
     ) -> Set[Element]:
         """Return the elements for these fields of ``HostRules``."""
-        if isolation is None and not port_security:
+        if isolation is None and not (port_security or no_masq_local):
             return frozenset()
-        if self._inputs != (inputs := (isolation, anycast, host_addresses, port_security)):
+        inputs = (isolation, anycast, host_addresses, port_security, no_masq_local)
+        if self._inputs != inputs:
             self._inputs, self._of_ports, self._of_networks = inputs, {}, frozenset()
             if isolation is not None:
                 ring_addresses = (isolation.plan.ring_address(each.ip) for each in host_addresses)
@@ -145,6 +151,8 @@ class Contents:
                 yield from _of_member(isolation, ifname, port)
             if port_security:
                 yield from (((_BRIDGE, at), key) for at, key in port_sets.keys_of(ifname, port))
+            if no_masq_local:
+                yield from (((Family.of(one).nft, LOCAL), one.packed) for one in port.addresses)
 
         known = self._of_ports
         self._of_ports = {
@@ -234,8 +242,16 @@ def fill_sets(family: str, table: str, elements: Set[Element]) -> list[Command]:
     """Return the commands that add to a new table those of ``elements`` that belong to it."""
     where = {"family": family, "table": table}
     return [
-        {"add": {"element": where | {"name": name, "elem": list(map(_expression, keys))}}}
+        {"add": {"element": where | {"name": name, "elem": _expressions(name, keys)}}}
         for (_, name), keys in _by_set(one for one in elements if one[0][0] == family).items()
+    ]
+
+
+def _expressions(name: str, keys: list[Key]) -> list[Any]:
+    # By its length alone, an IPv6 address cannot be distinguished from the name of an interface.
+    return [
+        str(ip_address(key)) if name == LOCAL and isinstance(key, bytes) else _expression(key)
+        for key in keys
     ]
 
 
@@ -255,7 +271,7 @@ def _expression(key: Key) -> Any:
 
 def remove_elements(family: str, listing: Listing) -> None:
     """Remove the elements of this module's sets from the listing of a table, in place."""
-    places = _definitions(Family) | _OF_PORT_SECURITY
+    places = _definitions(Family) | _OF_PORT_SECURITY | _OF_LOCAL
     for each in listing:
         if "set" in each and (family, each["set"]["name"]) in places:
             each["set"].pop("elem", None)
@@ -284,7 +300,7 @@ def read(
     port_security: bool = False,
 ) -> Set[Element] | None:
     """Read the elements in the tables of some families; return None if that fails. Blocks."""
-    places = {} if isolation is None else _definitions(isolation.families)
+    places = _OF_LOCAL | ({} if isolation is None else _definitions(isolation.families))
     places |= _OF_PORT_SECURITY if port_security else {}
     with suppress(OSError):
         return {

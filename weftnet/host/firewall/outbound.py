@@ -17,6 +17,7 @@ from weftnet.host.firewall.expressions import (
     DNATED,
     DROP,
     ESTABLISHED,
+    INVALID,
     MASQUERADE,
     NOT_DNATED,
     daddr,
@@ -47,6 +48,8 @@ class Outbound(NamedTuple):
             yield f"replies to {each}", [*inbound, ESTABLISHED, ACCEPT]
             yield f"published ports of {each}", [*inbound, DNATED, ACCEPT]
             yield f"not exposed in {each}", [*inbound, DROP]
+            leaving = [meta("oifname", self.bridge, "!="), *self._from(each)]
+            yield f"no translation from {each}", [INVALID, *leaving, DROP]
             for bridge in sorted(closed):
                 direct = [meta("oifname", bridge), *self._from(each), NOT_DNATED]
                 yield f"from {each} to {bridge}", [*direct, DROP]

@@ -19,14 +19,8 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field, replace
-from ipaddress import (
-    IPv4Address,
-    IPv4Network,
-    IPv6Network,
-    collapse_addresses,
-    summarize_address_range,
-)
+from dataclasses import dataclass, field
+from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from typing import Any, Final
 
 import msgspec
@@ -36,7 +30,9 @@ from weftnet.host.firewall.expressions import (
     ACCEPT,
     BRIDGED,
     DNATED,
+    DROP,
     ESTABLISHED,
+    INVALID,
     MASQUERADE,
     NO_FLOW,
     NOTRACK,
@@ -51,12 +47,11 @@ from weftnet.host.firewall.expressions import (
     match,
     meta,
     payload,
-    prefix,
     saddr,
     transport_bytes,
 )
 from weftnet.host.firewall.gateway import Gateway
-from weftnet.host.firewall.network_sets import add_sets
+from weftnet.host.firewall.network_sets import LOCAL, add_sets
 from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.outbound import Outbound
 from weftnet.host.firewall.ports import Ports, Published, Reach
@@ -72,8 +67,6 @@ POLICY_TABLE: Final = "weave_npc"
 #: "weave-BRIDGE". "domain-responses" is too long for an interface name, so the names cannot clash.
 DIVERSION_TABLE: Final = "weave-domain-responses"
 POLICY_FAMILIES: Final = ("inet", "bridge")
-#: Set of the ranges that this peer owns, named as Weave Net's ipset.
-LOCAL_SET: Final = "weaver-no-masq-local"
 #: Set of the addresses that are exposed without masquerade. No rule uses the set. It only lets the
 #: node recover this information after a restart.
 PLAIN_SET: Final = "exposed-without-masquerade"
@@ -118,8 +111,7 @@ class Exposed(msgspec.Struct, frozen=True):
 class HostRules:
     """The desired state of a bridge's packet filter.
 
-    - ``local_ranges``: the parts of the range that this peer owns. Traffic to them is not
-      masqueraded. None turns this exemption off.
+    - ``no_masq_local``: true if packets to the containers in ``ports`` are not masqueraded.
     - ``control_ports``: TCP ports of the HTTP API on 127.0.0.1.
     - ``router_port``: the port of the mesh and the data path. VXLAN uses the next port.
     - ``other_routers``: address and port of each neighbour whose port is not ``router_port``.
@@ -156,7 +148,7 @@ class HostRules:
 
     bridge: str = DEFAULT_BRIDGE
     exposed: tuple[Exposed, ...] = ()
-    local_ranges: tuple[Network, ...] | None = None
+    no_masq_local: bool = False
     control_ports: tuple[int, ...] = (DEFAULT_HTTP_PORT,)
     router_port: int = DEFAULT_PORT
     other_routers: tuple[tuple[str, int], ...] = ()
@@ -255,10 +247,9 @@ def replace_table(rules: HostRules, family: Family = Family.IPV4) -> list[Comman
     plain = {str(each.address.ip): None for each in exposed if not each.masquerade}
     commands = [
         *empty_table(family.nft, rules.table),
-        {"add": {"set": where | {"name": LOCAL_SET} | kind | {"flags": ["interval"]}}},
+        {"add": {"set": where | {"name": LOCAL} | kind}},
         {"add": {"set": where | {"name": PLAIN_SET} | kind}},
-        *_elements(where, "add", PLAIN_SET, list(plain)),
-        *_local_elements(rules, family, "add", rules.local_ranges or ()),
+        *_elements(where, PLAIN_SET, list(plain)),
         *add_sets(where, rules.isolation),
     ]
     for name, hook, chain_type, priority, content in _chains(rules, family):
@@ -271,41 +262,8 @@ def replace_table(rules: HostRules, family: Family = Family.IPV4) -> list[Comman
     return commands
 
 
-def update_local_set(old: HostRules, new: HostRules, family: Family = Family.IPV4) -> list[Command]:
-    """Return the commands that turn ``old`` into ``new``, if only ``local_ranges`` differs.
-
-    If anything else differs, return no commands.
-    """
-    if old.local_ranges is None or new.local_ranges is None:
-        return []
-    if replace(old, local_ranges=new.local_ranges) != new:
-        return []
-    before, after = set(old.local_ranges), set(new.local_ranges)
-    removed = _local_elements(new, family, "delete", before - after)
-    return removed + _local_elements(new, family, "add", after - before)
-
-
-def _local_elements(
-    rules: HostRules, family: Family, verb: str, networks: Iterable[Network]
-) -> list[Command]:
-    ours = sorted(each for each in networks if Family.of(each) is family)
-    where = {"family": family.nft, "table": rules.table}
-    return _elements(where, verb, LOCAL_SET, [prefix(network) for network in ours])
-
-
-def cover(ranges: Iterable[tuple[int, int]]) -> tuple[IPv4Network, ...]:
-    """Return the fewest CIDR blocks that cover exactly these ranges (end exclusive), in order."""
-    networks = (
-        network
-        for start, end in ranges
-        if start < end
-        for network in summarize_address_range(IPv4Address(start), IPv4Address(end - 1))
-    )
-    return tuple(collapse_addresses(networks))
-
-
-def _elements(where: Command, verb: str, name: str, elements: list[Any]) -> list[Command]:
-    return [{verb: {"element": where | {"name": name, "elem": elements}}}] if elements else []
+def _elements(where: Command, name: str, elements: list[Any]) -> list[Command]:
+    return [{"add": {"element": where | {"name": name, "elem": elements}}}] if elements else []
 
 
 # Chains ------------------------------------------------------------------------------------------
@@ -361,9 +319,9 @@ def _postrouting(rules: HostRules, family: Family) -> _Rules:
     if gateway:
         yield from gateway.postrouting()
     yield from _outbound(rules, family).postrouting()
-    if rules.local_ranges is not None:
-        owned = match(payload(family.nft, "daddr"), f"@{LOCAL_SET}")
-        yield "no masquerade to owned ranges", [owned, RETURN]
+    if rules.no_masq_local:
+        is_local = match(payload(family.nft, "daddr"), f"@{LOCAL}")
+        yield "no masquerade to local containers", [is_local, RETURN]
     for inside in masqueraded:
         yield f"multicast from {inside}", [saddr(inside), daddr(MULTICAST[family]), RETURN]
         yield f"masquerade to {inside}", [saddr(inside, "!="), daddr(inside), MASQUERADE]
@@ -538,6 +496,10 @@ def _forward(rules: HostRules, family: Family) -> _Rules:
         for network in _networks(rules, family):
             yield f"exposed {network}", [into, daddr(network), ACCEPT]
     elsewhere = meta("oifname", rules.bridge, "!=")
+    not_named = [gateway.not_from_named] if gateway else []
+    for inside in _masqueraded(rules, family):
+        leaving = [out_of, elsewhere, saddr(inside), *not_named]
+        yield f"untranslatable from {inside}", [INVALID, *leaving, DROP]
     yield "overlay to elsewhere", [out_of, elsewhere, ACCEPT]
     yield "answers to overlay", [into, ESTABLISHED, ACCEPT]
     if family in rules.strict and not is_delegated:

@@ -18,7 +18,6 @@ import time
 from collections.abc import Awaitable, Callable, Sequence, Set
 from contextlib import suppress
 from functools import partial
-from ipaddress import IPv4Address, IPv4Network, summarize_address_range
 from operator import itemgetter
 from typing import Any, Final, TypeVar
 
@@ -395,21 +394,6 @@ def elements(listing: Listing | None, name: str) -> list[Any]:
             case {"set": {"name": found, "elem": list(content)}} if found == name:
                 return content
     return []
-
-
-def networks(listing: Listing | None, name: str) -> list[IPv4Network]:
-    """Return the IPv4 addresses and ranges in the set ``name`` as networks; skip other elements."""
-    found: list[IPv4Network] = []
-    for each in elements(listing, name):
-        with suppress(ValueError):
-            match each:
-                case str():
-                    found.append(IPv4Network(each))
-                case {"prefix": {"addr": str(address), "len": int(length)}}:
-                    found.append(IPv4Network((address, length)))
-                case {"range": [str(first), str(last)]}:
-                    found += summarize_address_range(IPv4Address(first), IPv4Address(last))
-    return found
 
 
 def _plain(value: Any) -> Any:
