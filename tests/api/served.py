@@ -21,7 +21,7 @@ from tests.api.views import node
 from tests.http_clients import unix_transport
 from weftnet.api.app import Services, build_app
 from weftnet.api.attach import ContainerHost
-from weftnet.api.http_addr import listen_all
+from weftnet.api.http_addr import TcpAddr, listen_all, mark_named, parse_http_addrs
 from weftnet.api.networks import NetworkHost
 from weftnet.api.node_view import NodeView
 from weftnet.api.ping import Ping
@@ -47,7 +47,10 @@ class Orders:
 
 
 class Served:
-    """A node's API on a Unix socket and on a port of loopback; ``view`` may be replaced."""
+    """A node's API on a Unix socket and on two addresses of loopback; ``view`` may be replaced.
+
+    The operator has named the address ``tcp``. The address ``read_only`` is like the default one.
+    """
 
     def __init__(
         self,
@@ -63,6 +66,7 @@ class Served:
         self.orders = Orders()
         self.unix = directory / "api.sock"
         self.tcp = f"127.0.0.1:{_free_port()}"
+        self.read_only = self.tcp.replace("127.0.0.1", "127.0.0.2")
         self._services = Services(
             None if fixed else self.orders, containers=containers, ping=ping, networks=networks
         )
@@ -74,8 +78,12 @@ class Served:
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         with contextlib.ExitStack() as held:
-            sockets = listen_all(f"{self.unix},{self.tcp}", held, group=self._group)
-            app = build_app(self.observe, self._services, self._group)
+            sockets = listen_all(
+                f"{self.unix},{self.tcp},{self.read_only}", held, group=self._group
+            )
+            (named,) = parse_http_addrs(mark_named(self.tcp))
+            assert isinstance(named, TcpAddr)
+            app = build_app(self.observe, self._services, [named])
             server = ApiServer(app)
             with start_blocking_portal() as portal:
                 done = portal.start_task_soon(server.serve, sockets)

@@ -290,8 +290,8 @@ def test_no_host_at_all() -> None:
 def test_monitoring_may_name_the_host(
     method: str, server: tuple[str, int] | None, refused: bool
 ) -> None:
-    scope = {"method": method, "headers": [(b"host", b"node1:6782")], "server": server}
-    assert (refusal(scope) is not None) == refused
+    scope = {"headers": [(b"host", b"node1:6782")], "server": server}
+    assert (refusal(scope, method) is not None) == refused
 
 
 @given(st.text())

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from weftnet.api.http_addr import UnixAddr, listen_all, parse_http_addrs
+from weftnet.api.http_addr import TcpAddr, UnixAddr, listen_all, mark_named, parse_http_addrs
 from weftnet.base.errors import ConfigError
 from weftnet.options.common import DEFAULT_HTTP_ADDR
 
@@ -27,6 +27,17 @@ from weftnet.options.common import DEFAULT_HTTP_ADDR
 )
 def test_parses(text: str, addresses: list[str]) -> None:
     assert [str(address) for address in parse_http_addrs(text)] == addresses
+    assert [str(address) for address in parse_http_addrs(mark_named(text))] == addresses
+
+
+def test_only_a_named_address_takes_changes() -> None:
+    def changing(text: str) -> list[str]:
+        found = parse_http_addrs(text)
+        return [str(each) for each in found if isinstance(each, TcpAddr) and each.takes_changes]
+
+    assert changing(DEFAULT_HTTP_ADDR) == []
+    assert changing(mark_named(DEFAULT_HTTP_ADDR)) == ["127.0.0.1:6784"]
+    assert changing(mark_named("/run/1, [::1]:7 , localhost:8:ro,[::1]:9:ro")) == ["[::1]:7"]
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import sys
 from contextlib import ExitStack
@@ -11,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.control.processes import Running
+from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.waiting import until_sync
 from weftnet.base.http_request import request
@@ -19,7 +19,7 @@ from weftnet.linux.open_files import Budget
 FILES = 512
 BUDGET = Budget.of(FILES)
 API, STATUS, METRICS, MESH = 6784, 6782, 6781, 6783
-NOBODY, GAMES = 65534, 5
+GREEDY, OTHER = "192.0.2.2", "192.0.2.3"
 
 
 class ProcessWithFileLimit(Running):
@@ -27,24 +27,26 @@ class ProcessWithFileLimit(Running):
         return ["prlimit", f"--nofile={FILES}", sys.executable, *argv]
 
 
-def connect(held: ExitStack, port: int, user: int = 0, source: str = "127.0.0.1") -> socket.socket:
-    """Open a connection that belongs to a user."""
+def connect(held: ExitStack, port: int, source: str = "127.0.0.1") -> socket.socket:
     sock = held.enter_context(socket.socket())
-    os.fchown(sock.fileno(), user, -1)
     sock.settimeout(30)
     sock.bind((source, 0))
     sock.connect(("127.0.0.1", port))
     return sock
 
 
-def status(port: int, user: int = 0, source: str = "127.0.0.1") -> int:
+def status(port: int, source: str = "127.0.0.1") -> int:
     with ExitStack() as held:
-        sock = connect(held, port, user, source)
+        sock = connect(held, port, source)
         sock.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
         try:
             return int(sock.recv(12)[9:] or 0)
         except ConnectionError:
             return 0
+
+
+def root_status(api: Path) -> int:
+    return request(api, "GET", "/metrics", timeout_s=30).status
 
 
 def warned(api: Path) -> set[tuple[str, str]]:
@@ -57,6 +59,7 @@ def warned(api: Path) -> set[tuple[str, str]]:
 @in_new_netns
 def test_greedy_clients_harm_nobody_else(tmp_path: Path) -> None:
     api = tmp_path / "api.sock"
+    sh(f"ip addr add {GREEDY}/32 dev lo; ip addr add {OTHER}/32 dev lo")
     argv = [
         *("-m", "weftnet.cli", "control", "--no-dns", "--no-packet-filter", "--no-fastdp"),
         *(f"--db-prefix={tmp_path}/", f"--control-socket={tmp_path}/router.sock"),
@@ -67,26 +70,28 @@ def test_greedy_clients_harm_nobody_else(tmp_path: Path) -> None:
         control.until_notified("READY=1")
         assert ("open-files-low", "") in warned(api)  # for the 200 of --conn-limit
         with ExitStack() as held:
-            for number in range(150):  # a user cannot multiply its share by source addresses
-                connect(held, API, NOBODY, f"127.0.1.{number + 1}")
-                connect(held, STATUS, source="127.0.0.2")
-                connect(held, METRICS, source="127.0.0.2")
-                connect(held, MESH, source="127.0.0.3")
-            until_sync(lambda: status(API, NOBODY) == 429, "the user's refusal")
-            until_sync(lambda: status(STATUS, source="127.0.0.2") == 429, "the address's refusal")
-            assert [status(API), status(API, GAMES), status(STATUS), status(METRICS)] == [200] * 4
+            for number in range(150):  # a program cannot multiply its share by source addresses
+                connect(held, API, f"127.0.1.{number + 1}")
+                connect(held, STATUS, GREEDY)
+                connect(held, METRICS, GREEDY)
+                connect(held, MESH, "127.0.0.3")
+            until_sync(lambda: status(API) == 429, "the refusal of this host")
+            until_sync(lambda: status(STATUS, GREEDY) == 429, "the address's refusal")
+            assert [root_status(api), status(API, OTHER), status(STATUS), status(METRICS)] == [
+                200
+            ] * 4
             limited = {
-                ("http-client-limited", f"user {NOBODY}"),
-                ("http-client-limited", "127.0.0.2"),
+                ("http-client-limited", "localhost"),
+                ("http-client-limited", GREEDY),
                 ("mesh-client-limited", "127.0.0.3"),
             }
             until_sync(lambda: limited <= warned(api), "the warnings")
             assert len(list(Path(f"/proc/{control.pid}/fd").iterdir())) < FILES // 4
-        until_sync(lambda: status(API, NOBODY) == 200, "the user's share to be free")
+        until_sync(lambda: status(API) == 200, "the share of this host to be free")
         with ExitStack() as held:
             for _ in range(BUDGET.api_root):
                 held.enter_context(socket.socket(socket.AF_UNIX)).connect(str(api))
-            until_sync(lambda: status(API) == 429, "root's refusal")
-            assert status(API, GAMES) == 200
-        until_sync(lambda: status(API) == 200, "root's part to be free")
+            until_sync(lambda: root_status(api) == 429, "root's refusal")
+            assert status(API) == 200
+        until_sync(lambda: root_status(api) == 200, "root's part to be free")
         assert "Traceback" not in control.stderr

@@ -38,6 +38,7 @@ from weftnet.api import networks as network_routes
 from weftnet.api import ping as ping_routes
 from weftnet.api import policy as policy_routes
 from weftnet.api.guard import Guard, read_body
+from weftnet.api.http_addr import TcpAddr
 from weftnet.api.node_view import NodeView, Observe
 from weftnet.api.policy import DenialAccess
 from weftnet.api.routing import (
@@ -143,11 +144,11 @@ class Services(NamedTuple):
     members: MemberCommands | None = None
 
 
-def build_app(observe: Observe, services: Services, group: int | None = None) -> Starlette:
+def build_app(observe: Observe, services: Services, named: Sequence[TcpAddr] = ()) -> Starlette:
     """Build the application for ``--http-addr``.
 
-    ``observe`` gathers the state of the node for each request. Members of ``group`` may change the
-    node over TCP as root may.
+    ``observe`` gathers the state of the node for each request. ``named`` are the TCP addresses
+    that take changes.
     """
     commands = services.commands
     bridge = None if services.host is None else services.host.addresses
@@ -170,7 +171,7 @@ def build_app(observe: Observe, services: Services, group: int | None = None) ->
             route("/forget", _forget(commands), "POST"),
             route("/docker/networks", _remove_networks(services), "DELETE"),
         ],
-        [Middleware(Guard, group=group)],
+        [Middleware(Guard, named=named)],
     )
 
 

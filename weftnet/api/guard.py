@@ -1,17 +1,16 @@
 """Middleware in front of the API, which checks the rights of callers and the size of requests.
 
-The API has no password. On loopback, every user of this host can reach it, and so can every web
-page in a browser on this host. Three rules therefore apply to requests over TCP:
+The API has no password. On loopback, every user of this host can reach it, and so can every
+container on the host's network and every web page in a browser on this host. Three rules therefore
+apply to requests over TCP:
 
-1. The Host header must be an IP address or localhost. This defeats DNS rebinding, in which a web
-   page makes its own domain resolve to 127.0.0.1.
-2. A request that changes something must not have an Origin header, which a browser adds to a
+1. A request that changes something must arrive at an address that the operator has named in
+   ``--http-addr``. There, whoever can connect may send it.
+2. The Host header must be an IP address or localhost. This defeats DNS rebinding, in which a web
+   page makes its own domain resolve to 127.0.0.1. Reading at other addresses than loopback is
+   exempt, because monitoring systems use the host's name.
+3. A request that changes something must not have an Origin header, which a browser adds to a
    cross-site form.
-3. A request from this host that changes something must come from root, from the node's own user, or
-   from a member of ``--http-group``.
-
-Other hosts reach the API only if ``--http-addr`` names an address other than loopback. They may
-read without any check, and may change things if they meet the first two rules.
 
 Over a Unix socket, the client must be root, the node's own user, or in the group of the socket's
 file. This holds even if the file's mode has been changed to admit others.
@@ -20,9 +19,7 @@ file. This holds even if the file's mode has been changed to admit others.
 from __future__ import annotations
 
 import ipaddress
-import os
-import pwd
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final
 
 import anyio
@@ -32,15 +29,17 @@ from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from weftnet.api.caller import caller_in
+from weftnet.api.http_addr import TcpAddr
 from weftnet.api.views.printable import printable
-from weftnet.base.threads import run_in_thread
 
 BODY_LEN_MAX: Final = 64 * 1024
 BODY_TIMEOUT_S: Final = 10.0
 _READING: Final = ("GET", "HEAD", "OPTIONS")
-_GUARD: Final = "weftnet.guard"
-_FOR_ROOT: Final = (
-    "only root may change this node; to let a group do so, too, start it with --http-group GROUP"
+_TAKES_CHANGES: Final = "weftnet.takes_changes"
+_READ_ONLY: Final = (
+    "this address only reads; send changes to the node's Unix socket (curl --unix-socket "
+    "/run/weave/weave.sock), or name the address in the node's --http-addr, which lets everybody "
+    "who can connect to it change the node"
 )
 
 
@@ -55,71 +54,55 @@ class RefusedError(Exception):
 class Guard:
     """ASGI middleware that responds with 403 to requests that break this module's rules.
 
-    Members of ``group`` may change the node over TCP.
+    ``named`` are the TCP addresses that take changes.
     """
 
-    def __init__(self, app: ASGIApp, group: int | None = None) -> None:
+    def __init__(self, app: ASGIApp, named: Collection[TcpAddr] = ()) -> None:
         self._app = app
-        self._group = group
+        self._named = {(each.ip, each.port) for each in named}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request, or refuse it."""
         if scope["type"] == "http":
-            reason = refusal(scope)
-            changes = scope["method"] not in _READING
-            if reason is None and changes and not await self.is_privileged(scope):
-                reason = _FOR_ROOT
+            scope[_TAKES_CHANGES] = self._takes_changes(scope)
+            reason = refusal(scope, scope["method"])
+            if scope["method"] not in _READING and not scope[_TAKES_CHANGES]:
+                reason = _READ_ONLY
             if reason is not None:
                 await PlainTextResponse(f"{reason}\n", 403)(scope, receive, send)
                 return
-            scope[_GUARD] = self
         await self._app(scope, receive, send)
 
-    async def is_privileged(self, scope: Scope) -> bool:
-        """Return whether the client's user may change the node; True for clients on other hosts."""
-        caller = caller_in(scope)
-        if caller is None or caller.is_unix or caller.trusted:
+    def _takes_changes(self, scope: Scope) -> bool:
+        if (caller := caller_in(scope)) is None or caller.is_unix:
             return True
-        if caller.user is None:
-            return not _on_loopback(scope)
-        if self._group is None:
-            return False
-        # The user database may be on a remote server, so the lookup can block.
-        return self._group in await run_in_thread(_groups_of, caller.user)
+        ip, port = scope.get("server") or ("", None)
+        return bool(ip) and (ipaddress.ip_address(ip), port) in self._named
 
 
-async def may_change(request: Request) -> bool:
+def may_change(request: Request) -> bool:
     """Return whether a GET request may have side effects or read privileged data.
 
-    That is allowed if the client may send a POST and is not a browser.
+    That is allowed if the client may send a POST and is not a browser. For an image from an address
+    other than loopback, a browser sends neither Origin nor Sec-Fetch-Site, but its User-Agent.
     """
-    if "origin" in request.headers or "sec-fetch-site" in request.headers:
+    headers = request.headers
+    is_browser = "origin" in headers or "sec-fetch-site" in headers
+    if is_browser or headers.get("user-agent", "").startswith("Mozilla/"):
         return False
-    guard: Guard = request.scope[_GUARD]
-    return await guard.is_privileged(request.scope)
+    return bool(request.scope[_TAKES_CHANGES]) and refusal(request.scope, "POST") is None
 
 
-def _groups_of(user: int) -> list[int]:
-    """Return the groups that a user is in."""
-    try:
-        entry = pwd.getpwuid(user)
-        return os.getgrouplist(entry.pw_name, entry.pw_gid)
-    except (KeyError, OSError):
-        return []
+def refusal(scope: Scope, method: str) -> str | None:
+    """Return why a request with this method is refused for its user or its headers, if it is.
 
-
-def refusal(scope: Scope) -> str | None:
-    """Return the reason why a request is refused, None if it is not.
-
-    ``scope`` is an ASGI HTTP scope. This function does not check the user of a TCP client;
-    :meth:`Guard.is_privileged` does that.
+    ``scope`` is an ASGI HTTP scope.
     """
     caller = caller_in(scope)
     if caller is not None and caller.is_unix:
         return None if caller.trusted else "this socket is for root and its group"
-    method = scope["method"]
     if method in _READING and not _on_loopback(scope):
-        return None  # Monitoring systems reach --status-addr by the host's name.
+        return None
     return tcp_refusal(method, Headers(scope=scope))
 
 

@@ -4,6 +4,10 @@ Both the node and the command line use this module. The option's value is a comm
 absolute paths of Unix sockets and of IP addresses with a port, such as
 ``/run/weave/weave.sock,127.0.0.1:6784``. An empty value disables the API.
 
+A TCP address takes changes only if the operator has named it, and has not appended ``:ro``. Control
+gets all options from its supervisor, defaults included, and so cannot see what the operator has
+named. :func:`mark_named` therefore appends ``:rw`` to such addresses, and all others only read.
+
 Host names other than localhost are refused, for two reasons. The node would have to guess which
 address to listen on. And the API responds with 403 to a TCP request that has such a name in its
 Host header (see :mod:`weftnet.api.guard`).
@@ -25,6 +29,8 @@ from weftnet.base.errors import OptionError
 from weftnet.linux.unix_sockets import listen_unix
 
 OPTION: Final = "--http-addr"
+_READ_ONLY: Final = ":ro"
+_NAMED: Final = ":rw"
 
 
 class AddressInUseError(OptionError):
@@ -45,6 +51,7 @@ class TcpAddr(msgspec.Struct, frozen=True):
 
     ip: ipaddress.IPv4Address | ipaddress.IPv6Address
     port: int
+    takes_changes: bool = False
 
     def __str__(self) -> str:
         return f"[{self.ip}]:{self.port}" if self.ip.version == 6 else f"{self.ip}:{self.port}"
@@ -63,18 +70,28 @@ def parse_http_addrs(text: str, option: str = OPTION) -> tuple[HttpAddr, ...]:
     return tuple(_parse(part.strip(), option) for part in parts)
 
 
+def mark_named(text: str) -> str:
+    """Return the operator's ``--http-addr`` with a mark on each TCP address that takes changes."""
+    parts = (part.strip() for part in text.split(","))
+    return ",".join(
+        part + _NAMED if part[-1:].isdigit() and not part.startswith("/") else part
+        for part in parts
+    )
+
+
 def _parse(text: str, option: str) -> HttpAddr:
     if text.startswith("/"):
         return UnixAddr(Path(text))
+    is_named = text.endswith(_NAMED)
+    text = text.removesuffix(_NAMED if is_named else _READ_ONLY)
     host, colon, port = text.rpartition(":")
     try:
         if not (colon and port.isascii() and port.isdigit() and 1 <= int(port) <= 65535):
             raise ValueError
         if host.startswith("[") and host.endswith("]"):
-            return TcpAddr(ipaddress.IPv6Address(host[1:-1]), int(port))
-        return TcpAddr(
-            ipaddress.IPv4Address("127.0.0.1" if host == "localhost" else host), int(port)
-        )
+            return TcpAddr(ipaddress.IPv6Address(host[1:-1]), int(port), is_named)
+        ip = ipaddress.IPv4Address("127.0.0.1" if host == "localhost" else host)
+        return TcpAddr(ip, int(port), is_named)
     except ValueError:
         raise OptionError(
             option,

@@ -195,7 +195,7 @@ class _Handlers:
     async def prime(self, request: Request) -> Response:
         with caller_of(request).while_present(), suppress(RequestCancelledError):
             timeout_s = _timeout_s(dict(request.query_params))
-            if await may_change(request):
+            if may_change(request):
                 await self._ipam.prime(timeout_s)
             else:
                 await self._wait_for_ring(timeout_s)
@@ -212,7 +212,9 @@ class _Handlers:
             while not self._ipam.allocator.has_ring:  # noqa: ASYNC110
                 await anyio.sleep(_RING_POLL_S)
             return
-        raise NoAddressError("gave up waiting for the ring; only root can initialise it")
+        raise NoAddressError(
+            "gave up waiting for the ring; a client that may change the node initialises it"
+        )
 
     async def leave(self, request: Request) -> Response:
         await self._ipam.shutdown(persistent=request.query_params.get("lasting") == "true")

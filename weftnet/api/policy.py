@@ -11,10 +11,7 @@ For END and PORT see :mod:`weftnet.policy.queries.explain`. An explanation is te
 clients that accept it. The status is 400 if the query is invalid or this node enforces no policy.
 
 A denial is the record of a denied connection. Denials reveal who talks to whom in every namespace,
-so access is restricted. Over TCP, a pod on the host's network and a ``kubectl port-forward`` both
-appear as root. Reading the whole cluster's denials therefore needs a token or the Unix socket,
-which only the node's pod and the host can open. Root may read this node's own denials over TCP,
-since root may also change the node over TCP.
+so reading them needs a token or the Unix socket, which only the node's pod and the host can open.
 
 Ref: docs/reference/policy.md, docs/reference/http-api.md,
 docs/operate/security.md#who-sees-denied-connections.
@@ -50,15 +47,15 @@ _ABSENT: Final = (
     "this node does not enforce network policy: it is not a pod of Kubernetes, or it was started "
     "with --expect-npc; 'weft policy explain --file FILE' needs no node"
 )
-_FOR_ROOT: Final = "only root and the group of --http-group may read all pods and policies"
+_STATE_REFUSAL: Final = (
+    "reading all pods and policies needs the node's Unix socket; run this in its pod"
+)
 
 TOKEN_S: Final = 8 * 3600
 #: Maximum time for which a request for this node's denials waits for a new denial.
 _WAIT_S: Final = 25.0
 _AFTER_LEN_MAX: Final = 18
-_REFUSAL: Final = (
-    "the cluster's denials need the Unix socket, and this node's need root; run this in its pod"
-)
+_REFUSAL: Final = "reading denied connections needs the node's Unix socket; run this in its pod"
 
 
 def routes(
@@ -102,8 +99,8 @@ def _query_routes(queries: LiveQueries | None) -> list[Route]:
         return PlainTextResponse("".join(f"{printable(line)}\n" for line in result.lines()))
 
     async def state(request: Request) -> Response:
-        if not await may_change(request):
-            raise RefusedError(403, _FOR_ROOT)
+        if not may_change(request):
+            raise RefusedError(403, _STATE_REFUSAL)
         return StreamingResponse(await _enforcing(queries).state(), media_type="application/jsonl")
 
     return [route("/policy/explain", explain), route("/policy/state", state)]
@@ -126,8 +123,8 @@ class DenialAccess:
         return self._signed(str(int(time.time()) + TOKEN_S))
 
     def admits(self, request: Request) -> bool:
-        """Return whether the client may see the denials of all nodes."""
-        if _is_on_socket(request):
+        """Return whether the client may see denials."""
+        if caller_of(request).trusted:
             return True
         token = request.headers.get("authorization", "").removeprefix("Bearer ")
         expiry = token.partition(".")[0]
@@ -138,20 +135,15 @@ class DenialAccess:
         return f"{expiry}.{hmac.digest(self._secret, expiry.encode(), 'sha256')[:16].hex()}"
 
 
-def _is_on_socket(request: Request) -> bool:
-    caller = caller_of(request)
-    return caller.is_unix and caller.trusted
-
-
 def _denial_routes(access: DenialAccess | None) -> list[Route]:
     async def own(request: Request) -> Response:
         after = request.query_params.get("after", "0")
         if not after.isdecimal() or len(after) > _AFTER_LEN_MAX:
             raise FormError(f"after: {after[:32]!r} is not a number")
-        found, caller = _enforcing(access), caller_of(request)
-        if not found.admits(request) and (caller.uid is None or not await may_change(request)):
+        found = _enforcing(access)
+        if not found.admits(request):
             raise RefusedError(403, _REFUSAL)
-        with caller.while_present():
+        with caller_of(request).while_present():
             return _json(await found.own.after(int(after), _WAIT_S), indent=2)
         return Response(status_code=CLIENT_GONE)
 
@@ -163,7 +155,7 @@ def _denial_routes(access: DenialAccess | None) -> list[Route]:
 
     async def token(request: Request) -> Response:
         found = _enforcing(access)
-        if not _is_on_socket(request):  # Otherwise a client could use a token to renew that token.
+        if not caller_of(request).trusted:  # Otherwise a token could be used to renew itself.
             raise RefusedError(403, _REFUSAL)
         return _json({"Token": found.token()})
 

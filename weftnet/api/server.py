@@ -111,8 +111,9 @@ class CountedProtocol(CallerProtocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Count the connection, or refuse it."""
         super().connection_made(transport)
+        known = self._caller.credentials
         address = "" if self._caller.is_unix or self.client is None else self.client[0]
-        client = self._shares.client(self._caller.uid, address)
+        client = self._shares.client(None if known is None else known.uid, address)
         if self._shares.take(client):
             self._counted = client
             self._await_head()

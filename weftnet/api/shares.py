@@ -1,7 +1,7 @@
 """Limits on the HTTP connections that each client may hold, called the client's *share*.
 
-A client is a user of this host or, if the user is unknown, a source address. The API reserves
-connections for root, so that root can operate the node however many connections others hold.
+A client is a user on a Unix socket, and a source address over TCP. The API reserves connections to
+its Unix socket for root, so that root can operate the node however many connections others hold.
 """
 
 from __future__ import annotations
@@ -50,10 +50,13 @@ class Shares:
         self._lingering: set[asyncio.BaseTransport] = set()
 
     def client(self, user: int | None, address: str) -> str:
-        """Return the name of a client. A user is one client, whatever its source addresses."""
-        if user in (0, os.geteuid()):
-            return _ROOT if self._for_root else address or _ROOT
-        return (address or "an unknown client") if user is None else f"user {user}"
+        """Return the name of a client.
+
+        All of 127.0.0.0/8 is one client, because every local program can send from any of it.
+        """
+        if user is not None:
+            return _ROOT if user in (0, os.geteuid()) else f"user {user}"
+        return "localhost" if address.startswith("127.") else address or "an unknown client"
 
     def take(self, client: str) -> bool:
         """Count a new connection; return False if the client has used up its share."""

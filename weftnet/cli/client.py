@@ -283,9 +283,9 @@ def _request(
                 f"{OPTION}: no valid response from {address} ({err}); is this a weft node?",
                 EXIT_NOT_LAUNCHED,
             ) from err
-        if response.status != HTTPStatus.FORBIDDEN or not denied:
+        if response.status != HTTPStatus.FORBIDDEN or not (denied or is_lost):
             return response
-        break  # this endpoint needs the Unix socket, which the user may not open
+        break  # this request needs the Unix socket, so report why that has failed
     if is_lost:
         raise NodeUnreachableError(
             "the node has closed the connection without a response, as it does at a restart; the "

@@ -17,6 +17,8 @@ from weftnet.policy.watch.records import ClusterDenials, Denial
 _RETRY_S: Final = 1.0
 #: Minimum interval between two messages about omitted denials.
 _NOTE_S: Final = 10.0
+#: The statuses during a restart. 403 is from the TCP address, if the Unix socket was just closed.
+_RESTARTING: Final = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.FORBIDDEN)
 
 
 class _Poller:
@@ -34,10 +36,7 @@ class _Poller:
                     self._http_addr, "GET", self._path, query=[("after", cursor)], timeout_s=None
                 )
             except (client.NodeUnreachableError, client.ApiError) as err:
-                is_down = (
-                    not isinstance(err, client.ApiError)
-                    or err.status == HTTPStatus.SERVICE_UNAVAILABLE
-                )
+                is_down = not isinstance(err, client.ApiError) or err.status in _RESTARTING
                 if not (is_down and self._connected):
                     raise
                 time.sleep(_RETRY_S)
@@ -58,12 +57,12 @@ def of_node(http_addr: str) -> Iterator[Denial]:
 def of_cluster(http_addr: str) -> Iterator[Denial]:
     """Yield the denials of all nodes, and report on standard error if some are missing.
 
-    Over TCP, or from a node of an older release, only that node's own denials are available.
+    From a node of an older release, only that node's own denials are available.
     """
     try:
         yield from _of_cluster(_Poller(http_addr, "/policy/denied/cluster"))
     except client.ApiError as err:
-        if err.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
+        if err.status != HTTPStatus.NOT_FOUND:
             raise
         notify(f"no denials from other nodes: {err}")
     yield from of_node(http_addr)

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
+from dataclasses import replace
 from typing import NoReturn
 
 from weftnet.base.importing import with_our_code
@@ -27,6 +28,15 @@ def control_argv(options: ControlOptions) -> list[str]:
         *(sys.executable, "-P", "-m", "weftnet.cli", "control"),
         *_arguments(options, ControlOptions),
     ]
+
+
+def with_named_addresses(options: ControlOptions, given: Container[str]) -> ControlOptions:
+    """Let the API's TCP addresses take changes if ``--http-addr`` is among the ``given`` fields."""
+    from weftnet.api.http_addr import mark_named
+
+    if "http_addr" not in given:
+        return options
+    return replace(options, http_addr=mark_named(options.http_addr))
 
 
 def _arguments(options: object, group: type) -> list[str]:

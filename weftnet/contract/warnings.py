@@ -104,6 +104,7 @@ class WarningCode(StrEnum):
     IPV6_DISABLED = "ipv6-disabled", _ERROR
     KERNEL_TABLE_FULL = "kernel-table-full", _ERROR
     OPEN_FILES_LOW = "open-files-low", _WARNING
+    API_OPEN = "api-open", _INFO
     HTTP_CLIENT_LIMITED = "http-client-limited", _WARNING
     LAN_LOOP = "lan-loop", _ERROR
     PORT_CHANGED = "port-changed", _WARNING

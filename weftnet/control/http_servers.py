@@ -74,6 +74,8 @@ class HttpServers:
         self._sockets: dict[_Kind, list[socket.socket]] = {}
         status = parse_http_addrs(options.status_addr, "--status-addr")
         self._status_ports = {each.port for each in status if isinstance(each, TcpAddr)}
+        api = parse_http_addrs(options.http_addr)
+        self._named = [each for each in api if isinstance(each, TcpAddr) and each.takes_changes]
         self._open("api", options.http_addr)
         self._open("status", options.status_addr)
         self._open("metrics", options.metrics_addr)
@@ -151,7 +153,7 @@ class HttpServers:
         from weftnet.api.server import ApiServer
 
         if kind == "api":
-            app = build_app(self._observe, self._control.services(), self._group)
+            app = build_app(self._observe, self._control.services(), self._named)
             return ApiServer(app, self._api_shares)
         if kind == "status":
             return ApiServer(build_status_app(self._observe), self._monitoring_shares)
@@ -162,7 +164,7 @@ class HttpServers:
     async def _observe(self, macs_max: int) -> NodeView:
         view = await self._control.observe(macs_max)
         warnings = [*self._api_shares.warnings(), *self._monitoring_shares.warnings()]
-        warnings += view.service_warnings
+        warnings += (*map(_api_open, self._named), *view.service_warnings)
         failing = dict(view.failing_tasks)
         for (kind, address), err in self._closed.items():
             if kind == "metrics" and isinstance(err, AddressInUseError):
@@ -170,6 +172,15 @@ class HttpServers:
             else:
                 failing[f"serve HTTP on {address}"] = str(err)
         return replace(view, service_warnings=tuple(warnings), failing_tasks=failing)
+
+
+def _api_open(address: TcpAddr) -> NodeWarning:
+    return NodeWarning(
+        WarningCode.API_OPEN,
+        f"everybody who can connect to {address} may change this node",
+        f"unless programs need that, write {address}:ro in --http-addr or WEAVE_HTTP_ADDR",
+        str(address),
+    )
 
 
 def _metrics_port_taken(address: HttpAddr, in_pod: bool) -> NodeWarning:

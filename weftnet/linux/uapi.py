@@ -659,9 +659,6 @@ SOL_PACKET = 263
 SOL_NETLINK = 270
 
 # <netinet/tcp.h>
-TCP_ESTABLISHED = 1
-TCP_FIN_WAIT1 = 4
-TCP_FIN_WAIT2 = 5
 TCP_LISTEN = 10
 
 # <linux/sockios.h>

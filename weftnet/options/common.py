@@ -63,7 +63,9 @@ CONTROL_SOCKET: Final = Option(
 HTTP_ADDR: Final = Option(
     "--http-addr",
     DEFAULT_HTTP_ADDR,
-    'Where the HTTP API listens: paths of Unix sockets, and IP:PORT; "" for none.',
+    'Where the HTTP API listens: paths of Unix sockets, and IP:PORT; "" for none. The default TCP '
+    "address only reads. At an IP:PORT that you give, everybody who can connect may change the "
+    "node, unless you append :ro.",
     metavar="PATH|IP:PORT,...",
     envvar="WEAVE_HTTP_ADDR",
 )

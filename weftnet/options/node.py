@@ -629,8 +629,7 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
     http_group: str = _service(
         "--http-group",
         "",
-        "Group whose members may control the node, like root. Other local users may only read its "
-        "status over TCP.",
+        "Group whose members may control the node, like root, through its Unix socket.",
         metavar="GROUP",
     )
     status_addr: str = _service(

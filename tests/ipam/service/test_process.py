@@ -281,8 +281,8 @@ def test_any_request(alone: MeshControlProcess) -> None:
 def test_a_web_page_can_wait_for_the_ring_but_not_initialise_it(tmp_path):
     with MeshControlProcess(tmp_path, 1, free_port(), *_ALONE) as member:
         member.until_ready()
-        for header in ("Origin", "Sec-Fetch-Site"):
-            waited = member.ask("GET", "/ring?timeout=0.3", headers={header: "cross-site"})
+        for header in ("Origin", "Sec-Fetch-Site", "User-Agent"):
+            waited = member.ask("GET", "/ring?timeout=0.3", headers={header: "Mozilla/5.0"})
             assert waited.status_code == 503
         assert "Status: idle" in member.ask("GET", "/status").text
         member.text("GET", "/ring")

@@ -115,8 +115,7 @@ async def test_the_command_shows_other_nodes_and_filters() -> None:
         async with _watch(nodes.unix, "--local") as process:
             assert (await _line(process)).partition(" ")[2] == released
         async with _watch(nodes.tcp) as process:
-            assert (await _line(process)).partition(" ")[2] == released
-            assert "no denials from other nodes" in await _line(process, errors=True)
+            assert "needs the node's Unix socket" in await _line(process, errors=True)
 
 
 @pytest.mark.parametrize(
@@ -137,7 +136,8 @@ async def test_over_tcp_even_root_needs_a_token(monkeypatch: pytest.MonkeyPatch)
         extended = f"9{token}"
         for bad in (b"", b"\xff.", *(each.encode() for each in (expired, foreign, extended))):
             headers = {b"Authorization": (b"Bearer " + bad).strip()}
-            assert (await tcp.get(CLUSTER, headers=headers)).status_code == 403
+            for path in ("/policy/denied", CLUSTER):
+                assert (await tcp.get(path, headers=headers)).status_code == 403
             page = (await tcp.get("/ui", headers=headers)).text
             assert "weft ui --denials" in page
             assert "shop/" not in page

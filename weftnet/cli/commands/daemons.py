@@ -13,7 +13,7 @@ from weftnet.cli.launch.arguments import explicit, typed_in
 from weftnet.cli.launch.control import run_control, with_shared
 from weftnet.cli.launch.host_checks import check_kernel, check_take_over
 from weftnet.cli.options import takes
-from weftnet.cli.processes import replace_process, router_argv
+from weftnet.cli.processes import replace_process, router_argv, with_named_addresses
 from weftnet.cli.tree import AS_SERVICE
 from weftnet.control.run_lock import CONTROL_NAME, RunLock
 from weftnet.options.node import ControlOptions, LaunchOptions, RouterOptions
@@ -52,7 +52,7 @@ def control(options: ControlOptions, context: typer.Context) -> None:
         # own port.
         options = with_shared(options, explicit(context) | {"port"})
         with _recording_options(options, context):
-            run_control(options)
+            run_control(with_named_addresses(options, explicit(context)))
 
 
 def _recording_options(

@@ -25,7 +25,7 @@ from weftnet.cli.launch.host_checks import check_kernel, check_mtu, check_take_o
 from weftnet.cli.launch.stored import Launch, Stored
 from weftnet.cli.legacy import strip_legacy
 from weftnet.cli.options import takes
-from weftnet.cli.processes import control_argv, router_argv
+from weftnet.cli.processes import control_argv, router_argv, with_named_addresses
 from weftnet.cli.terminal import notify
 from weftnet.cli.tree import AS_SERVICE
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET
@@ -155,7 +155,7 @@ def _supervise(
         options.control_socket, standby=options.standby, replaces=replaces, note=note
     ) as lock:
         supervisor = Supervisor(
-            control_argv(options),
+            control_argv(with_named_addresses(options, given)),
             router_argv(options),
             lock=lock,
             ready_file=options.ready_file,
