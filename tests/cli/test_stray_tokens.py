@@ -86,7 +86,7 @@ def test_a_token_among_a_pods_peers() -> None:
 def test_a_token_among_the_stored_options(tmp_path: Path, capsys) -> None:
     with pytest.raises(ConfigError, match=r"weft\.env: a token is no peer"):
         launch(tmp_path, TOKEN, "")
-    assert launch(tmp_path, TOKEN, "h2") == ("h2", [*launch(tmp_path, "", "h2")[1]])
+    assert launch(tmp_path, TOKEN, "--no-stored-options h2") == launch(tmp_path, "", "h2")
     assert TOKEN[5:25] not in capsys.readouterr().err
 
 

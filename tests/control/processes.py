@@ -146,6 +146,7 @@ class Control(Running):
             self.peers.write_text(PEERS)
         argv = ["-m", "weftnet.cli", "control", "--static", str(self.peers)]
         argv += ["--nickname", "host1", "--control-socket", str(self.link)]
+        argv += ["--no-password", "--db-prefix", f"{directory}/weft-"]
         super().__init__(directory, [*argv, "--http-addr", str(self.api), *more])
 
     def get(self, path: str, **headers: str) -> httpx.Response:

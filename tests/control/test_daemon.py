@@ -234,6 +234,7 @@ def test_a_second_control_is_refused(control: Control, tmp_path: Path) -> None:
     done = weft(
         *("control", "--static", str(control.peers), "--nickname", "host1"),
         *("--control-socket", str(control.link), "--http-addr", str(tmp_path / "other.sock")),
+        *("--no-password", "--db-prefix", f"{tmp_path}/other-"),
     )
     assert done.returncode == 1
     assert done.stderr == (

@@ -143,6 +143,7 @@ def test_launch_and_stop(tmp_path: Path, sock: Path) -> None:
     api = sock.parent / "weave.sock"
     argv = ["-m", "weftnet.cli", "launch", "--static", str(peers), "--nickname", "host1"]
     argv += ["--control-socket", str(sock), "--http-addr", str(api)]
+    argv += ["--no-password", "--db-prefix", f"{tmp_path}/weft-"]
     # a bridge that cannot be made keeps the router from touching this host
     with Running(tmp_path, [*argv, "--weave-bridge", "a-name-longer-than-15"]) as node:
         until_sync(

@@ -81,7 +81,7 @@ class FaultableLabHost:
         if line != self._stored:  # the disk may be full
             await self.sh(f"echo {shlex.quote(line)} >{GUEST_FILE}")
             self._stored = line
-        await self.host.start_weft(*once, ready_timeout_s=120)
+        await self.host.start_weft(*once, locked=True, ready_timeout_s=120)
 
     async def read_log(self) -> str:
         """Return what the nodes have logged, in the foreground and detached."""

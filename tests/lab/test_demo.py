@@ -126,7 +126,7 @@ def test_one_screen() -> None:
         ("c2.weave.local", "h2", "1 of 1 1 of 1"),
     ]
     assert "All containers reach each other by address and by name." in lines
-    for expected in ("not encrypted", "MTU 1438", "median of 2 pairs", "weft demo --details"):
+    for expected in ("IPv4, encrypted (", "MTU 1414", "median of 2 pairs", "weft demo --details"):
         assert expected in done.stdout
     for path in ("encrypted (router)", "unencrypted (kernel)"):
         (row,) = (line for line in lines if line.startswith(path))
@@ -135,8 +135,9 @@ def test_one_screen() -> None:
 
 @pytest.mark.netns
 @pytest.mark.daily
-def test_json_of_an_encrypted_line() -> None:
-    done = run_demo("--nodes", "3", "--topology", "line", "--encrypted", "--json")
+@pytest.mark.parametrize("how", [(), ("--encrypted",)], ids=["keys", "password"])
+def test_json_of_an_encrypted_line(how: tuple[str, ...]) -> None:
+    done = run_demo("--nodes", "3", "--topology", "line", *how, "--json")
     summary = json.loads(done.stdout)  # and nothing else
     assert (summary["nodes"], summary["topology"], summary["encrypted"]) == (3, "line", True)
     names = [each["name"] for each in summary["containers"]]
@@ -161,6 +162,14 @@ def test_json_of_an_encrypted_line() -> None:
 
 @pytest.mark.netns
 @pytest.mark.daily
+def test_an_unencrypted_ring() -> None:
+    done = run_demo("--topology", "ring", "--no-password", "--details")
+    for expected in ("not encrypted, overlay fastdp, MTU 1438", "unencrypted (kernel), median"):
+        assert expected in done.stdout
+
+
+@pytest.mark.netns
+@pytest.mark.daily
 def test_details_of_ipv6() -> None:
     done = run_demo("--nodes", "2", "--ipv6", "--details")
     for expected in (
@@ -170,7 +179,7 @@ def test_details_of_ipv6() -> None:
     ):
         assert expected in done.stdout
     assert "c2 → c1" in done.stderr
-    assert "c1 → c2, encrypted" in done.stderr
+    assert "c1 → c2, unencrypted" in done.stderr
 
 
 @contextmanager
@@ -248,7 +257,7 @@ def test_the_screen_shows_a_failure(
     out = " ".join(capsys.readouterr().out.split())
     assert f"fd00:ab:cd::1 {int(pair.ok)} of 1 0 of 1 Some tests" in out
     working = replace(summary, pairs=(replace(pair, ok=True, by_name=True),))
-    assert Findings(working, None, (), encrypted=pair).ok == pair.ok
+    assert Findings(working, None, (), unencrypted=pair).ok == pair.ok
 
 
 @pytest.mark.netns

@@ -51,7 +51,7 @@ async def test_dependents_are_named_and_docker_is_notified() -> None:
         assert "Swarm plugin" not in checks
 
         await host.run("mount", "-t", "tmpfs", "tmpfs", "/var/log")
-        launched = await weft(host, "launch", "--adopt", "--detach")
+        launched = await weft(host, "launch", "--adopt", "--no-password", "--detach")
         assert launched.returncode == 0, launched.stderr
         assert NAMED in launched.stderr
         with anyio.fail_after(60):

@@ -154,6 +154,7 @@ def test_the_probe_fails_on_a_read_only_disk(on_disk):
 
 def test_the_probe_writes_one_page_to_the_log_and_changes_nothing(tmp_path):
     with StateStore.open(f"{tmp_path}/") as store:
+        store.mark_used()
         store.set_name(NAME)
         files = (store.path, wal_path(store.path))
         before = [file.stat().st_size for file in files]

@@ -23,6 +23,7 @@ pytestmark = pytest.mark.anyio
 @pytest.fixture
 def state(tmp_path: Path) -> Iterator[StateStore]:
     with StateStore.open(f"{tmp_path}/weft-") as opened:
+        opened.mark_used()
         yield opened
 
 

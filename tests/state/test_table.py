@@ -28,6 +28,7 @@ def state(tmp_path: Path) -> Iterator[StateStore]:
 
 
 def test_values_are_settings_with_the_prefix(state: StateStore) -> None:
+    state.mark_used()
     state.set_setting("routes:other", "x")
     table = json_table(state, "route:", Route)
     anyio.run(table.commit, {"a:*": ROUTE})

@@ -113,7 +113,8 @@ async def test_detached_nodes_forward_and_stop(weft: str) -> None:
         for host in lab.hosts:
             await host.run("mount", "-t", "tmpfs", "tmpfs", "/var/log")  # for the node's log
             words = host.launch_argv(peers=lab.targets(host))[len(weft_argv()) :]
-            await host.run(weft, *words, "--detach", env=environment(), timeout_s=120)
+            words += ["--no-password", "--detach"]
+            await host.run(weft, *words, env=environment(), timeout_s=120)
             host.attach()
         await lab.wait_connected(60)
         one, other = lab.containers

@@ -51,7 +51,7 @@ from weftnet.state import key_files
 from weftnet.state.database import StateInUseError
 from weftnet.state.file import wal_path
 from weftnet.state.key_files import KeyFiles
-from weftnet.state.password_record import PasswordRecord
+from weftnet.state.password_record import RECORDS
 from weftnet.state.store import StateStore, remove_state, state_path
 
 #: Weave Net's state file on a Kubernetes node, in the same directory as this node's.
@@ -228,7 +228,8 @@ class Removal(msgspec.Struct, frozen=True):
             self.warn(
                 f"the root key {path} stays, since other hosts may need it; move or delete it"
             )
-        PasswordRecord(self.db_prefix).save(False)
+        for record in RECORDS:
+            record(self.db_prefix).save(False)
         install.remove_records(self.directory)
         for name in (snapshot.FILE, journal.FILE, addressing.FILE):
             (self.directory / name).unlink(missing_ok=True)

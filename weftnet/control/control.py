@@ -15,7 +15,7 @@ import abc
 import contextlib
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from weftnet.api.node_view import (
@@ -29,6 +29,7 @@ from weftnet.base.signals import Signal
 from weftnet.base.stderr import LOG_TASK, log_problem
 from weftnet.base.version import VERSION
 from weftnet.contract.ipc import RouterReport, Snapshot
+from weftnet.contract.warnings import NodeWarning
 from weftnet.control.restarts import RestartLog, restart_warnings
 from weftnet.control.router_link.link import LinkServer, RouterUnavailableError
 from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
@@ -57,6 +58,8 @@ class Control(abc.ABC):
     """The control plane of one node. ``snapshot`` is the router's first desired state."""
 
     remedies = Remedies()
+    #: The warnings of :func:`weftnet.control.kept_options.keep_options`.
+    not_applied: Sequence[NodeWarning] = ()
 
     def __init__(
         self,
@@ -128,7 +131,7 @@ class Control(abc.ABC):
             report=report,
             now_s=now_s,
             remedies=self.remedies,
-            service_warnings=(*of_settings, *restart_warnings(exits, now_s)),
+            service_warnings=(*self.not_applied, *of_settings, *restart_warnings(exits, now_s)),
             restarts=tuple(each.record() for each in exits),
             failing_tasks=failing_tasks() | log_failure | (report.failing_tasks if report else {}),
             plan=views.plan,

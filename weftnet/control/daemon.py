@@ -18,10 +18,11 @@ Besides the usual sd_notify variables, the supervisor gets two more: X_WEFT_ROUT
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import signal
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -32,6 +33,7 @@ from weftnet.base.errors import WeftError, first_error
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.threads import run_in_thread
 from weftnet.base.watchdog import keeping_alive
+from weftnet.contract.warnings import NodeWarning
 from weftnet.control.control import Control, ControlPart
 from weftnet.control.http_servers import HttpServers
 from weftnet.control.run_lock import RunLock
@@ -48,16 +50,20 @@ ROUTER_VARIABLE: Final = "X_WEFT_ROUTER"
 #: shutdown onto the exit stack.
 MakeControl = Callable[[ControlOptions, contextlib.ExitStack], Control]
 
+log = logging.getLogger(__name__)
 
-async def run(options: ControlOptions, kind: MakeControl) -> None:
-    """Serve until SIGTERM or SIGINT.
+
+async def run(
+    options: ControlOptions, kind: MakeControl, not_applied: Sequence[NodeWarning] = ()
+) -> None:
+    """Serve until SIGTERM or SIGINT. ``not_applied`` warns of the options that were overridden.
 
     Raises:
         ConfigError: an option, the state or the peers file is wrong, or a socket is taken.
     """
     try:
         async with keeping_alive():
-            await _run(options, kind)
+            await _run(options, kind, not_applied)
     except BaseExceptionGroup as group:
         ours, others = group.split(WeftError)
         if ours is None or others is not None:
@@ -65,7 +71,9 @@ async def run(options: ControlOptions, kind: MakeControl) -> None:
         raise first_error(ours) from None
 
 
-async def _run(options: ControlOptions, kind: MakeControl) -> None:
+async def _run(
+    options: ControlOptions, kind: MakeControl, not_applied: Sequence[NodeWarning]
+) -> None:
     with (
         anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals,
         contextlib.ExitStack() as resources,
@@ -73,6 +81,9 @@ async def _run(options: ControlOptions, kind: MakeControl) -> None:
         open_files.raise_limit()
         has_run = os.access(state_path(options.db_prefix), os.F_OK) or index_of(options.bridge)
         control = kind(options, resources)
+        control.not_applied = not_applied
+        for warning in not_applied:
+            log.warning(warning.line)
         notifier = Notifier()
         control.router_changed.connect(partial(_notify_router_state, notifier, control))
         link_socket = _link_socket(options, resources)

@@ -135,7 +135,8 @@ class MeshControl(Control):
 
         self._add_task(Stage.WATCHERS, ControlPart(store.keep_writable))
         self._add_mesh()
-        self._add_password_record()
+        if not self.mesh.is_locked_by_default:  # such a node has no keys that it could lose
+            self._add_password_record()
         self._add_members()
         keeper = self._add_path_keeper()
         found = find_containers(store, options.bridge, self._has_flow_cache, resources)

@@ -13,8 +13,9 @@ an error, since it is never intended.
 During a password rotation, ``--old-password-file`` or else WEAVE_PASSWORD_OLD holds the previous
 password. Nothing here logs or prints a password, or puts one into a message.
 
-A node that has had a password or host keys refuses to start without either, unless the user gives
-``--no-password``.
+Only ``--no-password`` makes a node run unencrypted. Without that option, a node that has had a
+password or host keys refuses to start without either, and a new node is *locked by default*: it
+admits nobody until it invites a host, joins by a token, or gets a password.
 
 Ref: docs/protocol/mesh.md#session-key, docs/reference/commands.md#weft-launch,
 docs/operate/security.md.
@@ -36,7 +37,7 @@ from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.options.node import ControlOptions
 from weftnet.options.variables import SECRETS
 from weftnet.state.key_files import KeyFiles
-from weftnet.state.password_record import PasswordRecord
+from weftnet.state.password_record import LockRecord, PasswordRecord, StaticRecord
 
 VARIABLE: Final = SECRETS[0]
 OLD_VARIABLE: Final = SECRETS[1]
@@ -167,6 +168,35 @@ def check_password(
             "--static: a node with a peers file does not encrypt, so the password would have no "
             "effect; remove the password, or --static"
         )
+
+
+def is_locked_by_default(options: ControlOptions, password: Password, *, has_run: bool) -> bool:
+    """Return whether the user has chosen neither a way to encrypt, nor to run unencrypted.
+
+    ``has_run`` is true if a node has run on this host's state before.
+    """
+    prefix = options.db_prefix
+    if password.value or options.no_password or options.kubernetes or uses_host_keys(options):
+        return False
+    if PasswordRecord(prefix).exists() or StaticRecord(prefix).exists():
+        return False
+    return LockRecord(prefix).exists() or not has_run
+
+
+def refuse_peers(options: ControlOptions) -> None:
+    """Raise StartRefusedError if a node that has been locked by default is given peers."""
+    password = find_password(options.password_file, os.environ)
+    if options.peers and is_locked_by_default(options, password, has_run=True):
+        raise nothing_chosen()
+
+
+def nothing_chosen() -> StartRefusedError:
+    """Return the error for a node that is locked by default, but is to connect to others."""
+    return StartRefusedError(
+        "to connect to other hosts, give --join with a token of 'weft invite', --password-file "
+        "with the network's password, or --no-password for an unencrypted network that anybody "
+        "can join"
+    )
 
 
 def uses_host_keys(options: ControlOptions) -> bool:

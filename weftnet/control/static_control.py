@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from weftnet.api.node_view import MembershipView
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import ConfigError, StartRefusedError
 from weftnet.base.ip import join_host_port
 from weftnet.base.log import kv
 from weftnet.contract.ipc import RouterReport, Snapshot
@@ -29,9 +29,10 @@ from weftnet.control.membership.peers_file import (
     read_file,
     snapshot_of,
 )
-from weftnet.control.password import check_password, take_password
+from weftnet.control.password import check_password, is_locked_by_default, take_password
+from weftnet.linux.devices import index_of
 from weftnet.options.node import ControlOptions
-from weftnet.state.password_record import PasswordRecord
+from weftnet.state.password_record import PasswordRecord, StaticRecord
 
 if TYPE_CHECKING:
     from weftnet.api.app import Services
@@ -52,13 +53,20 @@ class StaticControl(Control):
     """
 
     def __init__(self, options: ControlOptions, path: Path) -> None:
-        check_password(options, take_password(options.password_file, os.environ))
+        password = take_password(options.password_file, os.environ)
+        check_password(options, password)
         self._path = path
         try:
             self._table = read_file(path)
         except ConfigError as err:
             raise ConfigError(f"--static: {err}") from err
         ourself = identify(self._table, str(path), options.name, options.nickname)
+        # Releases before 0.7 kept no record of such a node, but its bridge shows that it has run.
+        if is_locked_by_default(options, password, has_run=bool(index_of(options.bridge))):
+            raise StartRefusedError(
+                "--static: a node with a peers file does not encrypt; add --no-password, or "
+                "connect the hosts with --join or --password-file in place of the file"
+            )
         self._name = str(ourself.name)
         for addr, port in ourself.addresses:
             if port != options.port:
@@ -66,9 +74,9 @@ class StaticControl(Control):
                     "peers send to another port than this router listens on",
                     extra=kv(addr=join_host_port(addr, port), port=options.port),
                 )
-        # Clear the record that this node has had a password. If that fails, the next start merely
-        # needs --no-password again.
+        # If the disk refuses the records, the next start merely needs --no-password again.
         with suppress(ConfigError):
+            StaticRecord(options.db_prefix).save(True)
             PasswordRecord(options.db_prefix).save(False)
         super().__init__(options, snapshot_of(self._table, ourself))
 

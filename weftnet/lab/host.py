@@ -179,11 +179,13 @@ class Host(Machine):
         peers: Sequence[str] | None = None,
         password: str | None = None,
         cipher: str | None = None,
+        locked: bool = False,
         ready_timeout_s: float = READY_TIMEOUT_S,
     ) -> None:
         """Start ``weft launch`` with more ``options``, wait until it is ready, attach containers.
 
         For ``peers``, see :meth:`launch_argv`. With ``cipher``, the node offers only that cipher.
+        A first launch without a password or token makes an unencrypted network, unless ``locked``.
 
         Raises:
             CommandError: the node ended, or is not ready in time; the message has its output.
@@ -197,8 +199,12 @@ class Host(Machine):
             environment["NOTIFY_SOCKET"] = str(self._inside / "notify.sock")
             if cipher is not None:
                 environment["WEFT_CIPHERS"] = cipher
-            argv = self.launch_argv(mtu=mtu, peers=peers, password=password)
-            self.weft = self.spawn(*argv, *options, env=environment)
+            argv = [*self.launch_argv(mtu=mtu, peers=peers, password=password), *options]
+            has_secret = any(word.startswith(("--password", "--join")) for word in argv)
+            has_secret |= bool(environment.get("WEAVE_PASSWORD"))
+            if not (locked or has_secret or (self.run_path / "weft-data.db").exists()):
+                environment["WEFT_NO_PASSWORD"] = "1"
+            self.weft = self.spawn(*argv, env=environment)
             await self._until_ready(ready, self.weft, ready_timeout_s)
         if attach:
             self.attach()

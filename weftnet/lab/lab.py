@@ -261,25 +261,36 @@ class Lab:
         flags = ["--no-discovery"] if joins and self.topology != "mesh" else []
 
         async def start(host: Host) -> None:
+            peers = self.targets(host) if joins else None
             try:
-                is_invited = keys and host is not self.hosts[0]
+                join = []
+                if keys and host is self.hosts[0]:
+                    peers = []
+                elif keys:  # With this address, the host joins through its neighbour.
+                    addresses = [f"--address={each}" for each in (flags and peers) or ()]
+                    join = ["--join", await self.hosts[0].invite(*addresses)]
                 await host.start_weft(
                     *options,
                     *flags,
-                    *(["--join", await self.hosts[0].invite()] if is_invited else []),
+                    *join,
                     mtu=mtu,
-                    peers=self.targets(host) if joins else None,
+                    peers=peers,
                     password=password,
                     cipher=cipher,
+                    locked=keys and password is None,
                 )
             except WeftError as err:
                 failures.append(err)
 
-        if keys:
-            await start(self.hosts[0])
+        # A host can join only once the member that it dials has started.
+        in_turn = 0 if not keys else self.nodes if flags else 1
+        for host in self.hosts[:in_turn]:
+            await start(host)
         async with anyio.create_task_group() as group:
-            for host in self.hosts[1:] if keys else self.hosts:
+            for host in self.hosts[in_turn:]:
                 group.start_soon(start, host)
+        if keys and not failures and (closing := self.targets(self.hosts[0])):
+            await self.hosts[0].connect(*closing)
         if failures:
             raise failures[0]
         if connect_timeout_s is not None:

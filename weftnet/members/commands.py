@@ -15,6 +15,7 @@ from ipaddress import ip_address, ip_network
 from typing import Final
 
 import anyio
+from msgspec.structs import replace
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import join_host_port
@@ -83,7 +84,7 @@ class MemberCommands:
         if (roster := self._service.roster) is None:
             raise ConfigError(
                 str(self._service.not_a_member_warning() or "")
-                or "this network has no host keys; 'weft invite' begins to use them"
+                or "this network has no member list yet; the first 'weft invite' makes one"
             )
         return roster
 
@@ -225,7 +226,8 @@ class MemberCommands:
         """Return which hosts a new network admits without a key: none, if this host is alone."""
         mesh = self._mesh
         others = {*mesh.peers.names(), *self._service.node.owners(), *mesh.cached_addresses()}
-        if others <= {mesh.options.name} and not mesh.count_other_configured_peers():
+        is_alone = others <= {mesh.options.name} and not mesh.count_other_configured_peers()
+        if is_alone or self._service.is_locked_by_default:
             return Keyless.NONE
         return Keyless.ALL if mesh.options.password is None else Keyless.PASSWORD
 
@@ -237,6 +239,7 @@ class MemberCommands:
         admin = Host.of(options.name, options.nick, key.public)
         history, roster = self._service.history, self._service.roster
         history = history if roster is None else history.with_network(roster.list.network)
+        history = replace(history, is_default=self._service.is_locked_by_default)
         members = found_network(root, admin, keyless)
         await self._service.replace(Stored(key, members, history=history))
         log.info("root key made; this host is the network's admin")

@@ -92,10 +92,10 @@ class Relay(UnicastOnly):
         """Submit a request that is meant for this host, or relay it to its inviter."""
         hello, own = event.request, self._mesh.options.name.octets
         respond = partial(self._mesh.respond_to_join, event.conn)
-        if not hello.relay_to:
+        roster = self._roster()
+        if roster is not None and not hello.relay_to:
             self._submit(Request(hello, event.key, event.addr, respond))
             return
-        roster = self._roster()
         if roster is None or (inviter := roster.list.owner(hello.relay_to)) is None:
             respond(Hello(own, refusal="the node there is not the inviter, and does not know it"))
             return

@@ -31,16 +31,17 @@ from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.contract.members import TOKEN_SHOWN_LEN, JoinResult, MembersView
 from weftnet.contract.warnings import NodeWarning, not_writable
+from weftnet.crypto.host_key import PrivateKey
 from weftnet.members import admission, joining, status, storage
 from weftnet.members.host_names import HostNames, Renamed
 from weftnet.members.invitations import Invitations
 from weftnet.members.join_client import Admitted, Exchange, JoinClient, Routes
 from weftnet.members.joining import Newcomer, Verdict
 from weftnet.members.member_list import Change, MemberList
-from weftnet.members.records import Admit
+from weftnet.members.records import Admit, Host
 from weftnet.members.relay import Flight, Relay, Request
 from weftnet.members.replication import Check, Replication
-from weftnet.members.roster import SignedRoster
+from weftnet.members.roster import SignedRoster, found_network
 from weftnet.members.storage import History, Stored
 from weftnet.members.tokens import Token
 from weftnet.mesh import events
@@ -143,8 +144,25 @@ class MemberService:
         self._renamed: Renamed = {}
         self._stored_renamed: Renamed = {}
         self._names: HostNames | None = None
+        self._default: SignedRoster | None = None
         if stored is not None:
             self._use(stored)
+
+    def lock_by_default(self) -> None:
+        """Admit nobody until this host has a list, by enforcing a list with only this host.
+
+        Neither that list nor its keys are stored. So the first invitation, a token or a password
+        has nothing to undo, and the clones of a disk image share no key.
+        """
+        key, options = PrivateKey.generate(), self.node.mesh.options
+        admin = Host.of(options.name, options.nick, key.public)
+        self._default = SignedRoster(key, found_network(PrivateKey.generate(), admin, Keyless.NONE))
+        self.node.enforce(self._default)
+
+    @property
+    def is_locked_by_default(self) -> bool:
+        """True while the node enforces the list of :meth:`lock_by_default`."""
+        return self._default is not None and self.roster is None
 
     @property
     def roster(self) -> SignedRoster | None:
@@ -183,7 +201,7 @@ class MemberService:
         match event:
             case events.JoinRequested():
                 self._relay.handle(event)
-            case events.KeyRefused(addr=addr, by_peer=True) if self.roster is None:
+            case events.KeyRefused(addr=addr) if self._shows_no_membership(event):
                 others = [each for each in self._refusing.items() if each[0] != host_of(addr)]
                 self._refusing = dict([*others, (host_of(addr), now)][-_REFUSING_MAX:])
             case events.NameCollision():
@@ -195,6 +213,12 @@ class MemberService:
                     self.names()
             case _:
                 pass
+
+    def _shows_no_membership(self, event: events.KeyRefused) -> bool:
+        """Return whether a refusal shows that this host lacks the list of its peers' network."""
+        if self.is_locked_by_default:  # Members dial a reinstalled host, which then refuses them.
+            return event.has_key and not event.by_peer
+        return event.by_peer and self.roster is None
 
     def names(self) -> HostNames:
         """Return the current names of the listed hosts; schedule storing any changed nicknames."""
@@ -217,9 +241,10 @@ class MemberService:
         return status.not_a_member_warning(hosts) if hosts and self.roster is None else None
 
     def view(self) -> MembersView | None:
-        """Return the list as status shows it; None if the host has no list."""
+        """Return the list as status shows it; None if the node enforces no list."""
         if (roster := self.roster) is None:
-            return None
+            default = self._default
+            return None if default is None else status.view(default, self.node.mesh, (), 0)
         tokens = self.invitations.valid(roster, time.time())
         return status.view(roster, self.node.mesh, self.node.owners(), len(tokens), self.names())
 

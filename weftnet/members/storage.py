@@ -31,11 +31,14 @@ class History(msgspec.Struct, frozen=True):
     """The IDs of the tokens that a host was given, and the root keys of the networks it has left.
 
     ``is_partial`` is True if the host got its list under release 0.4, which recorded neither.
+    ``is_default`` is True if the host's first invitation has made the list, on a node that was
+    locked by default.
     """
 
     tokens: tuple[bytes, ...] = ()
     networks: tuple[bytes, ...] = ()
     is_partial: bool = False
+    is_default: bool = False
 
     def with_token(self, token: bytes) -> History:
         """Return the history with a further token."""
@@ -158,6 +161,18 @@ def _converted(found: Invitation, keys: tuple[bytes, ...], members: MemberList) 
         is_cancelled=end is not None,
         end=end,
     )
+
+
+def remove_unused(files: KeyFiles) -> None:
+    """Remove a list that a node has by default, if no other host has ever been on it.
+
+    Raises:
+        ConfigError: a file cannot be read or removed.
+    """
+    if (stored := load(files)) is None or not stored.history.is_default:
+        return
+    if len(stored.members.members) == 1 and not stored.members.former_names:
+        files.remove()
 
 
 def save(files: KeyFiles, stored: Stored) -> None:

@@ -416,9 +416,9 @@ class MeshCore:
             return
         except NotAMemberError as err:
             if not (connection.is_upgrade or connection.expected is not None or err.has_left):
-                self._events.append(
-                    events.KeyRefused(connection.addr, str(err), err.by_peer, err.revoked)
-                )
+                addr, has_key = connection.addr, connection.speaks_keys
+                refused = events.KeyRefused(addr, str(err), err.by_peer, err.revoked, has_key)
+                self._events.append(refused)
             self._close(connection, Closure(CloseReason.NOT_A_MEMBER, str(err)), now)
             return
         except (ProtocolError, CryptoError) as err:

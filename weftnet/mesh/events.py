@@ -183,13 +183,14 @@ class KeyRefused(msgspec.Struct, frozen=True):
     """This node has refused the host key of the peer at ``addr``.
 
     With ``by_peer``, the peer has refused this node's key instead. ``revoked`` is the peer's name
-    if that is the name of a revoked host.
+    if that is the name of a revoked host. ``has_key`` is true if both ends have shown a key.
     """
 
     addr: str
     reason: str
     by_peer: bool
     revoked: str = ""
+    has_key: bool = False
 
 
 class JoinRequested(msgspec.Struct, frozen=True):

@@ -318,8 +318,8 @@ class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
     no_password: bool = _security(
         "--no-password",
         False,
-        "Start without a password. Traffic is unencrypted unless the node has host keys. To turn "
-        "encryption off on a node that has had a password or host keys, give this option once.",
+        "Run unencrypted, unless the node has host keys; anybody who reaches the port can then "
+        "join. The node remembers this choice, so give the option once.",
         envvar="WEFT_NO_PASSWORD",
         pod_term="WEFT_NO_PASSWORD",
         chart=Chart(
@@ -694,7 +694,7 @@ class LaunchOptions(RouterOptions, ControlOptions):
         "--no-stored-options",
         False,
         "Do not use the options and peers that an earlier --detach has stored. With --detach, "
-        "also remove them.",
+        "replace them by those of this launch.",
     )
     standby: bool = _service(
         "--standby",

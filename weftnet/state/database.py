@@ -87,8 +87,12 @@ class StateAccessError(ConfigError):
         self.reason = reason
 
 
-def create(path: Path) -> bool:
-    """Create the file and its directory if they are missing; return whether the file is new.
+#: This setting marks a file on which no node has run yet.
+NEW: Final = "new"
+
+
+def create(path: Path) -> None:
+    """Create the file, with the setting :data:`NEW`, and its directory if they are missing.
 
     Raises:
         ConfigError: the file cannot be created, or is empty.
@@ -98,14 +102,13 @@ def create(path: Path) -> bool:
             make_directory(path.parent)
             with new_file(path) as made, closing(_connect(made)) as connection:
                 _migrate(connection, 0)
-            return True
-        if path.stat().st_size == 0:
+                connection.execute("INSERT INTO setting (key, value) VALUES (?, '')", (NEW,))
+        elif path.stat().st_size == 0:
             and_wal = f" and {wal_path(path).name}" if wal_path(path).exists() else ""
             raise ConfigError(
                 f"--db-prefix: {path} is empty: this node's state is lost; "
                 f"move it{and_wal} away to start afresh"
             )
-    return False
 
 
 def open_writable(path: Path, held: ExitStack) -> sqlite3.Connection:

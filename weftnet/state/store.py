@@ -56,8 +56,6 @@ SET_SETTING: Final = (
 #: but it does not skip this statement.
 _REWRITE_HEADER: Final = f"PRAGMA user_version = {SCHEMA_VERSION}"
 
-#: This setting marks a file that a command has created, and on which no node has run yet.
-_NEW: Final = "new"
 _RETRY_S: Final = 2.0
 #: Free space that a disk needs to count as writable. Attaching a container writes about a quarter
 #: of this amount.
@@ -93,11 +91,11 @@ class StateStore:
         #: Guards the deferred hints. The file's own lock cannot do that, because its holder may be
         #: blocked on the disk.
         self._deferring = threading.Lock()
-        is_created = database.create(path)
+        database.create(path)
         self._file = file_at(path)
         self._connect()
         #: Whether no node has run on the file yet.
-        self.is_new = is_created or self.setting(_NEW) is not None
+        self.is_new = self.setting(database.NEW) is not None
 
     @classmethod
     def open(cls, prefix: str) -> Self:
@@ -123,15 +121,13 @@ class StateStore:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def set_new(self, *, is_new: bool) -> None:
-        """Set whether the next :meth:`open` still reports ``is_new``. Raises ConfigError.
+    def mark_used(self) -> None:
+        """Record that a node runs on the file, which ends ``is_new`` from the next :meth:`open` on.
 
-        The call does nothing if the file is no longer new.
+        Raises ConfigError.
         """
-        if self.is_new and is_new:
-            self.set_setting(_NEW, "")
-        elif self.is_new:
-            self.forget_setting(_NEW)
+        if self.is_new:
+            self.forget_setting(database.NEW)
 
     def has_served(self) -> bool:
         """Return whether the file has an IPAM ring or a container, on which others may rely."""

@@ -29,10 +29,10 @@ def launch(directory: Path, stored: str, typed: str) -> tuple[str, list[str]]:
     ("typed", "stored", "changes"),
     [
         ("-d", STORED, []),
-        ("-d --mtu=1400 h2 --password-file=/pw", "--password-file=/pw --mtu=1400 h2", []),
+        ("-d --mtu=1400 h2 --password-file=/pw", STORED, []),
         ("-d --no-password", "--mtu=1400 h2", ["removed: --password-file=/pw"]),
         (
-            "-d h2 h3 --password-file /pw --port 6783",
+            "-d h2 h3 --password-file /pw --port 6783 --no-stored-options",
             "--port=6783 --password-file=/pw h2 h3",
             ["removed: --mtu=1400", "added: peer h3", "added: --port=6783"],
         ),
@@ -61,7 +61,7 @@ def test_a_variable_changes_one_option(tmp_path: Path, monkeypatch: pytest.Monke
     assert lines[-2:] == ["removed: --mtu=1400", "added: --mtu=1300"]
 
 
-@pytest.mark.parametrize("typed", ["-d", "-d h2 --password hush2"])
+@pytest.mark.parametrize("typed", ["-d", "-d h2 --password hush2 --no-stored-options"])
 def test_no_password_is_printed(tmp_path: Path, typed: str) -> None:
     arguments, lines = launch(tmp_path, "--password hush", typed)
     assert "--password=..." in str(lines)
@@ -72,7 +72,7 @@ def test_no_password_is_printed(tmp_path: Path, typed: str) -> None:
 def test_invalid_options_can_be_replaced(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"weft\.env: No such option.*--mut"):
         launch(tmp_path, "--mut 1400", "-d")
-    assert launch(tmp_path, "--mut 1400", "-d --mtu 1400")[0] == "--mtu=1400"
+    assert launch(tmp_path, "--mut 1400", "-d --no-stored-options --mtu 1400")[0] == "--mtu=1400"
 
 
 def test_the_file_keeps_its_mode_and_its_link(tmp_path: Path) -> None:

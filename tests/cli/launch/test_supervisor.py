@@ -173,6 +173,7 @@ def test_the_real_control_with_a_router(tmp_path: Path) -> None:
     peers.write_text(PEERS)
     control = [sys.executable, "-m", "weftnet.cli", "control", "--static", str(peers)]
     control += ["--nickname", "host1", "--control-socket", str(link), "--http-addr", str(api)]
+    control += ["--no-password", "--db-prefix", f"{tmp_path}/weft-"]
     router = [
         sys.executable,
         "-m",

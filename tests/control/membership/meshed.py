@@ -50,7 +50,8 @@ class MeshControlProcess(Running):
         # several on one host, which is the developer's: nothing of it is touched
         argv += ["--no-packet-filter", "--weave-bridge", f"weave{number}"]
         # the socket for CNI calls is beside it
-        argv += ["--control-socket", str(directory / f"run{number}" / "router.sock"), *more]
+        argv += ["--control-socket", str(directory / f"run{number}" / "router.sock")]
+        argv += ["--no-password", *more]
         super().__init__(directory, argv, **environ)
 
     def until_ready(self) -> None:

@@ -216,7 +216,7 @@ async def test_it_is_refused_without_the_right_to_load_programs() -> None:
     async with Lab(2) as lab:
         first, second = lab.hosts
         await first.start_weft(peers=[])
-        argv = second.launch_argv(peers=[first.address])
+        argv = [*second.launch_argv(peers=[first.address]), "--no-password"]
         without = ("setpriv", "--bounding-set=-bpf,-sys_admin", "--inh-caps=-all")
         second.weft = second.spawn(*without, *argv, env=weft_environment())
         await first.wait_established(1)

@@ -177,7 +177,7 @@ async def test_two_nodes_with_one_name() -> None:
         third.peer_name = second.peer_name
 
         # its namesake itself is asked: the start is refused, and nothing is left of it
-        argv = third.launch_argv(peers=[second.address])
+        argv = [*third.launch_argv(peers=[second.address]), "--no-password"]
         done = await third.run(*argv, check=False, env=weft_environment())
         lines = [line for line in done.stderr.splitlines() if line.startswith("weft: ")]
         assert done.returncode == 1

@@ -38,7 +38,7 @@ async def host() -> AsyncIterator[Host]:
 
 
 async def _run(host: Host, *options: str, before: tuple[str, ...] = ()) -> Completed:
-    argv = [*before, *host.launch_argv(), *options]
+    argv = [*before, *host.launch_argv(), "--no-password", *options]
     return await host.run(*argv, check=False, env=weft_environment())
 
 

@@ -57,7 +57,7 @@ async def hosts_of_their_own(count: int) -> AsyncIterator[Lab]:
                     await weft(host, "stop")
 
 
-async def launch_pair(lab: Lab, options: str = "") -> None:
+async def launch_pair(lab: Lab, options: str = "--no-password") -> None:
     for host in lab.hosts:
         await weft(host, f"launch -d --nickname {host.name} {options} {lab.hosts[0].address}")
         host.attach()
@@ -80,6 +80,7 @@ async def test_a_launch_converges_and_a_failed_one_changes_nothing() -> None:
             password = each.write_password(PASSWORD)
         await launch_pair(lab, f"--password-file {password} --dns-ttl 5")
         launch = f"launch -d --nickname {host.name} --password-file {password} {first.address}"
+        launch += " --no-stored-options"
         async with Pinging(*lab.containers) as ping:
             await host.run("sh", "-c", f"echo WEAVE_MTU=1300 >>{FILE}")
             assert "settings-not-applied" in (await weft(host, "status")).stdout
@@ -119,7 +120,7 @@ async def test_a_mistake_is_refused_before_anything_stops() -> None:
             "--mtu 7": "is not between",
             "--dns-fallback-timeout soon": "is not a duration",
             "--ipalloc-default-subnet 192.168.0.0/24": "lies outside the range",
-            "--ipalloc-range 10.99.0.0/16": "would lose their addresses",
+            "--db-prefix /var/lib/other-": "this host's containers need the state",
             "--http-group nobody-has-this": "there is no group",
             "--metrics-addr 127.0.0.1:7000": "another program listens",
             "--port 7000": "another program listens",
@@ -228,8 +229,10 @@ async def test_a_first_host_of_0_5_0_keeps_its_networks_options() -> None:
         for words in ("launch -d --dns-domain example.test", "invite", "stop"):
             await weft(host, words)
         host.code = None
-        launched = await weft(host, "launch -d --dns-ttl 7")
-        assert "keeps --dns-domain=example.test" in launched.stderr
+        assert "--dns-domain=example.test" in (await weft(host, "launch -d --dns-ttl 7", 1)).stderr
+        await weft(host, "launch -d")
+        unset = await weft(host, "set --unset dns-domain --dns-ttl 7")
+        assert "keeps --dns-domain=example.test" in unset.stderr
         assert (await weft(host, "set")).stdout.split() == [
             "--dns-domain=example.test",
             "--dns-ttl=7",

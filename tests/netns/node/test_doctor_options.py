@@ -50,8 +50,6 @@ async def test_the_doctor_reads_the_options_as_a_launch_does():
                 ("--metrics-adr 0.0.0.0:6782", "--metrics-adr"),
                 ("--password-file /var/lib/weave/gone", "/var/lib/weave/gone"),
                 ("--host 192.0.2.77", "192.0.2.77"),
-                ("--weave-bridge waeve", "would lose their addresses"),
-                ("--ipalloc-range 10.48.0.0/12", "would lose their addresses"),
                 ("--trusted-subnets 10.0.0.0/33", "10.0.0.0/33"),
             ):
                 await store(host, f"{good} {mistake}")

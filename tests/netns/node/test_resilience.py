@@ -112,7 +112,7 @@ def _alone(host: Host, role: Literal["control", "router"]) -> Process:
     argv = [*weft_argv(), role, "--control-socket", host.control_socket]
     if role == "control":
         argv += ["--static", host.peers_path, "--nickname", host.name]
-        argv += ["--http-addr", host.http_socket]
+        argv += ["--http-addr", host.http_socket, "--db-prefix", host.state_prefix]
     else:
         argv += ["--host", host.address]
     return host.spawn(*argv, env=weft_environment())

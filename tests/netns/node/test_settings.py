@@ -36,8 +36,8 @@ async def test_options_and_password_last() -> None:
         assert FORGOTTEN in await weft("launch --no-stored-options", 78)
 
         await host.run("rm", "/var/lib/weave/weft-encrypted")  # as after an older release
-        assert FORGOTTEN in await weft("launch --no-dns", 78)
-        assert FORGOTTEN in await weft("launch -d --no-dns", 1)
+        assert "leaves out" in await weft("launch --no-dns", 1)
+        assert FORGOTTEN in await weft("launch -d --no-stored-options --no-dns", 1)
         await weft("launch -d")
         await host.run("rm", "/var/lib/weave/weft-encrypted")
         assert FORGOTTEN in await weft("launch --no-stored-options --standby", 78)

@@ -14,15 +14,15 @@ from weftnet.options.common import TOPOLOGIES
 app = typer.Typer()
 
 _DEMO = """
-Run a temporary network on this machine, and measure it. Nodes in network namespaces discover each
-other from one address, and their containers send real traffic. The output shows whether the
-containers reach each other by address and by name, and how fast. Two more hosts then join by a
-token, to measure encrypted traffic. Everything is removed afterwards. Needs root.
+Run a temporary network on this machine, and measure it. Nodes in network namespaces join by
+tokens, and their containers send real, encrypted traffic. The output shows whether the containers
+reach each other by address and by name, and how fast. Two more hosts then measure unencrypted
+traffic. Everything is removed afterwards. Needs root.
 
 Examples:
   weft demo
   weft demo --details
-  weft demo --nodes 5 --topology line --encrypted
+  weft demo --nodes 5 --topology line --no-password
 """
 
 
@@ -43,7 +43,10 @@ def demo(
         int, typer.Option("--seconds", metavar="S", help="Duration of each test.")
     ] = 1,
     encrypted: Annotated[
-        bool, typer.Option("--encrypted", help="Encrypt the whole network, by a password.")
+        bool, typer.Option("--encrypted", help="Encrypt by a shared password, not by host keys.")
+    ] = False,
+    no_password: Annotated[
+        bool, typer.Option("--no-password", help="Do not encrypt, so that the kernel forwards.")
     ] = False,
     ipv6: Annotated[
         bool, typer.Option("--ipv6", help="Use only IPv6, in containers and between hosts.")
@@ -63,6 +66,7 @@ def demo(
 
     check_kernel()
     given = {"--encrypted": encrypted, "--ipv6": ipv6, "--details": details, "--json": as_json}
+    given["--no-password"] = no_password
     flags = [flag for flag, is_given in given.items() if is_given]
     argv = [sys.executable, "-P", "-m", "weftnet.lab.demo", f"--nodes={nodes}"]
     replace_process([*argv, f"--topology={topology}", f"--seconds={seconds}", *flags])

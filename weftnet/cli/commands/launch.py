@@ -22,7 +22,7 @@ from weftnet.cli.launch import running
 from weftnet.cli.launch.arguments import explicit, typed_in
 from weftnet.cli.launch.control import check_static, refusing_mistakes, with_shared
 from weftnet.cli.launch.host_checks import check_kernel, check_mtu, check_take_over
-from weftnet.cli.launch.stored import Launch, Stored
+from weftnet.cli.launch.stored import TURNED_OFF, Launch, Stored
 from weftnet.cli.legacy import strip_legacy
 from weftnet.cli.options import takes
 from weftnet.cli.processes import control_argv, router_argv, with_named_addresses
@@ -51,18 +51,19 @@ Examples:
 _DETAILS = """
 The node restarts its own processes if they fail. It runs until weft stop, or until Ctrl-C if you
 omit --detach. --detach stores the options and peers in /etc/weft/weft.env, and prints what changes.
-A launch without options or peers uses the stored ones. With --detach, a node that already runs with
-other options restarts without a pause in traffic. If its options are the same, it is left alone. To
-change single options, see weft set.
+A launch without options or peers uses the stored ones, and a launch that omits only some of them is
+refused. With --detach, a node that already runs with other options restarts without a pause in
+traffic. If its options are the same, it is left alone. To change single options, see weft set.
 
-To join a network that does not use tokens, such as one with Weave Net routers, give the address of
-any peer. The other peers are discovered. All nodes of such a network need the same password.
-Without a password, traffic is not encrypted, and anybody who reaches the port can join.
+A new node admits nobody until you invite a host. To join a network that does not use tokens, such
+as one with Weave Net routers, give the address of any peer, and the network's password. The other
+peers are discovered. With --no-password instead, traffic is not encrypted, and anybody who reaches
+the port can join.
 
 More examples:
   weft launch --detach --password-file /etc/weft/password 192.0.2.10
   weft launch --detach --join-file token
-  weft launch --static /etc/weft/peers.toml
+  weft launch --no-password --static /etc/weft/peers.toml
   weft launch --resume --standby
 """
 
@@ -82,6 +83,8 @@ class LegacyCommand(TyperCommand):
             kept, warnings = strip_legacy(args, flags, valued - flags)
         for warning in warnings:
             notify(warning)
+        named = {each.partition("=")[0] for each in args}.intersection(flags).difference(kept)
+        ctx.meta[TURNED_OFF] = [each.name for each in self.params if named.intersection(each.opts)]
         return super().parse_args(ctx, kept)
 
 
@@ -119,7 +122,7 @@ def launch(options: LaunchOptions, context: typer.Context) -> None:
         _supervise(options, explicit(context), context, token)
     else:
         planned = Launch.of(context, options, Stored())
-        options = _with_stored(options, planned)
+        options = _with_stored(options, planned, has_token=token is not None)
         log.setup(options.log_level, options.log_format)
         _supervise(options, planned.explicit(), context, token)
 
@@ -167,23 +170,20 @@ def _supervise(
         lock.stopped()
 
 
-def _with_stored(options: LaunchOptions, planned: Launch) -> LaunchOptions:
+def _with_stored(options: LaunchOptions, planned: Launch, *, has_token: bool) -> LaunchOptions:
     """Return the options of a foreground launch, merged with the stored ones. Stores nothing."""
-    from weftnet.control.password import VARIABLE, forgotten_password, uses_host_keys
+    from weftnet.control.password import refuse_peers
 
     for message in planned.describe(is_stored=False):
         notify(*message)
     # The unit of an early release does not set WEFT_ENV_FILE, so record the settings here.
     if "NOTIFY_SOCKET" in os.environ:
         os.environ.update(planned.settings.to_environ())
-    found = planned.options()
-    password = options.password or found.password
-    # Refuse a launch that omits the password which the stored options had. Control makes this check
-    # too, but older releases left no record for control that a password was in use.
-    sources = (password, found.password_file, os.environ.get(VARIABLE), found.no_password)
-    if planned.had_password() and not any(sources) and not uses_host_keys(found):
-        raise forgotten_password(in_pod=False)
-    return replace(found, password=password)
+    planned.check_state_stays(is_running=options.standby)
+    found = replace(planned.options(), password=options.password or planned.options().password)
+    if options.peers and not (has_token or found.password):
+        refuse_peers(found)
+    return found
 
 
 def print_only(options: ControlOptions) -> bool:

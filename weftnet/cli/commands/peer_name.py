@@ -51,7 +51,6 @@ def _weave_net_state(options: ControlOptions, files: HostFiles) -> Path | None:
         return path
     try:
         with StateStore.open(options.db_prefix) as store:
-            store.set_new(is_new=True)
             if not may_take_over(store):
                 return None
     except StateInUseError:
@@ -70,7 +69,6 @@ def _stored_name(
     fresh = random_name if adopted is None else partial(weave_name, adopted)
     try:
         with StateStore.open(options.db_prefix) as store:
-            store.set_new(is_new=True)
             return str(assign_name(store, given, options.bridge, fresh))
     except StateInUseError:  # the node is running, so ask it for its name
         return str(client.report(options.http_addr)[1]["Router"]["Name"])

@@ -1,6 +1,6 @@
 """Implements ``weft set`` and ``weft reload``, which update the host's node.
 
-Unlike ``weft launch --detach`` with options, they keep all stored settings that are not named.
+They keep all stored settings that are not named.
 
 Ref: docs/operate/service.md#change-an-option.
 """
@@ -26,7 +26,7 @@ from weftnet.cli.launch.arguments import Words, given, options_of, parse, storab
 from weftnet.cli.launch.stored import PASSWORDS, Launch, Stored
 from weftnet.cli.terminal import notify
 from weftnet.cli.tree import ENV_FILE_VARIABLE
-from weftnet.control.password import forgotten_password, uses_host_keys
+from weftnet.control.password import forgotten_password, refuse_peers, uses_host_keys
 from weftnet.control.run_lock import not_detached
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_RANGE
 from weftnet.options.declaration import POSITIONAL, declared
@@ -106,6 +106,8 @@ def set_options(
         changes["peers"] = _peers(file, options.peers or (), remove_peer or ())
         launch = Launch(file, changes, keeps=True, no_password=options.no_password)
         _check_removals(launch, [field for field, each in changes.items() if not each])
+        if options.peers:
+            refuse_peers(launch.options())
         if runner is None:
             _check_encryption(launch)
         outcome = converge.update(launch, runner) if runner else converge.store(launch, idle)

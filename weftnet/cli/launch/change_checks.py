@@ -9,22 +9,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import suppress
-from ipaddress import ip_network
 from typing import Final
 
 from weftnet.api.http_addr import TcpAddr, parse_group, parse_http_addrs
-from weftnet.base.errors import ConfigError, OptionError, StartRefusedError, WeftError
-from weftnet.cli import client
+from weftnet.base.errors import ConfigError, OptionError, StartRefusedError
 from weftnet.cli.launch.control import check_static, with_shared
 from weftnet.cli.launch.host_checks import check_mtu
 from weftnet.cli.launch.running import Node, Note
-from weftnet.control.identity import parse_name
 from weftnet.control.membership.peers_file import identify, read_file
 from weftnet.control.option_checks import check_options
 from weftnet.control.password import find_password
 from weftnet.control.run_lock import STANDBY_NAME, RunLock
-from weftnet.ipam.settings import parse_ipam
 from weftnet.linux.listeners import is_port_taken
 from weftnet.options.declaration import declared
 from weftnet.options.node import LaunchOptions
@@ -72,9 +67,6 @@ def check_replacement(options: LaunchOptions, note: Note) -> None:
     if options.http_group != note.value("http_group"):
         parse_group(options.http_group)
     _check_ports(options, note)
-    with suppress(client.NodeUnreachableError, client.ApiError):  # a broken node may be replaced
-        if address := note.value("http_addr"):
-            _check_addresses(options, note, address)
 
 
 def _check_ports(options: LaunchOptions, note: Note) -> None:
@@ -90,31 +82,3 @@ def _check_ports(options: LaunchOptions, note: Note) -> None:
 
 def _tcp(addresses: str) -> Iterator[TcpAddr]:
     return (each for each in parse_http_addrs(addresses) if isinstance(each, TcpAddr))
-
-
-def _check_addresses(options: LaunchOptions, note: Note, http_addr: str) -> None:
-    """Raise OptionError for a change that would make running containers lose their addresses."""
-    report = client.report(http_addr)[1]
-    if not (present := (report.get("IPAM") or {}).get("Range")):
-        return
-    wanted = present if options.ipalloc_range is None else options.ipalloc_range
-    parse_ipam(wanted, options.ipalloc_default_subnet, "")
-    changes = {
-        "ipalloc_range": not wanted or ip_network(wanted, False) != ip_network(present, False),
-        "name": options.name and str(parse_name(options.name)) != report["Router"]["Name"],
-        "bridge": options.bridge != note.value("bridge"),
-        "db_prefix": options.db_prefix != note.value("db_prefix"),
-    }
-    field = next((field for field, has_changed in changes.items() if has_changed), None)
-    if field is not None and _has_containers(http_addr):
-        raise OptionError(
-            _DECLARED[field].name,
-            "with another value, the containers of this host would lose their addresses; "
-            "detach them first, or run 'weft stop' to change it anyway",
-        )
-
-
-def _has_containers(http_addr: str) -> bool:
-    with suppress(WeftError):
-        return bool(client.call_json(http_addr, "GET", "/attach")["Attachments"])
-    return False

@@ -33,6 +33,7 @@ from weftnet.options.settings import LAUNCHED_WITH
 from weftnet.state.key_files import KeyFiles
 
 if TYPE_CHECKING:
+    from weftnet.contract.warnings import NodeWarning
     from weftnet.control.daemon import MakeControl
 
 _Options = TypeVar("_Options", bound=ControlOptions)
@@ -67,6 +68,7 @@ def _run_control(options: ControlOptions) -> None:
         from weftnet.base.address_plan import parse_plan
         from weftnet.cli.commands.ranges import resolve_range
         from weftnet.control.daemon import run
+        from weftnet.control.kept_options import keep_options
         from weftnet.control.option_checks import check_options
 
         kind = _import_kind(options)
@@ -96,7 +98,9 @@ def _run_control(options: ControlOptions) -> None:
             wait_for_activation()
         if is_successor:
             _await_predecessor(options)
+        not_applied: list[NodeWarning] = []
         if options.static is None:
+            options, not_applied = keep_options(options)
             given, allowed = options.ipalloc_range, options.allow_overlap or ()
             resolved = resolve_range(
                 given,
@@ -107,7 +111,7 @@ def _run_control(options: ControlOptions) -> None:
                 plan=parse_plan(options.ipalloc_range6, options.ip_families),
             )
             options = replace(options, ipalloc_range=resolved)
-        anyio.run(run, options, kind, backend_options={"use_uvloop": True})
+        anyio.run(run, options, kind, not_applied, backend_options={"use_uvloop": True})
 
 
 @contextlib.contextmanager
@@ -155,11 +159,12 @@ def _check_standby(options: ControlOptions) -> None:
 
     The function asks the running node, because an older release leaves no record of its password.
     """
-    from weftnet.control.password import check_password, find_password
+    from weftnet.control.password import check_password, find_password, is_locked_by_default
     from weftnet.kube_pod.running_node import read_report
 
     password = find_password(options.password_file, os.environ)
-    running = None if password.value else anyio.run(read_report, options.http_addr)
+    is_protected = password.value or is_locked_by_default(options, password, has_run=True)
+    running = None if is_protected else anyio.run(read_report, options.http_addr)
     check_password(
         options, password, was_encrypted=running is not None and running.router.encryption
     )

@@ -23,12 +23,10 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client
 from weftnet.cli.launch import interrupts, service
-from weftnet.cli.launch.arguments import explicit, options_of
-from weftnet.cli.launch.control import with_shared
 from weftnet.cli.launch.runners import Runner, Services
 from weftnet.cli.launch.stored import Launch
 from weftnet.cli.terminal import notify
-from weftnet.contract.warnings import WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode, from_report
 from weftnet.control.password import VARIABLE, find_password
 from weftnet.control.run_lock import CHANGE_NAME, REPLACE_NAME, RunLock
 from weftnet.options import shared
@@ -38,11 +36,12 @@ from weftnet.options.node import LaunchOptions, RouterOptions
 from weftnet.options.settings import Change
 from weftnet.options.variables import SECRETS
 from weftnet.state.key_files import KeyFiles
-from weftnet.state.password_record import PasswordRecord
+from weftnet.state.password_record import LockRecord, PasswordRecord
 
 #: The variables that a launch may take from its caller, and never stores.
 _UNSTORED: Final = (*SECRETS, *WITHOUT_OPTION)
 KEPT: Final = "the node is already running with these options; see weft status"
+_KEPT_FOR_CONTAINERS: Final = ("name", "ipalloc_range", "ipalloc_default_subnet")
 _START_S: Final = 30.0
 _POLL_S: Final = 0.1
 
@@ -92,6 +91,7 @@ def one_at_a_time(control_socket: Path) -> Iterator[None]:
 def start(launch: Launch, runner: Runner) -> Outcome:
     """Start a node that does not run, and store its options. Raises ConfigError."""
     _check_units(launch, runner)
+    launch.check_state_stays(is_running=False)
     outcome = _announce(launch, runner, Outcome(changed=True, node="started"))
     try:
         with interrupts.unwinding(), _storing(launch):
@@ -121,7 +121,9 @@ def update(launch: Launch, runner: Runner) -> Outcome:
             "the namespaces of its launch, and with the same --control-socket"
         )
     changes = [] if own is None else own.changes_to(launch.settings)
-    outdated = runner.outdated(launch)
+    launch.check_state_stays(is_running=True)
+    # The containers that kept the node from applying an option may have gone meanwhile.
+    outdated = [*runner.outdated(launch), *(each.subject for each in _not_applied(launch))]
     if own is not None and not changes and not outdated:
         outcome = _announce(launch, runner, Outcome())
         _save_or_warn(launch)
@@ -136,6 +138,8 @@ def update(launch: Launch, runner: Runner) -> Outcome:
     if outdated:
         notify(f"changed since the node's start: {', '.join(outdated)}")
     _replace(launch, runner)
+    check_applied(launch)
+    notify("the node has restarted with these settings; see weft status")
     return outcome
 
 
@@ -143,11 +147,37 @@ def store(launch: Launch, runner: Runner) -> Outcome:
     """Change only the stored options, for a node that does not run. Raises ConfigError."""
     _check_units(launch, runner)
     _check(launch, runner)
+    launch.check_state_stays(is_running=False)
+    from weftnet.control.kept_options import keep_options  # its imports take a while
+
+    names = {declared(LaunchOptions)[field].name for field in launch.changed()}
+    if refused := [each for each in keep_options(launch.options())[1] if each.subject in names]:
+        raise ConfigError(str(refused[0]))
     outcome = _announce(launch, runner, Outcome(node="stopped"))
     if outcome.changed:
         launch.save()
     notify("the node does not run; 'weft launch --detach' starts it with these options")
     return outcome
+
+
+def check_applied(launch: Launch) -> None:
+    """Raise ConfigError if the node has kept another value of an option for its containers.
+
+    The refused value is not stored, or it would take effect at some later start.
+    """
+    if refused := _not_applied(launch):
+        launch.save_without({each.subject for each in refused})
+        raise ConfigError(f"the node runs, but {refused[0]}")
+
+
+def _not_applied(launch: Launch) -> list[NodeWarning]:
+    """Return the running node's warnings of :mod:`weftnet.control.kept_options`."""
+    http_addr = launch.options().http_addr
+    if http_addr and not launch.explicit().isdisjoint(_KEPT_FOR_CONTAINERS):
+        with suppress(client.NodeUnreachableError, client.ApiError):  # a broken node is replaced
+            found = from_report(client.report(http_addr)[1])
+            return [e for e in found if e.code is WarningCode.SETTINGS_NOT_APPLIED and e.subject]
+    return []
 
 
 def keep_unstored(runner: Runner) -> None:
@@ -187,7 +217,6 @@ def _replace(launch: Launch, runner: Runner) -> None:
         except ConfigError:
             _bring_back(launch, runner)
             raise
-    notify("the node has restarted with these settings; see weft status")
 
 
 def _unstored(launch: Launch) -> list[str]:
@@ -236,14 +265,6 @@ def _keep_shared(launch: Launch) -> list[str]:
     """
     dropped = set(launch.changed()).intersection(shared.FIELDS) - launch.explicit()
     files = KeyFiles(launch.options().db_prefix)
-    if not dropped or not files.has_list:
-        return []
-    from weftnet.control.membership.shared_options import store_shared
-
-    before = launch.stored_context()
-    # Up to release 0.5, a network's first host did not store its shared options.
-    with suppress(ConfigError):
-        store_shared(files, with_shared(options_of(before), explicit(before)))
     names = {declared(LaunchOptions)[field].name for field in dropped}
     return [f"{name}={value}" for name, value in shared.read(files.shared).items() if name in names]
 
@@ -265,6 +286,8 @@ def _storing(launch: Launch) -> Iterator[None]:
         # the previous options again.
         had_password = record.exists()
         undo.callback(lambda: record.save(had_password or files.members.exists()))
+        if (lock := LockRecord(options.db_prefix)).exists():
+            undo.callback(lock.save, True)
         if launch.had_password():  # older releases did not write the password record
             with suppress(ConfigError):  # if this fails, the node writes the record itself
                 record.save(True)

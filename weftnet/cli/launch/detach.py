@@ -19,6 +19,7 @@ from weftnet.cli.launch.host_checks import check_mtu, check_take_over
 from weftnet.cli.launch.stored import Launch, Stored
 from weftnet.cli.legacy import variable_warnings
 from weftnet.cli.terminal import notify
+from weftnet.control.password import refuse_peers
 from weftnet.control.run_lock import already_running
 from weftnet.doctor.weave_docker import find_dependents
 from weftnet.options.node import LaunchOptions
@@ -46,6 +47,8 @@ def detach(
     with converge.one_at_a_time(options.control_socket):
         launch = Launch.of(context, options, Stored() if has_stored else None)
         own = launch.options()
+        if token is None and options.peers:
+            refuse_peers(own)
         if runner := runners.find_running(own.control_socket, is_hosts_own=has_stored):
             outcome = converge.update(launch, runner)
             joined = None if token is None else joining.ask_node(own, token)
@@ -58,6 +61,8 @@ def detach(
             runner = runners.for_start(own.control_socket, is_hosts_own=has_stored)
             outcome = converge.start(launch, runner)
         outcome.changed |= has_stored and service.enable()
+        if outcome.node == "started":
+            converge.check_applied(launch)
     if outcome.node == "started":
         notify(runner.summary)
         # The node logs these warnings too, but nobody reads the log of a detached launch.

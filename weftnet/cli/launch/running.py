@@ -30,6 +30,7 @@ from weftnet.options.declaration import declared
 from weftnet.options.env_file import WITHOUT_OPTION
 from weftnet.options.node import LaunchOptions
 from weftnet.options.settings import Settings, digest
+from weftnet.state.password_record import LockRecord
 
 #: The fields of the options that only concern how a node was started. The note omits them.
 _OF_START: Final = frozenset(("standby", "ready_file"))
@@ -136,6 +137,8 @@ class Node(NamedTuple):
         # unable to see where the node got its password from.
         if options.no_password and PASSWORD in note.inputs:
             found.append(PASSWORD)
+        elif options.no_password and LockRecord(options.db_prefix).exists():
+            found.append("--no-password")
         is_replaced = note.installation != _Installation.at(note.installation.path)
         return [*found, RELEASE] if is_replaced else found
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import shlex
 import stat
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Container, Iterator, MutableMapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
@@ -19,7 +19,7 @@ from typing import Any, Final, Self
 
 import typer
 
-from weftnet.base.errors import ConfigError, StartRefusedError
+from weftnet.base.errors import ConfigError, OptionError, StartRefusedError
 from weftnet.base.files import replace_file
 from weftnet.cli.launch import service
 from weftnet.cli.launch.arguments import (
@@ -32,8 +32,9 @@ from weftnet.cli.launch.arguments import (
     typed_in,
 )
 from weftnet.cli.terminal import notify
+from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.options.common import DEFAULT_PREFIX
-from weftnet.options.declaration import words_by_field
+from weftnet.options.declaration import declared, words_by_field
 from weftnet.options.env_file import ARGS, KNOWN, EnvFile, split_words
 from weftnet.options.node import LaunchOptions
 from weftnet.options.settings import ONCE, Change, Settings
@@ -45,8 +46,10 @@ ENV_FILE: Final = Path("/etc/weft/weft.env")
 GUEST_FILE: Final = Path(f"{DEFAULT_PREFIX}launch.env")
 #: This variable is set for a service whose WEFT_ARGS are staged, and not yet in the file.
 STAGED: Final = "WEFT_STAGED"
-#: If the command line of a launch has no options other than these, the stored options are used.
-_KEEPING: Final = (ONCE - {"no_stored_options"}) | {"resume", "standby"}
+#: A launch that has no options other than these need not repeat the stored options.
+_KEEPING: Final = ONCE | {"resume", "standby"}
+#: The key in a context's ``meta`` of the fields whose flags were given as ``--flag=false``.
+TURNED_OFF: Final = "weft.turned_off"
 #: The options that ``--no-password`` removes.
 PASSWORDS: Final = ("password", "password_file", "old_password_file")
 
@@ -155,7 +158,7 @@ class Launch:
         self._file = EnvFile(b"", "") if stored is None else stored.file
         self.path = "" if stored is None else str(stored.path)
         self.variables = self._file.variables
-        self._keeps = keeps
+        self._uses_stored = False
         #: False for ``weft set`` and an upgrade, which neither print nor rewrite the options
         #: they keep.
         self._is_launch = False
@@ -175,15 +178,39 @@ class Launch:
 
     @classmethod
     def of(cls, context: typer.Context, options: LaunchOptions, stored: Stored | None) -> Self:
-        """Return the settings of ``weft launch``. A launch without options uses the stored ones."""
-        keeps = typed_in(context) <= _KEEPING
+        """Return the settings of ``weft launch``. A launch without options uses the stored ones.
+
+        Raises:
+            ConfigError: the launch has options, but omits a stored option or peer.
+        """
+        typed = typed_in(context)
         gone = [*(PASSWORDS if options.no_password else ()), *["peers"] * options.resume]
+        gone += (*["resume"] * bool(options.peers), *context.meta.get(TURNED_OFF, ()))
         # A variable of the caller, such as WEAVE_MTU, changes only its own option. Unlike an option
-        # on the command line, it does not cause the other stored options to be dropped.
-        changes: Words = {field: [] for field in gone} | given(options, typed_in(context))
+        # on the command line, it does not require that the other stored options are repeated.
+        changes: Words = {field: [] for field in gone} | given(options, typed)
+        keeps = not options.no_stored_options
         launch = cls(stored, changes, keeps=keeps, no_password=options.no_password)
-        launch._is_launch = True
+        launch._is_launch, launch._uses_stored = True, keeps and typed <= _KEEPING
+        if keeps and not launch._uses_stored:
+            launch._refuse_omissions(changes)
         return launch
+
+    def _refuse_omissions(self, changes: Words) -> None:
+        """Raise ConfigError if ``changes`` leave a stored option or peer out.
+
+        Dropping the option could open the node, as for ``--host``. Keeping it could too, as for a
+        ``--trusted-subnets`` that a script means to remove.
+        """
+        omitted = [each for field, each in self._before.items() if field not in changes]
+        if peers := changes.get("peers"):
+            omitted += ([each] for each in self._before.get("peers", ()) if each not in peers)
+        if omitted:
+            raise ConfigError(
+                f"this launch leaves out {' '.join(map(_shown, omitted))}, stored in {self.path}; "
+                "change single options and peers with 'weft set', or add --no-stored-options to "
+                "replace them all"
+            )
 
     def options(self) -> LaunchOptions:
         """Return the options of the node. Raises StartRefusedError for an invalid variable."""
@@ -199,9 +226,37 @@ class Launch:
         os.environ.update({k: v for k, v in self.variables.items() if not os.environ.get(k)})
         return parse([*self.once, *self.arguments], self.path)
 
-    def stored_context(self) -> Any:
-        """Return the parsed context of the options that were stored before; see :func:`parse`."""
-        return parse(command_line(self._before), self.path)
+    def check_state_stays(self, *, is_running: bool) -> None:
+        """Raise OptionError if a new bridge or ``--db-prefix`` would leave containers behind."""
+        if not self.path or {"bridge", "db_prefix"}.isdisjoint(self.changed()):
+            return
+        from weftnet.state.store import state_path  # imported late: the supervisor needs no SQLite
+
+        options = self.options()
+        before = options_of(parse(command_line(self._before), self.path))
+        if not any(Path("/sys/class/net", before.bridge, "brif").glob(f"{HOST_PREFIX}*")):
+            return
+        if options.bridge != before.bridge:
+            problem = f"this host's containers are on {before.bridge}; detach them first"
+            raise OptionError("--weave-bridge", problem)
+        is_moved = not is_running and os.path.lexists(state_path(options.db_prefix))
+        if options.db_prefix != before.db_prefix and not is_moved:
+            raise OptionError(
+                "--db-prefix",
+                f"this host's containers need the state in {before.db_prefix}*; stop the node and "
+                "move those files, or detach the containers",
+            )
+
+    def save_without(self, names: Container[str]) -> None:
+        """Store the options, but the previous values of those with these names.
+
+        Raises ConfigError.
+        """
+        refused = {field for field, each in declared(LaunchOptions).items() if each.name in names}
+        if self._stored is not None and refused.intersection(self.changed()):
+            words = {field: each for field, each in self._after.items() if field not in refused}
+            words |= {field: each for field, each in self._before.items() if field in refused}
+            self._stored.save(command_line(words))
 
     def had_options(self) -> bool:
         """Return whether the file has options."""
@@ -229,7 +284,7 @@ class Launch:
         """Yield the lines of each message about stored options that are used or change."""
         yield from ([f"{service.WARNING}{each}"] for each in self._file.warnings)
         kept = [each for name, each in self._before.items() if self._after.get(name) == each]
-        if self._is_launch and self._keeps and kept:
+        if self._uses_stored and kept:
             yield [f"using the options in {self.path}: {' '.join(map(_shown, kept))}"]
         if (changes := self.changes()) and ARGS in self.variables:
             verb = "changing" if is_stored else "only this run differs from"

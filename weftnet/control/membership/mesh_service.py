@@ -118,6 +118,8 @@ class MeshService:
         self._settings = settings
         self._store = store
         self.signals = MeshSignals()
+        #: Whether the node has started with neither keys nor a password, and admits nobody.
+        self.is_locked_by_default = False
         self._peers_known = False
         options = mesh_options(settings, name, password, ciphers)
         self.node = MeshNode(

@@ -17,19 +17,28 @@ from weftnet.contract.members import MembersView
 from weftnet.contract.warnings import NodeWarning
 from weftnet.control import identity
 from weftnet.control.membership.mesh_service import CIPHERS_VARIABLE, MeshService
-from weftnet.control.password import check_password, take_password, uses_host_keys
+from weftnet.control.password import (
+    check_password,
+    is_locked_by_default,
+    nothing_chosen,
+    take_password,
+    uses_host_keys,
+)
 from weftnet.crypto.ciphers import offer
 from weftnet.host.files import HostFiles
 from weftnet.ipam.settings import IpamSettings
+from weftnet.members import storage
 from weftnet.members.service import MemberService, Node, open_list
 from weftnet.migration.conflicts import refuse_running, takes_over
 from weftnet.migration.take_over import Adoption, open_state
+from weftnet.migration.weave_file import is_weave_state
 from weftnet.options import shared
 from weftnet.options.node import ControlOptions
 from weftnet.state.installation import save_installation
 from weftnet.state.key_files import KeyFiles
 from weftnet.state.own_bridge import save_bridge
-from weftnet.state.store import StateStore
+from weftnet.state.password_record import LockRecord
+from weftnet.state.store import StateStore, state_path
 
 
 class MemberSource(Protocol):
@@ -62,6 +71,11 @@ def open_mesh(
     """
     password = take_password(options.password_file, os.environ, options.old_password_file)
     check_password(options, password)
+    has_run = _has_run(options.db_prefix)
+    is_locked = is_locked_by_default(options, password, has_run=has_run)
+    # A node that has run keeps starting with peers, since it may have containers to serve.
+    if is_locked and (options.adopt or options.no_host_keys or (options.peers and not has_run)):
+        raise nothing_chosen()
     password = password._replace(warnings=tuple(map(remedies.adapt, password.warnings)))
     given = None if options.name is None else identity.parse_name(options.name)
     files = HostFiles.of(options.host_root, options.proc_path)
@@ -82,14 +96,28 @@ def open_mesh(
     name = identity.assign_name(store, given, options.bridge, fresh)
     chosen = os.environ.get(CIPHERS_VARIABLE, "")
     ciphers, esp = chosen or offer(), bool(chosen)
-    keys = uses_host_keys(options)
+    if password.value and not (options.kubernetes or options.no_host_keys):
+        storage.remove_unused(KeyFiles(options.db_prefix))
+    keys = is_locked or uses_host_keys(options)
     mesh = MeshService(
         options, name, password, store, to_router, ciphers, plan.prefix, keys=keys, esp=esp
     )
+    mesh.is_locked_by_default = is_locked
     save_bridge(store, options.bridge)
     save_installation(store, in_container=options.kubernetes or bool(options.host_root))
-    store.set_new(is_new=False)
+    if options.no_password or (store.is_new and not options.kubernetes):
+        LockRecord(options.db_prefix).save(not options.no_password)
+    store.mark_used()
     return mesh, store
+
+
+def _has_run(db_prefix: str) -> bool:
+    """Return whether a node has run on the state file. Raises ConfigError."""
+    path = state_path(db_prefix)
+    if not os.path.lexists(path) or is_weave_state(path):
+        return False
+    with StateStore.open(db_prefix) as store:
+        return not store.is_new
 
 
 def open_members(
@@ -118,5 +146,7 @@ def open_members(
         partial(shared.check_running, options),
     )
     service = MemberService(node, files, open_list(files, own.options.name))
+    if mesh.is_locked_by_default:
+        service.lock_by_default()
     mesh.signals.mesh_event.connect(service.handle_mesh_event)
     return service

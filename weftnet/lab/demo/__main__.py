@@ -24,6 +24,7 @@ def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--topology", default="mesh")
     parser.add_argument("--seconds", type=int, default=1)
     parser.add_argument("--encrypted", action="store_true")
+    parser.add_argument("--no-password", action="store_true")
     parser.add_argument("--ipv6", action="store_true")
     parser.add_argument("--details", action="store_true")
     parser.add_argument("--json", action="store_true")
@@ -42,6 +43,7 @@ def main(argv: Sequence[str] | None = None) -> int:
                 topology=options.topology,
                 seconds=options.seconds,
                 encrypted=options.encrypted,
+                no_password=options.no_password,
                 ipv6=options.ipv6,
                 details=options.details,
                 as_json=options.json,

@@ -99,16 +99,16 @@ class Details(msgspec.Struct, frozen=True):
 class Findings(msgspec.Struct, frozen=True):
     """The results that the demo shows.
 
-    ``encrypted`` measures an extra, encrypted pair for comparison with the unencrypted network. It
-    is None with ``--json`` or ``--encrypted``.
+    ``unencrypted`` measures an extra pair for comparison with the network of host keys. It is None
+    with ``--json``, ``--encrypted`` or ``--no-password``.
     """
 
     summary: Summary
     details: Details | None
     errors: tuple[str, ...]
-    encrypted: PairResult | None = None
+    unencrypted: PairResult | None = None
 
     @property
     def ok(self) -> bool:
-        """True if all pairs work, including the encrypted pair."""
-        return self.summary.ok and (self.encrypted is None or self.encrypted.ok)
+        """True if all pairs work, including the unencrypted pair."""
+        return self.summary.ok and (self.unencrypted is None or self.unencrypted.ok)

@@ -45,12 +45,16 @@ Step = Callable[[str], None]
 
 @dataclass(slots=True, frozen=True)
 class Options:
-    """The user's options. ``seconds`` is the length of each test."""
+    """The user's options. ``seconds`` is the length of each test.
+
+    Hosts join by tokens, unless ``encrypted`` selects a password or ``no_password`` no encryption.
+    """
 
     nodes: int
     topology: str
     seconds: int
     encrypted: bool
+    no_password: bool
     ipv6: bool
     details: bool
     as_json: bool
@@ -79,6 +83,8 @@ def main(options: Options) -> int:
         raise ConfigError(f"--seconds {options.seconds}: give at least 1")
     if options.details and options.as_json:
         raise ConfigError("--details: cannot be combined with --json; omit one of them")
+    if options.encrypted and options.no_password:
+        raise ConfigError("--encrypted: cannot be combined with --no-password; omit one of them")
     # Check privileges before tools, so that nobody installs tools on a machine that is unsuitable.
     preflight.check(())
     preflight.check((*preflight.ALWAYS, "iperf3", "nft"))
@@ -104,9 +110,11 @@ async def _run(options: Options) -> Findings:
     nodes, seconds = options.nodes, options.seconds
     password = secrets.token_urlsafe(24) if options.encrypted else None
     is_complete = options.details or options.as_json
-    compares = not (options.encrypted or options.as_json)
+    is_encrypted = not options.no_password
+    keys = is_encrypted and password is None
+    compares = keys and not options.as_json
     steps = 7 + nodes * (nodes - 1) + options.details + is_complete + 2 * compares
-    details = addresses = encrypted = None
+    details = addresses = unencrypted = None
     errors: list[str] = []
     with demo_view.progress(steps, log_steps=is_complete) as step:
         step(f"build {nodes} hosts")
@@ -114,7 +122,9 @@ async def _run(options: Options) -> Findings:
             raw_ends = lab.raw_pair()
             step("start the nodes")
             given = options.for_nodes(nodes)
-            await lab.start_weft(*given, mesh=True, password=password, connect_timeout_s=None)
+            await lab.start_weft(
+                *given, mesh=True, password=password, keys=keys, connect_timeout_s=None
+            )
             step("initialise IPAM")
             division_s = await demo_addresses.seed_ring(lab)
             step("attach containers")
@@ -133,15 +143,15 @@ async def _run(options: Options) -> Findings:
             if options.details:
                 step("trace one frame")
                 ends = lab.containers[0], _far_end(lab)
-                arp_path = () if options.encrypted else await trace(lab, *ends, arp=True)
-                ping_path = await trace(lab, *ends, encrypted=options.encrypted)
+                arp_path = () if is_encrypted else await trace(lab, *ends, arp=True)
+                ping_path = await trace(lab, *ends, encrypted=is_encrypted)
                 details = Details(arp_path, ping_path, reports)
             if is_complete:
                 step("kill a node")
                 addresses = await demo_addresses.kill_and_reclaim(lab, division_s)
             step("remove the hosts")
         if compares:
-            encrypted = await _measure_encrypted(options, step, errors)
+            unencrypted = await _measure_unencrypted(options, step, errors)
     summary = Summary(
         containers=tuple(
             ContainerResult(each.name, each.host.name, each.address, dns_name(each))
@@ -152,11 +162,11 @@ async def _run(options: Options) -> Findings:
         addresses=addresses,
         raw=raw,
         nodes=nodes,
-        encrypted=options.encrypted,
+        encrypted=is_encrypted,
         topology=lab.topology,
         ipv6=options.ipv6,
     )
-    return Findings(summary, details, tuple(errors), encrypted)
+    return Findings(summary, details, tuple(errors), unencrypted)
 
 
 async def _attach_containers(lab: Lab, errors: list[str]) -> None:
@@ -171,20 +181,20 @@ async def _attach_containers(lab: Lab, errors: list[str]) -> None:
         errors.append(str(err))  # the table will show which pairs fail
 
 
-async def _measure_encrypted(options: Options, step: Step, errors: list[str]) -> PairResult:
-    """Join two new hosts by a token, as users do, and measure from one container to the other."""
-    step("join hosts by a token")
+async def _measure_unencrypted(options: Options, step: Step, errors: list[str]) -> PairResult:
+    """Connect two new hosts without encryption, and measure from one container to the other."""
+    step("start unencrypted nodes")
     failures: list[str] = []
     async with Lab(2, containers=0, underlay=options.family) as lab:
-        await lab.start_weft(*options.for_nodes(2), keys=True, connect_timeout_s=None)
+        await lab.start_weft(*options.for_nodes(2), mesh=True, connect_timeout_s=None)
         await _attach_containers(lab, failures)
         one, other = lab.containers
         pair = await measure_pair(
-            one, other, options.seconds, lambda text: step(f"{text}, encrypted"), failures
+            one, other, options.seconds, lambda text: step(f"{text}, unencrypted"), failures
         )
         if failures:
             failures += [f"{host.name}: {line}" for host in lab.hosts for line in host.alarms()]
-    errors += [f"encrypted: {each}" for each in failures]
+    errors += [f"unencrypted: {each}" for each in failures]
     return pair
 
 

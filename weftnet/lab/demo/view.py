@@ -18,6 +18,7 @@ from weftnet.lab.demo.details import number, show_details
 from weftnet.lab.demo.results import Findings, PairResult, Summary
 
 _PIPE_WIDTH = 120
+_COMPARISON = "The hosts joined by weft invite; the unencrypted pair ran on two more hosts."
 _NEXT = {
     "demo --details": "trace a packet, kill a node, show counters",
     "demo --help": "IPv6, more hosts, relays",
@@ -62,7 +63,7 @@ def progress(total: int, *, log_steps: bool = True) -> Iterator[Callable[[str], 
 def show(findings: Findings) -> None:
     """Print the details, if any, and then the summary, so that the summary stays on the screen."""
     console = literal_console(pipe_width=_PIPE_WIDTH)
-    summary, compares = findings.summary, findings.encrypted is not None
+    summary, compares = findings.summary, findings.unencrypted is not None
     if findings.details is not None:
         show_details(console, summary, findings.details)
     for part in (
@@ -75,7 +76,7 @@ def show(findings: Findings) -> None:
         else Text("Some tests between the containers failed; see the errors above.", "bold red"),
         "",
         _speed_table(findings),
-        *(["The encrypted pair ran on two more hosts, joined by weft invite."] if compares else []),
+        *([_COMPARISON] if compares else []),
         "All nodes, containers and iperf3 shared this machine's cores.",
         "",
         "Everything is removed again. Try next:",
@@ -120,13 +121,13 @@ def _count(passed: list[bool]) -> Text:
 def _speed_table(findings: Findings) -> Table:
     table = _table(("Speed",), ("ping ms", "TCP Gbit/s", "UDP Gbit/s"))
     summary, raw = findings.summary, findings.summary.raw
-    if findings.encrypted is not None:
-        table.add_row("encrypted (router), one pair", *_medians([findings.encrypted]))
     pairs = [pair for pair in summary.pairs if pair.ok]
     overlays = {link.overlay for link in summary.connections if link.overlay}
     kind = "encrypted" if summary.encrypted else "unencrypted"
     forwarder = "kernel" if overlays == {"fastdp"} else "router"
     table.add_row(f"{kind} ({forwarder}), median of {len(pairs)} pairs", *_medians(pairs))
+    if findings.unencrypted is not None:
+        table.add_row("unencrypted (kernel), one pair", *_medians([findings.unencrypted]))
     figures = number(raw.ping_ms, 3), number(raw.tcp_gbps, 2), number(raw.udp_gbps, 2)
     table.add_row("raw veth, no overlay", *figures)
     return table
