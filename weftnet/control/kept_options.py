@@ -52,7 +52,8 @@ def keep_options(options: ControlOptions) -> tuple[ControlOptions, list[NodeWarn
     for field, value in kept.items():
         if getattr(options, field) is not None:
             name = _DECLARED[field].name
-            text = f"{name} is not applied, since this host's containers need {value or 'none'}"
+            needed = value or "another default subnet"
+            text = f"{name} is not applied, since this host's containers need {needed}"
             warnings.append(NodeWarning(WarningCode.SETTINGS_NOT_APPLIED, text, _REMEDY, name))
     return replace(options, **kept), warnings
 
@@ -68,15 +69,15 @@ def _needed(options: ControlOptions, state: StateStore) -> Iterator[tuple[str, s
         return
     if options.name is None or parse_name(options.name) != owner.name:
         yield "name", str(owner.name)
-    if options.ipalloc_range is not None:
-        given = _subnet(options.ipalloc_range)
-        if given is None or given.range != owner.universe:
-            yield "ipalloc_range", owner.universe.as_cidr_text()
+    given = _subnet(options.ipalloc_range or "")
+    is_other = options.ipalloc_range is not None and (given and given.range) != owner.universe
+    if is_other:
+        yield "ipalloc_range", owner.universe.as_cidr_text()
     if (default := _subnet(options.ipalloc_default_subnet)) is not None:
         # A network that contains the default subnet cannot be isolated.
         own = (each.claim.settings for each in NetworkStore(state).own_claims())
         is_taken = any(e.isolated and e.ring_subnet.range.covers(default.range) for e in own)
-        if is_taken or not default.range.overlaps(owner.universe):
+        if is_taken or (is_other and not default.range.overlaps(owner.universe)):
             yield "ipalloc_default_subnet", ""
 
 

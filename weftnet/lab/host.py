@@ -185,7 +185,7 @@ class Host(Machine):
         """Start ``weft launch`` with more ``options``, wait until it is ready, attach containers.
 
         For ``peers``, see :meth:`launch_argv`. With ``cipher``, the node offers only that cipher.
-        A first launch without a password or token makes an unencrypted network, unless ``locked``.
+        A node that has never had a password or token runs unencrypted, unless ``locked``.
 
         Raises:
             CommandError: the node ended, or is not ready in time; the message has its output.
@@ -202,7 +202,8 @@ class Host(Machine):
             argv = [*self.launch_argv(mtu=mtu, peers=peers, password=password), *options]
             has_secret = any(word.startswith(("--password", "--join")) for word in argv)
             has_secret |= bool(environment.get("WEAVE_PASSWORD"))
-            if not (locked or has_secret or (self.run_path / "weft-data.db").exists()):
+            records = (self.run_path / f"weft-{each}" for each in ("encrypted", "locked"))
+            if not (locked or has_secret or any(map(os.path.exists, records))):
                 environment["WEFT_NO_PASSWORD"] = "1"
             self.weft = self.spawn(*argv, env=environment)
             await self._until_ready(ready, self.weft, ready_timeout_s)

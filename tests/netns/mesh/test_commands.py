@@ -261,8 +261,8 @@ async def test_bad_input_is_one_line_and_nothing_half_done() -> None:
         at = base.index("--name")
         nameless = base[:at] + base[at + 2 :]
         for argv, option in (
-            ([*base, "no..where"], "no..where"),
-            ([*base, "10.99.0.9:99999"], "10.99.0.9:99999"),
+            ([*base, "--no-password", "no..where"], "no..where"),
+            ([*base, "--no-password", "10.99.0.9:99999"], "10.99.0.9:99999"),
             ([*nameless, "--name", "no-name"], "--name"),
             ([*nameless, "--name", "00:00:00:00:00:00"], "--name"),
             ([*base, "--password-file", short], "--password-file"),

@@ -243,5 +243,5 @@ async def test_a_clean_stop_leaves_no_socket(host: Host) -> None:
         assert await host.weft.stop() == 0
     # The lock's file stays, unlocked: removing it would let two launches hold two files.
     left = sorted(path.name for path in host.run_path.iterdir())
-    assert left == ["launch.lock", "notify.sock", "peers.toml"]
+    assert left == ["launch.lock", "notify.sock", "peers.toml", "weft-unencrypted"]
     host.weft = None

@@ -35,11 +35,12 @@ async def test_options_and_password_last() -> None:
         await weft("stop")
         assert FORGOTTEN in await weft("launch --no-stored-options", 78)
 
-        await host.run("rm", "/var/lib/weave/weft-encrypted")  # as after an older release
+        records = ("/var/lib/weave/weft-encrypted", "/var/lib/weave/weft-locked")
+        await host.run("rm", *records)  # as after an older release
         assert "leaves out" in await weft("launch --no-dns", 1)
         assert FORGOTTEN in await weft("launch -d --no-stored-options --no-dns", 1)
         await weft("launch -d")
-        await host.run("rm", "/var/lib/weave/weft-encrypted")
+        await host.run("rm", records[0])
         assert FORGOTTEN in await weft("launch --no-stored-options --standby", 78)
         assert "Encryption: enabled" in await weft("status")
         await weft("stop")

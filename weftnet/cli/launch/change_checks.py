@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
 from weftnet.api.http_addr import TcpAddr, parse_group, parse_http_addrs
 from weftnet.base.errors import ConfigError, OptionError, StartRefusedError
+from weftnet.cli import client
 from weftnet.cli.launch.control import check_static, with_shared
 from weftnet.cli.launch.host_checks import check_mtu
 from weftnet.cli.launch.running import Node, Note
@@ -20,6 +22,7 @@ from weftnet.control.membership.peers_file import identify, read_file
 from weftnet.control.option_checks import check_options
 from weftnet.control.password import find_password
 from weftnet.control.run_lock import STANDBY_NAME, RunLock
+from weftnet.ipam.settings import parse_ipam
 from weftnet.linux.listeners import is_port_taken
 from weftnet.options.declaration import declared
 from weftnet.options.node import LaunchOptions
@@ -67,6 +70,10 @@ def check_replacement(options: LaunchOptions, note: Note) -> None:
     if options.http_group != note.value("http_group"):
         parse_group(options.http_group)
     _check_ports(options, note)
+    if options.ipalloc_range is None and (address := note.value("http_addr")):
+        with suppress(client.NodeUnreachableError, client.ApiError):  # a broken node is replaced
+            if present := (client.report(address)[1].get("IPAM") or {}).get("Range"):
+                parse_ipam(present, options.ipalloc_default_subnet, "")
 
 
 def _check_ports(options: LaunchOptions, note: Note) -> None:
