@@ -21,6 +21,7 @@ from weftnet.options.declaration import Panel
 ROOT: Any = typer.main.get_command(app)
 INTERNAL_COMMANDS = {
     *("control", "router", "reload", "docker-node", "docker-uninstall", "host-uninstall"),
+    "host-init",
     *(f"kube-{each}" for each in ("init", "node", "spare", "uninstall")),
 }
 INTERNAL_OPTIONS = {

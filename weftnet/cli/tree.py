@@ -60,6 +60,7 @@ COMMANDS: Final = {
     **dict.fromkeys(("version", "help"), ("about", _DIAGNOSIS)),
     **dict.fromkeys(("control", "router"), ("daemons", _SERVICES)),
     "reload": ("settings", _SERVICES),
+    "host-init": ("daemons", _SERVICES),
     **dict.fromkeys(("docker-node", "docker-uninstall"), ("container", _SERVICES)),
     **dict.fromkeys(("kube-init", "kube-node", "kube-spare"), ("kube", _SERVICES)),
     "kube-uninstall": ("kube", _SERVICES),

@@ -1,9 +1,8 @@
 """This module prepares a host for a node that runs in a container. ``weft kube-init`` calls it.
 
-It loads a kernel module, switches forwarding on, and enlarges the neighbour tables. It also
-installs configuration files (drop-ins) that keep other programs from changing the node's links.
-For a node outside a container, the operator does the same by hand (docs/reference/host.md). The
-functions block.
+It loads a kernel module and switches forwarding on. It also installs configuration files (drop-ins)
+that keep other programs from changing the node's links. For a node outside a container, the
+operator does the same by hand (docs/reference/host.md). The functions block.
 """
 
 from __future__ import annotations
@@ -18,7 +17,6 @@ from weftnet.host.files import HostFiles
 from weftnet.host.firewall.bridge_netfilter import MODULE, BridgeNetfilter, is_loadable
 from weftnet.linux import capabilities
 from weftnet.linux.settings import forwarding
-from weftnet.linux.settings.sysctl import NET, read
 from weftnet.options.common import DEFAULT_BRIDGE
 
 DROP_INS: Final = Path(__file__).resolve().parents[1] / "host" / "dropins"
@@ -34,9 +32,6 @@ _DESTINATIONS: Final = {
 #: The directory of an installation by ``make install``. If it exists, the NetworkManager drop-in
 #: belongs to that installation too, and is not removed.
 _INSTALLED: Final = "/usr/local/lib/weftnet"
-#: Maps each limit of a neighbour table to the kernel's default and our value. All pods are on one
-#: link, so a DNS server needs an entry for each of up to 150,000 pods. Only used entries take RAM.
-_NEIGHBOUR_LIMITS: Final = {"gc_thresh3": ("1024", "262144"), "gc_thresh2": ("512", "131072")}
 
 
 class Report(Protocol):
@@ -68,25 +63,6 @@ def prepare(
             )
     if files.root:
         install_drop_ins(files, into)
-
-
-def raise_neighbour_limits(into: Report, settings: Path = NET) -> None:
-    """Enlarge the neighbour table of each family whose limits the operator has not changed.
-
-    Only the initial network namespace has these settings.
-    """
-    for family in ("ipv4", "ipv6"):
-        directory = settings / family / "neigh/default"
-        if any(read(directory / name) != usual for name, (usual, _) in _NEIGHBOUR_LIMITS.items()):
-            continue
-        for name, (_, value) in _NEIGHBOUR_LIMITS.items():
-            setting = f"net.{family}.neigh.default.{name}"
-            try:
-                (directory / name).write_text(value, encoding="ascii")
-            except OSError as err:
-                into.warnings.append(f"{setting} cannot be set to {value}: {err.strerror}")
-                break
-            into.done.append(f"{setting} set to {value}")
 
 
 def module_risk(modules: Path = Path("/sys/module")) -> str:

@@ -1,4 +1,4 @@
-"""Implements ``weft control`` and ``weft router``, each of which runs one process of a node."""
+"""Implements ``weft control`` and ``router``, which run one process each, and ``host-init``."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ from weftnet.cli.launch.control import run_control, with_shared
 from weftnet.cli.launch.host_checks import check_kernel, check_take_over
 from weftnet.cli.options import takes
 from weftnet.cli.processes import replace_process, router_argv, with_named_addresses
+from weftnet.cli.terminal import notify
 from weftnet.cli.tree import AS_SERVICE
 from weftnet.control.run_lock import CONTROL_NAME, RunLock
+from weftnet.linux.settings import neighbours
 from weftnet.options.node import ControlOptions, LaunchOptions, RouterOptions
 
 app = typer.Typer()
@@ -36,6 +38,14 @@ process. weft launch starts it for you, and takes the same options.
 Examples:
   weft router
   weft router --weave-bridge weave --mtu 1400
+"""
+
+_HOST_INIT = """
+Raise the limits of the neighbour tables, if they have the kernel's defaults. The package and
+install.sh run this after an installation. The host's node does the same whenever it starts.
+
+Examples:
+  weft host-init
 """
 
 
@@ -75,3 +85,11 @@ def router(options: RouterOptions) -> None:
     """Replace this process with the router."""
     check_kernel()
     replace_process(router_argv(options))
+
+
+@app.command("host-init", help=_HOST_INIT)
+def host_init() -> None:
+    """Raise the limits of the neighbour tables."""
+    done, failed = neighbours.raise_limits()
+    for line in (*done, *failed):
+        notify(line)

@@ -186,7 +186,8 @@ def kube_init(
     from weftnet.cni import install
     from weftnet.host.files import HostFiles
     from weftnet.kube_pod.failures import post_event, reporting_failures
-    from weftnet.kube_pod.prepare import module_risk, prepare, raise_neighbour_limits
+    from weftnet.kube_pod.prepare import module_risk, prepare
+    from weftnet.linux.settings import neighbours
 
     directory = writable_plugin_dir("kube-init", plugin_dir)
     into = install.Installed()
@@ -194,7 +195,9 @@ def kube_init(
         plan = parse_plan(os.environ.get("IPALLOC_RANGE6", ""), os.environ.get("IP_FAMILIES", ""))
         prepare(HostFiles.of(host_root, PROC), into, plan)
         if read_flag(variables.RAISE_NEIGHBOUR_LIMITS, os.environ):
-            raise_neighbour_limits(into)
+            done, failed = neighbours.raise_limits()
+            into.done += done
+            into.warnings += failed
     try:
         install.install_plugins(directory, VERSION, into)
         install.install_others(directory, plugins_from, into)

@@ -26,6 +26,7 @@ from weftnet.base.watchdog import log_stacks_on_hang
 from weftnet.cli.legacy import variable_warnings
 from weftnet.control.restarts import RestartLog
 from weftnet.linux.lock_holder import holder_of
+from weftnet.linux.settings import neighbours
 from weftnet.linux.unix_sockets import is_listening
 from weftnet.options import shared
 from weftnet.options.node import ControlOptions
@@ -80,6 +81,10 @@ def _run_control(options: ControlOptions) -> None:
     with refusing_mistakes():
         check_static(options)
         check_options(options)
+    if not options.kubernetes:  # weft kube-init does this for a pod
+        done, failed = neighbours.raise_limits()
+        for line in (*done, *failed):
+            logger.log(logging.WARNING if line in failed else logging.INFO, "%s", line)
     with contextlib.ExitStack() as held:
         if options.kubernetes:
             from weftnet.kube_pod.failures import reporting_failures
