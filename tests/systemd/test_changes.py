@@ -337,7 +337,7 @@ def test_a_reload_rereads_the_peers_file(hosts: tuple[Machine, Machine]) -> None
     host, _ = hosts
     peer = '[[peer]]\nname = "ce:00:00:00:00:0{0}"\nnickname = "h{0}"\naddress = "192.0.2.{0}"\n'
     host.write("/etc/weft/peers.toml", peer.format(1))
-    host.run("weft", "launch", "--detach", "--static", "/etc/weft/peers.toml")
+    host.run("weft", "launch", "--detach", "--no-password", "--static", "/etc/weft/peers.toml")
     pid = main_pid(host)
     host.write("/etc/weft/peers.toml", peer.format(1) + peer.format(2))
     host.run("systemctl", "reload", "weft")

@@ -46,8 +46,8 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
 @pytest.fixture(scope="module")
 def launched(hosts: Hosts) -> Hosts:
     first, second = hosts
-    first.run("weft", "launch", "--detach")
-    second.run("weft", "launch", "--detach", first.address)
+    first.run("weft", "launch", "--detach", "--no-password")
+    second.run("weft", "launch", "--detach", "--no-password", first.address)
     return hosts
 
 

@@ -30,6 +30,8 @@ from weftnet.lab.oci_image import layer_of, write_images
 
 pytestmark = NEEDS_MACHINES
 
+#: Launches a node of an unencrypted network.
+OPEN = "weft launch --detach --no-password"
 #: For podman in a container, which may not raise its limits and may lack cgroup controllers.
 PODMAN = """
 [containers]
@@ -96,8 +98,8 @@ two_hosts = pytest.mark.parametrize("hosts", [2], indirect=True, ids=["two hosts
 
 def connect(first: Machine, second: Machine) -> None:
     """Launch two nodes with exposed addresses, and wait until they reach each other."""
-    first.shell("echo 1 >/proc/sys/net/ipv4/ip_forward; weft launch --detach")
-    second.shell(f"echo 1 >/proc/sys/net/ipv4/ip_forward; weft launch --detach {first.address}")
+    first.shell(f"echo 1 >/proc/sys/net/ipv4/ip_forward; {OPEN}")
+    second.shell(f"echo 1 >/proc/sys/net/ipv4/ip_forward; {OPEN} {first.address}")
     second.run("weft", "prime")
     first.run("weft", "expose", "10.32.0.1/12")
     second.run("weft", "expose", "10.40.0.1/12")
@@ -207,7 +209,7 @@ def test_remove_node(hosts: list[Machine]) -> None:
     page = Page("operate/remove-node.md")
     connect(first, second)
     page.section("A host that still runs").replay(shell_on(*hosts))
-    second.shell(f"weft launch --detach {first.address}; weft expose; weft stop")
+    second.shell(f"{OPEN} {first.address}; weft expose; weft stop")
     shows(first, "weft status ipam", "unreachable")
     page.section("A host that is gone").replay(shell_on(*hosts))
     assert "100.0%" in first.run("weft", "status", "ipam")
@@ -236,29 +238,19 @@ def test_peers(hosts: list[Machine]) -> None:
     host, peer = hosts
     commands = Page("guides/peers.md").commands()
     *alternatives, last = launches = [each for each in commands if each.startswith("weft launch")]
-    peer.run("weft", "launch", "--detach")
-    for command in alternatives:
-        if "--detach" in command:
-            follow(host, [command])
-        else:
-            host.start(command)
-        until_sync(lambda: is_up(host), command, timeout_s=120)
-        if peer.address in command:
-            until_sync(
-                lambda: "established" in host.run("weft", "status"), "the connection", timeout_s=120
-            )
-            assert "reply from" in host.run("weft", "ping", peer.address)
-        host.run("weft", "stop")
     for each in hosts:
         each.shell("umask 077; echo a-long-password >/etc/weft/password")
-    peer.shell("weft stop; weft launch --detach --password-file /etc/weft/password")
-    host.start(last)
-    connections = ("weft", "status", "connections")
-    until_sync(
-        lambda: "established encrypted" in host.ask(*connections).stdout,
-        "encryption",
-        timeout_s=120,
-    )
+    peer.shell("weft launch --detach --password-file /etc/weft/password")
+    for command in alternatives:
+        host.start(command)
+        until_sync(lambda: is_up(host), command, timeout_s=120)
+        if peer.address in command:
+            shows(host, "weft status connections", "established encrypted")
+            assert "reply from" in host.run("weft", "ping", peer.address)
+        host.run("weft", "stop")
+    peer.shell(OPEN)
+    follow(host, [last])
+    shows(host, "weft status connections", "established fastdp")
     *changes, stop = commands[len(launches) :]
     follow(host, changes)
     assert host.run("weft", "status", "targets").split() == ["192.0.2.11"]
@@ -289,8 +281,8 @@ def test_containers(hosts: list[Machine]) -> None:
 @two_hosts
 def test_cni(hosts: list[Machine]) -> None:
     host, peer = hosts
-    peer.run("weft", "launch", "--detach")
     follow(host, Page("guides/cni.md").commands())
+    peer.shell(host.run("weft", "invite"))
     address = pod(host, "web-0")
     peer.run("weft", "expose")
     peer.run("ping", "-c", "1", "-w", "30", address)
@@ -399,13 +391,13 @@ def test_troubleshooting_connections_and_containers(hosts: list[Machine]) -> Non
         Page("troubleshoot/connections.md"),
         Page("troubleshoot/containers.md"),
     )
-    second.run("weft", "launch", "--detach", first.address)
+    second.shell(f"{OPEN} {first.address}")
     connections.section("A connection fails").replay(run)
     second.start("weft prime")
     containers.section("A container gets no address").replay(run)
 
     drop(first, "udp dport { 6783, 6784 }")
-    first.shell("echo 0 >/proc/sys/net/ipv4/ip_forward; weft launch --detach")
+    first.shell(f"echo 0 >/proc/sys/net/ipv4/ip_forward; {OPEN}")
     second.run("weft", "connect", first.address)
     shows(second, "weft status connections", "pending")
     connections.section("A connection stays pending").replay(run)
