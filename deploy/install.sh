@@ -5,7 +5,7 @@
 #
 # PREFIX (default: /usr/local) is the installation directory. For a package, DESTDIR puts everything below
 # another directory. `install` starts no node, but a running node hands over to the new release. `uninstall`
-# first resets the node of this installation, unless another installation takes the node over.
+# first stops the node of this installation, unless another installation takes the node over. It deletes no state.
 set -eu
 umask 022
 tree=$(dirname "$(readlink -f "$0")")
@@ -48,23 +48,24 @@ runs_removed_files() { # whether a service still runs the Python of this install
     return 1
 }
 
-reset_node() { # return 3 if the host keeps a node or another installation
-    if "$home/bin/weft" host-uninstall --help >/dev/null 2>&1; then
+stop_node() { # return 3 if the host keeps another node or installation
+    case $("$home/bin/weft" version) in
+    "weft 0."[0-6].*) ;; # these would delete the node's key and state
+    *)
         "$home/bin/weft" host-uninstall
         return
-    fi
-    # Releases up to 0.5 cannot tell whose node the host has, and their reset would destroy Weave Net.
+        ;;
+    esac
     for each in /usr /usr/local; do
         [ "$each" = "$prefix" ] || [ ! -x "$each/lib/weftnet/bin/weft" ] || return 3
     done
     [ /proc/1/root -ef / ] || return 0
-    if runs_removed_files || { [ -L /etc/systemd/system/multi-user.target.wants/weft.service ] &&
-        systemctl cat weft.service | grep -qF "ExecStart=$prefix/bin/weft "; }; then
-        say "resetting this installation's node"
-        "$home/bin/weft" setup-cni --uninstall && "$home/bin/weft" reset --force --yes || return 1
-    elif [ -e /var/lib/weave/weft-data.db ]; then
-        die "the installed release cannot tell whether this host's node is its own; install this release first"
+    # shellcheck disable=SC2086
+    if has_systemd && systemctl cat weft.service | grep -qF "ExecStart=$prefix/bin/weft "; then
+        systemctl disable --now $units
     fi
+    ! grep -qsxzF "$home/bin/python" /proc/[0-9]*/cmdline || "$home/bin/weft" stop || return 1
+    say "a node's key, state and options stay; if this host is to leave its network, 'weft reset' comes first"
 }
 
 remove_files() { # all but the environment
@@ -136,13 +137,14 @@ install)
     /usr | /usr/local) ;;
     *) say "for systemd to find the units, run: cp -r $prefix/lib/systemd /etc; systemctl daemon-reload" ;;
     esac
+    [ -n "$stage" ] || [ ! /proc/1/root -ef / ] || "$prefix/bin/weft" host-init
     [ -n "$stage" ] || "$prefix/bin/weft" reload ||
         die "the node has not started with the new release; remove the cause, and run: weft launch --detach"
     say "done; if no node runs yet, weft launch --detach starts one"
     ;;
 uninstall)
     status=0 keep_drop_ins=''
-    [ -n "$stage" ] || [ ! -x "$home/bin/weft" ] || reset_node || status=$?
+    [ -n "$stage" ] || [ ! -x "$home/bin/weft" ] || stop_node || status=$?
     case $status in
     0) ;;
     # the node that stays needs the drop-ins in /etc, unless a package has its own

@@ -123,6 +123,11 @@ def test_a_new_password_replaces_no_pod_and_its_secret_is_kept() -> None:
     assert notes["helm.sh/resource-policy"] == "keep"
 
 
+def test_the_keys_of_outside_hosts_outlive_the_release() -> None:
+    keys = render({"encryption": {"hostKeys": True}})["ConfigMap/weave-net-host-keys"]
+    assert keys["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
+
+
 def nulls(values: Any, depth: int) -> Any:
     """Return the values with null for everything at a depth, except where null means none."""
     if not (depth and isinstance(values, dict)):

@@ -16,6 +16,9 @@ kind: ConfigMap
 metadata:
   name: weave-net-host-keys
   namespace: kube-system
+  annotations: # an uninstall or a forgotten value must not discard the keys
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
   labels:
     app.kubernetes.io/name: weftnet
     name: weave-net

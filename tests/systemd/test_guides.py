@@ -220,7 +220,7 @@ def test_service_firewalls_and_lans(hosts: list[Machine]) -> None:
     host.shell("echo 1 >/proc/sys/net/ipv4/ip_forward")
     *running, stop = Page("operate/service.md").commands()
     follow(host, running)
-    assert "192.0.2.10" in host.shell("cat /etc/weft/weft.env")
+    assert host.is_active("weft")
     assert "chain forward" in follow(host, Page("guides/firewalls.md").commands())
     host.shell("ip link add lan up type bridge")
     join, undo = Page("guides/host-access.md", "Join a LAN or another bridge").commands()

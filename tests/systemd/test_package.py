@@ -87,6 +87,40 @@ def ends(host: Machine) -> None:
     assert traces(host) == ""
 
 
+def check_neighbour_limits(host: Machine, command: str) -> None:
+    """Check that a command raises the kernel's defaults, and leaves an operator's values.
+
+    The real settings are this machine's own, so the host gets stand-ins.
+    """
+    ipv4, ipv6 = (f"/proc/sys/net/{family}/neigh" for family in ("ipv4", "ipv6"))
+    for directory, limit in ((ipv4, 1024), (ipv6, 1000000)):
+        host.shell(
+            f"mount -t tmpfs none {directory}; mkdir {directory}/default; cd {directory}/default; "
+            f"echo 512 >gc_thresh2; echo {limit} >gc_thresh3"
+        )
+    try:
+        host.shell(command)
+        found = host.shell(f"grep -h . {ipv4}/default/* {ipv6}/default/*")
+    finally:
+        host.run("umount", ipv4, ipv6)
+    assert found.split() == ["131072", "262144", "512", "1000000"]
+
+
+def test_the_package_and_its_node_raise_the_neighbour_limits(
+    hosts: tuple[Machine, Machine],
+) -> None:
+    host, _ = hosts
+    check_neighbour_limits(host, "/var/lib/dpkg/info/weftnet.postinst configure")
+    # A unit has a /proc of its own, which lacks the stand-ins.
+    stand_ins = "[Service]\nBindPaths=/proc/sys/net/ipv4/neigh /proc/sys/net/ipv6/neigh\n"
+    for unit in ("weft", "weft-control"):
+        host.write(override := f"/run/systemd/system/{unit}.service.d/neigh.conf", stand_ins)
+        try:
+            check_neighbour_limits(host, f"systemctl daemon-reload; systemctl start {unit}")
+        finally:
+            host.shell(f"systemctl stop {unit}; rm {override}; systemctl daemon-reload")
+
+
 def test_installing_starts_nothing(hosts: tuple[Machine, Machine]) -> None:
     for host in hosts:
         assert not host.is_active("weft")
@@ -262,6 +296,8 @@ def test_settings_are_not_lost(hosts: tuple[Machine, Machine], units: str) -> No
     host.shell(f"systemctl stop {units}")
 
     refused = host.ask("weft", "launch", "--detach", "--no-dns")
+    assert (refused.returncode, "this launch leaves out" in refused.stderr) == (1, True)
+    refused = host.ask("weft", "launch", "--detach", "--no-stored-options", "--no-dns")
     assert refused.returncode == 1
     assert "removed: --nickname=kept" in refused.stderr
     assert "has had a password" in refused.stderr.splitlines()[-1]
@@ -288,8 +324,9 @@ def test_settings_are_not_lost(hosts: tuple[Machine, Machine], units: str) -> No
 @pytest.mark.daily
 def test_a_host_without_an_address_waits_for_it(hosts: tuple[Machine, Machine]) -> None:
     one, two = hosts
-    one.run("weft", "launch", "--detach", "--nickname", "a name with 'quotes' and $")
-    two.run("weft", "launch", "--detach", one.address)
+    launch = ("weft", "launch", "--detach", "--no-password")
+    one.run(*launch, "--nickname", "a name with 'quotes' and $")
+    two.run(*launch, one.address)
     two.set_address("")
     two.reboot()
     assert two.is_active("weft")
@@ -304,10 +341,11 @@ def test_a_host_without_an_address_waits_for_it(hosts: tuple[Machine, Machine]) 
 
 def test_two_units(hosts: tuple[Machine, Machine]) -> None:
     other, host = hosts
-    host.run("systemctl", "enable", "--now", "weft-control", "weft-router")
+    host.write("/etc/weft/weft.env", "WEFT_NO_PASSWORD=1\n")
+    host.shell("systemctl enable --now weft-control weft-router; rm /etc/weft/weft.env")
     until_sync(lambda: host.ask("weft", "status").returncode == 0, "the node of two units")
     address = attach(host, "c1").partition("/")[0]
-    other.run("weft", "launch", "--detach", host.address)
+    other.run("weft", "launch", "--detach", "--no-password", host.address)
     attach(other, "c1")
     check_cached((other, "/run/netns/c1"), (host, "/run/netns/c1"), address)
     stopped = host.ask("weft", "stop")
@@ -403,10 +441,10 @@ def test_an_upgrade_whose_node_does_not_start_fails(hosts: tuple[Machine, Machin
 @pytest.mark.parametrize("units", ["weft", "weft-control weft-router"])
 def test_a_busy_router_opens_its_tap_queues(hosts: tuple[Machine, Machine], units: str) -> None:
     other, host = hosts
-    host.write("/etc/weft/weft.env", "WEFT_WORKERS=8\n")
+    host.write("/etc/weft/weft.env", "WEFT_WORKERS=8\nWEFT_NO_PASSWORD=1\n")
     host.shell(f"systemctl start {units}; rm /etc/weft/weft.env")
     attach(host, "c1")
-    other.run("weft", "launch", "--detach", "--no-fastdp", host.address)
+    other.run("weft", "launch", "--detach", "--no-password", "--no-fastdp", host.address)
     address = attach(other, "c1").partition("/")[0]
     host.run("ip", "netns", "exec", "c1", "ping", "-q", "-c", "3", "-W", "5", address)
     (router,) = find_pids(str(host.path("/proc/1/ns/net")), "router")
@@ -423,7 +461,7 @@ def test_files_of_the_first_release(hosts: tuple[Machine, Machine]) -> None:
     for number, host in enumerate(hosts, 1):
         host.write("/etc/systemd/system/weft.service", released["weft.service"])
         host.write("/etc/weft/peers.toml", released["peers.toml"])
-        options = f"--static /etc/weft/peers.toml --nickname {host.name}"
+        options = f"--no-password --static /etc/weft/peers.toml --nickname {host.name}"
         host.write("/etc/weft/weft.env", f'WEFT_ARGS="{options}"\n')
         host.shell(
             f"ip address add 10.99.0.{number}/24 dev host0; ln -s /usr/bin/weft /usr/local/bin"
@@ -450,13 +488,13 @@ def test_a_state_file_outside_of_the_units_directories_is_adopted(
     hosts: tuple[Machine, Machine],
 ) -> None:
     host, _ = hosts
-    host.run("weft", "launch", "--detach")
+    host.run("weft", "launch", "--detach", "--no-password")
     address = attach(host, "c1")
     host.run("weft", "hand-back", "--no-fastdp")
     volume = '/srv/a "100%" \\ volume'
     host.run("mkdir", volume)
     host.run("mv", "/var/lib/weave/weavedata.db", volume)
-    script = 'cd "$0"; weft launch --detach --adopt --adopt-db weavedata.db'
+    script = 'cd "$0"; weft launch --detach --no-password --adopt --adopt-db weavedata.db'
     host.run("sh", "-ec", script, volume)
     assert host.run("ls", volume) == "weavedata.db.adopted\n"
     host.run("systemctl", "restart", "weft")

@@ -1,4 +1,4 @@
-"""Tests that removing an installation resets only the node that belongs to that installation."""
+"""Tests that removing an installation stops only its own node, which only a purge deletes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests import releases
 from tests.systemd import roots
 from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
 from tests.systemd.test_package import attach, traces
-from tests.systemd.test_upgrade import PROGRAMS, check_removed
+from tests.systemd.test_upgrade import PROGRAMS, two_hosts
 from tests.waiting import until_sync
 
 pytestmark = [*NEEDS_MACHINES, pytest.mark.daily, pytest.mark.xdist_group("removal")]
@@ -125,7 +125,7 @@ def test_weave_net_stays(host: Machine) -> None:
     for step in ("true", "systemctl stop router"):
         assert host.ask("weft", "launch").returncode == 1, "the port is in use"
         host.shell(step)
-        assert "resetting" not in host.shell(_PURGE)
+        host.shell(_PURGE)
         assert network(host) == before
         host.shell(_INSTALL)
     assert not host.path("/run/changes").exists()
@@ -165,36 +165,58 @@ def test_the_packages_node_outlives_a_chroot_and_an_archive(host: Machine) -> No
     assert (before - network(host), host.run(*unit)) == (set(), service)
 
 
-@pytest.mark.parametrize("options", ["", "--db-prefix /var/lib/weave/own- --weave-bridge own"])
-def test_its_own_stopped_node_is_reset(host: Machine, options: str) -> None:
-    host.shell(f"weft launch --detach {options}; weft setup-cni --wait 120; weft stop")
-    said = host.shell("dpkg --remove weftnet 2>&1")
-    assert "resetting this installation's node" in said
-    assert "10-weave.conflist removed" in said
+def test_a_removed_member_returns(tmp_path: Path) -> None:
+    with two_hosts(tmp_path, roots.package()) as hosts:
+        admin, member = hosts
+        install = "dpkg --force-unsafe-io --install /srv/*.deb"
+        admin.shell(f"{install}; weft launch --detach --dns-ttl 7")
+        member.shell(f"{install}; {admin.run('weft', 'invite')}")
+        near, far = attach(admin, "c1"), attach(member, "c2")
+        attach(admin, "c3")
+        keys = "cat /var/lib/weave/weft-host.key /etc/weft/*"
+        for host in hosts:
+            before = host.shell(keys)
+            assert "'weft reset' comes before" in host.shell("dpkg --remove weftnet 2>&1")
+            assert host.shell("find /etc/systemd -name '*weft*'; ss -Hltn sport 6783") == ""
+            admin.run("ip", "netns", "exec", "c3", "ping", "-c", "1", "-w", "5", near)
+            host.shell(f"{install}; weft launch --detach")
+            assert host.shell(keys) == before
+            admin.run("ip", "netns", "exec", "c1", "ping", "-c", "1", "-w", "60", far)
+        admin.run("weft", "invite")
+
+
+@pytest.mark.parametrize("options", ["", "--weave-bridge own"])
+def test_a_later_purge_deletes_its_own_stopped_node(host: Machine, options: str) -> None:
+    host.shell(f"weft launch --detach {options}; weft setup-cni --wait 120")
+    attach(host, "c1")
+    host.shell("weft stop; dpkg --remove weftnet")
+    assert host.path("/etc/cni/net.d/10-weave.conflist").exists()
+    assert "key and state are deleted" in host.shell(_PURGE)
     assert traces(host) == ""
     assert not host.path("/sys/class/net/own").exists()
-    assert host.shell("find /etc/systemd /opt -name '*weft*'") == ""
+    assert host.shell("find /etc /opt /var/lib -name '*weft*' -o -name '*weave*'") == ""
 
 
-def test_the_stopped_node_of_an_earlier_release_is_reset(host: Machine) -> None:
-    shutil.copy(releases.packaged(releases.RELEASES["0.4.0"]), host.path("/srv/old.deb"))
-    host.shell("dpkg --force-unsafe-io --install /srv/old.deb; weft launch --detach")
-    attach(host, "c1")
-    host.shell(f"systemctl disable --now weft; {_INSTALL}; touch /etc/weft/password")
-    assert "resetting this installation's node" in host.shell("dpkg --remove weftnet 2>&1")
-    check_removed(host)
-
-
-def test_the_script_removes_an_earlier_release(host: Machine) -> None:
-    """That release has no ``weft host-uninstall``, so the script itself has to decide."""
+def test_a_purge_spares_a_state_that_was_used_after_the_removal(host: Machine) -> None:
     unpack_archive(host)
-    shutil.copy(releases.packaged(releases.RELEASES["0.4.0"]), host.path("/srv/old.deb"))
+    host.shell("weft launch --detach; dpkg --remove weftnet")
+    host.shell("weft=$(echo /srv/weftnet-*/bin/weft); $weft launch --detach; $weft stop")
+    host.shell("rm /run/weave/launch.lock")  # as after a reboot
+    before = network(host)
+    assert "stay, since" in host.shell(_PURGE)
+    assert network(host) == before
+
+
+def test_the_script_keeps_the_node_of_an_earlier_release(host: Machine) -> None:
+    """That release's ``weft host-uninstall`` would reset the node."""
+    unpack_archive(host)
+    shutil.copy(releases.packaged(releases.RELEASES["0.6.0"]), host.path("/srv/old.deb"))
     host.shell("dpkg --force-unsafe-io --install /srv/old.deb; weft launch --detach")
-    uninstall = "PREFIX=/usr /srv/weftnet-*/install.sh uninstall"
-    host.run("systemctl", "disable", "--now", "weft")
-    assert "cannot tell whether" in host.ask("sh", "-c", uninstall).stderr
-    assert "resetting" in host.shell(f"systemctl enable weft; {uninstall}")
-    assert traces(host) == ""
+    address = attach(host, "c1")
+    host.shell("PREFIX=/usr /srv/weftnet-*/install.sh uninstall")
+    assert host.shell("find /etc/systemd -name '*weft*'; ss -Hltn sport 6783") == ""
+    host.shell("/srv/weftnet-*/install.sh; weft launch --detach")
+    assert address in host.run("weft", "ps")
 
 
 def test_the_command_is_a_file_that_ignores_pythons_variables(host: Machine) -> None:

@@ -14,7 +14,7 @@ from tests import releases
 from tests.systemd import roots
 from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
 from tests.systemd.streams import no_ping_lost
-from tests.systemd.test_package import attach, traces
+from tests.systemd.test_package import attach, check_neighbour_limits, traces
 from tests.waiting import until_sync
 from weftnet.base.version import VERSION, described
 
@@ -48,14 +48,17 @@ def add_pod(host: Machine, name: str) -> str:
     return json.loads(result)["ips"][0]["address"].partition("/")[0]
 
 
-def check_upgrade(hosts: tuple[Machine, Machine], install: str, upgrade: str) -> None:
+def check_upgrade(
+    hosts: tuple[Machine, Machine], install: str, upgrade: str, *, is_open: bool = False
+) -> None:
     """Upgrade host by host, while their containers ping, and echo lines over one TCP connection."""
     one, two = hosts
+    options = [] if is_open else ["--password-file=/etc/weft/password"]
     for host in hosts:
         host.shell(
             f"{install}; umask 077; mkdir -p /etc/weft; echo {'long' * 9} >/etc/weft/password"
         )
-        host.run("weft", "launch", "--detach", "--password-file=/etc/weft/password", one.address)
+        host.run("weft", "launch", "--detach", *options, one.address)
     attach(one, "client")
     two.run("weft", "setup-cni", "--wait", "30")
     server = add_pod(two, "server")
@@ -86,10 +89,21 @@ def check_upgrade(hosts: tuple[Machine, Machine], install: str, upgrade: str) ->
     added = add_pod(two, "later")
     assert added != server
     one.run("ip", "netns", "exec", "client", "ping", "-c", "1", "-w", "30", added)
-    assert "encrypted" in one.run("weft", "status", "connections")
+    assert ("established encrypted" in one.run("weft", "status", "connections")) != is_open
 
 
-def check_removed(host: Machine) -> None:
+def check_removal(host: Machine, remove: str, install: str) -> None:
+    """Check that a removal keeps the node, and leaves nothing after a reset."""
+    files = "cat /etc/weft/* /etc/cni/net.d/*; ls /var/lib/weave/weft-data.db /opt/cni/bin"
+    before, addresses = host.shell(files), host.run("weft", "ps")
+    assert "'weft reset' comes before" in host.shell(f"{remove} 2>&1")
+    assert host.shell("find /etc/systemd -name '*weft*'; ss -Hltn sport 6783") == ""
+    assert host.shell(files) == before
+    host.shell(f"{install}; weft launch --detach")
+    until_sync(lambda: "encrypted" in host.run("weft", "status", "connections"), "the peer")
+    assert host.run("weft", "ps") == addresses
+
+    host.shell(f"weft reset --yes; {remove}")
     assert traces(host) == ""
     assert host.shell("find /usr /opt /etc -name '*weft*' -o -name '*weave*'") == "/etc/weft\n"
 
@@ -111,6 +125,19 @@ def test_the_deb_replaces_that_of_0_5_0(tmp_path: Path) -> None:
         check_upgrade(hosts, f"dpkg --install /srv/{old.name}", f"dpkg --install /srv/{new.name}")
 
 
+@pytest.mark.parametrize("is_open", [True, False], ids=["open", "encrypted"])
+def test_the_deb_replaces_that_of_0_6_0(tmp_path: Path, is_open: bool) -> None:
+    """An open network of that release was launched without --no-password, and stays open."""
+    old, new = releases.packaged(releases.RELEASES["0.6.0"]), roots.package()
+    with two_hosts(tmp_path, old, new) as hosts:
+        install, upgrade = (f"dpkg --install /srv/{each.name}" for each in (old, new))
+        check_upgrade(hosts, install, upgrade, is_open=is_open)
+        one, two = hosts
+        two.reboot()
+        address = attach(two, "rebooted")
+        one.run("ip", "netns", "exec", "client", "ping", "-c", "1", "-w", "60", address)
+
+
 @pytest.mark.daily
 def test_a_service_of_0_5_0_returns_after_a_failed_change(tmp_path: Path) -> None:
     old, new = releases.packaged(releases.RELEASES["0.5.0"]), roots.package()
@@ -128,8 +155,7 @@ def test_the_rpm(tmp_path: Path) -> None:
     with two_hosts(tmp_path, roots.package("rpm")) as hosts:
         # Debian's glibc and nftables are not in rpm's database
         check_upgrade(hosts, "rpm -i --nodeps /srv/*.rpm", "rpm --reinstall --nodeps /srv/*.rpm")
-        hosts[1].run("rpm", "--erase", "weftnet")
-        check_removed(hosts[1])
+        check_removal(hosts[1], "rpm --erase weftnet", "rpm -i --nodeps /srv/*.rpm")
 
 
 @pytest.mark.daily
@@ -139,8 +165,8 @@ def test_the_archive(tmp_path: Path) -> None:
         install = "'/srv/a b'/weftnet-*/install.sh"
         check_upgrade(hosts, f"{unpack}; {install}", install)
         _, host = hosts
-        host.shell(f"{install} uninstall")
-        check_removed(host)
+        check_neighbour_limits(host, install)
+        check_removal(host, f"{install} uninstall", install)
         assert host.shell("'/srv/a b'/weftnet-*/bin/weft version") == f"weft {described()}\n"
 
 
@@ -148,7 +174,9 @@ def test_the_archive(tmp_path: Path) -> None:
 def test_a_node_outlives_a_change_of_the_form(tmp_path: Path) -> None:
     with two_hosts(tmp_path, roots.package(), roots.package("archive")) as (one, two):
         for host in (one, two):
-            host.shell(f"dpkg --install /srv/*.deb; weft launch --detach {one.address}")
+            host.shell(
+                f"dpkg --install /srv/*.deb; weft launch --detach --no-password {one.address}"
+            )
         address = attach(one, "c1")
         attach(two, "c2")
         two.shell("tar -C /srv -xf /srv/*.tar.gz")
@@ -168,5 +196,5 @@ def test_a_node_outlives_a_change_of_the_form(tmp_path: Path) -> None:
         two.run("/opt/weft/bin/weft", "launch", "--detach")
         assert two.shell(program).startswith("/opt/weft/")
         two.shell(f"PREFIX=/opt/weft {install} uninstall")
-        assert traces(two) == ""
+        assert two.shell("ss -Hltn sport 6783") == ""
         assert two.shell("find /etc/systemd /opt -name '*weft*' ! -type d") == ""

@@ -1,7 +1,7 @@
 """Records which installation of Weftnet ran the node last.
 
 A host can have several installations. When one is uninstalled, this record shows whether the node
-belongs to another installation. If it does, the node must be left alone.
+belongs to another installation. If it does, a purge must not delete the node's state.
 """
 
 from __future__ import annotations

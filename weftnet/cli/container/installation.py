@@ -148,13 +148,6 @@ def uninstall(*, for_weave_net: bool) -> None:
             raise ConfigError(f"{name} cannot be removed: {err.strerror}") from err
 
 
-def has_driver_specs() -> bool:
-    """On a host, return whether a node's container has written its files for Docker there."""
-    with suppress(OSError):
-        return Path(_SPECS[0]).read_bytes() == _SPEC
-    return False
-
-
 def _missing_options() -> str:
     """Return the options of ``docker run`` that the container is known to lack."""
     is_privileged = not _CAPABILITIES & ~capabilities.effective() and os.access(
