@@ -236,9 +236,9 @@ def parse_weave_net(
     """
     raw = base.raw
     if fields.flag(raw, "isGateway", default=False):
-        raise unsupported("isGateway", raw["isGateway"], "give the bridge an address: weft expose")
+        raise unsupported("isGateway", raw["isGateway"], "the bridge is the gateway by default")
     if fields.flag(raw, "ipMasq", default=False):
-        raise unsupported("ipMasq", raw["ipMasq"], "weft expose masquerades")
+        raise unsupported("ipMasq", raw["ipMasq"], "the node masquerades by default")
     runtime = fields.table(raw, "runtimeConfig")
     if any(fields.table(runtime, "bandwidth", "runtimeConfig.").values()):
         raise unsupported(

@@ -98,7 +98,12 @@ async def test_skip_nat() -> None:
         assert "exposed 10.2.0.0/16" in rule_comments("ip", "weave")
         assert "masquerade to 10.2.0.0/16" not in rule_comments("ip", "weave")
         found = (await it.client.get("/expose")).json()
-        assert found == [{"Address": "10.2.0.1/16", "Masquerade": False}]
+        assert found == [{"Address": "10.2.0.1/16", "Masquerade": False, "Inbound": True}]
+        closed = {"addr": "10.2.0.1/16", "outboundOnly": "true"}
+        assert (await it.client.post("/expose", data=closed | {"skipNAT": "1"})).status_code == 400
+        assert (await it.client.post("/expose", data=closed)).is_success
+        found = (await it.client.get("/expose")).json()
+        assert found == [{"Address": "10.2.0.1/16", "Masquerade": True, "Inbound": False}]
         for text, code in (("1", 204), ("F", 204), ("junk", 400), ("", 204)):
             answer = await it.client.post("/expose/10.2.0.1/16", params={"skipNAT": text})
             assert answer.status_code == code, text

@@ -226,11 +226,12 @@ async def test_names_of_containers_that_others_attach() -> None:
 
 @in_netns
 async def test_a_node_without_an_address_says_what_to_do() -> None:
+    remedy = "none; run 'weft expose --outbound-only'\n"
     async with served(listen=()) as api:
         for path in ("/dns-address", "/dns-address-port", "/dns-args"):
             answer = await api.client.get(path)
-            assert (answer.status_code, answer.text) == (503, "none; run 'weft expose'\n")
-        assert "Address: none; run 'weft expose'\n" in status.summary(node(names=api.names.view()))
+            assert (answer.status_code, answer.text) == (503, remedy)
+        assert f"Address: {remedy}" in status.summary(node(names=api.names.view()))
 
 
 @in_netns

@@ -95,7 +95,7 @@ def test_the_rules_are_tried_before_the_first_launch() -> None:
     for part, state, named in (
         ("bridge", "warn", "CONFIG_NF_TABLES_BRIDGE, so containers' router advertisements"),
         ("masquerade", "fail", "CONFIG_NFT_MASQ"),
-        ("socket", "ok", "CONFIG_NFT_SOCKET, so Docker's published ports"),
+        ("limit", "ok", "CONFIG_NFT_LIMIT, so network policy does not log"),
     ):
         with lacking(part):
             checks = doctor.examine(DoctorOptions.of("weave", None, ()))

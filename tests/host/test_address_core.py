@@ -26,7 +26,7 @@ from weftnet.base.errors import (
     WeftError,
 )
 from weftnet.base.ip import Interface
-from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet
+from weftnet.host.address_spec import Access, AddressSpec, FixedAddress, FromSubnet
 from weftnet.host.addresses import actions as do
 from weftnet.host.addresses.actions import Steps, Use
 from weftnet.host.addresses.core import AddressCore
@@ -69,6 +69,8 @@ class CoreOnSimulatedHost:
         #: By container, the number that it routes through.
         self.via: dict[str, IPv4Address] = {}
         self.unreadable: set[str] = set()
+        #: Whether the user may ask for an open address.
+        self.opens = seed % 3 < 2
         self.restart()
 
     # Events
@@ -137,8 +139,10 @@ class CoreOnSimulatedHost:
         core, rng = self.core, self.rng
         number = IPv4Interface((SUBNETS[OWN][rng.randint(1, 3)], 29))
         specs: list[AddressSpec] = [rng.choice([FromSubnet(None), FixedAddress(number)])]
+        access = rng.choice([*Access]) if self.opens else Access.CLOSED
         requests = [
-            *[core.expose(specs, rng.random() < 0.7), core.hide(specs)] * 3,
+            *[core.expose(specs, access), core.hide(specs)] * 3,
+            core.allocate(OWN, SUBNETS[OWN], None),
             core.route(OWN, number),
             core.release(number.ip),
             core.allocate(OTHER, SUBNETS[OTHER], None),
@@ -270,6 +274,8 @@ class CoreOnSimulatedHost:
         for bridge, address in needed:
             assert self.records.get(ring_address_of(address)) in IDENTS[bridge], "an address twice"
         assert self.core.ready <= self.rules[OWN], "a gateway without rules"
+        is_open = any(self.core.is_open(OWN, each) for each in self.bridges.get(OWN, ()))
+        assert self.opens or not is_open, "open without a request"
 
     def check_convergence(self) -> None:
         """Check that the node restores all addresses without faults, and leaks no number."""
@@ -294,9 +300,10 @@ class CoreOnSimulatedHost:
         self.begin_attach()
         self.finish(self.core.hide([FromSubnet(None)]))
         self.end_attach()
-        self.begin_attach()  # a busy node always has an attach in progress
         while self.ports:
             self.detach()
+        self.finish(self.core.hide([FromSubnet(None)]))  # the containers' former gateway
+        self.begin_attach()  # a busy node always has an attach in progress
         self.finish(*self.round())
         assert {*self.records.values()} <= IDENTS[OTHER], "leaked"
         assert not self.bridges[OWN]
@@ -345,7 +352,7 @@ def test_a_round_reads_nothing_while_the_bridge_is_in_order() -> None:
     host = CoreOnSimulatedHost(0)
     host.fault_rate = 0
     host.recover()
-    host.finish(host.core.expose([FromSubnet(None)], masquerade=True), *host.round())
+    host.finish(host.core.expose([FromSubnet(None)], Access.MASQUERADED), *host.round())
     assert [action for steps in host.round() for action in steps] == []
 
 
@@ -366,7 +373,7 @@ def test_hide_frees_the_address_whatever_error_the_rules_end_with() -> None:
     host = CoreOnSimulatedHost(0)
     host.fault_rate = 0
     host.recover()
-    host.finish(host.core.expose([FromSubnet(None)], masquerade=True))
+    host.finish(host.core.expose([FromSubnet(None)], Access.MASQUERADED))
     steps = host.core.hide([FromSubnet(None)])
     action = next(steps)
     while not isinstance(action, do.ApplyRules):
@@ -374,3 +381,36 @@ def test_hide_frees_the_address_whatever_error_the_rules_end_with() -> None:
     host.running = steps, partial(steps.throw, NetlinkError("delete", "flows", "refused"))
     host.finish(*host.round())
     assert (host.records, host.seen["NetlinkError"]) == ({}, 1)
+
+
+def boot(host: CoreOnSimulatedHost) -> list[bool]:
+    """Reboot the host; return for each address of its bridge whether the address is open."""
+    host.bridges[OWN].clear()
+    host.restart()
+    host.recover()
+    host.finish(*host.round())
+    return sorted({host.core.is_open(OWN, each) for each in host.bridges[OWN]})
+
+
+def test_an_address_of_an_earlier_release_stays_open_until_it_is_hidden() -> None:
+    host, gateway = CoreOnSimulatedHost(1), SUBNETS[OWN][1]
+    host.fault_rate = 0
+    host.records[gateway] = EXPOSE_IDENT
+    host.ports["c1"], host.via["c1"] = Port(), gateway
+    assert boot(host) == boot(host) == [True]
+    host.finish(host.core.allocate(OWN, SUBNETS[OWN], None))
+    assert boot(host) == [True], "a container's need of a gateway closes nothing"
+    host.finish(host.core.hide([FromSubnet(None)]))
+    assert host.bridges[OWN]
+    assert boot(host) == [False]
+
+
+def test_a_gateway_is_closed_although_its_address_was_once_open() -> None:
+    host = CoreOnSimulatedHost(1)
+    host.fault_rate = 0
+    host.finish(host.core.expose([FromSubnet(None)], Access.ROUTED))
+    host.records.clear()
+    host.bridges[OWN].clear()
+    host.restart()
+    host.finish(host.core.allocate(OWN, SUBNETS[OWN], None))
+    assert boot(host) == [False]

@@ -60,7 +60,7 @@ async def exposed(
 
 @pytest.mark.parametrize("subnet", [DEFAULT_SUBNET, "10.32.1.128/25"])
 @on_a_host
-async def test_the_gateway_of_an_add_is_retained(tmp_path: Path, subnet: str) -> None:
+async def test_the_gateway_of_an_add_returns_closed(tmp_path: Path, subnet: str) -> None:
     async with exposed(tmp_path) as (node, add):
         attach = node.attachments.attach
 
@@ -73,8 +73,10 @@ async def test_the_gateway_of_an_add_is_retained(tmp_path: Path, subnet: str) ->
             patch.setattr(node.attachments, "attach", hide_first)
             await add(subnet)
         await node.host.addresses.reconcile()
-        assert node.owned().get(GATEWAY_IDENT) == [GATEWAY]
+        assert node.owned().get(EXPOSE_IDENT) == [GATEWAY]
+        assert node.host.view().closed == (GATEWAY,)
         await node.detach("c1", everything=True)
+        await node.host.addresses.hide(DEFAULT)
         await until(lambda: node.owned() == {})
 
 
@@ -105,7 +107,7 @@ async def test_a_failed_attach_frees_the_address_on_a_busy_node(tmp_path: Path) 
 
 
 @on_a_host
-async def test_the_gateway_of_a_persistent_attachment_is_retained(
+async def test_the_gateway_of_a_persistent_attachment_returns_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def hide_first(*args: Any) -> bool:
@@ -118,4 +120,4 @@ async def test_the_gateway_of_a_persistent_attachment_is_retained(
             request = AttachRequest("c1", named, addresses=tuple(DEFAULT))
             await node.containers.persistent.attach(request, operations.Wanted())
             await node.host.addresses.reconcile()
-            assert node.owned().get(GATEWAY_IDENT) == [GATEWAY]
+            assert node.host.view().closed == (GATEWAY,)

@@ -19,7 +19,7 @@ from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import NetlinkError
 from weftnet.contract.warnings import WarningCode
 from weftnet.control import reset
-from weftnet.host.address_spec import parse_specs
+from weftnet.host.address_spec import Access, parse_specs
 from weftnet.host.addresses.kernel import add_exposed
 from weftnet.host.addresses.reconciler import BridgeAddresses, withdraw
 from weftnet.host.firewall.ports import Port
@@ -77,7 +77,7 @@ async def test_an_exposed_host_follows_the_prefix() -> None:
     sh("ip addr add fd99::1/64 dev weave nodad")  # the user's own
     addresses = FakeAddresses()
     async with node(addresses, "") as host:
-        await host.addresses.expose(DEFAULT, masquerade=False)
+        await host.addresses.expose(DEFAULT, Access.ROUTED)
     assert "nf_call_ip6tables 0" in sh("ip -d link show weave")
     for prefix, families, wanted in (
         (PREFIX, "", [NUMBER, MAPPED]),
@@ -90,7 +90,7 @@ async def test_an_exposed_host_follows_the_prefix() -> None:
             host.set_ports({})
             await until(lambda: exposed(host) == dict.fromkeys(wanted, False), f"{wanted}")  # noqa: B023
             await until(lambda: on_bridge() == {*wanted, "fd99::1/64"}, f"{wanted}")  # noqa: B023
-            await host.addresses.expose(DEFAULT, masquerade=False)  # waits for the rules
+            await host.addresses.expose(DEFAULT, Access.ROUTED)  # waits for the rules
             assert addresses.held[EXPOSE_IDENT] == [IPv4Interface(NUMBER)]
     assert "nf_call_ip6tables 1" in sh("ip -d link show weave")
     assert "fd00" not in ruleset()
@@ -155,7 +155,7 @@ async def test_a_reboot_keeps_addresses_outside_the_range_and_the_choice_of_masq
     with TemporaryDirectory() as directory, StateStore.open(f"{directory}/weft-") as state:
         async with node(addresses, state=state) as host:
             routed = parse_specs(["net:default", "fd01::1/64", "10.9.0.1/24"])
-            await host.addresses.expose(routed, masquerade=False)
+            await host.addresses.expose(routed, Access.ROUTED)
             await host.addresses.expose(parse_specs(["fd02::1/64", "fd03::1/64", "10.9.0.1/24"]))
             await host.addresses.hide(parse_specs(["fd03::1/64"]))
         sh(f"ip link delete weave; nft flush ruleset; {BRIDGE}")
@@ -208,7 +208,7 @@ async def test_nested_subnets_share_the_mapped_address() -> None:
     sh(BRIDGE)
     async with node(FakeAddresses(default="10.32.0.0/16")) as host:
         await host.addresses.expose(parse_specs(["net:10.32.7.0/24"]))
-        await host.addresses.add("weave", IPv4Interface("10.32.7.1/16"))
+        await host.addresses.add("weave", IPv4Interface("10.32.7.1/16"), Access.MASQUERADED)
         assert on_bridge() == {"10.32.7.1/24", "10.32.7.1/16", "fd00:32::a20:701/112"}
         await host.addresses.hide_address(IPv4Interface("10.32.7.1/16"))
         assert on_bridge() == {"10.32.7.1/24", "fd00:32::a20:701/120"}
@@ -221,8 +221,7 @@ async def test_addresses_outside_the_range_have_no_mapped_address() -> None:
     addresses, given = FakeAddresses(), ["10.2.0.1/24", "fd99::1/64"]
     async with node(addresses) as host:
         assert (
-            list(map(str, await host.addresses.expose(parse_specs(given), masquerade=False)))
-            == given
+            list(map(str, await host.addresses.expose(parse_specs(given), Access.ROUTED))) == given
         )
     async with node(addresses, "") as host:
         assert exposed(host) == dict.fromkeys(given, False)

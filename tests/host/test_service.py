@@ -24,7 +24,7 @@ from weftnet.api.http_addr import loopback_ports
 from weftnet.base.errors import ConfigError, NetlinkError, NftError, RequestCancelledError
 from weftnet.base.reconciler import failing_tasks
 from weftnet.host import bridge as bridges
-from weftnet.host.address_spec import FixedAddress, FromSubnet, parse_spec, parse_specs
+from weftnet.host.address_spec import Access, FixedAddress, FromSubnet, parse_spec, parse_specs
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed
 from weftnet.host.firewall.third_party import Backend
@@ -83,7 +83,7 @@ async def test_nested_subnets_share_an_address() -> None:
     async with running(addresses) as host:
         inner = [FromSubnet(IPv4Network("10.32.7.0/24"))]
         assert [str(each) for each in await host.addresses.expose(inner)] == ["10.32.7.1/24"]
-        await host.addresses.add("weave", IPv4Interface("10.32.7.1/16"))
+        await host.addresses.add("weave", IPv4Interface("10.32.7.1/16"), Access.MASQUERADED)
         await host.addresses.hide_address(IPv4Interface("10.32.7.1/16"))
         assert on_bridge() == ["10.32.7.1/24"]
         assert addresses.held == {"weave:expose": [IPv4Interface("10.32.7.1/24")]}
@@ -124,7 +124,7 @@ async def test_an_address_that_a_peer_has_reallocated_is_replaced() -> None:
     sh(BRIDGE)
     addresses = Elsewhere()
     async with running(addresses) as host:
-        await host.addresses.expose(DEFAULT, masquerade=False)
+        await host.addresses.expose(DEFAULT, Access.ROUTED)
         addresses.is_lost = True
         await until(lambda: on_bridge() == ["10.32.0.2/12"], "another address")
         await until(lambda: len(host.exposed) == 1, "exposed")
@@ -219,7 +219,7 @@ async def test_without_masquerade_survives_a_restart() -> None:
     sh(BRIDGE)
     addresses = FakeAddresses()
     async with running(addresses) as host:
-        await host.addresses.expose(DEFAULT, masquerade=False)
+        await host.addresses.expose(DEFAULT, Access.ROUTED)
         assert nat() == ["exposed 10.32.0.0/12"]
         before = text()
     for _ in range(2):
@@ -376,7 +376,7 @@ async def test_a_start_that_cannot_run_nft_keeps_the_rules() -> None:
         pytest.MonkeyPatch.context() as patch,
     ):
         async with running(addresses, state) as host:
-            await host.addresses.expose(DEFAULT, masquerade=False)
+            await host.addresses.expose(DEFAULT, Access.ROUTED)
         before = text()
         patch.setattr(subprocess, "Popen", no_process)
         async with running(addresses, state) as host:

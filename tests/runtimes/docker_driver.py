@@ -6,7 +6,7 @@ import json
 
 from tests.runtimes.docker import IMAGE, Docker
 from tests.waiting import until
-from weftnet.ipam.idents import NETWORK_IDENT
+from weftnet.ipam.idents import EXPOSE_IDENT, NETWORK_IDENT
 from weftnet.lab.host import Host
 
 #: A container that serves its short id as /hostname.
@@ -63,11 +63,12 @@ async def until_named(docker: Docker, name: str, address: str) -> None:
 
 
 async def allocated(docker: Docker) -> list[str]:
-    """Return the addresses that a host's node has allocated, except its own in networks."""
+    """Return the addresses that a host's node has allocated, except those of the host."""
     host = docker.host
     done = await host.run("curl", "-sS", "--unix-socket", host.http_socket, "http://localhost/ip")
     owned = json.loads(done.stdout)["owned"] or ()
-    return [cidr for one in owned if one["containerid"] != NETWORK_IDENT for cidr in one["addrs"]]
+    own = (NETWORK_IDENT, EXPOSE_IDENT)
+    return [cidr for one in owned if one["containerid"] not in own for cidr in one["addrs"]]
 
 
 async def until_clean(docker: Docker) -> None:

@@ -57,6 +57,7 @@ async def test_beside_other_programs() -> None:
         await _a_subnet_is_taken(docker)
         await _a_vpn_sidecar(docker, lan)
         await _a_kill_switch(docker)
+        await _a_deny_on_an_open_network(docker, lan)
         await _a_vpn_of_the_host(docker, lan)
 
 
@@ -92,8 +93,8 @@ async def _a_vpn_sidecar(docker: Docker, lan: Host) -> None:
     await reaches(lan, vpn, host.address, chosen, bound=(own, 91), source=lan.address)
     assert "mtu 1438" in inside(vpn, "ip link show eth0")
     assert "sport" not in inside(vpn, "ip rule")
-    assert "weave_ports" not in inside(vpn, "nft list tables")
     await has_no_second_address(docker, lan, vpn)
+    assert (await host.run("sysctl", "-n", "net.ipv4.conf.weave.route_localnet")).stdout == "0\n"
     inside(
         vpn,
         f"""ip route add $(ip route show default) table 200
@@ -132,6 +133,23 @@ async def _a_kill_switch(docker: Docker) -> None:
     assert [inside(each, "ip route show default") for each in (plain, public)] == ["", ""]
     await reaches(docker.host, public, "127.0.0.1", 8091, bound=(public.on("tunnels"), 90))
     assert "container-mtu" not in await docker.host.weft_status()
+
+
+async def _a_deny_on_an_open_network(docker: Docker, lan: Host) -> None:
+    """Check a rule of the operator that names the address that inspect shows."""
+    host = docker.host
+    web = await run(docker, "open", "--net=weave", "-p=8093:90")
+    own = web.on("weave")
+    await reaches(lan, web, host.address, 8093, bound=(own, 90), source=lan.address)
+    await reaches(host, web, "127.0.0.1", 8093, bound=(own, 90))
+    await reaches(web, lan, lan.address, source=host.address)
+    lan.ip(f"route add {own} via {host.address}")
+    assert not exchange(lan, web, (own, 90))
+    await host.run("iptables", "-I", "DOCKER-USER", "-d", own, "-j", "DROP")
+    assert not exchange(lan, web, (host.address, 8093))
+    await host.run("iptables", "-D", "DOCKER-USER", "1")
+    await docker("rm", "-f", "open")
+    await host.ask_weft("hide")
 
 
 async def _a_vpn_of_the_host(docker: Docker, lan: Host) -> None:

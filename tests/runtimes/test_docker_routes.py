@@ -30,11 +30,6 @@ pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio]
 
 PREFIX = "fd00:32::/56"
 HOST6, LAN6 = "fd00:1::1", "fd00:1::2"
-#: The remedy of docs/reference/runtimes.md for a Docker without its userland proxy.
-HAIRPIN = (
-    "iptables -I DOCKER-USER -i docker_gwbridge -o docker_gwbridge "
-    "-m conntrack --ctstate DNAT -j ACCEPT"
-)
 
 
 def mapped(address: str) -> str:
@@ -182,7 +177,6 @@ async def _published_ports(docker: Docker, lan: Host, app: Box) -> Box:
         assert not exchange(lan, web, (target, 8093), ("", 93))
         await reaches(web, lan, source, source=target)
     await reaches(host, web, "127.0.0.1", 8093, bound=(own, 93))
-    assert (await host.run("sysctl", "-n", "net.ipv4.conf.weave.route_localnet")).stdout == "0\n"
     twice = await docker.run("run", "--rm", "--net=front", "-p=8090:90", IMAGE, "true", check=False)
     assert "already allocated" in twice.stderr
     await reaches(lan, web, HOST6, 8090, source=LAN6)
@@ -209,11 +203,14 @@ async def _open_networks(docker: Docker, lan: Host, plain: Box, app: Box, web: B
     await reaches(plain, near, HOST6, 7091)
     await reaches(lan, near, own)
     await host.ask_weft("hide")
+    assert not exchange(lan, near, (own, 90))
     await reaches(near, lan, LAN6, source=HOST6)
-    await host.run(*HAIRPIN.split())
     await reaches(plain, near, host.address, 7091)
-    await host.run(*HAIRPIN.replace("-I", "-D").split())
     await docker("rm", "-f", "near")
+    quiet = await run(docker, "quiet", "--net=weave")  # without ports, it has no IPv4 gateway
+    await reaches(quiet, lan, LAN6, source=HOST6)
+    own = mapped(quiet.on("weave"))
+    await docker("rm", "-f", "quiet")
 
     async def has_no_route() -> bool:
         return not (await host.run("ip", "-6", "route", "show", own)).stdout

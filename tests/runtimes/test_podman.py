@@ -112,8 +112,8 @@ async def test_documented_outbound_access_with_host_local(short: Path) -> None:
         node, podman = nodes[0], podmans[0]
         (outbound,) = re.findall(r'`("gateway": .*\}\])`', DOCUMENT)
         node.add_documented("local", {'"routes": []': outbound})
-        (exposed,) = re.findall(r"`weft expose (10\.60\..*?)`", DOCUMENT)
-        await node.host.weft_command("expose", exposed, "--http-addr", node.host.http_socket)
+        (expose,) = re.findall(r"`weft (expose .*? 10\.60\..*?)`", DOCUMENT)
+        await node.host.weft_command(*expose.split(), "--http-addr", node.host.http_socket)
         podman.run("out", root, "--network", "local")
         assert podman.address("out", "local") == "10.60.1.2"
         podman.ping("out", nodes[1].host.address)

@@ -162,7 +162,7 @@ def resolves(host: Machine, name: str, address: str) -> bool:
 def test_dns_is_served(hosts: tuple[Machine, Machine], units: str) -> None:
     host, _ = hosts
     host.shell(f"systemctl start {units}")
-    assert "run 'weft expose'" in host.ask("weft", "dns-lookup", "gate.weave.local").stderr
+    assert "expose --outbound-only" in host.ask("weft", "dns-lookup", "gate.weave.local").stderr
     address = host.run("weft", "expose", "-h", "gate").strip()
     until_sync(lambda: resolves(host, "gate.weave.local", address), "a DNS response")
     assert "cannot listen" not in host.run("weft", "status")

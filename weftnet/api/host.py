@@ -3,6 +3,7 @@
     POST   /expose/{ip}/{len}[?skipNAT=true]   expose this address; 204, as in Weave Net
     DELETE /expose/{ip}/{len}                  hide it; 204, also if it was not exposed
     POST   /expose   addr=SPEC… skipNAT=true fqdn=NAME   allocate and expose; ``a.b.c.d/len …``
+    POST   /expose   addr=SPEC… outboundOnly=true        the same, for a closed gateway
     DELETE /expose   addr=SPEC…                hide and release; returns what was hidden
     GET    /expose                             JSON list of what is exposed
 
@@ -37,12 +38,12 @@ from weftnet.api.views.printable import json_bytes
 from weftnet.base.errors import ConfigError
 from weftnet.base.go.booleans import parse_bool
 from weftnet.base.ip import Family, Interface
-from weftnet.host.address_spec import parse_cidr, parse_specs
+from weftnet.host.address_spec import Access, parse_cidr, parse_specs
 from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.ipam.address import AddressError, Cidr
 
 _JSON: Final = "application/json"
-_FIELDS: Final = ("addr", "skipNAT", "fqdn")
+_FIELDS: Final = ("addr", "skipNAT", "outboundOnly", "fqdn")
 _CLIENT_GONE: Final = 499
 
 
@@ -70,7 +71,7 @@ class _Handlers:
         """Expose the address in the path, without recording it in IPAM."""
         cidr = _cidr_of(request)
         form = await _form(request)
-        await self._addresses.add(self._addresses.own, cidr, masquerade=not form.skip_nat)
+        await self._addresses.add(self._addresses.own, cidr, form.access)
         return Response(status_code=204)
 
     async def hide_address(self, request: Request) -> Response:
@@ -84,7 +85,7 @@ class _Handlers:
         specs = parse_specs(form.addresses)
         done: list[Interface] | None = None
         with caller_of(request).while_present():
-            done = await self._addresses.expose(specs, masquerade=not form.skip_nat)
+            done = await self._addresses.expose(specs, form.access)
         return Response(status_code=_CLIENT_GONE) if done is None else _addresses(request, done)
 
     async def hide(self, request: Request) -> Response:
@@ -94,9 +95,10 @@ class _Handlers:
 
     async def exposed(self, _: Request) -> Response:
         """Return the exposed addresses."""
+        own, is_open = self._addresses.own, self._addresses.is_open
         found = [
-            {"Address": str(address), "Masquerade": masquerade}
-            for address, masquerade in self._addresses.routed[self._addresses.own].items()
+            {"Address": str(address), "Masquerade": masquerade, "Inbound": is_open(own, address)}
+            for address, masquerade in self._addresses.routed[own].items()
         ]
         return Response(json_bytes(found, indent=4), media_type=_JSON)
 
@@ -106,14 +108,17 @@ class _Form:
 
     def __init__(self, fields: Iterable[tuple[str, str]]) -> None:
         self.addresses: list[str] = []
-        self.skip_nat = False
+        flags: set[str] = set()
         for name, value in fields:
             if name not in _FIELDS:
                 raise FormError(f"unknown field {name!r}; known here: {', '.join(_FIELDS)}")
             if name == "addr":
                 self.addresses.append(value.strip())
-            elif name == "skipNAT":
-                self.skip_nat = self.skip_nat or _flag(name, value)
+            elif name != "fqdn" and _flag(name, value):
+                flags.add(name)
+        if len(flags) > 1:
+            raise FormError("skipNAT and outboundOnly cannot be combined")
+        self.access = Access.of("outboundOnly" not in flags, "skipNAT" not in flags)
 
 
 def _flag(name: str, value: str) -> bool:

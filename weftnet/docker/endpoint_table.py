@@ -43,6 +43,8 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     - ``placed``: the node moves the interface into the container and configures it.
     - ``host``, ``gateway``: the host's address and the network's gateway, in the IPv4 form that
       IPAM records. They are the next hops that Docker does not set.
+    - ``is_fallback``: the network is open and has no gateway. ``host`` serves only the published
+      ports, and replaces only the default route through ``docker_gwbridge``.
     - ``link_hop``: the bridge's link-local address, which is the IPv6 next hop if there is neither
       ``host`` nor ``gateway`` (see :mod:`weftnet.docker.host_routes`).
     - ``routed``: the endpoint's IPv6 address, to which the host has a route if ``link_hop`` is set.
@@ -51,8 +53,12 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     - ``leads``: whether Docker would choose this endpoint for the container's default route. It
       is None until the node has asked Docker's API.
     - ``forwards``: the ports that the host forwards to ``ipv6`` while ``is_forwarded`` is true.
-    - ``ipv4``, ``forwards4``, ``is_forwarded4``: the same for IPv4, on an isolated network. They
-      are unset for a container that started under an earlier release; Docker translates its ports.
+    - ``ipv4``, ``forwards4``, ``is_forwarded4``: the same for IPv4. They are unset if the host has
+      no address in the network, as for a container of an earlier release; Docker then translates
+      its ports.
+    - ``only_proxy``: Docker has no NAT rules. The host's input rules then decide who reaches
+      Docker's proxy, so the host translates only the proxy's connections.
+    - ``has_loopback``: the host also translates connections to 127.0.0.0/8.
     - ``is_guarded``: the default policy of the host's forward chains applies to the published ports
       (see :class:`Published`). It is false for a container of an earlier release.
     - ``proxied``: the address on ``docker_gwbridge`` to which Docker's proxy connects.
@@ -64,6 +70,7 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     placed: bool = False
     host: IPv4Address | None = None
     gateway: IPv4Address | None = None
+    is_fallback: bool = False
     link_hop: IPv6Address | None = None
     routed: IPv6Interface | None = None
     bindings: tuple[PortBinding, ...] = ()
@@ -74,6 +81,8 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     ipv4: IPv4Address | None = None
     forwards4: tuple[Forward, ...] = ()
     is_forwarded4: bool = False
+    only_proxy: bool = False
+    has_loopback: bool = False
     is_guarded: bool = False
     proxied: IPv4Address | None = None
     former_host: IPv4Address | None = None
@@ -94,12 +103,16 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
         """True if the host translates ports of any family."""
         return self.is_forwarded or self.is_forwarded4
 
+    def offers_gateway(self, priority: int) -> bool:
+        """Return whether an endpoint with this gateway priority competes with other gateways."""
+        return bool(self.hop and not self.is_fallback) or (self.has_hop and priority > 0)
+
     def with_ports(self, reserved: Mapping[str, list[HostPort]]) -> Setup:
         """Return the setup with the host ports that Docker has reserved."""
         return replace(
             self,
             forwards=ipv6_forwards(self.bindings, reserved) if self.ipv6 else (),
-            forwards4=ipv4_forwards(reserved) if self.ipv4 else (),
+            forwards4=ipv4_forwards(reserved) if self.ipv4 and not self.only_proxy else (),
         )
 
     def published(self) -> Iterator[Published]:
@@ -107,7 +120,8 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
         if self.is_forwarded and self.ipv6 is not None:
             yield from self._published(self.forwards, self.ipv6, Reach.ALL)
         if self.is_forwarded4 and self.ipv4 is not None:
-            yield from self._published(self.forwards4, self.ipv4, Reach.EXCEPT_LOOPBACK)
+            reach = Reach.ALL if self.has_loopback else Reach.EXCEPT_LOOPBACK
+            yield from self._published(self.forwards4, self.ipv4, reach)
             if self.proxied is not None:
                 of_proxy = proxy_forwards(self.bindings, self.proxied)
                 yield from self._published(of_proxy, self.ipv4, Reach.FROM_HOST)

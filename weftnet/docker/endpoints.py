@@ -345,27 +345,33 @@ class Endpoints:
         named = self._networks.named(request.network)
         own = [each for each in map(self._plan.ring_address, record.addresses) if each is not None]
         host, gateway = None, None if named is None else named.gateway
+        ip_range = IPv4Network(settings.ip_range) if settings.ip_range else None
+        first, is_fallback = record.addresses[0], False
         if named is not None and named.isolated:
             if named.internal:
                 return Setup()
-            ip_range = IPv4Network(settings.ip_range) if settings.ip_range else None
             host = await self._on_bridge.join(named, ip_range)
         else:  # on a network that is not isolated, each host may have its own gateway
             texts = (*settings.gateways, *settings.gateways6)
             given = (self._plan.ring_address(ip_interface(each)) for each in texts)
             subnets = {each.network for each in own}
             gateway = next((each.ip for each in given if each and each.network in subnets), None)
+            # Docker's own IPAM would not know of the host's address, and give it to a container.
+            if bindings and isinstance(first, IPv4Interface) and not settings.dockers_ipam:
+                host = await self._routes.gateway_in(first.network, ip_range)
+                is_fallback = host is not None and gateway in (None, first.ip)
         if any(each.ip == gateway for each in own):
             gateway = None
         setup = Setup(host=host, gateway=gateway, bindings=bindings, is_guarded=bool(bindings))
-        first = record.addresses[0]
-        if host and bindings and isinstance(first, IPv4Interface) and await translates_ports():
-            setup = replace(setup, ipv4=first.ip)
+        if host and bindings and isinstance(first, IPv4Interface):
+            only_proxy = not await translates_ports()
+            setup = replace(setup, ipv4=first.ip, is_fallback=is_fallback, only_proxy=only_proxy)
         if not isinstance(last := record.addresses[-1], IPv6Interface):
             return setup
         # Until Docker's API has described a network, assume that the network may be internal.
         is_external = bool(settings.name) and not settings.internal
-        if setup.hop is None and is_external and (link_hop := await self._routes.next_hop()):
+        routes_ipv6 = is_external and (setup.hop is None or is_fallback)
+        if routes_ipv6 and (link_hop := await self._routes.next_hop()) and not is_fallback:
             setup = replace(setup, link_hop=link_hop, routed=last)
         return replace(setup, ipv6=last.ip) if settings.ipv6 and (host or setup.routed) else setup
 

@@ -1,8 +1,9 @@
-"""Makes the host the IPv6 router of its Docker containers on open (not isolated) networks.
+"""Makes the host the router of its Docker containers on open (not isolated) networks.
 
-``docker_gwbridge`` has no IPv6. The host takes no address in an open network either, because all
-containers of that network could then reach the host. Instead, a container's next hop is the
-bridge's link-local address, and the host has a /128 route to each container.
+The host takes an address in an open network only for a container that publishes ports, because all
+containers of that network can then reach the host. Other containers have outbound access through
+``docker_gwbridge``, which has no IPv6. So their IPv6 next hop is the bridge's link-local address,
+and the host has a /128 route to each of them.
 
 Ref: docs/protocol/docker.md#ipv6-on-open-networks.
 """
@@ -12,7 +13,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 from contextlib import suppress
-from ipaddress import IPv6Address, IPv6Interface, IPv6Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 from typing import Final
 
 import anyio
@@ -21,7 +22,9 @@ from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.base.threads import run_in_thread
 from weftnet.docker.endpoint_table import EndpointTable
+from weftnet.docker.messages import WAIT_S
 from weftnet.host.service import HostService
+from weftnet.ipam.mapping import host_pool
 from weftnet.linux.addresses import list_addresses
 from weftnet.linux.devices import index_of
 from weftnet.linux.policy_routing import TableRoute, change, own_routes
@@ -45,6 +48,18 @@ class HostRoutes:
         #: The addresses that have a host route; None while the kernel's routes are unknown.
         self._applied: set[IPv6Interface] | None = None
         host.add_outbound(each.network for each in table.routed())
+
+    async def gateway_in(
+        self, subnet: IPv4Network, ip_range: IPv4Network | None
+    ) -> IPv4Address | None:
+        """Return the host's address in an open network; if it has none, make a closed gateway.
+
+        Return None if the host cannot act as the router.
+        """
+        if not self._host.settings.filters_packets:
+            return None
+        pool = host_pool(subnet, ip_range)
+        return (await self._host.addresses.allocate(self._bridge, subnet, WAIT_S, pool)).ip
 
     async def next_hop(self) -> IPv6Address | None:
         """Enable IPv6 forwarding, and return the bridge's link-local address.

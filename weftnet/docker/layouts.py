@@ -65,7 +65,7 @@ class Veth(msgspec.Struct, frozen=True):
     - ``translated``: the IP versions for which the host translates published ports to this
       interface, provided that the interface leads.
     - ``reply_hops``: the host's addresses, as next hops for the replies of published ports. They
-      are set only if a container or an exposed host holds the gateway's address.
+      are set only if the network's gateway need not be this host.
     - ``stale_hops``: former addresses of the host, through which Docker may add default routes.
     - ``defaults``: the IP versions for which the node has already added a default route.
     """
@@ -88,11 +88,10 @@ class Veth(msgspec.Struct, frozen=True):
 
 
 class Layout(msgspec.Struct, frozen=True):
-    """A container's interfaces and published ports. ``targets`` are its IPv4 overlay addresses."""
+    """A container's interfaces and published ports."""
 
     veths: tuple[Veth, ...] = ()
     ports: tuple[PortRange, ...] = ()
-    targets: tuple[Address, ...] = ()
 
     def is_early(self, veth: Veth, up: Mapping[str, object]) -> bool:
         """Return whether Docker has yet to set up an interface that overlaps with this one."""
@@ -142,9 +141,10 @@ def described_setups(
 
     def offers_gateway(port: str) -> bool:
         setup, member = ours[port].setup if port in ours else Setup(), members[port]
-        return bool(member.gateway or setup.hop or (setup.link_hop and member.priority > 0))
+        return bool(member.gateway) or setup.offers_gateway(member.priority)
 
-    leader = next(filter(offers_gateway, members), "")
+    fallbacks = (port for port in members if port in ours and ours[port].setup.hop)
+    leader = next(filter(offers_gateway, members), next(fallbacks, ""))
     for port in ours.keys() & members.keys():
         setup = ours[port].setup.with_ports(container.network_settings.ports)
         yield ours[port], replace(setup, leads=port == leader)
@@ -168,29 +168,21 @@ def desired_layout(
         )
         if endpoint is routing:
             veth = _with_hops(replace(veth, defaults=setup.defaults), setup, plan)
-            if setup.host and setup.gateway and network is not None and network.gateway_held:
+            if setup.host and setup.gateway and (network is None or network.gateway_held):
                 veth = replace(veth, reply_hops=_both_families(plan, [setup.host]))
         veths.append(veth)
     publishing = sorted(joined, key=lambda each: not each.setup.bindings)
-    return Layout(
-        tuple(veths),
-        container_ports(publishing[0].setup.bindings),
-        tuple(
-            address.ip
-            for endpoint in publishing
-            for address in joined[endpoint].addresses
-            if address.version == 4
-        ),
-    )
+    return Layout(tuple(veths), container_ports(publishing[0].setup.bindings))
 
 
-def _rank(endpoint: Endpoint) -> tuple[bool, bool, str]:
+def _rank(endpoint: Endpoint) -> tuple[bool, bool, bool, str]:
     """Return the sort key that selects the endpoint for the node's default routes.
 
-    The leading endpoint comes first, then endpoints with a next hop in their own subnet. The
-    network's name breaks ties.
+    The leading endpoint comes first, then endpoints that Docker would count as having a gateway,
+    then others with a next hop in their own subnet. The network's name breaks ties.
     """
-    return not endpoint.setup.leads, not endpoint.setup.hop, endpoint.network
+    setup = endpoint.setup
+    return not setup.leads, not setup.offers_gateway(0), not setup.hop, endpoint.network
 
 
 def _with_hops(veth: Veth, setup: Setup, plan: AddressPlan) -> Veth:

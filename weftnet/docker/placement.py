@@ -54,13 +54,14 @@ class Inbound(msgspec.Struct, frozen=True):
     - ``port``: the host end of the interface to which the host may translate published ports.
     - ``versions``: the IP versions for which the host may do so.
     - ``proxied``: the address on ``docker_gwbridge``, to which Docker's proxy connects.
-    - ``uses_bridge``: some IPv4 clients still arrive by a bridge of Docker.
+    - ``has_loopback``: the host has to translate connections to 127.0.0.0/8 too, because it cannot
+      translate those of a proxy instead.
     """
 
     port: str = ""
     versions: frozenset[int] = frozenset()
     proxied: IPv4Address | None = None
-    uses_bridge: bool = True
+    has_loopback: bool = False
 
 
 class Applied(msgspec.Struct, frozen=True):
@@ -133,12 +134,12 @@ def _with_proxy(inbound: Inbound, dockers: Iterable[DockersRoute]) -> Inbound:
             # On a bridge that the user created, other containers connect to this address too, so
             # the host must not translate it.
             if not default.is_gwbridge:
-                return inbound
+                return replace(inbound, has_loopback=True)
             # Without its userland proxy, Docker sets route_localnet and translates these clients'
             # connections itself. The kernel does not translate a connection a second time.
             has_proxy = sysctl.read(_GWBRIDGE_LOCALNET) == "0"
-            return replace(inbound, proxied=source, uses_bridge=not has_proxy)
-    return replace(inbound, uses_bridge=False)
+            return replace(inbound, proxied=source, has_loopback=not has_proxy)
+    return inbound
 
 
 def _set_routes(

@@ -2,8 +2,7 @@
 
 Docker accepts no port mappings from a remote driver. Instead, it reserves, lists and forwards a
 container's ports on its own bridge ``docker_gwbridge``. If the host is the container's router, the
-host translates the ports to the overlay address before Docker's rules apply. Otherwise, an nftables
-table in the container translates them.
+host translates the ports to the overlay address before Docker's rules apply.
 
 Ref: docs/protocol/docker.md#published-ports.
 """
@@ -19,18 +18,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from weftnet.base.ip import Address
 from weftnet.containers.runtimes.description import HostPort
 from weftnet.docker.messages import PortBinding
-from weftnet.host.firewall.expressions import ACCEPT, TO_HOST, daddr, dport, match
-from weftnet.host.firewall.ruleset import delete_table, empty_table
-from weftnet.linux.packet_filter.nft import Command
 
-_TABLE: Final = "weave_ports"
 _NAMES: Final[dict[int, str]] = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
 _ANY4: Final = str(IPv4Address(0))
-#: The priority of the container's NAT chain, which runs after the container's own translations.
-_PRIORITY: Final = -90
 
 #: IP protocol, first and last port.
 PortRange = tuple[int, int, int]
@@ -144,28 +136,3 @@ def _reserved(binding: PortBinding, listed: Iterable[HostPort], host_ip: str) ->
 
 def _next(run: Forward) -> Forward:
     return Forward(run.protocol, run.host_ip, run.host_port + run.count, run.port + run.count)
-
-
-def redirect_table(ports: Sequence[PortRange], addresses: Sequence[Address]) -> list[Command]:
-    """Return the nftables commands that redirect a container's published ports to ``addresses[0]``.
-
-    A packet that already matches a socket is not translated, because that would break a UDP server
-    that listens on all addresses. Such a server replies from its ``docker_gwbridge`` address, so
-    its reply would not match the translated request.
-    """
-    if not ports or not addresses:
-        return delete_table("ip", _TABLE)
-    has_socket = match({"socket": {"key": "transparent"}}, 1, "<=")
-    rules = [[has_socket, ACCEPT], *([daddr(each), ACCEPT] for each in addresses)]
-    for protocol, name in _NAMES.items():
-        spans = [a if a == b else {"range": [a, b]} for kind, a, b in ports if kind == protocol]
-        if spans:
-            target = {"dnat": {"addr": str(addresses[0])}}
-            rules.append([dport(name, {"set": spans}), TO_HOST, target])
-    where = {"family": "ip", "table": _TABLE}
-    hook = {"name": "published", "type": "nat", "hook": "prerouting", "prio": _PRIORITY}
-    return [
-        *empty_table("ip", _TABLE),
-        {"add": {"chain": where | hook}},
-        *({"add": {"rule": where | {"chain": "published", "expr": each}}} for each in rules),
-    ]

@@ -27,7 +27,6 @@ from anyio.abc import TaskGroup
 from msgspec.structs import replace
 
 from weftnet.base.address_plan import AddressPlan
-from weftnet.base.errors import NftError
 from weftnet.base.ip import Address, Family
 from weftnet.base.log import kv
 from weftnet.containers.host_access import HostAccess
@@ -41,10 +40,9 @@ from weftnet.docker.host_routes import HostRoutes
 from weftnet.docker.layouts import Layout, described_setups, desired_layout
 from weftnet.docker.messages import EndpointRequest, PortBinding
 from weftnet.docker.placement import Inbound, apply_layout, has_gateway, is_up, retire, set_altnames
-from weftnet.docker.ports import fixed_ports, is_fixed, redirect_table
-from weftnet.linux.errors import NetnsError, NetnsGoneError, lacks_resources
+from weftnet.docker.ports import fixed_ports, is_fixed
+from weftnet.linux.errors import NetnsError, NetnsGoneError
 from weftnet.linux.netns import Netns
-from weftnet.linux.packet_filter import nft
 from weftnet.linux.policy_routing import replace_next_hops
 from weftnet.linux.settings import forwarding, sysctl
 from weftnet.nameserver.namespaces import NamespaceServers
@@ -65,16 +63,13 @@ class _Sandbox(msgspec.Struct):
 
     - ``joined``: its endpoints, with their attachments.
     - ``routed``: the layout for which the routes were last set.
-    - ``redirected``: the layout for which the container's nftables table was last written.
     """
 
     path: str
     joined: dict[Endpoint, Attachment] = {}
     routed: Layout = Layout()
-    redirected: Layout = Layout()
     inbound: Inbound | None = None
     routing: anyio.Lock = msgspec.field(default_factory=anyio.Lock)
-    redirecting: anyio.Lock = msgspec.field(default_factory=anyio.Lock)
 
 
 class Sandboxes:
@@ -170,7 +165,6 @@ class Sandboxes:
                 if endpoint.setup.has_hop and self.is_connected and self.exists(sandbox.path):
                     await self._rank_early(endpoint, request)
             await self._route(sandbox)
-            await self._redirect(sandbox)
             if any(each.setup.is_translated for each in sandbox.joined):
                 await self.host_routes.apply_rules()
 
@@ -266,8 +260,6 @@ class Sandboxes:
                 self._forward_early(endpoint, sandbox)
                 if endpoint.setup.hop is not None:
                     self._soon(partial(self._await_gateway, endpoint), sandbox)
-            if endpoint.has_setup:
-                self._soon(self._redirect, sandbox)
             await self.place(endpoint)
             while endpoint in sandbox.joined and not await host.run(is_up, host.netlink, port):
                 await self._pause(sandbox)
@@ -279,7 +271,6 @@ class Sandboxes:
                 if endpoint in sandbox.joined and (netns := self._open(sandbox.path)) is not None:
                     with netns:
                         await host.run(host.attacher.finish, netns, port)
-        await self._redirect(sandbox)
         await self._table.save()
 
     async def _repair(self, endpoint: Endpoint, sandbox: _Sandbox) -> None:
@@ -301,7 +292,6 @@ class Sandboxes:
                     return
                 await self._pause(sandbox)
         await self._route(sandbox)
-        await self._redirect(sandbox)
 
     async def _pause(self, sandbox: _Sandbox) -> None:
         is_urgent = any(each.has_setup or each.needs_altname for each in sandbox.joined)
@@ -315,13 +305,12 @@ class Sandboxes:
         with anyio.move_on_after(_EARLY_S):
             priority = await self._engine.priority_if_first(request.network, request.endpoint)
             setup = endpoint.setup
-            if priority is not None and (setup.hop or (setup.link_hop and priority > 0)):
+            if priority is not None and setup.offers_gateway(priority):
                 self._table.configure(endpoint, replace(setup, leads=True))
 
     async def _reconcile(self, sandbox: _Sandbox) -> None:
         await self.host_routes.reconcile()
         await self._route(sandbox)
-        await self._redirect(sandbox)
         await self._table.save()
 
     async def _route(self, sandbox: _Sandbox) -> None:
@@ -373,38 +362,15 @@ class Sandboxes:
             setup, versions = each.setup, inbound.versions if each.port == inbound.port else ()
             # The proxy's target is read from Docker's default route. Keep the known address if the
             # container has deleted that route.
-            proxied = inbound.proxied or (None if inbound.uses_bridge else setup.proxied)
+            proxied = inbound.proxied or (None if inbound.has_loopback else setup.proxied)
             setup = replace(
                 setup,
                 is_forwarded=6 in versions and routes_ipv6 and bool(setup.forwards),
                 is_forwarded4=4 in versions and setup.ipv4 is not None,
+                has_loopback=4 in versions and inbound.has_loopback,
                 proxied=proxied if 4 in versions else None,
             )
             self._table.configure(each, setup)
-
-    async def _redirect(self, sandbox: _Sandbox) -> None:
-        """Redirect traffic that arrives over Docker's bridge to servers on the overlay address."""
-        async with sandbox.redirecting:
-            whole = self._desired(self.joined(sandbox.path))
-            if sandbox.inbound is None:
-                uses_bridge = not any(each.translated for each in whole.veths)
-            else:
-                uses_bridge = sandbox.inbound.uses_bridge
-            ports = whole.ports if uses_bridge else ()
-            layout = Layout((), ports, whole.targets if ports else ())
-            if layout != sandbox.redirected and (netns := self._open(sandbox.path)):
-                with netns:
-                    netns.refuse_own()
-                    try:
-                        await nft.transact(
-                            redirect_table(layout.ports, layout.targets), netns=netns
-                        )
-                    except NftError as err:
-                        if lacks_resources(err):
-                            raise
-                        message = "published ports reach only servers that listen on all addresses"
-                        log.warning(message, extra=kv(netns=netns.path, err=err))
-                sandbox.redirected = layout
 
     def _open(self, path: str) -> Netns | None:
         """Open a namespace. Return None if its file is missing, or is not mounted yet."""

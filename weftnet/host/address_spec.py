@@ -9,6 +9,7 @@ Ref: docs/reference/scripting.md#output.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_interface
 from typing import Final
@@ -21,6 +22,22 @@ from weftnet.base.ip import Interface, Network
 #: The longest prefix of a subnet with usable addresses.
 PREFIX_LEN_MAX: Final = 30
 SPECS_MAX: Final = 256
+
+
+class Access(enum.Enum):
+    """What the host forwards for the subnet of an address on its bridge."""
+
+    #: Only the containers' own connections, which are masqueraded, and their published ports.
+    CLOSED = "outbound only"
+    #: Also connections from other networks. Both directions are masqueraded.
+    MASQUERADED = "masqueraded"
+    #: Both directions, without masquerade.
+    ROUTED = "routed"
+
+    @classmethod
+    def of(cls, is_open: bool, masquerade: bool) -> Access:
+        """Return the access with these properties. A closed gateway always masquerades."""
+        return (cls.MASQUERADED if masquerade else cls.ROUTED) if is_open else cls.CLOSED
 
 
 class FixedAddress(msgspec.Struct, frozen=True):

@@ -91,20 +91,22 @@ _CONFLICT: Final = NodeWarning(
 class HostView(msgspec.Struct, frozen=True):
     """The state of :class:`HostService` at one moment.
 
-    ``exposed`` are the bridge's own addresses with prefix lengths. ``counters`` maps names to
-    values for the metrics.
+    ``exposed`` are the bridge's own addresses with prefix lengths, and ``closed`` are those among
+    them that are closed gateways. ``counters`` maps names to values for the metrics.
     """
 
     exposed: tuple[str, ...]
     counters: dict[str, int]
     warnings: tuple[NodeWarning, ...] = ()
+    closed: tuple[str, ...] = ()
 
 
 class HostSettings(msgspec.Struct, frozen=True):
     """The node's options for its host. :class:`HostRules` describes the fields of the same names.
 
     ``port_security`` makes containers send only with their own addresses. If ``packet_filter`` is
-    false, another program manages the packet filter, and the node does not touch it.
+    false, another program manages the packet filter, and the node does not touch it. With
+    ``is_routable``, as on Kubernetes, the gateways that the node makes by itself are open.
     """
 
     bridge: str = DEFAULT_BRIDGE
@@ -120,6 +122,7 @@ class HostSettings(msgspec.Struct, frozen=True):
     backend: Backend = Backend.AUTO
     packet_filter: bool = True
     plan: AddressPlan = IPV4_ONLY
+    is_routable: bool = False
 
     @classmethod
     def of(
@@ -140,6 +143,7 @@ class HostSettings(msgspec.Struct, frozen=True):
             revoked_flows=options.policy_end_connections and not options.expect_npc,
             backend=Backend.of(os.environ),
             packet_filter=not options.no_packet_filter,
+            is_routable=options.kubernetes,
         )
 
     @property
@@ -196,6 +200,7 @@ class HostService:
             unknown,
             read_use,
             announce_to_peers,
+            is_routable=settings.is_routable,
         )
         # Inputs of the packet filter; see _desired_rules.
         self._ports: Ports = {}
@@ -242,7 +247,7 @@ class HostService:
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Install, watch and repair until cancelled. Never fails; :meth:`view` shows problems."""
-        await self.addresses.adopt(await self._read_previous())
+        await self.addresses.adopt(*await self._read_previous())
         async with anyio.create_task_group() as tasks:
             if self.settings.filters_packets:
                 await tasks.start(self._reconciler.run)
@@ -353,9 +358,8 @@ class HostService:
             )
         await self._apply_own()
         ports = self._publisher.desired.get("", ())
-        anywhere = (each for each in ports if each.host_ip is None or each.host_ip.is_unspecified)
-        needed = {nft_parts.FIB[Family.of(each.address)] for each in anywhere}
-        await self._require_parts(needed, "publish", "ports on all addresses")
+        needed = {nft_parts.FIB[Family.of(each.address)] for each in ports}
+        await self._require_parts(needed, "publish", "ports")
 
     def add_outbound(self, subnets: Iterable[Network]) -> None:
         """Give the containers in these subnets outbound access, without exposing the host.
@@ -459,6 +463,7 @@ class HostService:
             found.append(NodeWarning(WarningCode.BRIDGE_NETFILTER_MISSING, self._netfilter.problem))
         return HostView(
             exposed=tuple(str(each.address) for each in self.exposed),
+            closed=tuple(str(each.address) for each in self.exposed if not each.is_open),
             counters={
                 "reconciles": counted.reconciles,
                 "restored": counted.restored,
@@ -498,7 +503,10 @@ class HostService:
             raise NftError(f"cannot {operation}", subject, reason)
 
     def _routed(self, bridge: str) -> list[Exposed]:
-        return [Exposed(*each) for each in list(self.addresses.routed[bridge].items())]
+        return [
+            Exposed(address, masquerade, self.addresses.is_open(bridge, address))
+            for address, masquerade in list(self.addresses.routed[bridge].items())
+        ]
 
     def _routes(self) -> bool:
         """Return whether containers may send or receive packets through the host's routing."""
@@ -557,11 +565,11 @@ class HostService:
             )
             await self._reconciler.apply(rules)
 
-    async def _read_previous(self) -> dict[Interface, bool | None]:
+    async def _read_previous(self) -> tuple[dict[Interface, bool | None], list[Interface]]:
         """Read back the state in the previous process's rules, before those rules are replaced.
 
         Return the bridge's addresses, each mapped to whether it is masqueraded. That value is None
-        if the rules cannot be read.
+        if the rules cannot be read. Also return the addresses that are closed gateways.
         """
         present: tuple[Interface, ...] = ()
         try:
@@ -572,13 +580,16 @@ class HostService:
             state = await run_in_thread(bridges.read, self.settings.bridge)
             present = () if state is None else state.addresses
             plain: list[str] = []
+            closed: list[str] = []
             for family in {Family.IPV4, *map(Family.of, present)}:
                 listing = await nft.list_table(family.nft, table)
                 plain += map(str, nft.elements(listing, ruleset.PLAIN_SET))
+                closed += map(str, nft.elements(listing, ruleset.CLOSED_SET))
         except PlatformError as err:
             log.warning("state of the previous process not taken over", extra=kv(err=str(err)))
-            return dict.fromkeys(present)
-        return {each: str(each.ip) not in plain for each in present}
+            return dict.fromkeys(present), []
+        gateways = [each for each in present if str(each.ip) in closed]
+        return {each: str(each.ip) not in plain for each in present}, gateways
 
     async def _watch_links(self) -> None:
         def request_check() -> None:

@@ -11,7 +11,7 @@ from weftnet.contract.warnings import NodeWarning
 from weftnet.mesh.gossip.dns_wire import Name, State
 
 #: The text that status shows if the node has no address to listen on. It includes the remedy.
-NO_ADDRESS: Final = "none; run 'weft expose'"
+NO_ADDRESS: Final = "none; run 'weft expose --outbound-only'"
 
 
 class NamesView(msgspec.Struct, frozen=True):

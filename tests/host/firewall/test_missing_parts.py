@@ -17,7 +17,6 @@ from tests.host.netns_host import in_netns, rule_comments, ruleset, sh
 from weftnet.base.errors import NftError
 from weftnet.contract.networks import NamedNetwork
 from weftnet.contract.warnings import WarningCode
-from weftnet.docker.ports import redirect_table
 from weftnet.host.firewall.firewall import Firewall, desired_tables
 from weftnet.host.firewall.ports import Port, Published
 from weftnet.host.firewall.ruleset import Exposed, HostRules
@@ -60,9 +59,9 @@ async def test_a_complete_kernel_takes_every_probe() -> None:
 
 @in_netns
 async def test_a_refusal_names_only_missing_parts_that_it_needs() -> None:
-    with lacking("socket", "bridge"):
-        with pytest.raises(NftError, match=r"the kernel lacks CONFIG_NFT_SOCKET$"):
-            await nft.transact(redirect_table([(6, 80, 80)], [IPv4Address("10.32.0.9")]))
+    with lacking("limit", "bridge"):
+        with pytest.raises(NftError, match=r"the kernel lacks CONFIG_NFT_LIMIT$"):
+            await nft.transact(nft_parts.probe(Part.LIMIT))
         with pytest.raises(NftError, match="No such file"):
             await nft.transact([{"delete": {"table": {"family": "ip", "name": "absent"}}}])
 
@@ -134,13 +133,12 @@ async def test_port_security_admits_no_container_without_the_bridge_family() -> 
 
 
 @in_netns
-async def test_without_fib_a_port_is_published_only_on_a_given_address() -> None:
+async def test_without_fib_no_port_is_published() -> None:
+    """The rules could not tell whether the host has the port's address."""
     given = Published("tcp", IPv4Address("192.0.2.1"), 8080, IPv4Address("10.32.0.9"), 80)
     with lacking("fib"):
         async with serving(HostSettings()) as host:
-            host.set_published([given, Published("tcp", None, 8081, given.address, 80)])
-            with pytest.raises(NftError, match=r"all addresses: .* CONFIG_NFT_FIB_IPV4"):
-                await host.apply_published()
             host.set_published([given])
-            await host.apply_published()
-            assert "dport 8080" in ruleset()
+            with pytest.raises(NftError, match=r"publish ports: .* CONFIG_NFT_FIB_IPV4"):
+                await host.apply_published()
+            assert "dport 8080" not in ruleset()

@@ -1,4 +1,4 @@
-"""Tests that a gateway address that the bridge released stays reserved while containers use it."""
+"""Tests that a gateway address that the bridge released returns while containers use it."""
 
 from __future__ import annotations
 
@@ -74,16 +74,15 @@ async def test_a_gateway_is_kept_for_the_bridge_while_containers_need_it(tmp_pat
             for container in ("c2", "c1"):  # known by its record, and by its routes
                 assert (await api.post(path)).text == str(GATEWAY)
                 assert (await api.delete(f"{path}/{GATEWAY.ip}")).is_success
-                assert GATEWAY_IDENT in node.owned()
                 assert (await api.put(f"{path}/{GATEWAY}")).is_success
                 assert (await api.delete(path)).is_success
-                await host.addresses.reconcile()
-                assert node.owned()[GATEWAY_IDENT] == [str(GATEWAY)]
                 with pytest.raises(ClaimConflictError):
                     await node.attach("c3", three, str(GATEWAY))
-                (note,) = (await node.audit()).notes
-                assert str(GATEWAY.ip) in note
+                await host.addresses.reconcile()
+                assert node.owned()[EXPOSE_IDENT] == [str(GATEWAY)]
+                assert host.view().closed == (str(GATEWAY),)
                 await node.detach(container)
+            await host.addresses.hide_address(GATEWAY)
             await until(lambda: node.owned() == {})
             await node.attach("c3", three, str(GATEWAY))
 

@@ -255,5 +255,5 @@ async def test_a_name_is_looked_up_on_a_host_without_an_address() -> None:
         web = lab.new_guest(host, "web")
         await web.attach()
         assert await host.ask_weft("dns-lookup", "web") == f"{web.address}\n"
-        with pytest.raises(CommandError, match="run 'weft expose'"):
+        with pytest.raises(CommandError, match="run 'weft expose --outbound-only'"):
             await host.ask_weft("dns-lookup", "nobody")

@@ -25,7 +25,7 @@ from anyio.from_thread import BlockingPortal
 from tests.containers.fake_addresses import FakeAddresses
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.ip import Family, Interface
-from weftnet.host.address_spec import parse_specs
+from weftnet.host.address_spec import Access, parse_specs
 from weftnet.host.service import HostService, HostSettings
 from weftnet.ipam.service import IpamService
 from weftnet.lab.namespaces import Namespace, Namespaces
@@ -222,11 +222,11 @@ def serve(
     return world.serve(addresses, HostSettings(plan=addresses.plan, **settings))
 
 
-def expose(served: HostServiceThread, *specs: str, masquerade: bool = True) -> list[str]:
+def expose(
+    served: HostServiceThread, *specs: str, access: Access = Access.MASQUERADED
+) -> list[str]:
     async def run() -> list[Interface]:
-        return await served.service.addresses.expose(
-            parse_specs(list(specs)), masquerade=masquerade
-        )
+        return await served.service.addresses.expose(parse_specs(list(specs)), access)
 
     return [str(each) for each in served.call(run)]
 

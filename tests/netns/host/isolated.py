@@ -21,6 +21,7 @@ from tests.netns.host.hosted import HostWithoutRouter
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.custom_subnets import Slot
 from weftnet.contract.networks import NamedNetwork
+from weftnet.host.address_spec import Access
 from weftnet.host.firewall.ports import Port
 from weftnet.host.service import HostSettings
 from weftnet.ipam.idents import NETWORK_IDENT
@@ -136,7 +137,7 @@ class ExposedHosts:
             service.set_networks(NETWORKS[: 5 - at], NETWORKS, absent=[LONE.subnet][:at])
             service.set_ports(self.ports[at])
             for each in PLAN.addresses(IPv4Interface(f"10.32.0.{250 + at}/12")):
-                await service.addresses.add("weave", each)
+                await service.addresses.add("weave", each, Access.MASQUERADED)
             service.addresses.set_networks(joined := NETWORKS[: 5 - 2 * at])
             for each in joined:
                 await allocator.claim(NETWORK_IDENT, IPv4Interface((each.subnet[250 + at], 24)))

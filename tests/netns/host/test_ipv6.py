@@ -14,6 +14,7 @@ from tests.host.exposing import filter_problems
 from tests.netns.host.hosted import SILENCE_S, HostWithoutRouter, expose, hide, serve
 from tests.waiting import until_sync
 from weftnet.base.ip import Family
+from weftnet.host.address_spec import Access
 from weftnet.host.firewall.ports import Port, Published
 from weftnet.host.needed_settings import warnings_of
 from weftnet.lab.namespaces import Namespace
@@ -63,7 +64,7 @@ def test_masquerade_in_both_directions(world: HostWithoutRouter, tool: str) -> N
     assert world.source_seen(outer, pod, OUTSIDE, 80) == HOST
     assert world.source_seen(inner, world.outside, POD, 80) == GATEWAY
     assert world.source_seen(inner, other, POD, 80) == FAR
-    expose(served, masquerade=False)
+    expose(served, access=Access.ROUTED)
     assert world.source_seen(outer, pod, OUTSIDE, 80) == POD
     assert world.source_seen(inner, world.outside, POD, 80) == OUTSIDE
     hide(served)
@@ -246,7 +247,7 @@ def test_a_reverse_path_filter_is_reported_until_the_host_is_exposed(
         "nft 'add table inet x; add chain inet x p { type filter hook prerouting priority 10; };"
         " add rule inet x p meta nfproto ipv6 fib saddr . mark . iif oif missing drop'"
     )
-    until_sync(lambda: "run 'weft expose'" in str(filter_problems(served.service)), "reported")
+    until_sync(lambda: "expose --outbound-only" in str(filter_problems(served.service)), "reported")
     assert not world.connect(other, POD, 80, SILENCE_S)
     expose(served)
     assert world.connect(other, POD, 80)

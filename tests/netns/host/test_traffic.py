@@ -24,6 +24,7 @@ from tests.netns.host.hosted import (
     hide,
 )
 from tests.waiting import until_sync
+from weftnet.host.address_spec import Access
 from weftnet.host.firewall.ports import Port
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.service import HostSettings
@@ -118,7 +119,7 @@ def test_masquerade_as_seen_from_outside(world: HostWithoutRouter) -> None:
     served = world.serve(FakeAddresses())
     expose(served)
     assert world.source_seen(server, pod, OUTSIDE, 80) == HOST
-    expose(served, masquerade=False)
+    expose(served, access=Access.ROUTED)
     assert world.source_seen(server, pod, OUTSIDE, 80) == POD
     expose(served)
     assert world.source_seen(server, pod, OUTSIDE, 80) == HOST

@@ -173,8 +173,9 @@ def _hosts(
 
 
 def _here(view: NodeView) -> Host:
-    exposed = ", ".join(view.host.exposed) if view.host else ""
-    path = [("Exposed as", exposed)] if exposed else []
+    addresses, closed = (view.host.exposed, view.host.closed) if view.host else ((), ())
+    kinds = {"Exposed as": [one for one in addresses if one not in closed], "Gateway": closed}
+    path = [(kind, ", ".join(listed)) for kind, listed in kinds.items() if listed]
     if cache := flow_cache.record(view.report):
         path.append(("Flow cache", printable(flow_cache.summary(cache))))
     if view.restarts:

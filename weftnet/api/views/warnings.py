@@ -21,7 +21,6 @@ from weftnet.contract.members import MembersView
 from weftnet.contract.overlays import FAST, WEAVE_NET_MTU
 from weftnet.contract.status import LOSS_REMEDY
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
-from weftnet.ipam.address import format_address
 from weftnet.ipam.mapping import with_addresses
 from weftnet.ipam.status import IpamStatus, IpamView
 from weftnet.ipam.wire import ENTRIES_MAX
@@ -141,14 +140,6 @@ def _ipam(view: IpamView, node: NodeView) -> Iterator[NodeWarning]:
         text = f"the IPAM ring has {tokens} tokens; releases before 0.6.0 refuse over {ENTRIES_MAX}"
         remedy = "upgrade all hosts, and plan a move to a new network"
         yield NodeWarning(WarningCode.RING_LARGE, text, remedy)
-    for one in view.gateways:
-        address = format_address(one.addr)
-        yield NodeWarning(
-            WarningCode.GATEWAY_MISSING,
-            f"containers have {address} as their gateway, but this host no longer has that address",
-            "run 'weft expose'",
-            address,
-        )
 
 
 def _unreachable_owners(

@@ -23,7 +23,8 @@ app = typer.Typer()
 
 _EXPOSE = """
 Give this host an address on the network. The host can then reach containers, and they can reach
-whatever the host reaches. Prints the addresses.
+whatever the host reaches. Unless you give --outbound-only, every machine that has a route through
+this host reaches the containers too. Prints the addresses.
 
 ADDRESS is a fixed address such as 10.2.1.1/24, net:10.2.1.0/24 for any free address in a subnet, or
 net:default for one in the default subnet. Without ADDRESS, net:default is used. On a network with
@@ -34,11 +35,13 @@ Examples:
   weft expose
   weft expose 10.2.1.132/24 net:10.2.2.0/24
   weft expose --without-masquerade
+  weft expose --outbound-only
 """
 
 _HIDE = """
 Remove this host's address from the network. This undoes weft expose, including its firewall rules.
-Prints the removed addresses, and never waits for peers.
+An address that this host's containers use as their gateway stays, but other machines cannot
+reach containers through it. Prints the addresses, and never waits for peers.
 
 Examples:
   weft hide
@@ -61,6 +64,13 @@ def expose(
             help="Do not masquerade. Other networks then need a route to the containers.",
         ),
     ] = False,
+    outbound_only: Annotated[
+        bool,
+        typer.Option(
+            "--outbound-only",
+            help="Forward only the containers' own connections and their published ports.",
+        ),
+    ] = False,
     fqdn: Annotated[
         str | None,
         typer.Option(
@@ -78,6 +88,10 @@ def expose(
     from weftnet.ipam.idents import EXPOSE_IDENT
 
     form = _form("expose", addresses)
+    if outbound_only and without_masquerade:
+        raise ConfigError("expose: --outbound-only and --without-masquerade cannot be combined")
+    if outbound_only:
+        form.append(("outboundOnly", "true"))
     if without_masquerade:
         form.append(("skipNAT", "true"))
     if fqdn is not None:

@@ -6,16 +6,20 @@ The methods are generators that yield :mod:`.actions`, which :mod:`.reconciler` 
 - The *mapped* address of a ring address is the corresponding address in the overlay's IPv6 prefix.
 - An *exposed* address is on the node's bridge, and connects the host to the overlay. To *hide* it
   is to remove it. A ring address and its mapped address are exposed and hidden together.
-- A *retained* ring address was hidden while containers still route through it. If a new container
-  got that address, it would receive their outbound packets. So the address stays allocated, under
-  a separate ident (the name under which IPAM records an allocation).
+- An exposed address is *open* if the user has asked the host to route into its subnet. Any other is
+  a *closed gateway*. The settings list the open addresses, so an address without an entry is
+  closed. Hiding an address that containers route through only closes it.
+- A *retained* ring address was hidden while an attach may have chosen it as its gateway. If a new
+  container got that address, it would receive the other's outbound packets. So the address stays
+  allocated, under a separate ident (the name under which IPAM records an allocation). It is freed
+  if no container routes through it, and otherwise returns as a closed gateway.
 - A *gateway* is an address on a bridge that the user created. The node restores it for as long as
   that bridge has containers.
 - A *round* is one run of the ``reconcile_*`` methods.
 
 An address is first recorded in the allocator, then added to the bridge, and then given its packet
-filter rules. On removal, the allocator's record goes last. So after a crash at any step, the next
-start finds the record and exposes the address again.
+filter rules. A closed gateway gets its rules before it is added. On removal, the allocator's record
+goes last. So after a crash at any step, the next start finds the record and restores the address.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ from weftnet.base.errors import (
 from weftnet.base.ip import Family, Interface
 from weftnet.base.log import kv
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet, check_length
+from weftnet.host.address_spec import Access, AddressSpec, FixedAddress, FromSubnet, check_length
 from weftnet.host.addresses import actions as do
 from weftnet.host.addresses.actions import Steps, Use
 from weftnet.host.bridge import BridgeState
@@ -51,13 +55,16 @@ from weftnet.ipam.idents import EXPOSE_IDENT, GATEWAY_IDENT, expose_ident
 from weftnet.ipam.mapping import AddressMapping, ring_address_of
 from weftnet.linux.errors import BridgeMissingError
 
-#: Key of the setting that stores what the allocator does not record: the exposed IPv6 addresses
-#: that are not mapped addresses, and the addresses that are exposed without masquerade.
+#: Key of the setting that maps each open address to whether it is masqueraded. It also stores the
+#: IPv6 addresses that are not mapped addresses, of which the allocator has no record.
 _EXPOSED: Final = "exposed"
+#: Key of the setting that is "1" once ``_EXPOSED`` lists all open addresses. Releases before 0.7.0
+#: and Weave Net have only open addresses, and do not list them.
+_IS_LISTED: Final = "exposed-complete"
 #: Keys of the settings that list the gateways as ``<bridge>=<address>``, by IP version. There are
 #: two because earlier releases read the first one and expect only IPv4 in it.
 _GATEWAYS: Final = {4: "gateways", 6: "gateways6"}
-SETTINGS: Final = (_EXPOSED, *_GATEWAYS.values())
+SETTINGS: Final = (_EXPOSED, _IS_LISTED, *_GATEWAYS.values())
 
 #: How long to wait for a replacement after a peer has refused an address of the bridge.
 _REPLACE_S: Final = 60.0
@@ -67,14 +74,23 @@ class AddressCore:
     """The desired addresses of all bridges; ``own`` is the node's bridge.
 
     ``mapping`` is None if allocation is off. ``unknown`` are addresses of the bridge that are
-    outside the range and have no record. Run :meth:`start` first. After that, run one request at a
+    outside the range and have no record. With ``is_routable``, as on Kubernetes, the gateways that
+    the node makes by itself are open. Run :meth:`start` first. After that, run one request at a
     time, and switch to another only when the request ends or yields :class:`.actions.Wait`.
+
+    A request's ``access`` is None if the node itself needs the address as a gateway. Such a request
+    neither opens nor closes an address that is exposed already.
     """
 
     def __init__(
-        self, own: str, mapping: AddressMapping | None, unknown: Iterable[Interface] = ()
+        self,
+        own: str,
+        mapping: AddressMapping | None,
+        unknown: Iterable[Interface] = (),
+        is_routable: bool = False,
     ) -> None:
         self.own = own
+        self._is_routable = is_routable
         self._allocates = mapping is not None
         self._mapping = mapping or AddressMapping()
         #: Observations, which may be set at any time: the host's containers, and the node's bridge
@@ -92,6 +108,8 @@ class AddressCore:
         #: The exposed addresses whose rules have been applied.
         self.ready: set[Interface] = set()
         self.stored_exposed: dict[Interface, bool] = {}
+        #: Until ``stored_exposed`` lists all open addresses, these are the only closed ones.
+        self._found_closed: Collection[Interface] | None = ()
         #: The interface index of the bridge that was last restored.
         self._index = 0
         self._refused: set[IPv4Interface] = set()
@@ -105,12 +123,17 @@ class AddressCore:
         self._stored_gateways: set[tuple[str, Interface]] = set()
 
     def start(
-        self, settings: Mapping[str, str], present: Mapping[Interface, bool | None]
+        self,
+        settings: Mapping[str, str],
+        present: Mapping[Interface, bool | None],
+        closed: Collection[Interface] = (),
     ) -> Steps[None]:
         """Load the settings, and treat the ``present`` addresses as exposed to keep their rules.
 
         ``present`` maps each address to whether it is masqueraded. For None, the settings decide.
+        ``closed`` are those that the previous process's rules list as closed gateways.
         """
+        self._found_closed = None if settings.get(_IS_LISTED) else {*map(self._key, closed)}
         for word in " ".join(settings.get(name, "") for name in _GATEWAYS.values()).split():
             bridge, _, address = word.partition("=")
             with suppress(ValueError):  # Skip a damaged entry. It is found again on its bridge.
@@ -122,57 +145,83 @@ class AddressCore:
         except (msgspec.DecodeError, ValueError) as err:
             yield do.Log(WARNING, "cannot read the exposed addresses", kv(err=err))
         for each, masquerade in present.items():
-            recorded = self.stored_exposed.get(self._mapping.ring_address(each) or each, True)
-            self.exposed[each] = recorded if masquerade is None else masquerade
+            recorded = self.stored_exposed.get(self._key(each), True)
+            is_known = masquerade is not None and self.is_open(self.own, each)
+            self.exposed[each] = bool(masquerade) if is_known else recorded
+
+    def is_open(self, bridge: str, address: Interface) -> bool:
+        """Return whether the host routes from other networks into the subnet of an address."""
+        if bridge != self.own:  # An address that the node has not added is the user's own choice.
+            return self._is_routable or (bridge, address) not in self._gateways
+        if self._found_closed is not None:
+            return self._key(address) not in self._found_closed
+        return self._key(address) in self.stored_exposed
 
     # Requests ------------------------------------------------------------------------------------
 
-    def expose(self, specs: Iterable[AddressSpec], masquerade: bool) -> Steps[list[Interface]]:
+    def expose(self, specs: Iterable[AddressSpec], access: Access) -> Steps[list[Interface]]:
         """Record and expose an address for each of ``specs``; return them in all families."""
         done: list[Interface] = []
         for spec in specs:
             if isinstance(spec, FromSubnet):
-                ring_address = yield from self.allocate(
-                    self.own, self._subnet(spec), None, masquerade
-                )
+                ring_address = yield from self.allocate(self.own, self._subnet(spec), None, access)
                 done += self._mapping.addresses(ring_address)
                 continue
             known = (*self.exposed, *(yield do.Lookup(EXPOSE_IDENT)))
             for each in self._mapping.addresses(spec.address):
                 check_length(each, known)
                 done.append(each)
-            yield from self.claim(spec.address, masquerade)
+            yield from self.claim(spec.address, access)
         return done
 
     def allocate(
-        self, bridge: str, subnet: IPv4Network, timeout_s: float | None, masquerade: bool = True
+        self,
+        bridge: str,
+        subnet: IPv4Network,
+        timeout_s: float | None,
+        access: Access | None = None,
+        pool: IPv4Network | None = None,
     ) -> Steps[IPv4Interface]:
-        """Allocate a ring address in ``subnet``, add it to a bridge, and return it."""
+        """Allocate a ring address in ``subnet``, add it to a bridge, and return it.
+
+        A new address of the node's bridge comes from ``pool``, which is a part of the subnet.
+        """
         is_own = bridge == self.own
-        held = (yield from self.reclaim(subnet)) if is_own else set()
+        held: set[IPv4Address] = set()
+        if is_own:
+            yield from self._list_open()
+            held = yield from self.reclaim(subnet)
         ident = expose_ident("" if is_own else bridge)
+        if pool and pool != subnet and not (yield do.Lookup(ident, subnet)):
+            found = yield do.Wait(do.Allocate(ident, pool, timeout_s))
+            # The address is restored with the prefix length of its record, so use the subnet's.
+            if not self._is_exposed(found.ip):
+                yield do.Release(ident, found.ip)
+                yield do.Claim(IPv4Interface((found.ip, subnet.prefixlen)))
         ring_address: IPv4Interface = yield do.Wait(do.Allocate(ident, subnet, timeout_s))
         if is_own:
-            yield from self._expose_recorded(ring_address, masquerade, held)
+            yield from self._expose_recorded(ring_address, access, held)
         else:
             yield from self.add(bridge, ring_address)
         return ring_address
 
-    def claim(self, address: Interface, masquerade: bool, confirmed: bool = False) -> Steps[None]:
+    def claim(
+        self, address: Interface, access: Access | None, confirmed: bool = False
+    ) -> Steps[None]:
         """Record and expose a specific address."""
+        yield from self._list_open()
         if self._allocates and (ring_address := self._mapping.ring_address(address)):
             held = yield from self.reclaim(IPv4Network(ring_address.ip))
             yield do.Wait(do.Claim(ring_address, confirmed))
-            yield from self._expose_recorded(address, masquerade, held)
+            yield from self._expose_recorded(address, access, held)
         else:
-            yield from self._expose(address, masquerade, store=True)
+            yield from self._expose(address, access)
 
-    def add(self, bridge: str, address: Interface, masquerade: bool = True) -> Steps[None]:
+    def add(self, bridge: str, address: Interface, access: Access | None = None) -> Steps[None]:
         """Give a bridge an address without the allocator."""
         if bridge == self.own:
-            # Store only addresses that have a ring address. Any other is a gateway in the IPv6
-            # subnet of another IPAM plugin, and must not be restored after a reboot.
-            yield from self._expose(address, masquerade, store=bool(self._ring_ip(address)))
+            yield from self._list_open()
+            yield from self._expose(address, access)
             return
         for each in self._mapping.addresses(address):
             yield do.Add(bridge, each)
@@ -201,10 +250,17 @@ class AddressCore:
         return gone
 
     def hide_address(self, address: Interface) -> Steps[None]:
-        """Remove an address together with its mapped address, its rules and its record."""
-        siblings = self._with_siblings(address)
-        yield from self._store({}, self._mapping.ring_address(address) or address, *siblings)
-        yield from self._withdraw(siblings, address)
+        """Remove an address together with its mapped address, its rules and its record.
+
+        If containers route through the address, only close it.
+        """
+        yield from self._list_open()
+        siblings, ring_address = self._with_siblings(address), self._ring_ip(address)
+        if address in self.exposed and ring_address and (yield from self._is_used(ring_address)):
+            yield from self._expose(address, Access.CLOSED)
+        else:
+            yield from self._store({}, self._key(address), *siblings)
+            yield from self._withdraw(siblings, address)
 
     def reclaim(self, subnet: IPv4Network) -> Steps[set[IPv4Address]]:
         """Reassign a retained ring address in ``subnet`` to the bridge.
@@ -277,12 +333,16 @@ class AddressCore:
                 yield from self._withdraw([each], each, reason)
 
     def reconcile_retained(self) -> Steps[None]:
-        """Free the retained ring addresses that no container routes through any more."""
+        """Free each retained ring address, or restore it if containers route through it."""
         retained = (yield do.Lookup(GATEWAY_IDENT)) if self._may_have_retained else []
         self._may_have_retained = bool(retained)
         for each in retained:
             if (yield from self._is_unused(each.ip)):
                 yield do.Release(GATEWAY_IDENT, each.ip)
+            elif (yield from self._is_used(each.ip)):
+                yield from self._list_open()
+                yield do.Release(GATEWAY_IDENT, each.ip, to=EXPOSE_IDENT)
+                yield from self._expose_recorded(each, None, ())
 
     def reconcile_gateways(self) -> Steps[None]:
         """Restore the gateways of the user's bridges that have containers, and their rules."""
@@ -308,16 +368,16 @@ class AddressCore:
         at the previous call, or if ``at_once`` is true.
         """
         before, self._refused = self._refused, set(refused)
-        subnets: dict[IPv4Network, bool] = {}
+        subnets: dict[IPv4Network, Access] = {}
         for ring_address in self._refused if at_once else self._refused & before:
             lost = [each for each in self.exposed if self._ring_ip(each) == ring_address.ip]
-            subnets |= {self._mapping.subnet(each.network): self.exposed[each] for each in lost}
+            subnets |= {self._mapping.subnet(each.network): self._access(each) for each in lost}
             yield from self._withdraw(
                 lost, ring_address, "a peer has allocated it to another owner"
             )
-        for subnet, masquerade in subnets.items():
+        for subnet, access in subnets.items():
             try:
-                yield from self.allocate(self.own, subnet, _REPLACE_S, masquerade)
+                yield from self.allocate(self.own, subnet, _REPLACE_S, access)
             except AllocationError as err:
                 fields = kv(subnet=subnet, err=err)
                 yield do.Log(WARNING, "no replacement address for the bridge", fields)
@@ -359,11 +419,15 @@ class AddressCore:
                 yield do.Log(WARNING, "bridge address not yet claimed", fields)
         yield from self._remove(unmapped, "the network no longer has such IPv6 addresses")
         yield from self._remove(taken, "it is allocated to another owner")
+        with suppress(NftError):  # Containers need their gateway; the rules are retried below.
+            yield from self._close_first(wanted)
         for each, masquerade in wanted.items():
             if has_ipv6 or each.version == 4:
                 yield do.Add(self.own, each, each in state.of_range or self._in_range(each))
             self.exposed[each] = masquerade
         self._index = state.index
+        with suppress(ConfigError):  # The next request tries again, and reports the error.
+            yield from self._list_open()
         if wanted:
             yield do.Log(INFO, "addresses exposed again", kv(addr=" ".join(map(str, wanted))))
         if wanted or unmapped or taken:
@@ -443,7 +507,7 @@ class AddressCore:
     # Changes of the node's bridge ----------------------------------------------------------------
 
     def _expose_recorded(
-        self, address: Interface, masquerade: bool, held_before: Collection[IPv4Address]
+        self, address: Interface, access: Access | None, held_before: Collection[IPv4Address]
     ) -> Steps[None]:
         """Expose an address that was just allocated or claimed.
 
@@ -454,32 +518,48 @@ class AddressCore:
             # The record was released during the wait, so the address may have another owner by now.
             raise RequestCancelledError(f"{address} was hidden while it was being exposed")
         try:
-            yield from self._expose(address, masquerade, store=True)
+            yield from self._expose(address, access)
         except NetlinkError:
             if ring_address not in held_before:
                 yield from self._withdraw([], address)
             raise
 
-    def _expose(self, address: Interface, masquerade: bool, *, store: bool) -> Steps[None]:
-        together = self._mapping.addresses(address)
+    def _expose(self, address: Interface, access: Access | None) -> Steps[None]:
+        together, key = self._mapping.addresses(address), self._key(address)
         if any(each.version == 6 for each in together):
             _, no_ipv6 = yield do.ReadBridge()
             if no_ipv6:
                 raise NetlinkError("expose", str(address), str(no_ipv6), EACCES)
+        if access is None:
+            is_open = self._is_routable or key in self.stored_exposed
+            access = Access.of(is_open, self.stored_exposed.get(key, True))
+        masquerade = access is not Access.ROUTED
+        new = [each for each in together if each not in self.exposed]
         try:
+            if access is Access.CLOSED:
+                yield from self._store({}, key, *together)
+                yield from self._close_first(together)
             for each in together:
                 if (yield do.Add(self.own, each, self._in_range(each))):
-                    yield do.Log(INFO, "address exposed", kv(addr=str(each), masquerade=masquerade))
+                    yield do.Log(INFO, "address exposed", kv(addr=str(each), access=access.value))
+                new = [one for one in new if one != each]
                 self.exposed[each] = masquerade
                 self._unknown.discard(each)
-            if store:
-                key = self._mapping.ring_address(address) or address
-                is_default = masquerade and key.version == 4
-                yield from self._store({} if is_default else {key: masquerade}, key)
-        except (NetlinkError, ConfigError):
+            if access is not Access.CLOSED:
+                yield from self._store({key: masquerade})
+        except WeftError:
+            for each in new:
+                self.exposed.pop(each, None)
             yield from self._apply_rules()  # The addresses added so far need their rules.
             raise
         yield from self._apply_rules()
+
+    def _close_first(self, addresses: Iterable[Interface]) -> Steps[None]:
+        """Apply the rules of new closed gateways, before the host gets a route to their subnets."""
+        closed = (each for each in addresses if not self.is_open(self.own, each))
+        if new := [each for each in closed if each not in self.exposed]:
+            self.exposed |= dict.fromkeys(new, True)
+            yield do.ApplyRules(self.own)
 
     def _withdraw(
         self, addresses: list[Interface], recorded: Interface, reason: str = ""
@@ -524,12 +604,25 @@ class AddressCore:
         yield do.ApplyRules(self.own)
         self.ready = set(self.exposed)
 
+    def _list_open(self) -> Steps[None]:
+        """Make the settings list exactly the open addresses, before the bridge gets another one.
+
+        An entry that has outlived its address would open the next gateway with that address.
+        """
+        held: list[IPv4Interface] = yield do.Lookup(EXPOSE_IDENT)
+        ips, stored = {each.ip for each in held}, self.stored_exposed
+        known: dict[Interface, bool] = dict.fromkeys(held, True)
+        known |= {each: stored[each] for each in stored if each.version == 6 or each.ip in ips}
+        known |= {self._key(each): self.exposed[each] for each in self.exposed}
+        listed = {each: known[each] for each in known if self.is_open(self.own, each)}
+        yield from self._store(listed, *self.stored_exposed)
+
     def _store(self, new: dict[Interface, bool], *obsolete: Interface) -> Steps[None]:
         stored = {key: one for key, one in self.stored_exposed.items() if key not in obsolete} | new
-        if stored != self.stored_exposed:
+        if stored != self.stored_exposed or self._found_closed is not None:
             text = msgspec.json.encode({str(key): one for key, one in stored.items()}).decode()
-            yield do.Store({_EXPOSED: text})
-            self.stored_exposed = stored
+            yield do.Store({_EXPOSED: text, _IS_LISTED: "1"})
+            self.stored_exposed, self._found_closed = stored, None
 
     # Queries -------------------------------------------------------------------------------------
 
@@ -554,6 +647,10 @@ class AddressCore:
         state, _ = yield do.ReadBridge()
         return state is not None and address in state.addresses
 
+    def _is_used(self, ring_address: IPv4Address) -> Steps[bool]:
+        """Return whether containers route through an address, or their routes cannot be read."""
+        return bool(self.ports) and (yield do.ReadUse(ring_address)) is not Use.UNUSED
+
     def _is_unused(self, ring_address: IPv4Address) -> Steps[bool]:
         """Return whether it is certain that neither the bridge nor a container uses an address."""
         may_be_chosen = any(ring_address in released for released in self.attaches.values())
@@ -565,6 +662,13 @@ class AddressCore:
         if not self._allocates:
             raise ConfigError("IP address allocation must be enabled to use 'net:'")
         return self._mapping.subnet(spec.subnet or self._mapping.default_subnet)
+
+    def _key(self, address: Interface) -> Interface:
+        """Return the address under which the settings list an address and its mapped address."""
+        return self._mapping.ring_address(address) or address
+
+    def _access(self, address: Interface) -> Access:
+        return Access.of(self.is_open(self.own, address), self.exposed[address])
 
     def _ring_ip(self, address: Interface) -> IPv4Address | None:
         ring_address = self._mapping.ring_address(address)

@@ -29,7 +29,7 @@ from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Notification
 from weftnet.contract.networks import NamedNetwork
 from weftnet.host import bridge as bridges
-from weftnet.host.address_spec import AddressSpec
+from weftnet.host.address_spec import Access, AddressSpec
 from weftnet.host.addresses import actions as do
 from weftnet.host.addresses import kernel
 from weftnet.host.addresses.actions import Steps, Use
@@ -67,7 +67,7 @@ AnnounceToPeers = Callable[[], Awaitable[None]]
 
 
 class BridgeAddresses:
-    """The addresses of all bridges; ``own`` and ``unknown`` are as for :class:`AddressCore`.
+    """The addresses of all bridges; some arguments are those of :class:`AddressCore`.
 
     ``apply_rules`` updates the packet filter of a bridge. ``require_rules`` raises if the packet
     filter of the node's own bridge is not applied. Requests are idempotent and may overlap. A
@@ -91,11 +91,16 @@ class BridgeAddresses:
         unknown: Iterable[Interface] = (),
         read_use: ReadUse | None = None,
         announce_to_peers: AnnounceToPeers | None = None,
+        *,
+        is_routable: bool = False,
     ) -> None:
         self.own = own
-        self._core = AddressCore(own, mapping_of(allocator) if allocator else None, unknown)
+        self._core = AddressCore(
+            own, mapping_of(allocator) if allocator else None, unknown, is_routable
+        )
         #: By bridge, the addresses that need rules, and whether each is masqueraded.
         self.routed: Mapping[str, Mapping[Interface, bool]] = self._core.routed
+        self.is_open = self._core.is_open
         self.warnings = self._core.warnings
         self._read_use = read_use
         #: Emitted after an address was removed from the node's bridge, and before the allocator's
@@ -123,11 +128,11 @@ class BridgeAddresses:
     # Requests ------------------------------------------------------------------------------------
 
     async def expose(
-        self, specs: Iterable[AddressSpec], *, masquerade: bool = True
+        self, specs: Iterable[AddressSpec], access: Access = Access.MASQUERADED
     ) -> list[Interface]:
         """Expose an address for each of ``specs``; wait for allocation if necessary."""
         await self._grant(self.own, self._core.replace_refused(self._refused(), at_once=True))
-        exposed = await self._drive(self._core.expose(specs, masquerade))
+        exposed = await self._drive(self._core.expose(specs, access))
         await self._announce_to_peers()
         return exposed
 
@@ -161,19 +166,23 @@ class BridgeAddresses:
         except WeftError:  # The next round tries again and reports the error.
             self._rounds.request()
 
-    async def add(self, bridge: str, address: Interface, *, masquerade: bool = True) -> None:
+    async def add(self, bridge: str, address: Interface, access: Access | None = None) -> None:
         """Give a bridge an address and its rules, without the allocator."""
-        await self._grant(bridge, self._core.add(bridge, address, masquerade))
+        await self._grant(bridge, self._core.add(bridge, address, access))
 
     async def allocate(
-        self, bridge: str, subnet: IPv4Network, timeout_s: float | None
+        self,
+        bridge: str,
+        subnet: IPv4Network,
+        timeout_s: float | None,
+        pool: IPv4Network | None = None,
     ) -> IPv4Interface:
-        """Allocate a ring address in ``subnet``, add it to a bridge, and return it."""
-        return await self._grant(bridge, self._core.allocate(bridge, subnet, timeout_s))
+        """Allocate a ring address in ``subnet``, add it to a bridge as a gateway, and return it."""
+        return await self._grant(bridge, self._core.allocate(bridge, subnet, timeout_s, pool=pool))
 
     async def claim(self, ring_address: IPv4Interface) -> None:
-        """Expose a ring address once the peer that owns it has agreed."""
-        await self._grant(self.own, self._core.claim(ring_address, masquerade=True, confirmed=True))
+        """Make a ring address a gateway once the peer that owns it has agreed."""
+        await self._grant(self.own, self._core.claim(ring_address, None, confirmed=True))
 
     async def route(self, bridge: str, address: IPv4Interface) -> None:
         """Wait until the rules for an address on a bridge are applied.
@@ -203,11 +212,13 @@ class BridgeAddresses:
 
     # Observations and reconciliation -------------------------------------------------------------
 
-    async def adopt(self, present: Mapping[Interface, bool | None]) -> None:
+    async def adopt(
+        self, present: Mapping[Interface, bool | None], closed: Collection[Interface] = ()
+    ) -> None:
         """Load the state file, and take over the addresses that the previous process exposed."""
         state = self._state
         settings = {name: state.setting(name) or "" for name in SETTINGS} if state else {}
-        await self._drive(self._core.start(settings, present))
+        await self._drive(self._core.start(settings, present, closed))
         await self.networks.load()
 
     @contextmanager

@@ -11,7 +11,7 @@ Ref: docs/protocol/packet-filter.md#the-host-and-isolated-networks.
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from weftnet.base.ip import Address, Family, Interface
@@ -33,6 +33,7 @@ from weftnet.host.firewall.expressions import (
 )
 from weftnet.host.firewall.network_sets import FOREIGN_ADDRESSES, INTERNAL, NAMED, name_in
 from weftnet.host.firewall.network_spans import Isolation
+from weftnet.host.firewall.outbound import leaving_by
 from weftnet.linux.packet_filter.nft import Command
 
 #: Comment and statements of each rule.
@@ -47,7 +48,7 @@ class Gateway:
     """The gateway rules of one address family.
 
     ``addresses`` are all addresses that the host has on ``bridge``. ``exposed`` maps each exposed
-    address to whether it is masqueraded.
+    address to whether it is masqueraded. Those in ``closed`` are closed gateways.
     """
 
     def __init__(
@@ -57,6 +58,7 @@ class Gateway:
         bridge: str,
         addresses: Iterable[Interface],
         exposed: Mapping[Interface, bool],
+        closed: Collection[Interface] = (),
     ) -> None:
         self._isolation, self._family, self._bridge = isolation, family, bridge
         self._own = {
@@ -69,7 +71,9 @@ class Gateway:
         }
         #: The exposed addresses in isolated networks. By exposing such an address, the user has
         #: asked the host to route into that network.
-        self._opened = list(filter(isolation.subnet_of, self._exposed))
+        self._opened = [
+            each for each in self._exposed if isolation.subnet_of(each) and each not in closed
+        ]
         self._into, self._out_of = meta("oifname", bridge), meta("iifname", bridge)
         self._from_named, self._to_named = self._among("saddr"), self._among("daddr")
         self.not_from_named = self._among("saddr", op="!=")
@@ -97,7 +101,7 @@ class Gateway:
             ):
                 yield f"NAT {name} an internal network", [DNATED, self._out_of, is_internal, DROP]
 
-    def forward(self, runtime_bridges: Iterable[str]) -> _Rules:
+    def forward(self, runtime_bridges: Collection[str]) -> _Rules:
         """Yield the rules for packets that are routed between the bridge and other interfaces.
 
         At this hook, a packet that is routed from the bridge back to the bridge looks like a
@@ -116,9 +120,8 @@ class Gateway:
         yield "untranslatable from a network", [INVALID, *outbound, *masqueraded, DROP]
         if self._opened:
             yield "replies from an exposed network", [ESTABLISHED, REPLY, *outbound, ACCEPT]
-        if names := sorted(runtime_bridges):
-            to_runtime = [meta("oifname", {"set": names}), *outbound]
-            yield "from a network to a runtime's bridge", [*to_runtime, DROP]
+        for name, to_runtime in leaving_by(runtime_bridges):
+            yield f"from a network to {name}", [to_runtime, *outbound, DROP]
         yield "replies to a network", [*inbound, ESTABLISHED, REPLY, ACCEPT]
         closed = (daddr(each.network, "!=") for each in self._opened)
         yield "into a network", [*inbound, *closed, DROP]

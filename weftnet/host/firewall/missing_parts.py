@@ -20,7 +20,7 @@ REMEDY: Final = "install the kernel's module for it, or boot a kernel that has i
 FOR_ISOLATION: Final = frozenset({Part.BRIDGE, Part.FIB_IPV4, Part.FIB_IPV6})
 
 _WITHOUT_FIB: Final = (
-    "{0} ports are published only on a given address, containers of joined bridges can pose as "
+    "the node publishes no {0} ports, containers of joined bridges can pose as "
     "neighbours towards the router, and isolated networks get no container"
 )
 _WITHOUT_REJECT: Final = "{0} connections that a policy ends time out instead of being reset"
@@ -38,7 +38,6 @@ EFFECTS: Final = {
     Part.FIB_INET: "no pod starts under a network policy",
     Part.REJECT_IPV4: _WITHOUT_REJECT.format("IPv4"),
     Part.REJECT_IPV6: _WITHOUT_REJECT.format("IPv6"),
-    Part.SOCKET: "Docker's published ports reach only servers that listen on all addresses",
     Part.LOG: _WITHOUT_LOG,
     Part.LIMIT: _WITHOUT_LOG,
 }

@@ -32,7 +32,9 @@ async def find_filters() -> list[Blocker]:
         if any(is_filter(each["rule"]["expr"]) for each in listing if "rule" in each):
             detail = "its reverse path filter drops IPv6 between containers"
             other = "set IPv6_rpfilter=no in firewalld.conf" if chain.is_firewalld else "remove it"
-            found.append(Blocker(str(chain), detail, f"run 'weft expose', or {other}"))
+            found.append(
+                Blocker(str(chain), detail, f"run 'weft expose --outbound-only', or {other}")
+            )
     return found
 
 

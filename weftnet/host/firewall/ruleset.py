@@ -70,6 +70,11 @@ POLICY_FAMILIES: Final = ("inet", "bridge")
 #: Set of the addresses that are exposed without masquerade. No rule uses the set. It only lets the
 #: node recover this information after a restart.
 PLAIN_SET: Final = "exposed-without-masquerade"
+#: Set of the addresses that are closed gateways. No rule uses this set either. It keeps them closed
+#: if the node has lost its state file.
+CLOSED_SET: Final = "closed-gateways"
+#: The bridges of Docker and podman that are known by their default names.
+_RUNTIME_BRIDGES: Final = ("docker0", GATEWAY_BRIDGE, "podman*", "cni-podman*")
 MULTICAST: Final[dict[Family, Network]] = {
     Family.IPV4: IPv4Network("224.0.0.0/4"),
     Family.IPV6: IPv6Network("ff00::/8"),
@@ -92,7 +97,7 @@ _CONNTRACK: Final = -200
 _FILTER: Final = -1
 _RAW: Final = -301
 #: Just after the table "mangle", where the operator sets marks.
-_AFTER_MANGLE: Final = -149
+GUARD_PRIORITY: Final = -149
 #: After any filter of the operator.
 _AFTER_FILTERS: Final = 10_001
 #: The mark of a new connection to a guarded port (see :class:`Published`). CNI's portmap and
@@ -101,10 +106,14 @@ _GUARDED_MARK: Final = 0x1000
 
 
 class Exposed(msgspec.Struct, frozen=True):
-    """An exposed address of the bridge, which connects its subnet to the host and beyond."""
+    """An address of the bridge, which connects its subnet to the host and beyond.
+
+    Unless ``is_open`` is true, it is a closed gateway (:mod:`weftnet.host.firewall.outbound`).
+    """
 
     address: Interface
     masquerade: bool = True
+    is_open: bool = True
 
 
 @dataclass(frozen=True, slots=True)  # unlike with a Struct, mypy checks the fields of replace()
@@ -141,7 +150,7 @@ class HostRules:
     - ``outbound``: see :mod:`weftnet.host.firewall.outbound`.
     - ``isolation``: the isolated networks of all hosts, None if there are none.
     - ``rewrites``: false if rules may not write to a packet, as in a user namespace.
-    - ``isolated_bridges``: the bridges that container runtimes isolate from their other networks.
+    - ``isolated_bridges``: the bridges that container runtimes name in their isolation rules.
     - ``network_addresses``: the host's own addresses in the isolated networks.
     - ``anycast``: the isolated networks' gateway addresses that every host has, in IPv4 form.
     """
@@ -185,7 +194,8 @@ class HostRules:
         if self.isolation is None or family not in self.isolation.families:
             return None
         exposed = {each.address: each.masquerade for each in self.exposed}
-        return Gateway(self.isolation, family, self.bridge, self.host_addresses, exposed)
+        closed = [each.address for each in self.exposed if not each.is_open]
+        return Gateway(self.isolation, family, self.bridge, self.host_addresses, exposed, closed)
 
     @property
     def table(self) -> str:
@@ -243,13 +253,16 @@ def replace_table(rules: HostRules, family: Family = Family.IPV4) -> list[Comman
     """Return one transaction that replaces the whole table of a family."""
     where = {"family": family.nft, "table": rules.table}
     kind = {"type": address_type(family)}
-    exposed = (each for each in rules.exposed if Family.of(each.address) is family)
+    exposed = [each for each in rules.exposed if Family.of(each.address) is family]
     plain = {str(each.address.ip): None for each in exposed if not each.masquerade}
+    closed = {str(each.address.ip): None for each in exposed if not each.is_open}
     commands = [
         *empty_table(family.nft, rules.table),
         {"add": {"set": where | {"name": LOCAL} | kind}},
         {"add": {"set": where | {"name": PLAIN_SET} | kind}},
         *_elements(where, PLAIN_SET, list(plain)),
+        {"add": {"set": where | {"name": CLOSED_SET} | kind}},
+        *_elements(where, CLOSED_SET, list(closed)),
         *add_sets(where, rules.isolation),
     ]
     for name, hook, chain_type, priority, content in _chains(rules, family):
@@ -300,7 +313,7 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
     if hidden := [each.host_ip for each in published if each.reach is Reach.FROM_HOST]:
         yield "proxied", "prerouting", "filter", _RAW, _proxied(hidden)
     if guarded := [each.address for each in published if each.is_guarded]:
-        yield "guard", "forward", "filter", _AFTER_MANGLE, _swap_mark(guarded, 0, _GUARDED_MARK)
+        yield "guard", "forward", "filter", GUARD_PRIORITY, _swap_mark(guarded, 0, _GUARDED_MARK)
         yield "unguard", "forward", "filter", _AFTER_FILTERS, _swap_mark(guarded, _GUARDED_MARK, 0)
     if rules.revoked_flows:
         # Reject before NAT, because the reset for a bridged packet is sent back untranslated.
@@ -340,6 +353,9 @@ def _published_in(rules: HostRules, family: Family) -> list[Published]:
 def _published(published: list[Published], family: Family, hook: str) -> _Rules:
     """Yield the rules that translate published ports.
 
+    As with Docker, a port is translated only while the host has its address. Another host may have
+    that address, as with keepalived.
+
     A port that is published on 127.0.0.1 is translated only for the host's own connections. A
     packet from ::1 cannot leave the host, so connections to ::1 are not translated. They are
     refused, and clients then try IPv4 at once.
@@ -361,11 +377,12 @@ def _published(published: list[Published], family: Family, hook: str) -> _Rules:
             key = payload(each.protocol, "dport")
             target["port"] = {"map": {"key": key, "data": {"set": pairs}}}
         outside = join_host_port(str(each.host_ip or "*"), first)
+        is_local = [] if each.reach is Reach.FROM_HOST else [TO_HOST]
         yield (
             f"{each.protocol} {outside} to {join_host_port(str(each.address), each.port)}",
             [
                 dport(each.protocol, first if each.count == 1 else {"range": [first, last]}),
-                *(any_address if host_ip is None else [daddr(host_ip)]),
+                *(any_address if host_ip is None else [daddr(host_ip), *is_local]),
                 {"dnat": target},
             ],
         )
@@ -403,7 +420,7 @@ def _to_published(rules: HostRules, family: Family) -> _Rules:
     127.0.0.1.
     """
     outbound = _outbound(rules, family)
-    near = (_LOOPBACK[family], *outbound.exposed, *outbound.subnets)
+    near = (_LOOPBACK[family], *outbound.with_address, *outbound.subnets)
     from_outside = [saddr(network, "!=") for network in near]
     if gateway := rules.gateway(family):
         from_outside += [gateway.not_from_named]
@@ -486,14 +503,16 @@ def _forward(rules: HostRules, family: Family) -> _Rules:
         # could not match these packets anyway.
         yield "overlay to overlay", [out_of, into, ACCEPT]
     yield from _to_other_routers(rules, family)
-    closed = {*_container_bridges(rules)[1:], *rules.isolated_bridges}
+    of_runtimes = {*_RUNTIME_BRIDGES, *_container_bridges(rules), *rules.isolated_bridges}
+    of_runtimes.discard(rules.bridge)
     if gateway:
-        yield from gateway.forward(closed)
-    yield from _outbound(rules, family).forward(closed)
+        yield from gateway.forward(of_runtimes)
+    outbound = _outbound(rules, family)
+    yield from outbound.forward(of_runtimes)
     if rules.docker_bridge and rules.docker_bridge != rules.bridge:
         yield "docker to overlay", [meta("iifname", rules.docker_bridge), into, {"drop": None}]
     if not is_delegated:
-        for network in _networks(rules, family):
+        for network in outbound.exposed:
             yield f"exposed {network}", [into, daddr(network), ACCEPT]
     elsewhere = meta("oifname", rules.bridge, "!=")
     not_named = [gateway.not_from_named] if gateway else []
@@ -628,14 +647,17 @@ def _vxlan(rules: HostRules, family: Family) -> list[Command]:
 
 
 def _networks(rules: HostRules, family: Family) -> list[Network]:
-    """Return the exposed subnets of a family, each once, in the order of exposure."""
+    """Return the subnets of ``rules.exposed`` in a family, each once, in the order of exposure."""
     found = dict.fromkeys(each.address.network for each in rules.exposed)
     return [each for each in found if Family.of(each) is family]
 
 
 def _outbound(rules: HostRules, family: Family) -> Outbound:
     subnets = [each for each in rules.outbound if Family.of(each) is family]
-    return Outbound(rules.bridge, subnets, _networks(rules, family))
+    opened = {each.address.network for each in rules.exposed if each.is_open}
+    gateways = [each for each in _networks(rules, family) if each not in opened]
+    exposed = [each for each in _networks(rules, family) if each in opened]
+    return Outbound(rules.bridge, subnets, gateways, exposed)
 
 
 def _masqueraded(rules: HostRules, family: Family) -> list[Network]:

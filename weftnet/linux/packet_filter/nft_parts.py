@@ -24,7 +24,6 @@ _LOCAL: Final = {
     "match": {"op": "==", "left": {"fib": {"result": "type", "flags": ["daddr"]}}, "right": "local"}
 }
 _NEW: Final = {"match": {"op": "in", "left": {"ct": {"key": "state"}}, "right": "new"}}
-_HAS_SOCKET: Final = {"match": {"op": "==", "left": {"socket": {"key": "transparent"}}, "right": 1}}
 
 
 class Part(Enum):
@@ -48,7 +47,6 @@ class Part(Enum):
     NAT = "CONFIG_NFT_NAT", "", ("snat", "dnat", "masquerade"), {"snat": {"addr": "192.0.2.1"}}
     MASQ = "CONFIG_NFT_MASQ", "", ("masquerade",), {"masquerade": None}
     COUNTER = "CONFIG_NFT_COUNTER", "", ("counter",), {"counter": None}
-    SOCKET = "CONFIG_NFT_SOCKET", "", ("socket",), _HAS_SOCKET
     LOG = "CONFIG_NFT_LOG with CONFIG_NETFILTER_NETLINK_LOG", "", ("log",), {"log": {"group": 0}}
     LIMIT = "CONFIG_NFT_LIMIT", "", ("limit",), {"limit": {"rate": 1, "per": "second"}}
 
