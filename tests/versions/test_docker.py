@@ -13,7 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.runtimes.docker import NEEDS_DOCKER, search_path
+from tests.runtimes.docker import NEEDS_DOCKER, search_path, start_dockers
+from tests.runtimes.docker_driver import OURS, until_network
+from tests.runtimes.sockets import exchange, reaches, run
 from tests.tree import ROOT
 from tests.versions.programs import (
     COMPANIONS,
@@ -24,6 +26,7 @@ from tests.versions.programs import (
     newest_docker,
     run_tests,
 )
+from weftnet.lab.lab import Lab
 
 _TESTS = sorted(
     each for each in ROOT.glob("tests/runtimes/**/test_*.py") if "NEEDS_DOCKER" in each.read_text()
@@ -55,3 +58,31 @@ def test_with_the_newest_docker(
     assert ENGINE in version.decode()
     monkeypatch.setenv("PYTEST_ADDOPTS", "-k 'not test_podman'")  # these use no Docker
     run_tests(module, tmp_path)
+
+
+@pytest.mark.anyio
+async def test_a_policy_closes_published_ports_with_the_nftables_back_end(
+    newest: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Ufw sets this policy. Docker then has no rule in iptables that could come before it."""
+    monkeypatch.setenv("WEFT_DOCKER_BIN", str(newest))
+    async with Lab(2, containers=0) as lab:
+        host, lan = lab.hosts
+        host.sysctl({"net/ipv4/ip_forward": 1})
+        (docker,) = await start_dockers(host, options=["--firewall-backend=nftables"])
+        await host.start_weft(peers=[], attach=False)
+        await until_network(docker)
+        await docker(*OURS, "shop")
+        servers = {
+            port: await run(docker, f"on-{network}", f"--net={network}", f"-p={port}:90")
+            for port, network in enumerate(("bridge", "shop", "weave"), 8090)
+        }
+        for port, server in servers.items():
+            await reaches(lan, server, host.address, port)
+        established = "-A FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"
+        await host.run("iptables", *established.split())
+        await host.run("iptables", "-P", "FORWARD", "DROP")
+        for port in (8091, 8092):  # Outbound access returns once the node has opened the chain.
+            await reaches(servers[port], lan, lan.address)
+        for port, server in servers.items():
+            assert not exchange(lan, server, (host.address, port)), port

@@ -181,6 +181,11 @@ def test_a_long_ban_list(tmp_path) -> None:
     run()
 
 
+#: The conditions of the node's rules that leave Docker's published ports to a default.
+GUARDED = ["-m mark --mark 0x0 ", "-m conntrack ! --ctstate DNAT "]
+DOCKER_28 = "-N DOCKER-FORWARD; -A FORWARD -j DOCKER-FORWARD"
+
+
 @pytest.mark.slow
 @pytest.mark.netns
 @pytest.mark.parametrize("tool", ["iptables-nft", "iptables-legacy"])
@@ -199,11 +204,35 @@ async def _open_dockers_user_chain(tool: str) -> None:
     sh(";".join(f"{tool} {each}" for each in rules))
     assert await translates_ports()
     firewall = Firewall(HostRules())
-    guarded = ["-m mark --mark 0x0 ", "-m conntrack ! --ctstate DNAT "]
-    for has_docker, expected in ((False, [""]), (True, guarded)):
+    for has_docker, expected in ((False, [""]), (True, GUARDED)):
         await firewall.apply(HostRules(has_docker=has_docker))
         assert not firewall.problem
         assert re.findall("-o weave (.*)-m comment", sh(f"{tool} -S")) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.netns
+@pytest.mark.parametrize(
+    ("rules", "table", "expected"),
+    [
+        ("-P FORWARD DROP", "filter", GUARDED),  # as with Docker's nftables back end
+        ("-N DOCKER; -A FORWARD -o docker0 -j DOCKER; -P FORWARD DROP", "filter", [""]),
+        (f"{DOCKER_28}; -N late; -A FORWARD -j late; -A late -j DROP", "filter", [""]),
+        (f"-N first; -A FORWARD -j first; -A first -j DROP; {DOCKER_28}", "filter", GUARDED),
+        (f"{DOCKER_28}; -t mangle -P FORWARD DROP", "mangle", GUARDED[1:]),
+    ],
+)
+def test_a_default_that_closes_dockers_ports_closes_ours(
+    rules: str, table: str, expected: list[str]
+) -> None:
+    async def check() -> None:
+        sh(";".join(f"iptables-nft {each}" for each in rules.split(";")))
+        firewall = Firewall(HostRules(has_docker=True))
+        await firewall.reconcile()
+        assert not firewall.problem
+        assert re.findall("-o weave (.*)-m comment", sh(f"iptables-nft -t {table} -S")) == expected
+
+    in_netns(check)()
 
 
 @in_netns

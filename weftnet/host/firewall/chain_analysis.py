@@ -35,7 +35,7 @@ from weftnet.host.firewall.chain_rules import (
     Rule,
     Table,
 )
-from weftnet.host.firewall.ruleset import POLICY_TABLE, table_name
+from weftnet.host.firewall.ruleset import GUARD_PRIORITY, POLICY_TABLE, table_name
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import TOOLS
 from weftnet.options.common import DEFAULT_BRIDGE
@@ -68,6 +68,8 @@ class Chain(msgspec.Struct, frozen=True, order=True):
     is_legacy: bool = False
     #: The interfaces of a chain at the hook ingress.
     devices: tuple[str, ...] = ()
+    #: True if the chain runs before the node has marked the connections to Docker's ports.
+    is_early: bool = False
 
     @property
     def ip_families(self) -> list[Family]:
@@ -118,6 +120,7 @@ def third_party_chains(
             chain["name"],
             chain["hook"],
             devices=tuple(chain.get("dev", "").split()),
+            is_early=int(chain.get("prio", 0)) <= GUARD_PRIORITY,
         )
         for each in listing
         if (chain := each.get("chain")) is not None

@@ -27,6 +27,7 @@ from weftnet.host.firewall.chain_analysis import BRIDGE, Chain
 from weftnet.host.firewall.chain_openings import Edit
 from weftnet.host.firewall.chain_rules import (
     UNMARKED,
+    UNTRANSLATED,
     Rule,
     Table,
     listed_table,
@@ -136,7 +137,8 @@ class _IptablesNft(_Iptables):
 
     async def change(self, edits: Sequence[Edit]) -> None:
         """Apply ``edits`` in one transaction. Do nothing if a chain changed since it was read."""
-        if any(UNMARKED in rule.conditions for each in edits for rule in each.new):
+        conditions = {one for each in edits for rule in each.new for one in rule.conditions}
+        if conditions & {UNMARKED, UNTRANSLATED}:
             await super().change(edits)  # iptables cannot read nft's form of these rules
             return
         chain, commands = self._chain, list[nft.Command]()

@@ -26,6 +26,7 @@ from weftnet.host.firewall.chain_rules import (
     STATE,
     TRANSPORT,
     UNMARKED,
+    UNTRANSLATED,
     Condition,
     Rule,
 )
@@ -113,8 +114,8 @@ class Flow:
         return (SOURCE if condition.key in _AT_SOURCE else DESTINATION) in self.ends
 
     def _match(self, condition: Condition, rule: Rule) -> Match:
-        if condition == UNMARKED and rule.verdict in (ACCEPT, RETURN):
-            # UNMARKED excludes only Docker's published ports, which are not among the flows.
+        if condition in (UNMARKED, UNTRANSLATED) and rule.verdict in (ACCEPT, RETURN):
+            # These conditions exclude only published ports, which are not among the flows.
             return Match.ALL
         if condition.key in (SOURCE, DESTINATION):
             return self._match_addresses(condition)

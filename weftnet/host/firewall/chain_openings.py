@@ -12,8 +12,9 @@ the shared chain has no denies, the openings therefore go before the jump instea
 If it has denies, the openings match only traffic between containers, and are left out if that
 traffic could also come from the other callers.
 
-A default may also block the ports that Docker publishes for its own bridges. The openings then
-exclude the published ports of containers on the overlay, so that the default blocks those too.
+A default also blocks the ports that Docker publishes for its own bridges, unless Docker's accept
+rules come before it. The openings then exclude the published ports of containers on the overlay, so
+that the default blocks those too.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ from weftnet.host.firewall.chain_rules import (
     Table,
     condition,
 )
-from weftnet.host.firewall.docker_rules import USER_CHAIN
+from weftnet.host.firewall.docker_rules import ACCEPTING_CHAINS, USER_CHAIN
 
 _MARK: Final = "weft "
 #: Verdicts that never keep a packet from being accepted.
@@ -230,24 +231,33 @@ class _Planner:
             if chain.family == BRIDGE or self._matches_bridged(others):
                 return
             wanted = {"within": (*wanted["in"], *wanted["out"])}
-        elif self._guards_dockers_ports(calls):
+        elif self._guards_dockers_ports(calls, rules[:at]):
             # If nft has to edit this iptables table, omit the DNAT match. In nft's form, that match
             # would make the table unreadable for Docker.
             if not (chain.is_iptables and self._table.listed_by_nft):
                 wanted["untranslated"] = (*wanted["out"], UNTRANSLATED)
             wanted["out"] += (UNMARKED,)
+            if chain.is_early and "untranslated" in wanted:  # no connection has the mark yet
+                del wanted["out"]
         new = tuple(Rule(each, verdict, comment=self._comment(key)) for key, each in wanted.items())
         self.plan.openings.append(Edit(name, self._before_logs(rules, at), new))
         if late := [each for each in rules[at + 1 :] if each.refuses and each.conditions]:
             reached = {each.conditions for each in rules[:at] if each.refuses}
             self.plan.unreached += (each for each in late if each.conditions not in reached)
 
-    def _guards_dockers_ports(self, calls: Iterable[Rule]) -> bool:
-        """Return whether the default also blocks the published ports of Docker's own bridges."""
+    def _guards_dockers_ports(self, calls: Iterable[Rule], before: list[Rule]) -> bool:
+        """Return whether the default also blocks the published ports of Docker's own bridges.
+
+        ``calls`` lead to the default's chain, in which the rules ``before`` precede the default.
+        """
         chain = self._chain
         if not self._overlay.has_docker or chain.family == BRIDGE or chain.is_firewalld:
             return False
-        return not chain.is_iptables or any(call.target == USER_CHAIN for call in calls)
+        passed = list(before)
+        for call in calls:
+            callers = self._table.chains[call.chain]
+            passed += callers[: callers.index(call)]
+        return not any(each.target in ACCEPTING_CHAINS for each in passed)
 
     def _comment(self, name: str) -> str:
         text = mark(self._overlay.bridge)

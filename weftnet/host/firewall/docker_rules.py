@@ -16,6 +16,9 @@ from weftnet.linux.packet_filter.nft_chains import has_chain
 
 #: Docker's chain for the operator's own rules. All packets to published ports traverse it.
 USER_CHAIN: Final = "DOCKER-USER"
+#: The chains in which Docker's iptables back end accepts connections to published ports. Docker
+#: calls the first one directly before version 28, and through the second one since.
+ACCEPTING_CHAINS: Final = ("DOCKER", "DOCKER-FORWARD")
 #: Table and chain of Docker's DNAT rules, for its iptables back end and its nftables back end.
 _NAT_CHAINS: Final = (("nat", "DOCKER"), ("docker-bridges", "nat-PREROUTING"))
 

@@ -66,6 +66,8 @@ _ISOLATION_CHAINS: Final = (
     "CNI-ISOLATION-STAGE-2",
     "NETAVARK_ISOLATION_2",
     "NETAVARK-ISOLATION-2",
+    "NETAVARK_ISOLATION_3",
+    "NETAVARK-ISOLATION-3",
 )
 #: A name that nft takes literally in a set.
 _PLAIN_NAME: Final = re.compile(r"[\w.-]{1,15}", re.ASCII)
@@ -143,7 +145,7 @@ class Opened(msgspec.Struct):
     - ``refused``: the reasons why the overlay is still blocked, with remedies.
     - ``denies``: the rules that block a part of the overlay's traffic.
     - ``read``: table and name of every chain that the result depends on.
-    - ``isolated_bridges``: the bridges that container runtimes isolate from their other networks.
+    - ``isolated_bridges``: the bridges that container runtimes name in their isolation rules.
     - ``rule_count``: the number of rules that were read.
     - ``changed``: true if rules of the node were missing. Merely moving them does not count.
     """
@@ -201,7 +203,9 @@ async def _open_table(chains: list[Chain], overlay: Overlay, found: Opened) -> N
     else:
         editor = await converge(chains, needed)
     found.chains += map(str, dropping)
-    found.isolated_bridges.update(_isolated_bridges(editor.table))
+    # A runtime's network may be on the bridge by which the host reaches its LAN.
+    found.isolated_bridges |= {*_isolated_bridges(editor.table)} - {*overlay.uplinks}
+    found.read |= {(chains[0].table, name) for name in _ISOLATION_CHAINS}
     found.rule_count += sum(map(len, editor.table.chains.values()))
     for each in await _examine(chains, editor, overlay):
         if each.scope is Scope.TOTAL:
@@ -317,7 +321,7 @@ def legacy_chains(
     for family, hooks in layout.items():
         for table in sorted(legacy_tables(family) & hooks.keys()):
             for hook in hooks[table]:
-                yield Chain(family, table, hook.upper(), hook, is_legacy=True)
+                yield Chain(family, table, hook.upper(), hook, True, is_early=table != "filter")
 
 
 async def has_tool(chain: Chain) -> bool:

@@ -77,6 +77,7 @@ def _decode(message: bytes) -> dict[str, str]:
         chain |= {
             "type": text_of(found[uapi.NFTA_CHAIN_TYPE]),
             "hook": names.get(number, "ingress"),
+            "prio": str(int.from_bytes(hook[uapi.NFTA_HOOK_PRIORITY], signed=True)),
         }
         if uapi.NFTA_HOOK_DEVS in hook:
             chain["dev"] = " ".join(
