@@ -191,7 +191,14 @@ async def test_the_exposed_host_is_the_gateway_of_last_resort(docker: Docker) ->
         await docker("restart", "alone")
     await until(lambda: inside(docker, "alone", "ip route | grep default"))
     await says(docker, "hide")
-    await until(lambda: inside(docker, "alone", "ip route | grep -q default || echo none"))
+    assert f"default via {gateway} " in await inside(docker, "alone", "ip route")
+    assert " 0% packet loss" in await inside(docker, "alone", f"ping -c1 -W10 {gateway}")
+    await docker("rm", "-f", "alone")
+
+    async def is_hidden() -> bool:
+        return not await says(docker, "hide")
+
+    await until(is_hidden)
 
 
 async def test_a_failure_is_a_warning_until_it_passes(docker: Docker) -> None:
