@@ -40,14 +40,17 @@ async def watched(enforcer: Enforcer) -> AsyncIterator[None]:
 
 @in_netns
 async def test_external_changes_are_repaired() -> None:
-    enforcer = Enforcer()
+    lapses: list[str] = []
+    enforcer = Enforcer(on_lapse=lambda: lapses.append(ruleset()))
     await enforcer.apply(lambda: tables(CLOSED))
     before = ruleset()
     async with watched(enforcer):
         for number, damage in enumerate(DAMAGE, 1):
+            lapses.clear()
             sh(damage)
             await until(lambda wanted=number: enforcer.repairs == wanted, damage)  # type: ignore[misc]
             await until(lambda: ruleset() == before, damage)
+            assert lapses[0] != before, "a lapse is reported before its repair"
         assert not enforcer.problem
 
 
@@ -88,12 +91,22 @@ async def test_other_programs_commit_during_an_own_transaction() -> None:
 async def test_rules_stay_and_the_next_process_takes_them_over() -> None:
     await Enforcer().apply(lambda: tables(CLOSED))
     before = ruleset()
-    successor = Enforcer()
+    successor = Enforcer(on_lapse=lambda: pytest.fail("the rules have not lapsed"))
     async with watched(successor):
         await anyio.sleep(0.1)
         assert ruleset() == before
         await successor.apply(lambda: tables(CLOSED))
         assert ruleset() == before
+
+
+@in_netns
+async def test_the_next_process_notices_missing_rules() -> None:
+    lapses: list[str] = []
+    removals = ["true", *(each for each in DAMAGE if "insert" not in each and "map" not in each)]
+    for damage in removals:
+        sh(damage)
+        await Enforcer(on_lapse=partial(lapses.append, damage)).apply(lambda: tables(CLOSED))
+    assert lapses == removals
 
 
 @pytest.mark.slow

@@ -255,7 +255,7 @@ def test_after_a_start_a_pods_address_is_awaited_but_not_for_ever(is_early: bool
         listener = pods.listen()
         denied, allowed = (pods.connect(each, B, listener) for each in (A, C))
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(Revoker(enforced, pods.open_netns).run, 600 if is_early else 0.5)
+            tasks.start_soon(Revoker(enforced, pods.open_netns, 600 if is_early else 0.5).run)
             await ended(denied[1])
             if is_early:
                 await ended(pods.connect(A, B, listener)[1])  # so the first sweep is complete
@@ -318,6 +318,59 @@ def test_udp_ends_in_both_directions_until_it_is_allowed_again() -> None:
         assert pods.sweep("") == Changes(restored=1)
         assert works(client, server)
         assert pods.sweep(ONLY_C_TO_B) == Changes(revoked=1), "its timeout is fixed already"
+
+
+@pytest.mark.parametrize("family", Family)
+@pytest.mark.parametrize("first_sender", ["client", "server", "nobody"])
+@in_new_netns
+def test_connections_that_conntrack_has_missed(family: Family, first_sender: str) -> None:
+    """The server may open no connection, so a reversed entry would end the allowed ones."""
+    no_egress = policy("{podSelector: {matchLabels: {pod: b}}, policyTypes: [Egress]}")
+    text = "".join(
+        each.replace("name: p,", f"name: p{at},")
+        for at, each in enumerate((ONLY_C_TO_B, only_c_to_b("UDP"), no_egress))
+    )
+    target = B if family is Family.IPV4 else mapped(B)
+
+    def datagrams(client: str) -> tuple[socket.socket, socket.socket]:
+        near, far = (pods.open_socket(at, family.af, socket.SOCK_DGRAM) for at in (client, B))
+        far.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        far.bind(("", 80))
+        near.connect((target, 80))
+        far.connect(near.getsockname())
+        return near, far
+
+    with three_pods() as pods:
+        sh("nft flush ruleset")
+        listener = pods.listen(socket.AF_INET6)
+        allowed, denied = ([pods.connect(at, target, listener), datagrams(at)] for at in (C, A))
+        assert all(works(*each) for each in denied)
+        transact(replace_table(HostRules(has_prefix=True, revoked_flows=True), family))
+        for ends in (*allowed, *denied) if first_sender != "nobody" else ():
+            assert works(*ends[:: 1 if first_sender == "client" else -1])
+        anyio.run(Revoker(Enforced(text, (B,)), pods.open_netns).sweep_after_lapse)
+        for client, server in allowed:
+            assert works(server, client)
+            assert works(client, server)
+        for client, server in denied:
+            for sender in (server, client):
+                with pytest.raises(ConnectionError):
+                    works(sender, sender)
+
+
+@in_new_netns
+def test_without_the_sockets_the_ports_tell_the_server() -> None:
+    with three_pods() as pods:
+        sh("nft flush ruleset")
+        listener = pods.listen()
+        allowed, denied = (pods.connect(each, B, listener)[::-1] for each in (C, A))
+        transact(replace_table(HostRules(revoked_flows=True)))
+        assert works(*allowed)
+        assert works(*denied)
+        anyio.run(Revoker(Enforced(ONLY_C_TO_B, (B,)), lambda _: None).sweep_after_lapse)
+        assert works(*allowed)
+        with pytest.raises(ConnectionResetError):
+            works(denied[0], denied[0])
 
 
 @pytest.mark.parametrize("protocol", ["SCTP", "ICMP"])

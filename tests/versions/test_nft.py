@@ -38,6 +38,8 @@ SUITES = (
 )
 #: These tests load this machine's libnftables, which the sets of the newest nft may crash.
 WITH_LIBRARY = "a_refusal_does_not_keep_other_chains_closed or configured_by_firewall_cmd"
+#: This test saves a table with the flag "owner", which the stand-in for 1.0.2 cannot list.
+WITH_OWNER = "saved_rules_load_while_the_guard_exists"
 FIREWALL = """
 table inet admin {
     set plain { type ipv4_addr; elements = { 198.51.100.1 }; }
@@ -95,6 +97,8 @@ def test_packet_filter_and_policy(end, use, request):
     argv = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", *SUITES]
     if end == "newest":
         argv += ["-k", f"not ({WITH_LIBRARY})"]
+    elif end == "oldest" and "WEFT_OLDEST_NFT" not in os.environ:
+        argv += ["-k", f"not {WITH_OWNER}"]
     subprocess.run(argv, cwd=ROOT, check=True)
 
 

@@ -140,7 +140,7 @@ class HostSettings(msgspec.Struct, frozen=True):
             docker_bridge=options.docker_bridge,
             docker_driver=not (options.no_docker_plugin or options.kubernetes),
             port_security=options.port_security,
-            revoked_flows=options.policy_end_connections and not options.expect_npc,
+            revoked_flows=options.kubernetes and not options.expect_npc,
             backend=Backend.of(os.environ),
             packet_filter=not options.no_packet_filter,
             is_routable=options.kubernetes,
@@ -240,6 +240,7 @@ class HostService:
         self.lans_changed = Signal[[]]()
         #: Emitted when the result of :meth:`can_isolate` may have changed.
         self.filter_changed = self._reconciler.missing_changed
+        self.flush_guard = self._reconciler.guard
         #: Number of settings of the bridge that had to be corrected.
         self.bridge_changes = 0
 

@@ -91,6 +91,7 @@ class PolicyPart:
             lambda listener: PodChannel(mesh.node, lambda: self._ranges.peers.old, listener),
             self._own_host,
         )
+        host.flush_guard.restorers.append(self.service.wait_installed)
         own = self.service.denials
         self.cluster_denials = ClusterWatch(mesh.node, kube.node_cache, own.recent)
         self.queries = LiveQueries(
@@ -127,8 +128,7 @@ class PolicyPart:
             tasks.start_soon(
                 keep_running, "fetch the denials of other nodes", self.cluster_denials.run
             )
-            if self._ends_connections:
-                tasks.start_soon(self._end_connections)
+            tasks.start_soon(self._end_connections)
             task_status.started()
 
     async def view(self) -> PolicyView:
@@ -189,8 +189,17 @@ class PolicyPart:
         await self._nodes_listed.wait()
         await self.service.next_round()
         revoker = Revoker(self.service.rounds, self._open_netns)
-        self.service.applied.connect(revoker.notify)
-        await revoker.run()
+
+        async def end_lapsed() -> None:
+            await self.service.wait_installed()
+            if self.service.rounds.tables.pods:
+                await revoker.sweep_after_lapse()
+
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self.service.lapses.run, end_lapsed)
+            if self._ends_connections:
+                self.service.applied.connect(revoker.notify)
+                tasks.start_soon(revoker.run)
 
     def _open_netns(self, address: str) -> Netns | None:
         """Open the network namespace of the container with an address. Blocks."""

@@ -1,7 +1,7 @@
-"""This module aborts a TCP connection of another program, as ``ss --kill`` does.
+"""This module lists and aborts the TCP connections of other programs, as ``ss --kill`` does.
 
-The program gets ECONNABORTED, and its peer gets a reset. The kernel must have been built
-with CONFIG_INET_DIAG_DESTROY.
+After an abort, the program gets ECONNABORTED, and its peer gets a reset. The kernel must have been
+built with CONFIG_INET_DIAG_DESTROY.
 
 Ref: Linux include/uapi/linux/inet_diag.h; net/ipv4/inet_diag.c.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import socket
 import struct
+from collections.abc import Iterator
 from typing import Final
 
 from weftnet.base.ip import Family
@@ -22,6 +23,24 @@ _REQUEST: Final = struct.Struct("!BB2xi")
 _ID: Final = struct.Struct("!HH16s16s4xq")
 _FOUND: Final = struct.Struct(f"=BB2x{_ID.size}s")
 _ANY: Final = -1
+_MAPPED: Final = bytes(10) + b"\xff\xff"
+
+
+def list_sockets(
+    kernel: NetlinkSocket, protocol: int
+) -> Iterator[tuple[int, tuple[bytes, int, bytes, int]]]:
+    """Yield the state and the ends of each TCP or UDP socket, as :func:`abort` takes them.
+
+    Raises:
+        OSError: the kernel refused.
+    """
+    for family in Family:
+        request = _REQUEST.pack(family.af, protocol, _ANY) + bytes(_ID.size)
+        for response in kernel.stream(uapi.SOCK_DIAG_BY_FAMILY, request):
+            _, state, found = _FOUND.unpack_from(response, HEADER.size)
+            own_port, peer_port, *addresses, _ = _ID.unpack(found)
+            own, peer = (each[: family.bits // 8].removeprefix(_MAPPED) for each in addresses)
+            yield state, (own, own_port, peer, peer_port)
 
 
 def abort(kernel: NetlinkSocket, own: bytes, own_port: int, peer: bytes, peer_port: int) -> None:

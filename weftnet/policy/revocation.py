@@ -1,10 +1,11 @@
-"""Ends established connections that the policies no longer allow (``POLICY_END_CONNECTIONS``).
+"""Ends established connections that the policies deny.
 
-The nftables rules check only the first packet of a connection. After each change, a worker thread
-therefore runs a *sweep*: it checks the host's conntrack entries with the policy evaluator, and
-marks the entries that are now denied (:mod:`weftnet.linux.packet_filter.revoked_flows`). No state
-is kept between sweeps, so the first sweep after a start also covers the changes that were made
-while this process was down.
+The nftables rules check only the first packet of a connection. So a worker thread runs a *sweep*:
+it checks the host's conntrack entries with the policy evaluator, and marks the entries that are
+denied (:mod:`weftnet.linux.packet_filter.revoked_flows`). A sweep follows each lapse of the rules
+(:mod:`weftnet.policy.lapses`), and with ``POLICY_END_CONNECTIONS`` also each change. No state is
+kept between sweeps, so the first sweep after a start also covers the changes that were made while
+this process was down.
 
 Like the nftables rules, a sweep checks only those ends of a connection that are pods of this host,
 because another node may see the connection with different addresses. If the information for a
@@ -36,7 +37,9 @@ from weftnet.linux import tcp_abort, uapi
 from weftnet.linux.addresses import host_addresses
 from weftnet.linux.netlink import NetlinkSocket
 from weftnet.linux.netns import Netns
-from weftnet.linux.packet_filter.revoked_flows import Changes, Endpoints, mark_flows
+from weftnet.linux.packet_filter.conntrack import Endpoints
+from weftnet.linux.packet_filter.missed_flows import track_connections, turn_reversed
+from weftnet.linux.packet_filter.revoked_flows import Changes, mark_flows
 from weftnet.policy.kernel.selection import LocalPod
 from weftnet.policy.knowledge.claims import BRIEF_S
 from weftnet.policy.rules.addresses import preferred
@@ -192,20 +195,32 @@ def _select(rules: Rules, pod: Pod, direction: Direction) -> _Selection:
 
 
 class Revoker:
-    """Runs a sweep of the conntrack table after each change of policies or pods.
+    """Runs sweeps of the conntrack table.
 
     ``open_netns`` takes the address of a local pod, and returns the pod's network namespace or
     None. It is called in a worker thread.
+
+    After a crash, this node lacks the pod addresses that other nodes announced just before it. For
+    the first ``catch_up_s``, while any known pod has no address, sweeps therefore leave the flows
+    of unknown addresses alone. The time is limited because a pod that cannot start never gets an
+    address.
     """
 
-    def __init__(self, enforced: Enforced, open_netns: Callable[[str], Netns | None]) -> None:
+    def __init__(
+        self,
+        enforced: Enforced,
+        open_netns: Callable[[str], Netns | None],
+        catch_up_s: float = BRIEF_S,
+    ) -> None:
         self._enforced = enforced
         self._open_netns = open_netns
         #: The addresses that the next sweep has to check, None for all.
         self._changed: set[str] | None = None
         self._sweeps = Reconciler("end denied connections", self._sweep_changed)
-        self._catches_up_until = 0.0
+        self._catches_up_until = time.monotonic() + catch_up_s
         self._awaits_addresses = False
+        #: The sockets for which the last lapse has left no conntrack entry.
+        self._untracked: set[Endpoints] = set()
 
     def notify(self, changed: Collection[str] | None) -> None:
         """Request a sweep for the addresses whose pods have changed; None stands for all."""
@@ -217,21 +232,40 @@ class Revoker:
             return
         self._sweeps.request()
 
-    async def run(self, catch_up_s: float = BRIEF_S) -> None:
-        """Sweep at once, and after each change, until cancelled.
-
-        After a crash, this node lacks the pod addresses that other nodes announced just before it.
-        For the first ``catch_up_s``, while any known pod has no address, sweeps therefore leave the
-        flows of unknown addresses alone. The time is limited because a pod that cannot start never
-        gets an address.
-        """
-        self._catches_up_until = anyio.current_time() + catch_up_s
+    async def run(self) -> None:
+        """Sweep at once, and after each change, until cancelled."""
         self.notify(None)
         await self._sweeps.run()
 
+    async def sweep_after_lapse(self) -> None:
+        """End the denied connections that have begun while the rules were missing.
+
+        Raises:
+            NetlinkError, OSError: the kernel refused.
+        """
+        await run_in_thread(self._track)
+        is_complete = False
+        while not is_complete:
+            is_complete = not (self._enforced.is_partial or self._lacks_addresses())
+            self._changed = None
+            await self._sweep_changed()
+        self._untracked = set()
+
+    def _track(self) -> None:
+        """Make conntrack know the pods' connections, and which end has opened each. Blocks."""
+        pods = list(self._enforced.local)
+        turn_reversed([pack(address) for pod in pods for address in pod.addresses])
+        for pod in pods:
+            with ExitStack() as held:
+                own = list(map(pack, pod.addresses))
+                if own and (kernel := self._open_diag_socket(held, own[0])) is not None:
+                    self._untracked = self._untracked | track_connections(kernel, own)
+
+    def _lacks_addresses(self) -> bool:
+        return time.monotonic() < self._catches_up_until and self._enforced.lacks_addresses()
+
     async def _sweep_changed(self) -> None:
-        is_early = anyio.current_time() < self._catches_up_until
-        self._awaits_addresses = is_early and self._enforced.lacks_addresses()
+        self._awaits_addresses = self._lacks_addresses()
         changed, self._changed = self._changed, set()
         if self._awaits_addresses:
             self.notify(None)
@@ -268,7 +302,11 @@ class Revoker:
             diag_socket = cache(partial(self._open_diag_socket, held))
 
             def abort(ends: Endpoints) -> None:
-                # if the abort fails, each end gets a reset when it sends its next packet
+                # A sidecar may redirect such a socket inside its pod, so that the policies never
+                # see its addresses. If they do, or if the abort fails, each end gets a reset when
+                # it sends its next packet.
+                if ends in self._untracked:
+                    return
                 if ends[0] in judge.local and (kernel := diag_socket(ends[0])) is not None:
                     with suppress(OSError):
                         tcp_abort.abort(kernel, *ends)

@@ -62,6 +62,7 @@ from weftnet.policy.knowledge.pod_lookup import PodLookup
 from weftnet.policy.knowledge.saver import Saver
 from weftnet.policy.knowledge.snapshot import ClusterSnapshot
 from weftnet.policy.knowledge.verification import LAG_S
+from weftnet.policy.lapses import Lapses
 from weftnet.policy.own_pods import OwnPods
 from weftnet.policy.queries.live import Knowledge
 from weftnet.policy.rounds import HostState, Rounds
@@ -210,7 +211,9 @@ class PolicyService:
         self.domains = DomainService(
             settings.api, journal, settings.resolvers, enforcement, settings.domain_minimum_s
         )
-        self._enforcer = Enforcer(self.domains.divert)
+        self.lapses = Lapses(Path(f"{settings.socket}.policy-lapse"))
+        self._enforcer = Enforcer(self.domains.divert, self.lapses.note)
+        self.wait_installed = self._enforcer.wait_installed
         self.rounds = Rounds(settings.modes, self.domains.sets)
         self._refusals = Refusals(self._enforcer, lambda: self.rounds.compiler)
         self.own = OwnPods(self._cache, self.rounds, self._channel, settings.lookup.is_in_range)

@@ -12,6 +12,7 @@ import pytest
 
 from tests.host.firewall.kernels import lacking
 from tests.netns.addresses import seeds
+from tests.netns.stopping import killed, stopped
 from tests.netns.support import Pinging, has_interface, netns
 from tests.waiting import until
 from weftnet.base.ip import Family, pack
@@ -146,7 +147,15 @@ async def test_isolation_with_only_ipv6_after_a_flush_and_for_cached_flows() -> 
             within = [datagram_flow(held, db, each) for each in (near, app)]
             across = [datagram_flow(held, stranger, each) for each in (db, app)]
             assert not any(map(receiving, across))
-            await first.run("nft", "flush ruleset")
+            with stopped(first, "control"):  # so that the gap lasts
+                assert [*map(receiving, within)] == [2, 2]
+                await first.run("nft", "flush ruleset")
+                assert [*map(receiving, within)] == [2, 2]
+                assert not any(map(receiving, across))
+            with killed(first, "control"):
+                await until(lambda: not first.pids("control"))
+                await first.run("nft", "flush ruleset")
+                await until(lambda: receiving(across[0]) == 2)
             await until(lambda: not any(map(receiving, across)))
 
             async def are_cached() -> bool:

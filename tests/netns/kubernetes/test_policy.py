@@ -6,21 +6,24 @@ import json
 import os
 import re
 import signal
+import socket
 import sys
 import threading
+from contextlib import ExitStack
 from functools import partial
+from itertools import product
 from pathlib import Path
 
-import anyio
 import pytest
 
 from tests.cached_stream import CLIENT, SERVER, cached_packets
 from tests.cluster.server import CLUSTER_POLICIES, NAMESPACES, PODS, SERVICES
 from tests.cni.calls.runtime import Pod
 from tests.netns import firewalld
+from tests.netns.flows import Flow
 from tests.netns.kube import Cluster
 from tests.netns.kubernetes.workloads import Shop, open_shop, reaches
-from tests.netns.stopping import stopped
+from tests.netns.stopping import killed, stopped
 from tests.netns.support import http_get, netns
 from tests.releases import WITHOUT_RENEWAL, built
 from tests.waiting import until
@@ -36,6 +39,7 @@ from weftnet.policy.queries.matrix import Cell, find_matrix
 pytestmark = netns()
 
 GROUP = "239.1.1.1"
+STATEFUL_FIREWALL = "table inet own { chain c { ct state invalid drop; }; }"
 #: Prints whether a datagram is answered. All pods with one address use the same flow.
 ASK = """
 import socket, sys
@@ -173,6 +177,60 @@ async def test_policy_holds_from_the_first_packet_and_through_outages(tmp_path: 
         await _check(*opened)
 
 
+@pytest.mark.parametrize(
+    "environ",
+    [{}, pytest.param({"POLICY_END_CONNECTIONS": "1"}, marks=pytest.mark.daily)],
+    ids=["default", "ending"],
+)
+async def test_a_flush_of_the_ruleset_opens_nothing(
+    tmp_path: Path, environ: dict[str, str]
+) -> None:
+    async with open_shop(tmp_path, IPALLOC_RANGE6="fd00:32::/56", **environ) as opened:
+        _, shop, first, second = opened
+        database = shop.start(second, "db-0", "db")
+        client = shop.start(first, "web-0", "web")
+        strangers = [shop.start(host, f"other-{host.name}", "other") for host in (first, second)]
+        for name in shop.addresses:
+            shop.report(name)
+        addresses = shop.addresses["db-0"], shop.addresses6["db-0"]
+        for address in addresses:
+            await until(partial(reaches, client, address), "the client is announced")
+
+        with ExitStack() as held:
+
+            def flows(pods: list[Pod], *kinds: int) -> list[Flow]:
+                ends = product(pods, addresses, kinds)
+                return [Flow(held, pod.netns, database.netns, *rest) for pod, *rest in ends]
+
+            # control hangs, so the gap lasts as long as the test wants
+            allowed = flows([client], socket.SOCK_STREAM, socket.SOCK_DGRAM)
+            one_way, denied = (flows(each, socket.SOCK_DGRAM) for each in ([client], strangers))
+            with stopped(second, "control"):
+                assert not any(each.arrives() for each in denied)
+                assert all(each.works(5) for each in allowed)
+                assert all(each.arrives(5) for each in one_way)
+                await second.run("nft", "flush ruleset")
+                assert all(each.works(5) for each in allowed)
+                assert all(each.arrives(5) for each in one_way)
+                assert not any(each.arrives() for each in denied)
+            await until(lambda: reaches(client, addresses[0]), "the rules are restored")
+            assert not any(each.arrives() for each in denied)
+
+            # nothing protects the pods while control is down
+            with killed(second, "control"):
+                await until(partial(_lacks_guard, second), "the guard has ended")
+                await second.run("nft", f"flush ruleset; {STATEFUL_FIREWALL}")
+                allowed += flows([client], socket.SOCK_STREAM, socket.SOCK_DGRAM)
+                denied += flows(strangers, socket.SOCK_STREAM)
+                assert all(each.works(5) for each in (*allowed, *denied))
+            await until(lambda: not any(one.returns() or one.arrives() for one in denied), "ended")
+            assert all(each.works(5) for each in allowed)
+
+
+async def _lacks_guard(host: Host) -> bool:
+    return "flush-guard" not in (await host.run("nft", "list tables")).stdout
+
+
 async def _check_watch(
     cluster: Cluster, stranger: Pod, address: str, first: Host, second: Host
 ) -> None:
@@ -242,12 +300,6 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
     await until(is_counted, "both are counted")  # the node reads counters every few seconds
 
     await _check_watch(cluster, strangers[0], address, first, second)
-
-    # somebody else empties the packet filter
-    await second.run("nft", "flush", "ruleset")
-    await anyio.sleep(0.5)
-    assert not reaches(strangers[0], address)
-    assert reaches(client, address)
 
     # labels change, and nothing else
     objects = cluster.api.collections[PODS]

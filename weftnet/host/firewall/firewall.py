@@ -34,6 +34,7 @@ from weftnet.host.firewall import (
     bridge_table,
     direct_access,
     firewalld,
+    flush_rules,
     missing_parts,
     network_sets,
     reverse_path,
@@ -269,6 +270,8 @@ class Firewall:
                     ruleset.POLICY_TABLE,
                     ruleset.DIVERSION_TABLE,
                     ruleset.dns_table_name(self.rules.bridge),
+                    flush_rules.canary_name(self.rules.bridge),
+                    flush_rules.guard_name(self.rules.bridge),
                 )
             )
             or (change.table, change.chain) in self._read
@@ -520,6 +523,7 @@ async def remove_rules(bridge: str, *, keep_zone: bool = False) -> list[str]:
         table = ruleset.table_name(bridge)
         tables = [(family, table) for family in TABLE_FAMILIES]
         tables += [(family, ruleset.dns_table_name(bridge)) for family in ("ip", "ip6")]
+        tables += [(family, flush_rules.canary_name(bridge)) for family in flush_rules.HOOKS]
         if bridge == DEFAULT_BRIDGE:
             tables += [(family, ruleset.POLICY_TABLE) for family in FAMILIES]
             tables += [(family, ruleset.DIVERSION_TABLE) for family in ("ip", "ip6")]

@@ -24,6 +24,7 @@ from weftnet.base.reconciler import keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.host.firewall.firewall import RECONCILE_S, Firewall
+from weftnet.host.firewall.flush_guard import FlushGuard
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.host.firewall.third_party import Backend, legacy_chains
 from weftnet.linux.packet_filter.nft_elements import ElementWriter
@@ -54,6 +55,7 @@ class FirewallKeeper:
         self._interval_s = RECONCILE_S
         #: A netlink socket for set elements. It is open while nftables is being watched.
         self._writer: ElementWriter | None = None
+        self.guard = FlushGuard()
 
     async def apply(self, rules: HostRules) -> None:
         """Apply the rules of a bridge, and keep them applied from then on.
@@ -65,6 +67,7 @@ class FirewallKeeper:
         if bridge not in self.firewalls:
             self.firewalls[bridge] = Firewall(rules, self._backend)
             self.firewalls[bridge].missing_changed.connect(self.missing_changed.emit)
+            self.guard.restorers.insert(0, self.firewalls[bridge].reconcile)
             self._added.notify_all()
         firewall = self.firewalls[bridge]
         firewall.writer = self._writer
@@ -72,6 +75,8 @@ class FirewallKeeper:
         needs_check = (rules.joined, rules.exposed) != (before.joined, before.exposed)
         try:
             await firewall.apply(rules)
+            is_protective = rules.port_security or rules.revoked_flows or bool(rules.isolation)
+            self.guard.want(bridge, is_wanted=is_protective)
         finally:
             if needs_check:  # third-party chains may need other accept rules
                 self._schedule(bridge, 0.0)
@@ -124,12 +129,15 @@ class FirewallKeeper:
             task_status.started()
             return
         with events, ElementWriter() as self._writer:
-            task_status.started()
-            await keep_running("watch nftables", partial(self._follow, events))
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(self.guard.run)
+                task_status.started()
+                await keep_running("watch nftables", partial(self._follow, events))
 
     async def _follow(self, events: NftEvents) -> None:
         while True:
             changes, lost = await events.wait()
+            self.guard.notify(changes, lost=lost)
             for bridge, firewall in list(self.firewalls.items()):
                 if await firewall.is_affected(changes) or lost:
                     is_own = any(each.table == firewall.rules.table for each in changes)

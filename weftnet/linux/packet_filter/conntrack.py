@@ -57,7 +57,11 @@ _SOURCES: Final = [
     )
     for each in (attribute(uapi.CTA_IP_V4_SRC, bytes(4)), attribute(uapi.CTA_IP_V6_SRC, bytes(16)))
 ]
+#: The start of Linux's default for net.ipv4.ip_local_port_range.
+_FIRST_EPHEMERAL: Final = 32768
 
+#: A socket: its own packed address and port, then those of its peer.
+Endpoints = tuple[bytes, int, bytes, int]
 _Attributes = dict[int, bytes]
 
 
@@ -118,31 +122,86 @@ def delete_address_flows(addresses: Iterable[str]) -> int:
     return _delete(packed, dumps_for(packed))
 
 
+def delete_reversed_flows(addresses: Iterable[bytes]) -> list[Endpoints]:
+    """Delete the entries of these packed addresses' flows that seem to begin at the server.
+
+    Return the client's end of each such TCP connection. This call blocks. Errors are logged and
+    not raised.
+    """
+    packed, clients = set(addresses), []
+
+    def is_wanted(entry: _Attributes) -> bool:
+        if not has_missed_start(entry):
+            return False
+        source, target = _part(entry[uapi.CTA_TUPLE_ORIG], uapi.CTA_TUPLE_IP).values()
+        transport = _part(entry[uapi.CTA_TUPLE_ORIG], uapi.CTA_TUPLE_PROTO)
+        port, target_port = (
+            int.from_bytes(transport[each])
+            for each in (uapi.CTA_PROTO_SRC_PORT, uapi.CTA_PROTO_DST_PORT)
+        )
+        if (is_reversed := seems_to_serve(port, target_port)) and uapi.CTA_PROTOINFO in entry:
+            clients.append((target, target_port, source, port))
+        return is_reversed
+
+    _delete(packed, dumps_for(packed), is_wanted)
+    return clients
+
+
+def has_missed_start(entry: _Attributes) -> bool:
+    """Return whether conntrack may have first seen a TCP or UDP flow in its middle."""
+    (protocol,) = _part(entry[uapi.CTA_TUPLE_ORIG], uapi.CTA_TUPLE_PROTO)[uapi.CTA_PROTO_NUM]
+    if int.from_bytes(entry[uapi.CTA_STATUS]) & uapi.IPS_NAT_MASK:
+        return False
+    if protocol != socket.IPPROTO_TCP:
+        return protocol == socket.IPPROTO_UDP
+    state = _part(entry[uapi.CTA_PROTOINFO], uapi.CTA_PROTOINFO_TCP)
+    flags = state[uapi.CTA_PROTOINFO_TCP_FLAGS_ORIGINAL][0]
+    is_liberal = flags & uapi.IP_CT_TCP_FLAG_BE_LIBERAL
+    return bool(is_liberal and not flags & uapi.IP_CT_TCP_FLAG_WINDOW_SCALE)
+
+
+def seems_to_serve(port: int, peer_port: int) -> bool:
+    """Return whether of two ports only the peer's is in the range from which clients get theirs."""
+    return port < _FIRST_EPHEMERAL <= peer_port
+
+
+def flow_tuple(direction: int, protocol: int, ends: Endpoints) -> bytes:
+    """Return the attribute CTA_TUPLE_ORIG or CTA_TUPLE_REPLY for the packets that an end sends."""
+    source, source_port, target, target_port = ends
+    of_source, of_target = ADDRESS_ATTRIBUTES[Family.of(source)]
+    return nested(
+        direction,
+        nested(uapi.CTA_TUPLE_IP, attribute(of_source, source), attribute(of_target, target)),
+        nested(
+            uapi.CTA_TUPLE_PROTO,
+            attribute(uapi.CTA_PROTO_NUM, bytes([protocol])),
+            attribute(uapi.CTA_PROTO_SRC_PORT, source_port.to_bytes(2)),
+            attribute(uapi.CTA_PROTO_DST_PORT, target_port.to_bytes(2)),
+        ),
+    )
+
+
+def find_entry(kernel: NetlinkSocket, protocol: int, ends: Endpoints) -> _Attributes | None:
+    """Return the entry that has these ends in either direction, or None. May raise OSError."""
+    body = _head(Family.of(ends[0]).af) + flow_tuple(uapi.CTA_TUPLE_ORIG, protocol, ends)
+    try:
+        return read_attributes(kernel.request(GET_ENTRY, body, length=1024)[_ATTRIBUTES_AT:])
+    except FileNotFoundError:
+        return None
+
+
 def translated_source(source: tuple[Address, int], target: tuple[Address, int]) -> Address | None:
     """Return the source address that a UDP flow has after NAT, or None if the flow has no entry.
 
     The kernel keeps an entry only after a packet has passed all hooks. This call blocks, and may
     raise OSError.
     """
-    of_source, of_target = ADDRESS_ATTRIBUTES[Family.of(source[0])]
-    addresses = (attribute(of_source, source[0].packed), attribute(of_target, target[0].packed))
-    ports = (
-        attribute(uapi.CTA_PROTO_SRC_PORT, source[1].to_bytes(2)),
-        attribute(uapi.CTA_PROTO_DST_PORT, target[1].to_bytes(2)),
-    )
-    udp = attribute(uapi.CTA_PROTO_NUM, bytes([socket.IPPROTO_UDP]))
-    flow = nested(
-        uapi.CTA_TUPLE_ORIG,
-        nested(uapi.CTA_TUPLE_IP, *addresses),
-        nested(uapi.CTA_TUPLE_PROTO, udp, *ports),
-    )
-    try:
-        with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
-            message = kernel.request(GET_ENTRY, _head(Family.of(source[0]).af) + flow, length=1024)
-    except FileNotFoundError:
-        return None
-    reply = read_attributes(message[_ATTRIBUTES_AT:])[uapi.CTA_TUPLE_REPLY]
-    return ip_address(_part(reply, uapi.CTA_TUPLE_IP)[of_target])
+    ends = source[0].packed, source[1], target[0].packed, target[1]
+    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
+        if (entry := find_entry(kernel, socket.IPPROTO_UDP, ends)) is None:
+            return None
+    _, translated = _part(entry[uapi.CTA_TUPLE_REPLY], uapi.CTA_TUPLE_IP).values()
+    return ip_address(translated)
 
 
 def flow_addresses() -> set[bytes]:

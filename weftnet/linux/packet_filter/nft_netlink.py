@@ -17,6 +17,7 @@ from typing import Final
 from weftnet.base.ip import Family
 from weftnet.linux import uapi
 from weftnet.linux.netlink import NetlinkSocket, attribute
+from weftnet.linux.packet_filter.nft_events import FAMILIES
 
 #: The ``NFT_MSG_*`` type, flags and attributes of a message. The attributes omit the table's name,
 #: which :func:`change_table` inserts into each message.
@@ -25,6 +26,7 @@ Message = tuple[int, int, bytes]
 #: Data types of set keys. The kernel only stores these numbers; ``nft`` needs them to print a set.
 #: Ref: include/datatype.h of the nftables program.
 TYPE_INTEGER, TYPE_IPADDR, TYPE_IP6ADDR, TYPE_ETHERTYPE, TYPE_INET_SERVICE = 4, 7, 8, 10, 13
+TYPE_IFNAME: Final = 41
 #: The data type of a concatenated key is one number that packs the types of all its fields. Each
 #: field's type takes this number of bits.
 TYPE_BITS: Final = 6
@@ -34,6 +36,14 @@ ADDRESS_KEY: Final = {Family.IPV4: (TYPE_IPADDR, 4), Family.IPV6: (TYPE_IP6ADDR,
 _ELEMENTS_MAX: Final = 1024
 #: nfgenmsg: family, version, resource.
 _GENERIC: Final = struct.Struct("!BxH")
+#: The messages that add a table unless it exists, that delete it, and that add it with an owner.
+CREATE: Final[Message] = uapi.NFT_MSG_NEWTABLE, uapi.NLM_F_CREATE, b""
+DELETE: Final[Message] = uapi.NFT_MSG_DELTABLE, 0, b""
+OWN: Final[Message] = (
+    uapi.NFT_MSG_NEWTABLE,
+    uapi.NLM_F_CREATE | uapi.NLM_F_EXCL,
+    attribute(uapi.NFTA_TABLE_FLAGS, uapi.NFT_TABLE_F_OWNER.to_bytes(4)),
+)
 
 
 def owned_table(
@@ -45,10 +55,8 @@ def owned_table(
         OSError: the kernel refused, or the table exists.
     """
     kernel = NetlinkSocket(uapi.NETLINK_NETFILTER)
-    is_owned = number(uapi.NFTA_TABLE_FLAGS, uapi.NFT_TABLE_F_OWNER)
-    create = (uapi.NFT_MSG_NEWTABLE, uapi.NLM_F_CREATE | uapi.NLM_F_EXCL, is_owned)
     try:
-        change_table(kernel, table, [create, *messages], family)
+        change_table(kernel, table, [OWN, *messages], family.nft)
     except BaseException:
         kernel.close()
         raise
@@ -56,14 +64,14 @@ def owned_table(
 
 
 def change_table(
-    kernel: NetlinkSocket, table: str, messages: Iterable[Message], family: Family = Family.IPV4
+    kernel: NetlinkSocket, table: str, messages: Iterable[Message], family: str
 ) -> None:
-    """Change a table in one transaction.
+    """Change a table in one transaction. ``family`` is nft's name for the table's family.
 
     Raises:
         OSError: the kernel refused; nothing has changed.
     """
-    head = _GENERIC.pack(family.af, 0) + attribute(uapi.NFTA_TABLE_NAME, table)
+    head = _GENERIC.pack(FAMILIES[family], 0) + attribute(uapi.NFTA_TABLE_NAME, table)
     batch = _GENERIC.pack(socket.AF_UNSPEC, uapi.NFNL_SUBSYS_NFTABLES)
     requests = [
         (uapi.NFNL_SUBSYS_NFTABLES << 8 | kind, flags, head + body)
@@ -103,6 +111,24 @@ def rule(chain_name: str, *expressions: bytes) -> Message:
     return uapi.NFT_MSG_NEWRULE, uapi.NLM_F_CREATE | uapi.NLM_F_APPEND, body
 
 
+def named_set(name: str, key: tuple[int, int], timeout_s: int = 0, size: int = 0) -> Message:
+    """Return the message that adds a set. With a timeout, rules add up to ``size`` elements."""
+    body = (
+        attribute(uapi.NFTA_SET_NAME, name)
+        + number(uapi.NFTA_SET_KEY_TYPE, key[0])
+        + number(uapi.NFTA_SET_KEY_LEN, key[1])
+        + number(uapi.NFTA_SET_ID, 0)
+    )
+    if timeout_s:
+        is_dynamic = number(uapi.NFTA_SET_FLAGS, uapi.NFT_SET_TIMEOUT | uapi.NFT_SET_EVAL)
+        body += (
+            is_dynamic
+            + number(uapi.NFTA_SET_TIMEOUT, timeout_s * 1000, 8)
+            + nested(uapi.NFTA_SET_DESC, number(uapi.NFTA_SET_DESC_SIZE, size))
+        )
+    return uapi.NFT_MSG_NEWSET, uapi.NLM_F_CREATE, body
+
+
 def add_elements(set_name: str, keys: Sequence[bytes]) -> Iterator[Message]:
     """Yield the messages that add keys to a set."""
     for at in range(0, len(keys), _ELEMENTS_MAX):
@@ -126,6 +152,36 @@ def meta(key: int) -> bytes:
     """Return the expression that loads a property of the packet into register 1."""
     return expression(
         "meta", number(uapi.NFTA_META_DREG, uapi.NFT_REG_1), number(uapi.NFTA_META_KEY, key)
+    )
+
+
+def ct(key: int, *more: bytes) -> bytes:
+    """Return the expression that loads a field of the packet's conntrack entry into register 1."""
+    return expression(
+        "ct", number(uapi.NFTA_CT_DREG, uapi.NFT_REG_1), number(uapi.NFTA_CT_KEY, key), *more
+    )
+
+
+def bitwise(mask: bytes, xor: bytes = b"") -> bytes:
+    """Return the expression that masks register 1, and then flips the bits of ``xor``."""
+    return expression(
+        "bitwise",
+        number(uapi.NFTA_BITWISE_SREG, uapi.NFT_REG_1),
+        number(uapi.NFTA_BITWISE_DREG, uapi.NFT_REG_1),
+        number(uapi.NFTA_BITWISE_LEN, len(mask)),
+        data(uapi.NFTA_BITWISE_MASK, mask),
+        data(uapi.NFTA_BITWISE_XOR, xor or bytes(len(mask))),
+    )
+
+
+def update(name: str, state: bytes = b"") -> bytes:
+    """Return the expression that adds register 1 to a set, or renews its timeout there."""
+    return expression(
+        "dynset",
+        attribute(uapi.NFTA_DYNSET_SET_NAME, name),
+        number(uapi.NFTA_DYNSET_OP, uapi.NFT_DYNSET_OP_UPDATE),
+        number(uapi.NFTA_DYNSET_SREG_KEY, uapi.NFT_REG_1),
+        state,
     )
 
 

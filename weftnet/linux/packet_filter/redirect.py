@@ -20,6 +20,8 @@ from weftnet.linux.netlink import NetlinkSocket, attribute
 from weftnet.linux.packet_filter.nft_chains import read_handles
 from weftnet.linux.packet_filter.nft_netlink import (
     ADDRESS_KEY,
+    CREATE,
+    DELETE,
     Message,
     add_elements,
     base_chain,
@@ -121,12 +123,9 @@ class RewriteTables:
             found = read_handles(family.nft, self.name)
             if self._applied.get(family, ([], [])) == (wanted, found) and (found or not wanted):
                 continue
-            create = (uapi.NFT_MSG_NEWTABLE, uapi.NLM_F_CREATE, b"")
-            content = [create, *_port_rewrites(family, wanted)] if wanted else []
+            content = [CREATE, *_port_rewrites(family, wanted)] if wanted else []
             with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
-                change_table(
-                    kernel, self.name, [create, (uapi.NFT_MSG_DELTABLE, 0, b""), *content], family
-                )
+                change_table(kernel, self.name, [CREATE, DELETE, *content], family.nft)
             self._applied[family] = wanted, read_handles(family.nft, self.name)
             changed = True
         return changed

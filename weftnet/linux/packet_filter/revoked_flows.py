@@ -36,7 +36,7 @@ from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Family
 from weftnet.linux import uapi
 from weftnet.linux.netlink import NetlinkSocket, attribute, read_attributes
-from weftnet.linux.packet_filter.conntrack import dumps_for, identify, search_for
+from weftnet.linux.packet_filter.conntrack import Endpoints, dumps_for, identify, search_for
 from weftnet.linux.packet_filter.ctnetlink import GET_ENTRY, UPDATE_ENTRY
 
 #: "weft" in ASCII.
@@ -58,8 +58,6 @@ _FIELDS: Final[dict[int, tuple[struct.Struct, ...]]] = {
     for n in [family.bits // 8]
 }
 
-#: A TCP socket: its own packed address and port, then those of its peer.
-Endpoints = tuple[bytes, int, bytes, int]
 #: A function that returns True to revoke a flow, False to restore it, or None to leave it alone.
 #: Its arguments are the packed addresses of client and server, the IP protocol, and the server's
 #: port if the protocol has ports. The values are those that filter rules see: after DNAT, and

@@ -53,6 +53,8 @@ from weftnet.linux.netlink import NetlinkSocket, attribute
 from weftnet.linux.packet_filter.nft_chains import read_handles
 from weftnet.linux.packet_filter.nft_netlink import (
     ADDRESS_KEY,
+    CREATE,
+    DELETE,
     TYPE_BITS,
     TYPE_ETHERTYPE,
     TYPE_INET_SERVICE,
@@ -60,19 +62,22 @@ from weftnet.linux.packet_filter.nft_netlink import (
     Message,
     add_elements,
     base_chain,
+    bitwise,
     chain,
     change_table,
     compare,
-    data,
+    ct,
     element_list,
     expression,
     load,
     lookup,
     match,
     meta,
+    named_set,
     nested,
     number,
     rule,
+    update,
     verdict,
 )
 from weftnet.linux.packet_filter.packet_queue import NfqueueSocket, queue_statement, queue_target
@@ -262,7 +267,7 @@ def delete_tables(families: Iterable[Family] = Family) -> None:
     for family in families:
         with suppress(OSError):  # a table that remains stops diverting when its heartbeat expires
             if _handles(family):
-                _change(family, [(uapi.NFT_MSG_DELTABLE, 0, b"")])
+                _change(family, [DELETE])
 
 
 def _handles(family: Family) -> list[int]:
@@ -272,28 +277,24 @@ def _handles(family: Family) -> list[int]:
 def _change(family: Family, messages: Iterable[Message]) -> None:
     # the buffer is large because each message gets an error reply if the table is missing
     with NetlinkSocket(uapi.NETLINK_NETFILTER, buffer_bytes=4 << 20) as kernel:
-        change_table(kernel, DIVERSION_TABLE, messages, family)
+        change_table(kernel, DIVERSION_TABLE, messages, family.nft)
 
 
 def _content(family: Family, heartbeat_port: int, to_queue: bytes) -> Iterator[Message]:
     """Yield the messages that replace a table."""
-    yield from (
-        (uapi.NFT_MSG_NEWTABLE, uapi.NLM_F_CREATE, b""),
-        (uapi.NFT_MSG_DELTABLE, 0, b""),
-        (uapi.NFT_MSG_NEWTABLE, uapi.NLM_F_CREATE, b""),
-    )
+    yield from (CREATE, DELETE, CREATE)
     address = kind, length = ADDRESS_KEY[family]
     # source and destination address are the last two fields of the IP header
     saddr, daddr = (
         load(uapi.NFT_PAYLOAD_NETWORK_HEADER, family.header_len - at * length, length)
         for at in (2, 1)
     )
-    yield _set("pods", address)
-    yield _set("resolvers", (kind << TYPE_BITS | _PORT[0], length + 4))  # with padding
-    yield _set("alive", _ETHER_TYPE, ALIVE_S)
-    yield _set("packet-rate", address, 10)
-    yield _set("byte-rate", address, 10)
-    yield _set("ports", _PORT)
+    yield named_set("pods", address)
+    yield named_set("resolvers", (kind << TYPE_BITS | _PORT[0], length + 4))  # with padding
+    yield named_set("alive", _ETHER_TYPE, ALIVE_S, _PODS_MAX)
+    yield named_set("packet-rate", address, 10, _PODS_MAX)
+    yield named_set("byte-rate", address, 10, _PODS_MAX)
+    yield named_set("ports", _PORT)
     yield from _fill("alive", [family.ethertype.to_bytes(2)])
     yield (
         uapi.NFT_MSG_NEWOBJ,
@@ -307,8 +308,8 @@ def _content(family: Family, heartbeat_port: int, to_queue: bytes) -> Iterator[M
     yield from map(chain, ("responses", "names", "hold"))
 
     to_pod = daddr + lookup("pods")
-    is_reply = _ct(uapi.NFT_CT_DIRECTION) + compare(uapi.NFT_CMP_EQ, bytes([uapi.IP_CT_DIR_REPLY]))
-    original_daddr = _ct(
+    is_reply = ct(uapi.NFT_CT_DIRECTION) + compare(uapi.NFT_CMP_EQ, bytes([uapi.IP_CT_DIR_REPLY]))
+    original_daddr = ct(
         _CT_DADDR[family], number(uapi.NFTA_CT_DIRECTION, uapi.IP_CT_DIR_ORIGINAL, 1)
     )
     with_port = load(
@@ -328,7 +329,7 @@ def _content(family: Family, heartbeat_port: int, to_queue: bytes) -> Iterator[M
     heartbeat = udp + match(
         uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 2, uapi.NFT_CMP_EQ, heartbeat_port.to_bytes(2, "big")
     )
-    yield rule("output", loopback, heartbeat, meta(uapi.NFT_META_PROTOCOL), _update("alive"))
+    yield rule("output", loopback, heartbeat, meta(uapi.NFT_META_PROTOCOL), update("alive"))
 
     is_abandoned = meta(uapi.NFT_META_PROTOCOL) + lookup("alive", inverted=True)
     yield rule("responses", is_abandoned, verdict(uapi.NF_ACCEPT))
@@ -338,8 +339,8 @@ def _content(family: Family, heartbeat_port: int, to_queue: bytes) -> Iterator[M
     yield rule("responses", udp, has_answers, verdict(uapi.NFT_GOTO, "names"))
     yield rule("responses", tcp, verdict(uapi.NFT_GOTO, "hold"))
 
-    packets = _update("packet-rate", _limit(PACKETS_PER_S, PACKETS_BURST, of_bytes=False))
-    volume = _update("byte-rate", _limit(BYTES_PER_S, BYTES_BURST - BYTES_PER_S, of_bytes=True))
+    packets = update("packet-rate", _limit(PACKETS_PER_S, PACKETS_BURST, of_bytes=False))
+    volume = update("byte-rate", _limit(BYTES_PER_S, BYTES_BURST - BYTES_PER_S, of_bytes=True))
     yield rule("hold", daddr, packets, daddr, volume, to_queue)
     counter = (
         number(uapi.NFTA_OBJREF_IMM_TYPE, uapi.NFT_OBJECT_COUNTER),
@@ -363,7 +364,10 @@ def _elements(family: Family, wanted: Diverted) -> Iterator[Message]:
 def _names(patterns: Collection[str]) -> Iterator[Message]:
     """Yield the messages that replace the rules of the chain "names"."""
     yield uapi.NFT_MSG_DELRULE, 0, attribute(uapi.NFTA_RULE_CHAIN, "names")
-    groups = [(keys, element_list(keys), _fold_case(len(keys[0]))) for keys in keys_of(patterns)]
+    groups = [
+        (keys, element_list(keys), bitwise(bytes([MASK]) * len(keys[0])))
+        for keys in keys_of(patterns)
+    ]
     set_ids = count(1)
     for at in range(_QUESTION_AT, _QUESTION_AT + NAME_LEN_MAX):
         for keys, elements, folded in groups:
@@ -411,58 +415,9 @@ def _anonymous_set(set_id: int, keys: list[bytes], elements: bytes) -> Iterator[
     )
 
 
-def _ct(key: int, *more: bytes) -> bytes:
-    """Return the expression that loads a field of the packet's conntrack entry into register 1."""
-    return expression(
-        "ct", number(uapi.NFTA_CT_DREG, uapi.NFT_REG_1), number(uapi.NFTA_CT_KEY, key), *more
-    )
-
-
-def _fold_case(length: int) -> bytes:
-    operands = (
-        data(uapi.NFTA_BITWISE_MASK, bytes([MASK]) * length),
-        data(uapi.NFTA_BITWISE_XOR, bytes(length)),
-    )
-    return expression(
-        "bitwise",
-        number(uapi.NFTA_BITWISE_SREG, uapi.NFT_REG_1),
-        number(uapi.NFTA_BITWISE_DREG, uapi.NFT_REG_1),
-        number(uapi.NFTA_BITWISE_LEN, length),
-        *operands,
-    )
-
-
-def _set(name: str, key: tuple[int, int], timeout_s: int = 0) -> Message:
-    """Return the message that adds a set. A set with a timeout is dynamic: rules fill it."""
-    body = (
-        attribute(uapi.NFTA_SET_NAME, name)
-        + number(uapi.NFTA_SET_KEY_TYPE, key[0])
-        + number(uapi.NFTA_SET_KEY_LEN, key[1])
-        + number(uapi.NFTA_SET_ID, 0)
-    )
-    if timeout_s:
-        is_dynamic = number(uapi.NFTA_SET_FLAGS, uapi.NFT_SET_TIMEOUT | uapi.NFT_SET_EVAL)
-        body += (
-            is_dynamic
-            + number(uapi.NFTA_SET_TIMEOUT, timeout_s * 1000, 8)
-            + nested(uapi.NFTA_SET_DESC, number(uapi.NFTA_SET_DESC_SIZE, _PODS_MAX))
-        )
-    return uapi.NFT_MSG_NEWSET, uapi.NLM_F_CREATE, body
-
-
 def _fill(name: str, keys: Iterable[bytes]) -> Iterator[Message]:
     yield uapi.NFT_MSG_DELSETELEM, 0, attribute(uapi.NFTA_SET_ELEM_LIST_SET, name)
     yield from add_elements(name, list(keys))
-
-
-def _update(name: str, state: bytes = b"") -> bytes:
-    return expression(
-        "dynset",
-        attribute(uapi.NFTA_DYNSET_SET_NAME, name),
-        number(uapi.NFTA_DYNSET_OP, uapi.NFT_DYNSET_OP_UPDATE),
-        number(uapi.NFTA_DYNSET_SREG_KEY, uapi.NFT_REG_1),
-        state,
-    )
 
 
 def _limit(per_s: int, burst: int, *, of_bytes: bool) -> bytes:

@@ -24,7 +24,9 @@ from weftnet.base.errors import NftError
 from weftnet.base.log import kv
 from weftnet.base.reconciler import keep_running
 from weftnet.base.threads import run_in_thread
+from weftnet.base.trigger import Notification
 from weftnet.linux.packet_filter import nft
+from weftnet.linux.packet_filter.nft_chains import dump_chains, dump_rules
 from weftnet.linux.packet_filter.nft_counters import read_counters
 from weftnet.linux.packet_filter.nft_elements import (
     ELEMENTS_MAX,
@@ -59,11 +61,18 @@ class Enforcer:
     """The owner of the two policy tables. It does not touch them before the first :meth:`apply`.
 
     ``prepare`` is awaited before each transaction. Its argument is True if the tables in the kernel
-    are unknown and will be replaced entirely.
+    are unknown and will be replaced entirely. ``on_lapse`` is called before the repair of tables
+    that may have let denied connections begin.
     """
 
-    def __init__(self, prepare: Callable[[bool], Awaitable[None]] | None = None) -> None:
+    def __init__(
+        self,
+        prepare: Callable[[bool], Awaitable[None]] | None = None,
+        on_lapse: Callable[[], None] = lambda: None,
+    ) -> None:
         self._prepare = prepare
+        self._on_lapse = on_lapse
+        self._installed = Notification()
         self._lock = anyio.Lock()
         self._wanted: Tables | None = None
         #: The tables in the kernel, None if these are not known.
@@ -142,6 +151,15 @@ class Enforcer:
         except NftError:  # the first transaction will report the error
             return True
 
+    async def wait_installed(self) -> None:
+        """Wait until the kernel has the tables, which after a flush means until their repair."""
+        while True:
+            async with self._lock:
+                present = self._present
+                if present is not None and (present.is_empty or await self.has_tables()):
+                    return
+            await self._installed.wait()
+
     async def counters(self) -> dict[str, int]:
         """Return the number of packets that each of the tables' counters has counted.
 
@@ -184,9 +202,13 @@ class Enforcer:
         # notifications will be queued.
         lost_until = read_generation() if lost else None
         async with self._lock:  # wait for a running transaction of ours to record its generation
-            external = self._is_external(changes, lost_until)
+            generations = dict.fromkeys(each.generation for each in changes if _is_ours(each))
+            is_changed = not all(map(self._own.claim, generations))
+            external = is_changed or self._may_have_missed(changes, lost_until)
             if self._wanted is None or not (external or self.problem):
                 return
+            if is_changed:
+                self._on_lapse()
             if external and self._present is not None:
                 self.repairs += 1
                 log.warning(
@@ -196,11 +218,8 @@ class Enforcer:
                 await self._pause_on_conflict()
             await self._replace()
 
-    def _is_external(self, changes: list[TableChange], lost_until: int | None) -> bool:
-        """Return whether another program may have changed the tables."""
-        generations = dict.fromkeys(each.generation for each in changes if _is_ours(each))
-        if not all(map(self._own.claim, generations)):
-            return True
+    def _may_have_missed(self, changes: list[TableChange], lost_until: int | None) -> bool:
+        """Return whether the lost notifications may be those of another program."""
         if lost_until is None:
             return False
         last = changes[-1].generation if changes else lost_until
@@ -223,6 +242,8 @@ class Enforcer:
             await self._install()
 
     async def _install(self) -> None:
+        if self._present is None and not await run_in_thread(_are_intact):
+            self._on_lapse()
         if self._prepare is not None:
             await self._prepare(self._present is None)
         try:
@@ -231,6 +252,7 @@ class Enforcer:
             self._set_problem(str(err))
             raise
         self._set_problem("")
+        self._installed.notify_all()
 
     async def _replace_or_change(self) -> None:
         wanted, present, self._present = self._wanted, self._present, None
@@ -282,6 +304,20 @@ def _element_changes(changed: list[ChangedSet]) -> list[ElementChange] | None:
         )
         for family, name, kind, live in changed
     ]
+
+
+def _are_intact() -> bool:
+    """Return whether the kernel has both tables, and a rule in each of their chains. Blocks.
+
+    A policy whose rules match nothing has an empty chain too, which only costs a needless sweep.
+    """
+    with suppress(OSError):  # the next transaction will report the error
+        own = [each for each in dump_chains("") if each["table"] == NAME]
+        for family in (ROUTED, BRIDGED):
+            chains = {each["name"] for each in own if each["family"] == family}
+            if not chains or chains - {rule.chain for rule in dump_rules(family, NAME)}:
+                return False
+    return True
 
 
 def _is_ours(change: TableChange) -> bool:
