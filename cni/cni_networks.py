@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from weftnet.base.errors import CniError, ConfigError, WeftError, WriteError
+from weftnet.base.errors import CniError, WeftError
 from weftnet.base.log import kv
 from weftnet.base.threads import run_in_thread
 from weftnet.cni import fields
@@ -50,7 +50,6 @@ from weftnet.cni.network_choice import (
     mode_of,
     outdated,
     with_gateway,
-    without_isolation,
 )
 from weftnet.cni.network_lists import SUFFIXES
 from weftnet.cni.plugin import Call
@@ -202,14 +201,6 @@ class CniNetworks:
         """
         mode = mode_of(config, self._known(config.name))
         action, request, warning = decide(mode, config, await self._prepare(mode, config))
-        if action is Action.CREATE:
-            try:
-                return await self.references.acquire(request, CNI)
-            except WriteError:
-                raise  # a full disk is no reason to go without isolation
-            except ConfigError as err:
-                known = self._known(config.name)
-                action, request, warning = without_isolation(config, known, str(err))
         if action is Action.JOIN:
             network = await self.references.acquire(request, CNI)
             if mode is Mode.REQUIRED:

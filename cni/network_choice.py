@@ -2,11 +2,9 @@
 
 A named network is a subnet of the overlay that has the same name on all hosts.
 
-CNI has no step that creates a network, so we cannot refuse a configuration before containers use
-it. Earlier releases also ignored the configuration's name. Therefore a configuration that cannot be
-isolated keeps working as an *open* (not isolated) network, with a warning. The ADD fails only in
-two cases: the configuration demands a named network by the key ``network`` or ``internal``, or its
-addresses would lie in an isolated network that has another name.
+A configuration that does not fit an isolated network makes the ADD fail. But earlier releases
+ignored the configuration's name, so a name that they may have used stays an *open* (not isolated)
+network, unless the configuration demands a named network by the key ``network`` or ``internal``.
 
 :mod:`weftnet.cni.cni_networks` carries out the decision. To *acquire* a network is to record in the
 replicated table of networks that this host uses it.
@@ -90,7 +88,7 @@ class Mode(enum.Enum):
     IGNORED = enum.auto()
     #: The name means an open network, because it was in use before the upgrade.
     INHERITED = enum.auto()
-    #: The name means an isolated network, if the configuration fits one.
+    #: The name means an isolated network, unless earlier releases may have used it.
     PREFERRED = enum.auto()
     #: The container must get the network of this name, or the ADD fails.
     REQUIRED = enum.auto()
@@ -105,9 +103,6 @@ class Action(enum.Enum):
     RECORD = enum.auto()
     #: Acquire the network, and take the addresses from it.
     JOIN = enum.auto()
-    #: Acquire the network as a new, isolated one. If that is refused, :func:`without_isolation`
-    #: decides what to do instead.
-    CREATE = enum.auto()
 
 
 class Decision(NamedTuple):
@@ -136,7 +131,8 @@ def decide(mode: Mode, config: Configuration, known: Known) -> Decision:
     """Decide which network a configuration gets.
 
     Raises:
-        CniError: the configuration's subnet lies in the isolated network of another name.
+        CniError: the configuration does not fit its isolated network, or its subnet lies in the
+            isolated network of another name.
     """
     if mode is Mode.IGNORED:
         return Decision(Action.SKIP, config.as_open)
@@ -146,30 +142,30 @@ def decide(mode: Mode, config: Configuration, known: Known) -> Decision:
     if mode is Mode.REQUIRED:
         return Decision(Action.JOIN, request)
     if (network := known.named) is None:
-        reason = _misfit(config, request.subnet)
-        if not reason and known.may_be_of_earlier_nodes:
-            reason = "nodes of earlier releases may have containers on it"
-        if reason:
-            return without_isolation(config, known, reason)
-        return Decision(Action.CREATE, request)
-    if not network.isolated and _is_recorded_as_open(config, known):
+        if known.may_be_of_earlier_nodes:
+            return _without_isolation(config, known)
+        _check_fit(config, request.subnet)
+        return Decision(Action.JOIN, request)
+    if network.isolated:
+        _check_fit(config, network.subnet)
+    elif _is_recorded_as_open(config, known):
         return Decision(Action.JOIN, config.as_open)
-    reason = _misfit(config, network.subnet)
-    if not reason or _is_in_own_subnet(config, known):
-        # Each host may name its own gateway. That gateway affects only the container's routes, and
-        # is not a setting of the network.
-        return Decision(Action.JOIN, replace(request, gateway=None))
-    return Decision(Action.SKIP, config.as_open, reason if network.isolated else "")
+    elif _misfit(config, network.subnet):
+        return Decision(Action.SKIP, config.as_open)
+    # Each host may name its own gateway. That gateway affects only the container's routes, and is
+    # not a setting of the network.
+    return Decision(Action.JOIN, replace(request, gateway=None))
 
 
-def without_isolation(config: Configuration, known: Known, reason: str) -> Decision:
-    """Decide what to do with a new network that cannot be isolated because of ``reason``.
+def _without_isolation(config: Configuration, known: Known) -> Decision:
+    """Decide what to do with a new network that nodes of earlier releases may be using.
 
     The network is recorded as open, unless that record would conflict with an isolated subnet.
 
     Raises:
         CniError: the configuration's subnet lies in the isolated network of another name.
     """
+    reason = "nodes of earlier releases may have containers on it"
     subnet = config.subnet
     if subnet != config.mapping.default_subnet:
         for other in known.enforced:
@@ -201,8 +197,13 @@ def check_required(config: Configuration, network: NamedNetwork) -> None:
             f'internal: the network "{network.name}" is not isolated',
             "give it a new name, and a part of the allocation range or no subnet",
         )
-    if network.isolated and (reason := _misfit(config, network.subnet)):
-        raise invalid(f'the configuration does not fit the network "{network.name}"', reason)
+    if network.isolated:
+        _check_fit(config, network.subnet)
+
+
+def _check_fit(config: Configuration, subnet: IPv4Network | None) -> None:
+    if reason := _misfit(config, subnet):
+        raise invalid(f'the configuration does not fit the network "{config.name}"', reason)
 
 
 def check_outside(
@@ -248,7 +249,7 @@ def _misfit(config: Configuration, subnet: IPv4Network | None) -> str:
     """Describe the first address of a configuration that is outside ``subnet``; "" if all fit."""
     ipam, plan = config.ipam, config.mapping.plan
     if ipam.subnet is not None and config.subnet != subnet:
-        return f"ipam.subnet is {ipam.subnet}, but the network has {subnet}"
+        return f"ipam.subnet is {ipam.subnet}, but the network has {subnet}; give that, or none"
     gateways = (ipam.gateway, *(one.gateway for one in ipam.routes or ()))
     for one in (*ipam.static, *filter(None, gateways)):
         if subnet is None:

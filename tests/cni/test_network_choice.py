@@ -20,7 +20,6 @@ from weftnet.cni.network_choice import (
     decide,
     mode_of,
     outdated,
-    without_isolation,
 )
 from weftnet.contract.networks import NamedNetwork, NetworkRequest
 from weftnet.ipam.mapping import AddressMapping
@@ -92,16 +91,11 @@ DECISIONS = {
         known(may_be_of_earlier_nodes=True),
         Decision(Action.JOIN, isolated(internal=True)),
     ),
-    "a new name": (config(), known(), Decision(Action.CREATE, isolated())),
+    "a new name": (config(), known(), Decision(Action.JOIN, isolated())),
     "a new name with its addresses": (
         config(ONE, gateway=GATEWAY, ip="10.32.8.7"),
         known(),
-        Decision(Action.CREATE, isolated(ONE, gateway=GATEWAY)),
-    ),
-    "a new name with an address but no subnet": (
-        config(ip="10.32.1.7"),
-        known(OTHER),
-        Decision(Action.RECORD, as_open(DEFAULT), "the address 10.32.1.7 needs ipam.subnet"),
+        Decision(Action.JOIN, isolated(ONE, gateway=GATEWAY)),
     ),
     "a new name next to nodes of earlier releases": (
         config(TWO),
@@ -118,16 +112,6 @@ DECISIONS = {
         config(ONE, gateway=GATEWAY),
         known(SHOP),
         Decision(Action.JOIN, isolated(ONE)),
-    ),
-    "its subnet, and an address outside": (
-        config(ONE, ip="10.32.9.7/24"),
-        known(SHOP),
-        Decision(Action.JOIN, isolated(ONE)),
-    ),
-    "another subnet than the isolated network's": (
-        config(TWO),
-        known(SHOP),
-        Decision(Action.SKIP, as_open(TWO), f"ipam.subnet is {TWO}, but the network has {ONE}"),
     ),
     "an open network": (config(), known(OPEN_SHOP), Decision(Action.JOIN, isolated())),
     "the second subnet of an open name": (
@@ -151,7 +135,23 @@ def test_decisions(given: Configuration, facts: Known, decision: Decision) -> No
 @pytest.mark.parametrize("subnet", [ONE, PART])
 def test_an_open_network_cannot_lie_in_an_isolated_one(subnet: IPv4Network) -> None:
     with pytest.raises(CniError, match=f'{ONE} is the subnet of the network "other"'):
-        without_isolation(config(subnet), known(OTHER), "refused")
+        decide(Mode.PREFERRED, config(subnet), known(OTHER, may_be_of_earlier_nodes=True))
+
+
+@pytest.mark.parametrize(
+    ("given", "facts", "reason"),
+    [
+        (config(ip="10.32.1.7"), known(OTHER), "the address 10.32.1.7 needs ipam.subnet"),
+        (config(ONE, ip="10.32.9.7/24"), known(SHOP), "is not an address of its subnet"),
+        (config(TWO), known(SHOP), f"ipam.subnet is {TWO}, but the network has {ONE}"),
+    ],
+)
+def test_a_configuration_that_cannot_be_isolated_is_refused(
+    given: Configuration, facts: Known, reason: str
+) -> None:
+    with pytest.raises(CniError, match="does not fit") as caught:
+        decide(mode_of(given, facts), given, facts)
+    assert reason in caught.value.details
 
 
 @pytest.mark.parametrize(

@@ -137,23 +137,23 @@ async def test_a_failed_write_is_no_reason_to_go_without_isolation(tmp_path: Pat
 
 
 @on_a_host
-async def test_what_cannot_be_isolated_works_with_a_warning(tmp_path: Path) -> None:
+async def test_what_cannot_be_isolated_is_refused(tmp_path: Path) -> None:
     async with serving(tmp_path) as cni:
         assert not (await cni.add("a", "shop", "IP=10.32.8.7", ipam={"subnet": ONE})).stderr
-        for done, expected in (
-            (await cni.add("b", "shop", ipam={"subnet": TWO}), TWO),
-            (await cni.add("c", "fixed", "IP=10.32.1.7"), DEFAULT_SUBNET),
-            (await cni.add("d", "routed", ipam={"gateway": "10.32.1.254"}), DEFAULT_SUBNET),
+        for done, reason in (
+            (await cni.add("b", "shop", ipam={"subnet": TWO}), f"but the network has {ONE}"),
+            (await cni.add("c", "fixed", "IP=10.32.1.7"), "needs ipam.subnet"),
+            (await cni.add("d", "routed", ipam={"gateway": "10.32.1.254"}), "needs ipam.subnet"),
+            (await cni.add("d", "wide", ipam={"subnet": "10.32.8.0/22"}), '"shop"'),
         ):
-            assert subnet(done) == expected
-            assert "is not isolated" in done.stderr
+            assert reason in str(done.error)
         for refused in (
             await cni.add("e", "other", ipam={"subnet": ONE}),
             await cni.add("e", "weave", "IP=10.32.8.9/24"),
             await cni.add("e", "other", network="shop", ipam={"subnet": TWO}),
         ):
             assert '"shop"' in refused.error["msg"]
-        assert cni.isolation() == {"shop": True, "fixed": False, "routed": False}
+        assert cni.isolation() == {"shop": True}
 
 
 @on_a_host
