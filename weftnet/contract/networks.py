@@ -94,7 +94,7 @@ class NetworkEndpoint(msgspec.Struct, frozen=True):
     ``container`` is the container's ID, and ``label`` is its readable name. ``names`` are the DNS
     names by which other containers of the network find this container, in lower case and without a
     final dot. ``unique`` is true if the runtime allows the label only once on its host, and the
-    container is not a replica.
+    container is not a replica. ``mac`` is "" for a container of a release before 0.7.0.
     """
 
     network: str
@@ -103,3 +103,4 @@ class NetworkEndpoint(msgspec.Struct, frozen=True):
     addresses: tuple[Interface, ...]
     names: tuple[str, ...] = ()
     unique: bool = False
+    mac: str = ""

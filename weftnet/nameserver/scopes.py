@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from ipaddress import IPv4Interface, ip_address
-from typing import Protocol
+from typing import Final, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -24,6 +24,11 @@ from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkEndp
 from weftnet.linux.routes import is_local
 from weftnet.nameserver.directory import Directory, Membership, Runtime, Scope
 from weftnet.networks.service import NetworkService
+
+#: The scope of a client that is on none of the networks, such as a container on Docker's own
+#: bridge. Its one network has no name and no endpoints, and is not isolated. So the client gets
+#: all names except those of isolated networks.
+_OUTSIDE: Final = Scope((Membership("", ()),))
 
 
 class RuntimeDns(msgspec.Struct, frozen=True):
@@ -93,7 +98,12 @@ class Scopes:
         unique = (docker is not None and docker.is_unique(record)) or self.dns_of(record).unique
         return [
             NetworkEndpoint(
-                network, record.container, record.label, tuple(addresses), unique=unique
+                network,
+                record.container,
+                record.label,
+                tuple(addresses),
+                unique=unique,
+                mac=record.mac,
             )
             for network, addresses in found.items()
         ]
@@ -111,7 +121,7 @@ class Scopes:
         return replace(scope, runtime=Runtime.PODMAN, upstream=tuple(dict.fromkeys(servers)))
 
     def of_client(self, client: str, directory: Directory) -> Scope | None:
-        """Return the scope of a source address; None for the host itself and for other machines."""
+        """Return the scope of a source address; None for an address of the host itself."""
         address = ip_address(client)
         if (endpoints := directory.container_at(int(address))) and not self._is_absent(address):
             records = self._records_of(endpoints[0].container)
@@ -123,9 +133,11 @@ class Scopes:
         if address.version == 6 and address.is_link_local and self._has_isolated():
             # A link-local address could belong to a container of any network, so it gets no names.
             return Scope((), forwards=False)
-        # A container may have given itself another address of its isolated network.
-        if (network := self._around(address)) is None or is_local(client):
+        if is_local(client):
             return None
+        # A container may have given itself another address of its isolated network.
+        if (network := self._around(address)) is None:
+            return _OUTSIDE
         member = self._membership(network.name, self._plan.networks(network.subnet))
         return Scope((member,), forwards=not member.internal)
 

@@ -167,6 +167,7 @@ class _Endpoint(msgspec.Struct, frozen=True, omit_defaults=True):
     addresses: tuple[tuple[bytes, int], ...]
     names: tuple[str, ...]
     unique: bool = False
+    mac: Annotated[bytes, msgspec.Meta(max_length=6)] = b""
 
 
 Value = Claim | Usage | NetworkEndpoint
@@ -180,8 +181,9 @@ def encode_value(value: Value) -> bytes:
     texts = map(printable, (value.network, value.container, value.label))
     network, container, label = texts
     names = tuple(filter(str.isprintable, value.names))
+    mac = bytes.fromhex(value.mac.replace(":", ""))
     return msgspec.msgpack.encode(
-        _Endpoint(network, container, label, addresses, names, value.unique)
+        _Endpoint(network, container, label, addresses, names, value.unique, mac)
     )
 
 
@@ -210,7 +212,9 @@ def _decode_endpoint(body: bytes) -> NetworkEndpoint:
     addresses = tuple(
         IPv4Interface(each) if len(each[0]) == 4 else IPv6Interface(each) for each in raw.addresses
     )
-    return NetworkEndpoint(raw.network, raw.container, raw.label, addresses, raw.names, raw.unique)
+    return NetworkEndpoint(
+        raw.network, raw.container, raw.label, addresses, raw.names, raw.unique, raw.mac.hex(":")
+    )
 
 
 CODEC: Final = Codec[Value](encode_value, _decode_value, frozenset((Kind.CLAIM, Kind.USAGE)))

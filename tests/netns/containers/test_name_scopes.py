@@ -42,8 +42,20 @@ async def test_clients_are_scoped_by_their_address_also_after_a_restart():
 
         await check()
         await host.stop_weft()
+        bridged = lab.new_guest(host, "bridged")
+        host.ip(
+            *("link add docker0 type bridge", "addr add 172.17.0.1/16 dev docker0"),
+            f"link add veth0 master docker0 up type veth peer eth0 netns {bridged.pid}",
+            "link set docker0 up",
+        )
+        bridged.ip("addr add 172.17.0.2/16 dev eth0", "link set eth0 up")
         await host.start_weft(*options, peers=[], attach=False)
         await check()
+        assert await dig(bridged, "@172.17.0.1", "w") == [plain.ipv4]
+        assert await dig(bridged, "@172.17.0.1", "www.example.org.") == [FOREIGN]
+        for words in (("db.prod.weave.local",), ("-x", prod.ipv4)):
+            assert await dig(bridged, "@172.17.0.1", *words) == []
+            assert await dig(host, "@172.17.0.1", *words)
         assert await host.ask_weft("dns-lookup", "-4", "db.prod.weave.local") == f"{prod.ipv4}\n"
         assert (await host.ask_weft("dns-lookup", "db.prod")).split() == [prod.ipv4, prod.ipv6]
         await host.stop_weft()
