@@ -157,7 +157,11 @@ async def test_a_gone_host_is_never_its_replacement(tmp_path):
 
 async def test_a_gone_admin_is_never_its_replacement(tmp_path):
     async with network(tmp_path, 2) as (tasks, (admin, old)):
+        with pytest.raises(ConfigError, match="is reachable"):
+            await admin.do.revoke(["host2"], gone=True)
         await admin.do.add_admin("", "host2")
+        with pytest.raises(ConfigError, match="is reachable"):
+            await admin.do.remove_admin("", "host2", None, revoke=True, gone=True)
         await stop(admin, old)
         new = await join(tasks, admin, tmp_path, 3, "host2")
         await admin.do.add_admin("", str(name_of(3)))

@@ -71,13 +71,10 @@ def _free_addresses(
 ) -> bool:
     """Free a revoked host's addresses if the user wants that; return whether they are free."""
     host = printable(next(each for each in outcome["Hosts"] if each.startswith(name)))
-    if name in outcome.get("Connected", ()):
-        notify(
-            f"{host} was reachable until now; if it still runs, stop its containers, since "
-            "addresses that are freed can be allocated a second time"
-        )
+    is_asked = not as_json and is_interactive()
     question = f"Free the addresses of {host}? Only if its containers never come back"
-    if not (gone or (not as_json and is_interactive() and typer.confirm(question, err=True))):
+    was_reachable = name in outcome.get("Connected", ())
+    if was_reachable or not (gone or (is_asked and typer.confirm(question, err=True))):
         notify(
             f"{host} still owns addresses; stop its containers, and only then run "
             f"'weft rmpeer {name}', since {DOUBLE_ALLOCATION}"

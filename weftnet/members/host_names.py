@@ -116,7 +116,7 @@ class HostNames:
         former host and its replacement have selects the former host.
 
         Raises:
-            ConfigError: no host matches, or several do.
+            ConfigError: no host matches, or several do, or a host that is ``gone`` is reachable.
         """
         wanted, hosts = text.strip().lower(), [list(group) for group in groups]
         matches = [[each for each in group if _identifies(wanted, each)] for group in hosts]
@@ -133,6 +133,12 @@ class HostNames:
         if len(found) > 1:
             keys = list_some(list(map(self._candidate, found)), _SHOWN_MAX, "; ")
             raise ConfigError(f'"{text}" is ambiguous; give one of these keys instead: {keys}')
+        if gone and self.is_reachable(found[0]):
+            raise ConfigError(
+                f"{self.describe(found[0])} is reachable, so its containers may still use their "
+                "addresses; to shut it out at once, omit --gone. A host that has just failed "
+                "becomes unreachable within a minute"
+            )
         return found[0]
 
     def for_revocation(self, host: Host, text: str) -> Host:

@@ -66,16 +66,16 @@ async def test_one_command_replaces_a_host_and_can_be_repeated():
             assert done.returncode == 0, done.stderr
             outcome = json.loads(done.stdout)
             assert (outcome["Hosts"], outcome["Owners"]) == ([f"{dead.peer_name}(h2)"], [])
-            assert "was reachable" not in done.stderr
             assert outcome["Changed"] is is_changed is ("have ended" in done.stderr)
             assert (await admin.report())["Members"]["Tokens"] == (not is_changed)
         assert "nothing has changed" in done.stderr
         assert f"{new.peer_name}(h2) has taken that host's place" in done.stderr
 
         done = await weft(admin, "revoke", "--gone", "web")
-        assert done.returncode == 0, done.stderr
+        assert (done.returncode, "(web) is reachable" in done.stderr) == (1, True)
+        assert "(web) still owns addresses" in (await weft(admin, "revoke", "web")).stderr
+        done = await weft(admin, "revoke", "--gone", "web")
         assert f"IPs taken over from {running.peer_name}" in done.stdout
-        assert f"{running.peer_name}(web) was reachable until now" in done.stderr
         assert await owners(admin) == {str(admin.peer_name), str(new.peer_name)}
 
 

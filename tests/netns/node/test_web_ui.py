@@ -120,7 +120,7 @@ async def test_each_host_has_one_row_with_its_relay_release_and_role(tmp_path: P
         for host in lab.hosts[1:]:
             await host.start_weft("--join", await first.invite(), peers=[])
         await first.wait_established(5)
-        await first.ask_weft("revoke", "--gone", revoked.name)
+        await first.ask_weft("revoke", revoked.name)
         for host in (revoked, down, renamed):
             await host.stop_weft()
         await renamed.start_weft("--nickname=db", peers=[first.address])
