@@ -6,6 +6,7 @@ A test that needs further behaviour, such as a fault, derives a class from it.
 from __future__ import annotations
 
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from types import SimpleNamespace
 
 import anyio
 
@@ -15,6 +16,7 @@ from weftnet.base.errors import (
     NotHeldError,
     PoolExhaustedError,
 )
+from weftnet.base.signals import Signal
 
 
 class FakeAddresses:
@@ -29,6 +31,7 @@ class FakeAddresses:
         self.universe = IPv4Network(universe)
         self.default_subnet = IPv4Network(default or universe)
         self.held: dict[str, list[IPv4Interface]] = {}
+        self.duplicates = SimpleNamespace(changed=Signal(), lost={})
 
     def set_networks(self, networks: object) -> None:
         """Ignore named networks."""
@@ -42,6 +45,9 @@ class FakeAddresses:
 
     def check_subnet(self, ident: str, subnet: IPv4Network) -> None:
         """Accept every subnet."""
+
+    def owned(self) -> list[tuple[str, list[IPv4Interface]]]:
+        return [*self.held.items()]
 
     async def allocate(
         self,
@@ -88,6 +94,9 @@ class FakeAddresses:
 
     async def next_contested(self) -> None:
         await anyio.sleep_forever()
+
+    def is_taken(self, ident: str, address: object) -> bool:
+        return False
 
     def refused(self, ident: str) -> list[IPv4Interface]:
         return []

@@ -10,7 +10,7 @@ from tests.containers.attached_node import RealAttachments, on_a_host, running
 from tests.containers.wires import interface, make_bridge, new_netns
 from weftnet.cni.records import IpamRecord
 from weftnet.containers.attaching import AttachRequest
-from weftnet.containers.audit import Audit
+from weftnet.containers.audit import Audit, audit
 from weftnet.containers.watch import PortWatch
 from weftnet.ipam.idents import expose_ident, exposed_bridge
 from weftnet.ipam.service import IpamService
@@ -75,7 +75,11 @@ async def test_a_detach_in_progress_is_no_leak(tmp_path):
                 node.attachments.host.attacher.detach("c1", "ethwe")
                 await addresses(node).delete("c1")
                 assert await node.audit() == Audit()
-            assert (await node.audit()).leaks == ["record of c1 ethwe has no interface"]
+            kept = "10.32.5.3/24 of c1 ethwe, which has ended, is freed soon"
+            found = await node.audit()
+            assert (found.leaks, found.notes) == ([], [kept])
+            found = await audit(node.attachments, "weave", overdue={("c1", "ethwe")})
+            assert found.leaks == ["record of c1 ethwe has no interface"]
 
 
 @on_a_host

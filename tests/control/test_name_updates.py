@@ -12,7 +12,7 @@ import pytest
 from tests.networks.test_service import running
 from tests.sim.mesh.net import SimulatedMesh
 from weftnet.base.address_plan import IPV4_ONLY
-from weftnet.containers.records import Attachment
+from weftnet.containers.records import Attachment, has_link
 from weftnet.contract.networks import NetworkRequest
 from weftnet.control.names import Containers
 from weftnet.nameserver.channel import NameChannel
@@ -43,7 +43,7 @@ async def test_a_full_comparison_changes_nothing(tmp_path, seed):
         async with running(state) as (networks, _):
             await networks.acquire(NetworkRequest("front", IPv4Network("10.32.0.0/28")), "attach")
             channel = NameChannel(SimulatedMesh().add(1).mesh.peers, time.time, lambda: None)
-            host = Containers(Scopes(networks, IPV4_ONLY, records_of), "weave", ())
+            host = Containers(Scopes(networks, IPV4_ONLY, records_of), "weave", (), has_link)
             names = LocalNames([channel], Domain(), NameStore(state), host)
             directory, seen = Directory([channel.table], Domain()), set()
             networks.endpoints_changed.connect(
@@ -62,7 +62,13 @@ async def test_a_full_comparison_changes_nothing(tmp_path, seed):
                         link = rng.choice(("lo", "lo", "lo", "missing"))
                         if all(one.addresses != (address,) for one in records_of([ident])):
                             records[ident, ifname] = Attachment(
-                                ident, ifname, ident, "weave", link, mac="m", addresses=(address,)
+                                ident,
+                                ifname,
+                                ident,
+                                "weave",
+                                link,
+                                mac="02:00:00:00:00:01",
+                                addresses=(address,),
                             )
                     case 2:
                         records.pop((ident, ifname), None)

@@ -12,7 +12,7 @@ from tests.containers.runtimes.fake_docker import docker_at
 from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.base.errors import ConfigError
 from weftnet.cni.cni_record import CniRecord
-from weftnet.containers.records import Attachment
+from weftnet.containers.records import Attachment, has_link
 from weftnet.control.names import Containers, parse_names, runtime_dns
 from weftnet.nameserver.local import AttachedContainer
 from weftnet.nameserver.scopes import RuntimeDns, Scopes
@@ -66,10 +66,13 @@ def test_attached_containers() -> None:
         record("elsewhere", bridge="other"),
         record("unfinished", mac=""),
     ]
-    found = Containers(Scopes(None, IPV4_ONLY, lambda _: records), "weave", ()).attached(None)
+    found = Containers(
+        Scopes(None, IPV4_ONLY, lambda _: records), "weave", (), lambda one: one.ifname != "eth7"
+    ).attached(None)
     addresses = {int(IPv4Interface(f"10.32.0.{last}/12").ip) for last in (7, 8)}
     addresses.add(int(IPv6Interface("fd00::1")))
-    assert found == {"web": AttachedContainer(frozenset(addresses), frozenset({"vethwe", "veth7"}))}
+    down = frozenset(map(int, records[1].addresses))
+    assert found == {"web": AttachedContainer(frozenset(addresses), down, is_connected=True)}
 
 
 def test_names_that_containers_have_by_themselves(tmp_path: Path) -> None:
@@ -85,7 +88,7 @@ def test_names_that_containers_have_by_themselves(tmp_path: Path) -> None:
     ]
     socket = tmp_path / "docker.sock"
     scopes = Scopes(None, IPV4_ONLY, lambda ids: [one for one in records if one.container in ids])
-    containers = Containers(scopes, "weave", [socket])
+    containers = Containers(scopes, "weave", [socket], has_link)
     with docker_at(socket, {IDENT: {"Id": IDENT, "Name": "/api", "State": {"Pid": 1}}}):
         assert containers.names_of("web") == ("web",)
         assert containers.names_of("vethwepl1234") == ()

@@ -23,7 +23,7 @@ cancelled when its client disconnects.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 
@@ -39,13 +39,13 @@ from weftnet.api.views.printable import json_bytes
 from weftnet.base.errors import ConfigError
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.attachments import Attachments
-from weftnet.containers.audit import Owned, audit
+from weftnet.containers.audit import Audit, Owned, audit
 from weftnet.containers.inventory import read_addresses
 from weftnet.containers.liveness.origins import Origin
 from weftnet.containers.local_networks import Entered, NetworkReferences
 from weftnet.containers.persistent.hosts_file import HostsOptions
 from weftnet.containers.persistent.operations import PersistentAttachments, Wanted
-from weftnet.containers.records import Attachment, has_link
+from weftnet.containers.records import Attachment, Key, has_link
 from weftnet.host.address_spec import AddressSpec, parse_specs
 from weftnet.linux.addresses import list_addresses
 from weftnet.linux.interface_names import DEFAULT_IFNAME
@@ -97,6 +97,12 @@ class ContainerHost(msgspec.Struct, frozen=True):
     owned: Callable[[], Owned] | None = None
     persistent: PersistentAttachments | None = None
     networks: NetworkReferences | None = None
+    overdue: Container[Key] = ()
+
+    async def audit(self) -> Audit:
+        """Search for leftovers of attachments."""
+        persistent = () if self.persistent is None else set(self.persistent.entries)
+        return await audit(self.attachments, self.bridge, self.owned, persistent, self.overdue)
 
     def running(self) -> list[Attachment]:
         """Return the records of all attachments, without those of stopped containers."""
@@ -238,9 +244,7 @@ class _Endpoints:
 
     async def audit(self, _: Request) -> Response:
         """Return the result of an audit."""
-        host = self._host
-        found = await audit(self._attachments, host.bridge, host.owned, set(self._persistent))
-        return _json(found.to_json())
+        return _json((await self._host.audit()).to_json())
 
     def _record(self, attachment: Attachment) -> dict[str, Any]:
         return record(attachment) | {"Lasting": attachment.key in self._persistent}

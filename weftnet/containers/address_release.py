@@ -24,7 +24,7 @@ from weftnet.base.log import kv
 from weftnet.containers.attachments import Attachments, Detaching
 from weftnet.containers.liveness import sources
 from weftnet.containers.liveness.service import ContainerLiveness, LivenessVerdict
-from weftnet.containers.records import Attachment, Key, has_link
+from weftnet.containers.records import Attachment, Key, has_link, has_namespace
 from weftnet.containers.watch import PortWatch
 from weftnet.ipam.mapping import ring_addresses_of
 from weftnet.ipam.service import IpamService
@@ -52,6 +52,8 @@ class AttachmentReleases:
         self._allocations = attachments.allocations
         self._checked = checked
         self._persistent = persistent
+        #: The attachments whose grace period has ended, and that are not released yet.
+        self.overdue: set[Key] = set()
         source = sources.ports(self._registry, self._host, persistent, ports.is_deleted)
         self.watches = liveness.subscribe(source, self._release)
         ports.presence_changed.connect(self.watches.request_check)
@@ -73,6 +75,7 @@ class AttachmentReleases:
                     await self._allocations.release(container, address)
 
     def _on_record(self, key: Key) -> None:
+        self.overdue.discard(key)
         if self._registry.get(*key) is None:
             self.watches.discard(key)
         else:
@@ -87,6 +90,10 @@ class AttachmentReleases:
             record = locked.get(ifname)
             if record is None or not verdict.is_current() or has_link(record):
                 return False
+            is_running = await host.run(has_namespace, record, host.files)
+            if is_running and record.network:
+                return False  # Its runtime still shows the address, and will detach the container.
+            self.overdue.add(key)
             addresses = " ".join(map(str, record.addresses))
             try:
                 await self.release_further(container, self._registry.by_container[container])

@@ -89,6 +89,11 @@ class Allocations:
                 )
                 await self.allocator.free(ident, ring_address)
 
+    def taken(self, ident: str, addresses: Iterable[Interface]) -> tuple[Interface, ...]:
+        """Return those fixed addresses of an ident that a container of another host still has."""
+        ipam = self.allocator
+        return tuple(each for each in addresses if ipam and ipam.is_taken(ident, each))
+
     async def missing(self, record: Attachment) -> list[Interface]:
         """Return the addresses of an attachment that the allocator does not hold for it."""
         # Ignore prefix lengths: an address from a pool is allocated with the pool's length.

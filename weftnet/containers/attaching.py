@@ -201,6 +201,9 @@ class Attaching:
         every = dict.fromkeys((*begun.addresses, *self.obtained))
         addresses = tuple(sorted(every, key=lambda each: each.version))
         desired = self._with_mac(replace(self._desired(addresses), label=begun.label))
+        if taken := self._allocations.taken(self.ident, addresses):
+            # The container will be disconnected. Its announcement would divert the other's clients.
+            desired = replace(desired, silent=(*desired.silent, *taken))
         port = Port(begun.mac or desired.mac or "", addresses, begun.bridge)
         await self._admission.enter_async_context(self._admitting(begun.host_ifname, port))
         self._pair = await self._host.run(self._attach, desired)

@@ -34,12 +34,13 @@ import anyio.lowlevel
 import msgspec
 from msgspec.structs import replace
 
-from weftnet.base.errors import NetlinkError, NftError, NotHeldError, WeftError
+from weftnet.base.errors import ClaimConflictError, NetlinkError, NftError, NotHeldError, WeftError
 from weftnet.base.ip import Interface
 from weftnet.containers.allocations import Allocations, OtherIpams
 from weftnet.containers.attaching import Admitting, Attaching, AttachRequest
 from weftnet.containers.delays import Delays
 from weftnet.containers.derived_macs import DerivedMacs
+from weftnet.containers.duplicates import DuplicateAddresses
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import Attacher, logged
 from weftnet.containers.records import Attachment, AttachmentStore, Key, has_link, unrelated
@@ -56,12 +57,17 @@ from weftnet.linux.interface_names import (
     host_ifname,
 )
 from weftnet.linux.netns import Netns
+from weftnet.options.common import DEFAULT_BRIDGE
 
 if TYPE_CHECKING:
     from weftnet.ipam.service import IpamService
+    from weftnet.networks.service import NetworkService
 
 #: Upper bounds of the buckets for durations, in seconds. One more bucket has no upper bound.
 BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
+#: Maximum wait for a requested MAC address, whose container may have ended a moment ago.
+_MAC_WAIT_S: Final = 2.0
+_MAC_POLL_S: Final = 0.1
 
 
 class Durations(msgspec.Struct):
@@ -126,10 +132,13 @@ class Attachments:
         require_rules: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint_if_cancelled,
         admitting: Admitting = lambda _name, _port: contextlib.nullcontext(),
         announce_to_peers: Callable[[], Awaitable[None]] | None = None,
+        bridge: str = DEFAULT_BRIDGE,
+        networks: NetworkService | None = None,
     ) -> None:
         self.host = HostAccess(attacher, files or HostFiles())
         self.registry = AttachmentRegistry(store, self.host)
         self.allocations = Allocations(addresses, other_ipams)
+        self.duplicates = DuplicateAddresses(self.registry, self.allocations, bridge, networks)
         waiting = tuple if addresses is None else addresses.waiting
         self.delays = Delays(store.disk, self.host.queue, waiting)
         self._legacy_names = legacy_names
@@ -151,7 +160,7 @@ class Attachments:
         Raises:
             ConfigError: the request is invalid, or asks for an address from a subnet (``net:``) on
                 a node without IPAM, or the disk is full.
-            AllocationError: an address cannot be allocated or claimed.
+            AllocationError: an address cannot be allocated or claimed, or the MAC is in use.
             NftError: the packet filter cannot be applied.
             NetnsError, BridgeMissingError, InterfaceExistsError, NetlinkError: see
                 :meth:`weftnet.containers.interfaces.Attacher.attach`.
@@ -160,6 +169,8 @@ class Attachments:
         with self._attach_durations.timed():
             request.check()
             async with self.registry.lock(request.container) as locked:
+                if request.mac:
+                    await self._await_mac(key, request.mac.lower(), request.bridge)
                 is_new = locked.get(request.ifname) is None
                 attaching = self._running[key] = Attaching(
                     locked,
@@ -189,6 +200,23 @@ class Attachments:
                         raise
                     await self._announce_to_peers()
                 return record
+
+    async def _await_mac(self, key: Key, mac: str, bridge: str) -> None:
+        """Raise ClaimConflictError unless a MAC address is free, or becomes free soon."""
+
+        def holder() -> str:
+            if any(each.mac == mac for each in self._running.values()):
+                return "a container that is starting on this host"
+            return self.duplicates.holder_of_mac(key, mac, bridge)
+
+        deadline = time.monotonic() + _MAC_WAIT_S
+        while found := holder():
+            if time.monotonic() >= deadline:
+                raise ClaimConflictError(
+                    f"MAC address {mac} is in use by {found}; all networks share one Ethernet "
+                    "segment, so give another MAC address, or stop that container"
+                )
+            await anyio.sleep(_MAC_POLL_S)
 
     @property
     def attaching(self) -> set[str]:

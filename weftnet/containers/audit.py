@@ -2,14 +2,15 @@
 
 It finds interfaces without records, records without interfaces, and unused addresses. The audit
 changes nothing, and skips containers that are being attached or detached. It compares addresses
-only if the allocator can list them.
+only if the allocator can list them. A container may start or end between two steps of a
+comparison, so a fault is reported only if a second comparison finds it too.
 
 Ref: docs/protocol/attachments.md#records-and-recovery; the output format is Weftnet's own.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from ipaddress import IPv4Address, IPv4Interface
 from typing import Any, Final
 
@@ -18,7 +19,7 @@ import msgspec
 
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.inventory import HostEnd, addresses_on, container_end, host_ends
-from weftnet.containers.records import Attachment, Key
+from weftnet.containers.records import Attachment, Key, has_namespace, is_of_docker_driver
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.verify import host_problems
 from weftnet.ipam.idents import ANONYMOUS_IDENT, GATEWAY_IDENT, NETWORK_IDENT, exposed_bridge
@@ -26,6 +27,7 @@ from weftnet.ipam.mapping import ring_addresses_of
 from weftnet.linux.rtnetlink import RouteSocket
 
 _AT_ONCE: Final = 1000
+_CONFIRM_S: Final = 0.5
 #: Each ident in the allocator, with its addresses. An ident is the name of the addresses' owner.
 Owned = Iterable[tuple[str, tuple[IPv4Interface, ...]]]
 
@@ -60,18 +62,39 @@ async def audit(
     bridge: str,
     owned: Callable[[], Owned] | None = None,
     persistent: Collection[Key] = (),
+    overdue: Container[Key] = (),
 ) -> Audit:
     """Compare the records with the kernel's interfaces and the allocator's addresses.
 
     ``bridge`` is the node's own bridge. Attachments in ``persistent`` may be without an interface.
+    So may that of a container that has ended, unless its release is ``overdue``.
 
     Raises:
         NetlinkError: the kernel refused to list links or addresses.
         ConfigError: the records cannot be read.
     """
+    first = await _compare(attachments, bridge, owned, persistent, overdue)
+    if not (faults := {*first.leaks, *first.problems}):
+        return first
+    await anyio.sleep(_CONFIRM_S)
+    result = await _compare(attachments, bridge, owned, persistent, overdue)
+    result.leaks = [each for each in result.leaks if each in faults]
+    result.problems = [each for each in result.problems if each in faults]
+    return result
+
+
+async def _compare(
+    attachments: Attachments,
+    bridge: str,
+    owned: Callable[[], Owned] | None,
+    persistent: Collection[Key],
+    overdue: Container[Key],
+) -> Audit:
     registry, host = attachments.registry, attachments.host
     stored = await registry.stored()
-    result, ends = await host.run(_compare_with_kernel, host.netlink, _idle(registry), persistent)
+    result, ends = await host.run(
+        _compare_with_kernel, attachments, _idle(registry), persistent, overdue
+    )
     records = {record.key: record for record in registry.records}
     known = {record.host_ifname for record in records.values()}
     for end in ends:
@@ -104,24 +127,39 @@ def _idle(registry: AttachmentRegistry) -> list[Attachment]:
 
 
 def _compare_with_kernel(
-    host: RouteSocket, records: list[Attachment], persistent: Collection[Key]
+    attachments: Attachments,
+    records: list[Attachment],
+    persistent: Collection[Key],
+    overdue: Container[Key],
 ) -> tuple[Audit, list[HostEnd]]:
-    result = Audit()
-    ends = host_ends(host)
+    result, host = Audit(), attachments.host.netlink
+    ends = host_ends(host, expected=[record.host_ifname for record in records])
     by_name = {end.link.name: end for end in ends}
     for record in records:
         end = by_name.get(record.host_ifname)
-        if end is None and record.key in persistent:
-            addresses = ", ".join(map(str, record.addresses))
-            result.notes.append(f"{addresses} reserved for {_name(record)} until it starts again")
-            continue
+        addresses = ", ".join(map(str, record.addresses))
         if end is None:
-            result.leaks.append(f"record of {_name(record)} has no interface")
+            if has_namespace(record, attachments.host.files):
+                result.leaks.append(f"{_name(record)} has lost its interface, but still runs")
+            elif record.key in persistent:
+                result.notes.append(
+                    f"{addresses} reserved for {_name(record)} until it starts again"
+                )
+            elif record.key in overdue:
+                result.leaks.append(f"record of {_name(record)} has no interface")
+            else:
+                result.notes.append(
+                    f"{addresses} of {_name(record)}, which has ended, is freed soon"
+                )
+            continue
+        if record.host_ifname in attachments.duplicates.disconnected:
+            result.notes.append(f"{_name(record)} is disconnected: its address is a duplicate")
             continue
         found = host_problems(host, record.desired(), host_name=record.host_ifname)
         seen = container_end(host, end.link)
         if seen is None:
-            found.append("its veth peer is not visible")
+            # Docker keeps the interface on the host before a container starts and after it ends.
+            found += [] if is_of_docker_driver(record) else ["its veth peer is not visible"]
         else:
             found += [
                 f"address {each} is missing"

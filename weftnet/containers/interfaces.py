@@ -393,6 +393,7 @@ class Attacher:
     ) -> None:
         if desired is not None and desired.has_derived_mac and desired.mac == mac:
             netns.run(lambda: announce_changes(ifname))
+        if desired is not None and desired.mac in (None, mac):
             addresses = [each for each in addresses if each not in desired.silent]
         source = Mac.parse(mac)
         if frames := [announcement(source, each.ip) for each in addresses]:

@@ -17,9 +17,11 @@ from typing import Any, Final
 
 import msgspec
 
+from weftnet.base.errors import WeftError
 from weftnet.base.ip import Interface
 from weftnet.base.log import kv
 from weftnet.containers.interfaces import DesiredInterface
+from weftnet.host.files import HostFiles
 from weftnet.ipam.mapping import ring_addresses_of
 from weftnet.linux.devices import is_missing
 from weftnet.linux.link_requests import Route
@@ -214,6 +216,15 @@ def is_of_docker_driver(record: Attachment) -> bool:
 def has_link(record: Attachment) -> bool:
     """Return whether the host end of an attachment exists; True if that cannot be determined."""
     return not is_missing(record.host_ifname)
+
+
+def has_namespace(record: Attachment, files: HostFiles) -> bool:
+    """Return whether the namespace of an attachment is known to exist. Blocks."""
+    try:
+        with files.netns(record.netns) as netns:
+            return netns.ident == record.netns_id
+    except WeftError:
+        return False
 
 
 def unrelated(held: tuple[Interface, ...], record: Attachment | None) -> tuple[Interface, ...]:

@@ -89,14 +89,6 @@ class AttachmentRegistry:
         """Return whether an attachment has its addresses under this ident."""
         return ident in self.by_ident
 
-    def macs(self, bridge: str) -> list[bytes]:
-        """Return the MAC addresses of all containers on a bridge."""
-        return [
-            bytes.fromhex(record.mac.replace(":", ""))
-            for record in self._records.values()
-            if record.mac and record.bridge == bridge
-        ]
-
     def ports(self) -> Ports:
         """Return the ports of all containers by host end. The returned mapping is kept current."""
         return self._ports

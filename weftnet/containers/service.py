@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from contextlib import ExitStack, closing
 from functools import partial
 from ipaddress import IPv4Address
@@ -33,11 +33,11 @@ from weftnet.containers.persistent.operations import PersistentAttachments
 from weftnet.containers.records import Attachment, AttachmentStore, has_link
 from weftnet.containers.recovery import Recovered, Recovery, prepare
 from weftnet.containers.registry import ports_of
-from weftnet.containers.watch import IsDuplicate, PortWatch
+from weftnet.containers.watch import PortWatch
 from weftnet.host.addresses.actions import Use
 from weftnet.host.addresses.reconciler import AnnounceToPeers
 from weftnet.host.files import HostFiles
-from weftnet.host.firewall.ports import Published
+from weftnet.host.firewall.ports import Ports, Published
 from weftnet.host.service import HostService
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.idents import EXPOSE_IDENT
@@ -51,6 +51,7 @@ from weftnet.options.node import ControlOptions
 from weftnet.state.store import StateStore
 
 _RETRY_S: Final = (1.0, 5.0)
+_NO_MAC: Final = "00:00:00:00:00:00"
 
 
 def find_containers(
@@ -88,7 +89,6 @@ class ContainerService:
         *,
         default_mtu: Callable[[], int],
         announce_to_peers: AnnounceToPeers | None = None,
-        is_duplicate: IsDuplicate | None = None,
     ) -> None:
         own_bridge = self.bridge = options.bridge
         self._found = found
@@ -112,6 +112,8 @@ class ContainerService:
             require_rules=partial(host_service.require_rules, up_to_date=awaits_ports),
             admitting=host_service.admitting,
             announce_to_peers=announce_to_peers,
+            bridge=own_bridge,
+            networks=networks,
         )
         registry, host = attachments.registry, attachments.host
         liveness = self.liveness = ContainerLiveness(clock)
@@ -128,32 +130,78 @@ class ContainerService:
         if ipam is not None:
             stored, sockets = IpamStore(state).containers(), sockets_of(host.files)
             checked = CheckAlive(ipam, stored, liveness, sockets, registry.has_ident).idents
-        self.ports = PortWatch(registry, host, is_duplicate)
+        self.ports = PortWatch(registry, host, attachments.duplicates)
         self.ports.presence_changed.connect(self.persistent.ports_changed)
+        if ipam is not None:
+            ipam.duplicates.has_ended = self.ports.has_ended
+            self.ports.presence_changed.connect(lambda _keys: ipam.recheck_duplicates())
         self.releases = AttachmentReleases(attachments, liveness, checked, entries, self.ports)
-        macs = partial(registry.macs, own_bridge)
-        self._announcer = MacAnnouncer(own_bridge, macs, router_answers)
+        self._announcer = MacAnnouncer(own_bridge, self._macs_to_announce, router_answers)
         adopted = (each.host_ifname for each in found.alive if each.key in found.adopted)
         network_of = (lambda _: None) if networks is None else networks.network_of
         self.mtus = MtuKeeper(registry, host, state, own_bridge, adopted, default_mtu, network_of)
         #: Name → index of each bridge that containers are on.
         self._bridges: dict[str, int] = {}
-        connect_host(host_service, attachments, ipam)
+        self._host_service = host_service
+        #: The published ports of each source, including those of disconnected containers.
+        self._published: dict[str, list[Published]] = {}
+        self._has_withheld = False
+        registry.watch(self._set_ports)
+        self.ports.presence_changed.connect(self._ports_changed)
+        _follow_fixed_ipv6(host_service, attachments, ipam)
         # Give the host service the stored bridge ports and published ports now. Otherwise networks
         # would not be isolated, and published ports would be closed, until recovery is over.
         host_service.set_stored_ports(ports_of(found.alive))
-        self._follow_published(host_service)
+        self._follow_published()
         host_service.links_changed.connect(self.links_changed)
         self.persistent.gateway_left.connect(host_service.addresses.reconcile_soon)
 
-    def _follow_published(self, host: HostService) -> None:
+    def _macs_to_announce(self) -> list[bytes]:
+        return [
+            bytes.fromhex(record.mac.replace(":", ""))
+            for record in self.attachments.registry.by_bridge.find(self.bridge)
+            if record.mac and not self._has_yielded_mac(record)
+        ]
+
+    def _has_yielded_mac(self, record: Attachment) -> bool:
+        """Return whether an ended or disconnected container's MAC address is at another host."""
+        is_shared = record.mac in self.attachments.duplicates.mac_users
+        return is_shared and not self.ports.is_connected(record)
+
+    def _set_ports(self, ports: Ports) -> None:
+        """Give the packet filter the ports. It drops their MAC addresses on all other ports."""
+        by_mac = self.attachments.registry.by_mac
+        shared = (one for mac in self.attachments.duplicates.mac_users for one in by_mac.find(mac))
+        yielded = (one.host_ifname for one in shared if self._has_yielded_mac(one))
+        without = {name: replace(ports[name], mac=_NO_MAC) for name in yielded}
+        self._host_service.set_ports({**ports, **without} if without else ports)
+
+    def set_published(self, ports: Iterable[Published], source: str = "") -> None:
+        """Replace the published ports of one source, such as a container runtime.
+
+        The ports of a disconnected container are withheld, since they would lead to the other one.
+        """
+        self._published[source] = every = list(ports)
+        down = filter(None, map(self.attachments.registry.at_port, self.ports.duplicates))
+        lost = {address.ip for record in down for address in record.addresses}
+        self._host_service.set_published((one for one in every if one.address not in lost), source)
+
+    def _ports_changed(self, _keys: object) -> None:
+        withholds = bool(self.ports.duplicates or self.attachments.duplicates.mac_users)
+        if withholds or self._has_withheld:
+            self._set_ports(self.attachments.registry.ports())
+            for source, ports in self._published.items():
+                self.set_published(ports, source)
+        self._has_withheld = withholds
+
+    def _follow_published(self) -> None:
         """Publish the TCP and UDP ports of the stored records, and later those of the registry."""
         registry, references = self.attachments.registry, self.networks
         others = self.attachments.allocations.other_ipams
         ports: list[Published] = []
 
         def publish() -> None:
-            host.set_published(ports if references is None else references.with_return_paths(ports))
+            self.set_published(ports if references is None else references.with_return_paths(ports))
 
         def read(records: list[Attachment]) -> None:
             ports[:] = others.published_ports(records)
@@ -197,6 +245,7 @@ class ContainerService:
     def peers_changed(self, reachable: frozenset[bytes]) -> None:
         """Announce the containers' MAC addresses if one of the reachable routers is new."""
         self._announcer.peers_changed(reachable)
+        self.attachments.duplicates.recheck()
 
     def router_started(self) -> None:
         """Handle a new router, which may have recreated the bridge without its ports."""
@@ -210,6 +259,7 @@ class ContainerService:
         view, repairs, persistent = self.attachments.view(), self.ports.repairs, self.persistent
         now = time.monotonic()
         warnings = (*repairs.warnings(now), *self.mtus.warnings(), *persistent.warnings())
+        warnings += tuple(self.attachments.duplicates.warnings())
         attached = view.attached - len(persistent.stopped())
         return replace(view, attached=attached, repairs=repairs.count, warnings=warnings)
 
@@ -222,8 +272,10 @@ class ContainerService:
         self.persistent.links_changed()
 
 
-def connect_host(host: HostService, attachments: Attachments, ipam: IpamService | None) -> None:
-    """Keep the host service's bridge ports and IPAM's list of fixed IPv6 addresses up to date."""
+def _follow_fixed_ipv6(
+    host: HostService, attachments: Attachments, ipam: IpamService | None
+) -> None:
+    """Keep IPAM's list of fixed IPv6 addresses up to date."""
     registry, others = attachments.registry, attachments.allocations.other_ipams
 
     has_prefix = ipam is not None and ipam.plan.prefix is not None
@@ -246,7 +298,6 @@ def connect_host(host: HostService, attachments: Attachments, ipam: IpamService 
         candidates[:] = records
 
     host.links_changed.connect(list_fixed_ipv6)
-    registry.watch(host.set_ports)
     registry.follow(is_candidate, keep)
     registry.watch(list_fixed_ipv6)
 

@@ -19,7 +19,7 @@ import logging
 import socket
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 import anyio
@@ -30,8 +30,10 @@ from weftnet.base.log import kv
 from weftnet.base.reconciler import keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.text import list_some
+from weftnet.containers.duplicates import DuplicateAddresses
 from weftnet.containers.host_access import HostAccess
-from weftnet.containers.records import Attachment, Key
+from weftnet.containers.interfaces import logged
+from weftnet.containers.records import Attachment, Key, has_link
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.verify import guard_port, is_as_desired, repair_host_end
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -170,11 +172,6 @@ def _watch_error(err: OSError) -> NetlinkError:
     return NetlinkError("watch", "links", err.strerror or str(err), err.errno or 0)
 
 
-#: Returns whether another container has the address of an attachment. The second argument is the
-#: result of the previous check. Only a node in Kubernetes checks for such duplicates.
-IsDuplicate = Callable[[Attachment, bool], bool]
-
-
 class PortWatch:
     """The task that repairs containers' ports. Runs in the event loop's thread."""
 
@@ -182,7 +179,7 @@ class PortWatch:
         self,
         registry: AttachmentRegistry,
         host: HostAccess,
-        is_duplicate: IsDuplicate | None = None,
+        addresses: DuplicateAddresses | None = None,
     ) -> None:
         self.repairs = Repairs()
         self._registry = registry
@@ -191,16 +188,30 @@ class PortWatch:
         self._all_due = False
         #: Port → time of its next check.
         self._due: dict[str, float] = {}
-        self._is_duplicate = is_duplicate
-        #: The ports that are down because of a duplicate address. check_all() updates the set.
-        self.duplicates: set[str] = set()
+        self._addresses = addresses
         self._has_checked = False
         #: Emits the keys of attachments whose port has vanished or returned. None means that any
-        #: attachment may be affected.
+        #: attachment may be affected, or that ``duplicates`` has changed.
         self.presence_changed = Signal[[Collection[Key] | None]]()
         #: The attachments whose port has gone, and whether it was deleted rather than renamed.
         self._missing: dict[Key, bool] = {}
         registry.changed.connect(self._forget_detached)
+        if addresses is not None:
+            addresses.changed.connect(self.request_check)
+
+    @property
+    def duplicates(self) -> Collection[str]:
+        """The ports that are down because of a duplicate address."""
+        return () if self._addresses is None else self._addresses.disconnected
+
+    def is_connected(self, record: Attachment) -> bool:
+        """Return whether an attachment has its port, and the node does not keep that port down."""
+        return record.host_ifname not in self.duplicates and has_link(record)
+
+    def has_ended(self, ident: str) -> bool:
+        """Return whether an ident has attachments, all of which have lost their ports."""
+        found = list(self._registry.by_ident.find(ident))
+        return bool(found) and all(one.key in self._missing and not has_link(one) for one in found)
 
     def is_deleted(self, key: Key) -> bool:
         """Return whether the kernel has reported the deletion of an attachment's port."""
@@ -273,31 +284,42 @@ class PortWatch:
         attached = ports.keys() & records.keys()
         for name in records.keys() - attached:
             self._missing.setdefault(records[name].key, False)
+        announcing = await self._disconnect([(ports[name], records[name]) for name in attached])
         self.presence_changed.emit(None)
-        await self._disconnect_duplicates([(ports[name], records[name]) for name in attached])
         changed = await self._host.run(_guard, attached)
-        return changed + await self._repair(_drifted(ports, records))
+        changed += await self._repair(_drifted(ports, records))
+        for record in announcing:
+            with logged("cannot announce the addresses of a container"):
+                await self._host.run(self._announce, record)
+        return changed
 
-    async def _disconnect_duplicates(self, attached: list[tuple[Link, Attachment]]) -> None:
-        before = self.duplicates
+    async def _disconnect(self, attached: list[tuple[Link, Attachment]]) -> list[Attachment]:
+        """Set the ports of duplicates down; list the containers that have to be announced."""
+        if self._addresses is None:
+            return []
         if not self._has_checked:
             # The set of duplicates is not stored. After a restart, treat every port that is down as
             # a former duplicate.
-            before = {port.name for port, _ in attached if not port.up}
+            self._addresses.restore([record for port, record in attached if not port.up])
             self._has_checked = True
-        self.duplicates = {
-            port.name
-            for port, record in attached
-            if self._is_duplicate and self._is_duplicate(record, port.name in before)
-        }
+        announcing = self._addresses.decide([record for _, record in attached])
         for port, record in attached:
             if port.up and port.name in self.duplicates:
                 request = req.set_down(port.index, port.name)
                 await self._host.run(self._host.netlink.one, request, errno.ENODEV)
                 fields = kv(container=record.label or record.container, ifname=port.name)
                 log.warning("container's port set down: its address is a duplicate", extra=fields)
+        return announcing
+
+    def _announce(self, record: Attachment) -> None:
+        if record.netns:
+            with self._host.files.netns(record.netns) as netns:
+                if netns.ident == record.netns_id:
+                    self._host.attacher.finish(netns, record.host_ifname)
 
     async def _check_changed(self, changed_links: Mapping[str, Link], now: float) -> None:
+        if any(link.up and name in self.duplicates for name, link in changed_links.items()):
+            self.request_check()
         due = [port for port, when in self._due.items() if when <= now]
         for port in due:
             del self._due[port]

@@ -81,3 +81,6 @@ class Feature(enum.StrEnum):
     #: stay valid after a host is revoked, so the response to a revocation names the peer if it is
     #: an admin.
     JOIN = "WeftJoin"
+    #: 0.7.0. The peer disconnects a container whose address outside the range is in use elsewhere.
+    #: Without it, a node does not yield such an address to the peer once it has announced it.
+    DUPLICATES = "WeftDuplicates"

@@ -45,7 +45,6 @@ from weftnet.cni.orphans import CniAddresses
 from weftnet.cni.plugin import PodAddressing
 from weftnet.cni.readiness import CniProblem
 from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings, NamedNetworks
-from weftnet.containers.records import Attachment
 from weftnet.containers.recovery import Recovered
 from weftnet.containers.service import ContainerService, find_containers, gateway_use
 from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
@@ -340,7 +339,6 @@ class MeshControl(Control):
             networks=self.networks,
             default_mtu=self._container_mtu,
             announce_to_peers=self._announce_addresses,
-            is_duplicate=self._is_duplicate,
         )
 
         def snapshot_changed(snapshot: Snapshot) -> None:
@@ -497,10 +495,6 @@ class MeshControl(Control):
     async def _announce_addresses(self) -> None:
         """Wait until peers know this host's new addresses. Only network policy needs this wait."""
         await anyio.lowlevel.checkpoint_if_cancelled()
-
-    def _is_duplicate(self, record: Attachment, was_duplicate: bool) -> bool:  # noqa: ARG002
-        """Return whether another host uses an attachment's address. Only a pod's node checks."""
-        return False
 
     def _mesh_part(self) -> ControlPart:
         """Return the part that connects to peers."""

@@ -46,33 +46,42 @@ class Containers:
     """The node's attached containers, as the DNS service sees them.
 
     ``scopes`` provides the records of all attachments. Attachments on a bridge other than
-    ``bridge`` are left out, since other hosts cannot reach them.
+    ``bridge`` are left out, since other hosts cannot reach them. ``is_connected`` returns whether
+    frames reach an attachment's interface.
     """
 
-    def __init__(self, scopes: Scopes, bridge: str, sockets: Iterable[Path]) -> None:
+    def __init__(
+        self,
+        scopes: Scopes,
+        bridge: str,
+        sockets: Iterable[Path],
+        is_connected: Callable[[Attachment], bool],
+    ) -> None:
+        self._is_connected = is_connected
         self._scopes = scopes
         self._records = scopes.records
         self._bridge = bridge
         self._sockets = tuple(sockets)
 
     def attached(self, idents: Idents) -> dict[str, AttachedContainer]:
-        """Return the addresses and interfaces of each attached container in ``idents``, by ID."""
+        """Return the addresses of each attached container in ``idents``, by ID."""
         found: dict[str, AttachedContainer] = {}
         for record in self._records(idents):
             if record.bridge == self._bridge and record.mac:
-                known = found.get(record.container, AttachedContainer(frozenset(), frozenset()))
+                known = found.get(record.container, AttachedContainer(frozenset()))
                 addresses = {
                     int(one) for one in record.addresses if int(one) in NUMBERS[Family.of(one)]
                 }
+                is_connected = self._is_connected(record)
                 found[record.container] = AttachedContainer(
-                    known.addresses | addresses, known.links | {record.host_ifname}
+                    known.addresses | addresses,
+                    known.unreachable.union(() if is_connected else addresses),
+                    known.is_connected or is_connected,
                 )
         return found
 
-    def announce(
-        self, idents: Idents, names: ShortNames, ended: Collection[str]
-    ) -> dict[tuple[str, int], str]:
-        """Announce the names and addresses of the containers in ``idents``, except ``ended``.
+    def announce(self, idents: Idents, names: ShortNames) -> dict[tuple[str, int], str]:
+        """Announce the names and addresses of the containers' interfaces that are connected.
 
         Return a map from container and address to the network's name, for isolated networks only.
         """
@@ -80,7 +89,7 @@ class Containers:
             return {}
         endpoints, isolated = [], {}
         for record in self._records(idents):
-            if record.bridge != self._bridge or not record.mac or record.container in ended:
+            if record.bridge != self._bridge or not record.mac or not self._is_connected(record):
                 continue
             for endpoint in self._scopes.endpoints(record):
                 # After weft dns-add or dns-remove, the addresses of one interface may have
@@ -155,11 +164,11 @@ def make_names(
     """
     settings = parse_names(options, options.bridge, options.docker_bridge)
     files = containers.attachments.host.files
-    host = Containers(scopes, options.bridge, sockets_of(files))
+    host = Containers(scopes, options.bridge, sockets_of(files), containers.ports.is_connected)
     # Delete the tables that a killed run has left, or that a saved ruleset has restored.
     RewriteTables(dns_table_name(options.bridge)).delete()
     if options.no_dns:
-        announce = partial(host.announce, names={}, ended=())
+        announce = partial(host.announce, names={})
         _follow_containers(containers, announce)
         if scopes.networks is not None:
             scopes.networks.changed.connect(partial(announce, None))

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from weftnet.api.networks import NetworkHost
     from weftnet.api.ping import Emit, PingRequest
     from weftnet.api.views.network_records import NetworksView
+    from weftnet.containers.audit import Owned
+    from weftnet.containers.records import Attachment
     from weftnet.control.ping.service import PingService
     from weftnet.docker.driver import DockerDriver
     from weftnet.members.commands import MemberCommands
@@ -135,10 +137,17 @@ class Subsystems:
         return ContainerHost(
             containers.attachments,
             self.options.bridge,
-            None if self.ipam is None else self.ipam.owned,
+            None if self.ipam is None else self._owned,
             containers.persistent,
             containers.networks,
+            containers.releases.overdue,
         )
+
+    def _owned(self) -> Owned:
+        """List the allocated addresses, except those that Docker has leased for an endpoint."""
+        assert self.ipam is not None
+        leased = set() if self.docker is None else self.docker.pools.leased()
+        return (each for each in self.ipam.owned() if each[0] not in leased)
 
     def _network_host(self) -> NetworkHost | None:
         from weftnet.api.networks import NetworkHost
@@ -174,7 +183,10 @@ class Subsystems:
         from weftnet.control.proofs.local_host import Parts
         from weftnet.control.proofs.service import prove
 
-        files, running = self.containers.attachments.host.files, self._container_host.running
-        has_policy = self.options.kubernetes or self.options.expect_npc
-        parts = Parts(self.store, self.host, files, running, self.peer_queries.ask, has_policy)
+        def connected() -> list[Attachment]:
+            return list(filter(self.containers.ports.is_connected, local.running()))
+
+        files, local = self.containers.attachments.host.files, self._container_host
+        ask, has_policy = self.peer_queries.ask, self.options.kubernetes or self.options.expect_npc
+        parts = Parts(self.store, self.host, files, connected, local.audit, ask, has_policy)
         return await prove(self._ping_service().look, parts)

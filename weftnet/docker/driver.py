@@ -72,7 +72,7 @@ class DockerDriver:
         self._host = host
         # Create the table before the host writes its first packet filter rules. Otherwise those
         # rules would lack the published ports that the table restores.
-        self._table = EndpointTable(state, partial(host.set_published, source="docker"))
+        self._table = EndpointTable(state, partial(containers.set_published, source="docker"))
         self._routes = HostRoutes(host, self._table)
         self._containers = containers
         files = containers.attachments.host.files
@@ -86,7 +86,7 @@ class DockerDriver:
             reserved=partial(reserved_subnets, files),
             take_subnets=host.addresses.take_subnets,
         )
-        self._pools = Pools(ipam, ipam.owned, self._networks, self._table)
+        self.pools = Pools(ipam, self._networks, self._table)
         self._plugins = Path(files.path(PLUGINS))
         self._server: ApiServer | None = None
         self._stopped = anyio.Event()
@@ -218,7 +218,7 @@ class DockerDriver:
         from weftnet.docker.app import build_app
         from weftnet.docker.sync import EngineSync
 
-        containers, pools = self._containers, self._pools
+        containers, pools = self._containers, self.pools
         attachments, liveness = containers.attachments, containers.liveness
         registry = attachments.registry
         dns = None if names is None else names.namespaces

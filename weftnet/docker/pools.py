@@ -32,7 +32,6 @@ from weftnet.base.ip import Address, Family, Network
 from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Notification
-from weftnet.containers.audit import Owned
 from weftnet.docker.endpoint_table import EndpointTable
 from weftnet.docker.messages import WAIT_S, AddressRequest, PoolRequest, Reply, parsed
 from weftnet.docker.network_ids import Networks
@@ -99,18 +98,16 @@ class Pairing:
 
 
 class Pools:
-    """The pools of a node. ``owned`` lists all idents of the allocator with their addresses."""
+    """The pools of a node."""
 
     def __init__(
         self,
         addresses: IpamService,
-        owned: Callable[[], Owned],
         networks: Networks,
         table: EndpointTable,
     ) -> None:
         self.networks = networks
         self.addresses = addresses
-        self._owned = owned
         self._table = table
         #: The idents that no endpoint has yet, each with the end of its lease.
         self._leases: dict[str, float] = {}
@@ -288,8 +285,12 @@ class Pools:
         require_ipv6(self.addresses)
         return self.addresses.plan.mapped(ring_subnet), part
 
+    def leased(self) -> set[str]:
+        """Return the idents of the addresses that no endpoint has yet."""
+        return set(self._leases)
+
     def _ours(self) -> Iterable[tuple[str, tuple[IPv4Interface, ...]]]:
-        return (each for each in self._owned() if each[0].startswith(_IDENT_PREFIX))
+        return (each for each in self.addresses.owned() if each[0].startswith(_IDENT_PREFIX))
 
     def _subnets(self, pool_id: str) -> tuple[Network, Network]:
         match pool_id.split("-"):

@@ -94,8 +94,13 @@ class DeltaChannel(UnicastOnly):
 
 def reads_deltas(mesh: Mesh | None, peer: PeerName) -> bool:
     """Return whether a peer has announced that it accepts deltas of the ring."""
+    return offers(mesh, Feature.RING_DELTAS, peer)
+
+
+def offers(mesh: Mesh | None, feature: Feature, peer: PeerName) -> bool:
+    """Return whether a peer has announced a feature."""
     info = None if mesh is None else mesh.peer_info(peer)
-    return info is not None and Feature.RING_DELTAS in info.features
+    return info is not None and feature in info.features
 
 
 class MeshChannel:
@@ -123,6 +128,7 @@ class MeshChannel:
         self._delta_channel = mesh.channel(DELTA_CHANNEL, DeltaChannel(allocator, wake))
         if mesh.own_info() is not None:
             mesh.offer(Feature.RING_DELTAS)
+            mesh.offer(Feature.DUPLICATES)
 
     # --- to the mesh -----------------------------------------------------------------------------
 

@@ -8,14 +8,13 @@ from __future__ import annotations
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.context import Context
-from weftnet.ipam.allocator.donations import Donations
 from weftnet.ipam.allocator.requests import Requests
 from weftnet.ipam.allocator.waiting import list_waiting, names
 from weftnet.ipam.status import AllocatorState, EntryStatus, IpamStatus, PaxosStatus, PeerShare
 
 
 def make_status(
-    context: Context, requests: Requests, donations: Donations, refusals: list[str]
+    context: Context, requests: Requests, conflicts: list[str], refusals: list[str]
 ) -> IpamStatus:
     """Return a snapshot of the allocator's state."""
     state = state_of(context, requests)
@@ -47,7 +46,7 @@ def make_status(
             for request in requests.allocates.values()
             if request.cidr is not None
         ),
-        tuple(context.outside.conflicts(_refused(context, donations))),
+        tuple(conflicts),
         list_waiting(context, requests),
         tuple(refusals),
     )
@@ -111,8 +110,3 @@ def _ownership(context: Context) -> tuple[tuple[EntryStatus, ...], tuple[PeerSha
         PeerShare(name, nick, counts[peer], is_reachable, peer == ourself)
         for peer, (name, nick, is_reachable) in owners.items()
     )
-
-
-def _refused(context: Context, donations: Donations) -> list[tuple[int, int]]:
-    """List the addresses in use here whose claim was denied, each with its owner."""
-    return [one for one in donations.denied.items() if one[0] in context.state.unconfirmed]

@@ -48,18 +48,20 @@ from weftnet.base.errors import (
     ShuttingDownError,
     WeftError,
 )
+from weftnet.base.ip import Interface
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.reconciler import keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Notification, Trigger
+from weftnet.contract.features import Feature
 from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam import events
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.lookups import NO_LOOKUPS, ContainerAt, ListedNick, Lookups
-from weftnet.ipam.channel import MeshChannel, reads_deltas
+from weftnet.ipam.channel import MeshChannel, offers, reads_deltas
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.idents import GATEWAY_IDENT
 from weftnet.ipam.mapping import (
@@ -146,7 +148,13 @@ class IpamService:
         """
         self._store = store
         lookups = Lookups(partial(reads_deltas, mesh), listed_nick, container_at)
+        if mesh is not None:
+            lookups = lookups._replace(
+                has_route=lambda peer: mesh.routes.frame_hop(peer) is not None,
+                disconnects=partial(offers, mesh, Feature.DUPLICATES),
+            )
         self.allocator = Allocator(options, time.monotonic(), rng or random.SystemRandom(), lookups)
+        self.duplicates = self.allocator.duplicates
         stored = store.load()
         try:
             self.allocator.restore(stored, in_use, time.monotonic(), on_bridge)
@@ -209,6 +217,10 @@ class IpamService:
             self._fixed_ipv6 = idents
             self.allocator.outside.set_ipv6(idents)
             self._work.set()
+
+    def recheck_duplicates(self) -> None:
+        """Compare the addresses with the peers' lists, since a container has ended or returned."""
+        self._work.set()
 
     # --- requests --------------------------------------------------------------------------------
 
@@ -598,6 +610,15 @@ class IpamService:
     def holder(self, address: IPv4Address) -> str | None:
         """Return the ident that has an address on this host."""
         return self.allocator.holder(self._ring_address(address))
+
+    def number_of(self, ident: str, address: Interface) -> int:
+        """Return an address of ``ident`` as :attr:`duplicates` and the peers' lists have it."""
+        found = mapping_of(self).ring_address(address)
+        return int(address.ip) if found is None else self._recorded_ring_address(ident, found.ip)
+
+    def is_taken(self, ident: str, address: Interface) -> bool:
+        """Return whether another host keeps an address outside the range that ``ident`` has too."""
+        return bool(self.allocator.outside.keepers(self.number_of(ident, address)))
 
     def refused(self, ident: str) -> list[IPv4Interface]:
         """List the addresses of ``ident`` that their owner in the ring has allocated too."""

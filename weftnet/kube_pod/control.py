@@ -24,7 +24,6 @@ from weftnet.cni.codes import CniCode
 from weftnet.cni.plugin import Call
 from weftnet.cni.request import CniRequest
 from weftnet.cni.service import CniService
-from weftnet.containers.records import Attachment
 from weftnet.contract.advice import if_gone
 from weftnet.contract.features import Feature
 from weftnet.contract.ipc import RouterReport
@@ -242,9 +241,6 @@ class KubeControl(MeshControl):
             await super()._announce_addresses()
         else:
             await self._policy.announce_addresses()
-
-    def _is_duplicate(self, record: Attachment, was_duplicate: bool) -> bool:
-        return self._kube.is_duplicate(record, was_duplicate)
 
     def _denials_key(self) -> str:
         return "" if self._policy is None else self._policy.cluster_denials.key

@@ -40,22 +40,6 @@ class RingChange:
         self._mesh = mesh
         self._registry = containers.attachments.registry
         self._ports = containers.ports
-        ipam.allocator.claim_denied.connect(self._ports.request_check)
-        ipam.ranges_changed.connect(self._ranges_changed)
-
-    def _ranges_changed(self, _ranges: object) -> None:
-        if self._ports.duplicates:
-            self._ports.request_check()
-
-    def is_duplicate(self, record: Attachment, was_duplicate: bool) -> bool:
-        """Return whether a pod of another node has this pod's address.
-
-        An address is a duplicate once the owner of its range has refused our claim. It stays one
-        until the claim is granted, because this node forgets refusals when it restarts.
-        """
-        if was_duplicate:
-            return _is_pod(record) and self._ipam.allocator.is_claiming(record.ident)
-        return bool(self._ipam.refused(record.ident)) and _is_pod(record)
 
     def awaits_gateway(self, *, or_refused: bool) -> bool:
         """Return whether a reachable peer has still to grant an address of the bridge.
@@ -90,10 +74,10 @@ class RingChange:
             )
 
     def _needs_restart(self, record: Attachment) -> bool:
-        if self.is_duplicate(record, record.host_ifname in self._ports.duplicates):
-            return True
         if not _is_pod(record):
             return False
+        if record.host_ifname in self._ports.duplicates:
+            return True
         cni = CniRecord.of(record)
         gateway = (cni.gateway or cni.gateway6) if record.ifname == IFNAME else ""
         ring_address = self._ipam.plan.ring_address(ip_address(gateway)) if gateway else None

@@ -31,7 +31,6 @@ from weftnet.base.timer_scale import scaled
 from weftnet.cni.codes import CniCode
 from weftnet.cni.install import plugin_directory
 from weftnet.cni.readiness import Readiness
-from weftnet.containers.records import Attachment
 from weftnet.containers.service import ContainerService
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.membership.mesh_service import MeshService
@@ -178,10 +177,6 @@ class KubeService:
         if self._change is not None and self._change.awaits_gateway(or_refused=or_refused):
             return "the address of the bridge belongs to another node, which has not granted it"
         return ""
-
-    def is_duplicate(self, record: Attachment, was_duplicate: bool) -> bool:
-        """Return whether a pod of another node has the address of a local pod."""
-        return self._change is not None and self._change.is_duplicate(record, was_duplicate)
 
     def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
         if (old and old.addresses) != (new and new.addresses) and (node := new or old):

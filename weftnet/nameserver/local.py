@@ -2,7 +2,8 @@
 
 Each name has an *owner*, usually a container, which is identified by an ``ident``. A name is in the
 replicated table only while its owner exists. A container's names are removed when its interfaces
-disappear, no matter how the container has ended.
+disappear, no matter how the container has ended. While the node has disconnected an interface
+because its address is a duplicate, that interface has no names either.
 
 To save work, an update covers only the owners that have changed. Such methods take ``idents``,
 where None means all owners.
@@ -25,7 +26,6 @@ from weftnet.base.log import kv
 from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
-from weftnet.linux.devices import index_of
 from weftnet.nameserver.channel import NameChannel
 from weftnet.nameserver.domain import Domain, is_hostname
 from weftnet.nameserver.registry import EXPOSE, NameRegistry, Row
@@ -35,10 +35,14 @@ log = logging.getLogger(__name__)
 
 
 class AttachedContainer(msgspec.Struct, frozen=True):
-    """An attached container: its addresses, and the names of the host ends of its veth pairs."""
+    """An attached container's addresses, and whether any of its interfaces is connected.
+
+    The ``unreachable`` addresses are on an interface that is gone, or that the node keeps down.
+    """
 
     addresses: frozenset[int]
-    links: frozenset[str]
+    unreachable: frozenset[int] = frozenset()
+    is_connected: bool = False
 
 
 class EndpointNames(msgspec.Struct, frozen=True):
@@ -67,9 +71,7 @@ class Host(Protocol):
     def names_of(self, ident: str) -> Iterable[str]:
         """Return the default names for a container that was attached without names. May block."""
 
-    def announce(
-        self, idents: Idents, names: ShortNames, ended: Collection[str]
-    ) -> Mapping[tuple[str, int], str]:
+    def announce(self, idents: Idents, names: ShortNames) -> Mapping[tuple[str, int], str]:
         """Announce the endpoints of the containers ``idents``, with their ``names``, to all hosts.
 
         Return the name of the isolated network of each (container, address) that is on one.
@@ -243,15 +245,17 @@ class LocalNames:
         """Update the endpoints and the table entries of the owners ``idents`` from the registry."""
         self.unmanaged_changed.emit(idents, self._registry.others(idents))
         attached = self._host.attached(idents).items()
-        ended = {ident for ident, found in attached if not any(map(index_of, found.links))}
+        ended = {ident for ident, found in attached if not found.is_connected}
+        unreachable = {(ident, one) for ident, found in attached for one in found.unreachable}
         active = [
             (name.lower() != self._registry.primary(ident), name, ident, address)
             for name, ident, address in self._registry.active(ended, self._exposed, idents)
+            if (ident, address) not in unreachable
         ]
         short: dict[tuple[str, int], list[str]] = {}
         for _, name, ident, address in sorted(active):
             short.setdefault((ident, address), []).append(self._domain.short(name).lower())
-        isolated = self._host.announce(idents, short, ended)
+        isolated = self._host.announce(idents, short)
         listed = {
             (full, ident, address): is_alias
             for is_alias, name, ident, address in sorted(active, reverse=True)

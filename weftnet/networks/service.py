@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -59,6 +59,18 @@ class Node(NamedTuple):
     #: Returns whether frames still reach a peer that has left the mesh. Its endpoints then stay.
     has_path: Callable[[PeerName], bool]
     check_routes: CheckRoutes | None = None
+
+
+class MacUser(NamedTuple):
+    """A container of another host. That host ``precedes`` this one if its peer name is lower."""
+
+    label: str
+    host: str
+    is_live: bool
+    precedes: bool
+
+    def __str__(self) -> str:
+        return f"container {self.label} on {self.host}"
 
 
 class NetworkService:
@@ -249,6 +261,21 @@ class NetworkService:
     def endpoints(self) -> Mapping[PeerName, tuple[NetworkEndpoint, ...]]:
         """Return the endpoints of all hosts, by peer name."""
         return self._core.endpoints
+
+    def mac_users(self, macs: Container[str]) -> dict[str, list[MacUser]]:
+        """Return the containers of other hosts that have one of ``macs``, by MAC address.
+
+        A container is live if frames reach its host. A failed host's endpoints stay for a minute.
+        """
+        found: dict[str, list[MacUser]] = {}
+        for peer, endpoints in self._core.endpoints.items():
+            for one in endpoints if peer != self.name else ():
+                if one.mac and one.mac in macs:
+                    host = known.nick if (known := self._mesh.peers.get(peer)) else str(peer)
+                    is_live = self._mesh.routes.frame_hop(peer) is not None
+                    label, precedes = one.label or one.container[:12], int(peer) < int(self.name)
+                    found.setdefault(one.mac, []).append(MacUser(label, host, is_live, precedes))
+        return found
 
     # --- for control -----------------------------------------------------------------------------
 

@@ -160,27 +160,6 @@ def test_list_survives_a_restart() -> None:
 # --- doubles -------------------------------------------------------------------------------------
 
 
-def test_both_are_warned_and_neither_is_refused() -> None:
-    cluster = InMemoryCluster(2)
-    one, two = cluster.hosts
-    assert one.claim("a", "10.9.0.1/24") == "ok"
-    announce(cluster, one)
-    assert two.core.status().conflicts == ()
-    assert two.claim("b", "10.9.0.1/24") == "ok"
-    announce(cluster, two)
-    lines = (
-        f"10.9.0.1 of a is in use at {two.name}(host2), too; detach one of the two",
-        f"10.9.0.1 of b is in use at {one.name}(host1), too; detach one of the two",
-    )
-    for host, line in zip(cluster.hosts, lines, strict=True):
-        assert host.core.status().conflicts == (line,)
-        announce(cluster, host)
-        assert host.notices.count(line) == 1
-    one.ask("delete", "a")
-    announce(cluster, one)
-    assert [host.core.status().conflicts for host in cluster.hosts] == [(), ()]
-
-
 def test_duplicates_of_both_families_are_reported_side_by_side() -> None:
     cluster = InMemoryCluster(2)
     one, two = cluster.hosts
@@ -196,19 +175,6 @@ def test_duplicates_of_both_families_are_reported_side_by_side() -> None:
     assert announced(one, before) == 1
     announce(cluster, one)
     assert two.core.status().conflicts == (f"10.9.0.1 of four {rest}",)
-
-
-def test_list_of_an_unreachable_host_is_ignored() -> None:
-    cluster = InMemoryCluster(2)
-    one, two = cluster.hosts
-    one.claim("a", "10.9.0.1/24")
-    announce(cluster, one)
-    two.claim("b", "10.9.0.1/24")
-    assert two.core.status().conflicts
-    cluster.lose(1)
-    assert two.core.status().conflicts == ()
-    cluster.lose()
-    assert two.core.status().conflicts
 
 
 def test_lists_expire() -> None:
@@ -236,6 +202,7 @@ def test_older_list_is_ignored() -> None:
     ):
         data = encode(Listed(run, number, frozenset(addrs)))
         received.on_broadcast(one.name, data, cluster.now)
+        cluster.settle()
         assert bool(two.core.status().conflicts) is conflict
 
 

@@ -261,8 +261,7 @@ def test_refused_ring_is_logged_once_and_shown_until_fixed() -> None:
         node.options = {}
         node.start()
     assert net.run_until(net.converged, 60.0), net.describe()
-    net.run(60.0)
-    assert one.core.status().refusals == ()
+    assert net.run_until(lambda: not one.core.status().refusals, REFUSAL_S / 3)
     assert two.promised
 
 

@@ -12,7 +12,9 @@ from tests.cni.calls.runtime import Outcome, Pod
 from weftnet.lab.host import Host
 
 
-def call(plugin: Path, host: Host, command: str, pod: Pod, **keys: Any) -> Outcome:
+def call(
+    plugin: Path, host: Host, command: str, pod: Pod, ifname: str = "eth0", **keys: Any
+) -> Outcome:
     config = {
         "cniVersion": "1.1.0",
         "name": "weave",
@@ -26,7 +28,7 @@ def call(plugin: Path, host: Host, command: str, pod: Pod, **keys: Any) -> Outco
         "CNI_COMMAND": command,
         "CNI_CONTAINERID": pod.container,
         "CNI_NETNS": pod.netns,
-        "CNI_IFNAME": "eth0",
+        "CNI_IFNAME": ifname,
         "CNI_PATH": str(plugin.parent),
     }
     done = subprocess.run(

@@ -148,13 +148,11 @@ def test_duplicates_are_detected_across_a_peer_without_the_channel(
         shell.wake()
         net.run(1.0)
     warned = [shell.allocator.status().conflicts for shell in shells]
-    assert warned[0] == (
-        f"10.9.0.1 of c1 is in use at {name_of(3)}(host3), too; detach one of the two",
-    )
     assert warned[2] == (
         f"10.9.0.1 of c3 is in use at {name_of(1)}(host1), too; detach one of the two",
     )
-    assert warned[1] == ()
+    assert warned[0] == warned[1] == ()
+    assert shells[2].allocator.duplicates.lost == {X: int(name_of(1))}
 
 
 def test_lists_stay_valid_while_they_are_announced(

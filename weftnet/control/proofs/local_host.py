@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Final, NamedTuple
 
 from weftnet.api.node_view import NodeView
 from weftnet.base.ip import Address, Family, Interface
 from weftnet.base.threads import run_in_thread
+from weftnet.containers.audit import Audit
 from weftnet.containers.records import Attachment, is_of_docker_driver
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.ping.session import Ask
@@ -43,6 +44,7 @@ class Parts(NamedTuple):
     host: HostService
     files: HostFiles
     running: Callable[[], Sequence[Attachment]]
+    audit: Callable[[], Awaitable[Audit]]
     ask: Ask
     has_policy: bool
 

@@ -18,6 +18,7 @@ import anyio
 from weftnet.api.node_view import NodeView
 from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.base.names import PeerName
+from weftnet.base.text import list_some
 from weftnet.base.threads import run_in_thread
 from weftnet.contract.warnings import not_writable
 from weftnet.control.ping.network import Network, address_in
@@ -32,6 +33,7 @@ from weftnet.state.store import StateStore
 #: Time limit for all proofs. ``weft doctor`` waits a second longer.
 DEADLINE_S: Final = 3.5
 _STATE: Final = "state file"
+_AUDIT: Final = "audit"
 _ROUTER: Final = "router"
 _SEE_LOG: Final = "see 'weft status' and the node's log"
 _SHORTAGES: Final[dict[int | None, str]] = {
@@ -79,9 +81,13 @@ class _Run:
                 if parts is not None:
                     local = LocalHost(parts, view.ready.bridge, view.ready.mtu)
                     start(containers.NAME, partial(self._containers, network, local))
+                    start(_AUDIT, partial(_audit, parts))
                     start(ROUTE, partial(_in_thread, local.prove_routes))
                     start(names.NAME, partial(_in_thread, partial(local.prove_names, view)))
                     start(outbound.NAME, partial(self._outbound, network, local))
+        if any(each.state != OK for each in self._results.get(containers.NAME, ())):
+            # The audit's problems would repeat why a container does not respond.
+            self._results[_AUDIT] = [each for each in self._results[_AUDIT] if each.state != WARN]
         return [check for checks in self._results.values() for check in checks]
 
     async def _limited(self, name: str, proof: Callable[[], Awaitable[list[Check]]]) -> None:
@@ -164,6 +170,17 @@ def _router(view: NodeView) -> Check:
         return Check(_ROUTER, FAIL, "it does not run, or cannot start", _SEE_LOG)
     remedy = "the watchdog restarts a process that hangs for 30 s; if it does not, restart the node"
     return Check(_ROUTER, FAIL, f"it does not respond (pid {view.router_pid})", remedy)
+
+
+async def _audit(parts: Parts) -> list[Check]:
+    try:
+        found = await parts.audit()
+    except ConfigError as err:
+        return [Check(_AUDIT, FAIL, str(err), _SEE_LOG)]
+    if not (faults := found.leaks or found.problems):
+        return [Check(_AUDIT, OK, "records, interfaces and addresses agree")]
+    remedy = "restart that container, or attach it again; 'weft audit' lists all findings"
+    return [Check(_AUDIT, FAIL if found.leaks else WARN, list_some(faults, 1), remedy)]
 
 
 async def _write_state(store: StateStore) -> list[Check]:

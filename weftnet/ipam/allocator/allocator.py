@@ -21,13 +21,13 @@ from typing import Final
 
 from weftnet.base.errors import LocalProtocolError
 from weftnet.base.names import PeerName
-from weftnet.base.signals import Signal
 from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.allocator.allocation_table import cidr_of
 from weftnet.ipam.allocator.context import AddressState, Context
 from weftnet.ipam.allocator.donations import Donations
+from weftnet.ipam.allocator.duplicates import Duplicates
 from weftnet.ipam.allocator.election import Election
 from weftnet.ipam.allocator.event_buffer import EventBuffer
 from weftnet.ipam.allocator.hold_down import HoldDown
@@ -81,6 +81,10 @@ class Allocator:
         state = LocalState(
             options.name, universe, options.reuse_delay_s, has_cooldown=options.in_cluster
         )
+        #: Addresses in use both here and on another host.
+        self.duplicates = Duplicates(
+            state, peers, self._out, lookups, in_cluster=options.in_cluster
+        )
         #: Addresses in use, here and on other hosts, that their host does not own in the ring.
         self.outside = OutsideLists(
             state,
@@ -90,11 +94,9 @@ class Allocator:
             self.counters,
             options.uid,
             self._lists_changed,
-            lookups.container_at,
-            names_remedy=not options.in_cluster,
+            self.duplicates,
+            now,
         )
-        #: Emitted when an address's owner has denied a claim; :meth:`refused` may have changed.
-        self.claim_denied = Signal[[]]()
         self._context = Context(
             options,
             rng,
@@ -428,9 +430,12 @@ class Allocator:
             self._donations.on_request(int(source), wire.decode_range(data[1:]), now)
         elif kind == wire.SPACE_DENIED:
             where = wire.decode_range(data[1:])
+            # A first denial may only mean that this node's ring is out of date.
+            is_repeated = self._donations.denied.get(where.start) == int(source)
             if self._donations.on_denied(int(source), where, now):
                 self._requests.denied(where.start, int(source))
-                self.claim_denied.emit()
+                if is_repeated:
+                    self.outside.on_denied(where.start, int(source))
             self._requests.retry_waiting(now)
             self.shares.reconcile(now)
         else:
@@ -586,9 +591,8 @@ class Allocator:
 
     def status(self) -> IpamStatus:
         """Return the records that status and report show."""
-        return make_status(
-            self._context, self._requests, self._donations, self._peer_states.refusals.texts()
-        )
+        refusals = self._peer_states.refusals.texts()
+        return make_status(self._context, self._requests, self.duplicates.conflicts(), refusals)
 
     def held(self, ident: str) -> tuple[Cidr, ...]:
         """List all addresses that an ident holds, inside the range or not, oldest first."""
@@ -602,10 +606,6 @@ class Allocator:
         """Return the ident that has an address on this host."""
         held = self._context.state.allocations.at(addr)
         return None if held is None else held.ident
-
-    def is_claiming(self, ident: str) -> bool:
-        """Return whether an ident uses an address that the address's owner has not granted yet."""
-        return any(self._context.state.is_to_claim(cidr.addr) for cidr in self.held(ident))
 
     def refused(self, ident: str) -> list[Cidr]:
         """List the addresses that an ident holds although their owner has denied the claim."""

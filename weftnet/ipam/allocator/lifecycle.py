@@ -62,6 +62,7 @@ class Lifecycle:
         self._take_overs: dict[int, _TakeOver] = {}
         #: The number of the request to leave, and the time at which this node leaves.
         self._leaving: tuple[int, float] | None = None
+        self._is_removed = False
         self._heirs: set[int] = set()
 
     # --- containers ------------------------------------------------------------------------------
@@ -245,8 +246,10 @@ class Lifecycle:
         """Stop allocating, and hand all of our ranges to another peer soon.
 
         With ``persistent`` the node allocates nothing even after a restart, until :meth:`resume`.
+        Its containers keep running, so it goes on announcing their addresses.
         """
         context = self._context
+        self._is_removed = not persistent
         if persistent:
             context.state.owed_drained = True
         if self._leaving is not None:
@@ -270,7 +273,7 @@ class Lifecycle:
         if self._leaving is not None:
             context.out.fail(request, AllocationError("this node is still handing its space over"))
             return
-        context.stopped = False
+        context.stopped = context.outside.leaving = False
         context.state.owed_drained = False
         self._heirs.clear()
         context.out.respond(request)
@@ -296,7 +299,7 @@ class Lifecycle:
             # Do not choose this heir again during this departure: if it hands the ranges back, it
             # has left too.
             self._heirs.add(heir)
-            state.hand_over(heir, now)
+            state.hand_over(heir, now, keeps_used=not self._is_removed)
             context.out.broadcast(owned)
             if context.peers.reachable(heir):
                 context.out.send_state(PeerName.from_int(heir))

@@ -21,6 +21,10 @@ class Lookups(NamedTuple):
     reads_deltas: Callable[[PeerName], bool]
     listed_nick: ListedNick
     container_at: ContainerAt
+    #: Returns whether frames have a route to a peer.
+    has_route: Callable[[PeerName], bool] = lambda _peer: True
+    #: Returns whether a peer disconnects its containers that have lost an address.
+    disconnects: Callable[[PeerName], bool] = lambda _peer: True
 
 
 #: The lookups of an allocator that runs by itself, as in tests and benchmarks.

@@ -8,10 +8,9 @@ There are two kinds of such addresses:
   called *unconfirmed* (:mod:`weftnet.ipam.allocator.state`).
 
 The lists have a gossip channel that Weave Net does not know and forwards unread. Peers that run
-Weave Net send no list. Both hosts report a duplicate address to their operators, but neither
-refuses it: the container may have moved, and its former host may notice that only later. If a
-listed address is inside the range, its owner neither allocates it nor donates it to a third peer
-(:mod:`weftnet.ipam.allocator.hold_down`).
+Weave Net send no list. :mod:`weftnet.ipam.allocator.duplicates` decides which host keeps an address
+that two hosts use. If a listed address is inside the range, its owner neither allocates it nor
+donates it to a third peer (:mod:`weftnet.ipam.allocator.hold_down`).
 
 A peer that is about to leave announces its departure on the same channel, so that no other peer
 hands ranges to it.
@@ -41,7 +40,7 @@ import math
 import random
 import struct
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from ipaddress import IPv6Address
 from itertools import pairwise
 from typing import Final
@@ -49,11 +48,11 @@ from typing import Final
 import msgspec
 
 from weftnet.base.errors import RemoteProtocolError
-from weftnet.base.names import PeerName, format_peer
+from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
-from weftnet.ipam.address import ADDRESS_MAX, format_address
+from weftnet.ipam.address import ADDRESS_MAX
+from weftnet.ipam.allocator.duplicates import Duplicates
 from weftnet.ipam.allocator.event_buffer import EventBuffer
-from weftnet.ipam.allocator.lookups import ContainerAt
 from weftnet.ipam.allocator.peers import PeerRegistry
 from weftnet.ipam.allocator.state import LocalState
 
@@ -147,9 +146,8 @@ class OutsideLists:
         counters: Counter[str],
         run: int,
         on_lists: Callable[[], None],
-        container_at: ContainerAt,
-        *,
-        names_remedy: bool,
+        duplicates: Duplicates,
+        now: float,
     ) -> None:
         self._state, self._peers, self._out, self._rng = state, peers, out, rng
         self._counters = counters
@@ -158,46 +156,66 @@ class OutsideLists:
         self._announced: frozenset[int] = frozenset()
         self._announce_at: float | None = None
         self._new_peer_list_from = 0.0
-        #: Maps our IPv6 addresses without a ring address to their idents; None until there was such
-        #: an address. As integers, they are all greater than any IPv4 address.
-        self._ipv6: Mapping[int, str] | None = None
+        #: The addresses of the last list that was sent.
+        self._sent: frozenset[int] = frozenset()
+        self._duplicates = duplicates
+        #: The addresses for which the lists were last searched; None if the lists have changed.
+        self._compared: set[int] | None = None
+        #: The time by which each peer's list has arrived after the start.
+        self._all_heard_at = now + ANNOUNCE_S + 2 * SPACING_S
+        self._is_starting = True
         # The lists of other peers, by peer and form, and the time of the next check for expiry.
         self._lists: dict[tuple[int, int], _Received] = {}
         self._sweep_at: float | None = None
-        self._known_duplicates: set[tuple[int, int]] = set()
-        #: True if this node is about to leave; then it announces that instead of a list.
+        #: True if this node is about to leave; then it announces that before its lists.
         self.leaving = False
         #: Called when the set of valid lists has changed.
         self._on_lists = on_lists
         #: Emitted when the result of :meth:`lists` may have changed.
         self.changed = Signal[[]]()
-        #: Whether warnings include a remedy. False on Kubernetes, where other remedies apply.
-        self._names_remedy = names_remedy
-        self._container_at = container_at
 
     # --- announcing ------------------------------------------------------------------------------
 
     def set_ipv6(self, idents: Mapping[IPv6Address, str]) -> None:
         """Set this host's IPv6 addresses that have no ring address, each with its ident."""
-        if idents or self._ipv6 is not None:
-            self._ipv6 = {int(address): ident for address, ident in idents.items()}
+        if idents or self._duplicates.ipv6 is not None:
+            self._duplicates.ipv6 = {int(address): ident for address, ident in idents.items()}
 
     def poll(self, now: float) -> None:
-        """Send the list if it has changed since the last call.
+        """Look for duplicates, and send the list if it has changed since the last call.
 
         If addresses inside the range have only left the list, because they became ours or were
-        freed, the list is sent up to ``SPACING_S`` later.
+        freed, the list is sent up to ``SPACING_S`` later, unless another host lists one of them.
         """
+        self._compare()
         before, self._announced = self._announced, self._ours()
-        if self._announced == before:
-            return
-        self.changed.emit()
         inside = self._state.universe.contains
-        if any(addr in self._announced or not inside(addr) for addr in self._announced ^ before):
+        changed = self._announced ^ before
+        is_urgent = any(addr in self._announced or not inside(addr) for addr in changed)
+        if is_urgent or any(map(self.users, self._sent - self._announced)):
             self._announce(now)
-        else:
+        elif changed:
             self._announce_at = min(self._announce_at or math.inf, now + SPACING_S)
-        self._log_duplicates()
+        if changed:
+            self.changed.emit()
+
+    def _compare(self) -> None:
+        """Find the peers that list an address of this host, and decide who keeps it."""
+        duplicates, held = self._duplicates, self._state.allocations.at
+        foreign = {*duplicates.without_owner(), *self._state.to_claim()}
+        if foreign == self._compared and not (duplicates.users or duplicates.lost):
+            return
+        self._compared = foreign
+        users: dict[int, set[int]] = {}
+        for (peer, _), received in self._lists.items():
+            for addr in (*(foreign & received.listed.addrs), *filter(held, received.inside)):
+                users.setdefault(addr, set()).add(peer)
+        duplicates.decide(foreign, users, self._announced)
+
+    def on_denied(self, addr: int, owner: int) -> None:
+        """Record that an address's owner has denied it, although this host uses it."""
+        self._duplicates.presumed[addr] = owner
+        self._compared = None
 
     def hurry(self, now: float) -> None:
         """Send the list at once, because a peer waits for an address to be removed from it."""
@@ -209,10 +227,11 @@ class OutsideLists:
         self._out.announce_outside()
 
     def _ours(self) -> frozenset[int]:
-        return self._ours_ipv4().union(self._ipv6 or ())
-
-    def _ours_ipv4(self) -> frozenset[int]:
-        return frozenset(self._state.outside.keys() | self._state.to_claim())
+        """Return the addresses to list. An owner lists those that other hosts use too."""
+        state, duplicates = self._state, self._duplicates
+        without_owner = duplicates.without_owner() - duplicates.lost.keys()
+        contested = filter(state.space.is_ours, duplicates.users)
+        return frozenset((*without_owner, *state.to_claim(), *contested))
 
     def rolled_back(self, now: float) -> None:
         """Send the list again after a rollback."""
@@ -221,6 +240,7 @@ class OutsideLists:
 
     def _announce(self, now: float) -> None:
         self._number += 1
+        self._sent = self._announced
         self._out.announce_outside()
         self._announce_at = (
             now + ANNOUNCE_S * self._rng.uniform(0.9, 1.1) if self._announced else None
@@ -232,13 +252,13 @@ class OutsideLists:
             self._new_peer_list_from = now + SPACING_S
 
     def messages(self) -> list[bytes]:
-        """Return our lists as they are now, or the message that this node leaves."""
-        if self.leaving:
-            return [LEAVING]
-        lists = [Listed(self._run, self._number, self._ours_ipv4())]
-        if self._ipv6 is not None:
-            lists.append(Listed(self._run, self._number, frozenset(self._ipv6), FORM_IPV6))
-        return list(map(encode, lists))
+        """Return our lists as they are now, after the message that this node leaves."""
+        ours = self._ours()
+        ipv6 = frozenset(addr for addr in ours if addr > ADDRESS_MAX)
+        lists = [Listed(self._run, self._number, ours - ipv6)]
+        if self._duplicates.ipv6 is not None:
+            lists.append(Listed(self._run, self._number, ipv6, FORM_IPV6))
+        return [LEAVING] * self.leaving + list(map(encode, lists))
 
     def peer_joined(self, now: float) -> None:
         """Send the list soon, because a new peer has not received it."""
@@ -273,13 +293,18 @@ class OutsideLists:
             return
         inside = frozenset(filter(self._state.universe.contains, listed.addrs))
         self._lists[key] = _Received(listed, inside, now + KEEP_S)
+        if before is not None and listed.is_newer_than(before.listed):
+            self._duplicates.note_list(peer, listed.addrs)
         if before is None or before.listed.addrs != listed.addrs:
-            self.changed.emit()
+            self._lists_changed()
         if self._sweep_at is None:
             self._sweep_at = now + KEEP_S
         if inside != (before.inside if before is not None else frozenset()):
             self._on_lists()
-        self._log_duplicates()
+
+    def _lists_changed(self) -> None:
+        self._compared = None
+        self.changed.emit()
 
     def lists(self) -> dict[tuple[int, int], frozenset[int]]:
         """Return the addresses of all lists, by peer and form. Our own addresses form one list."""
@@ -294,10 +319,16 @@ class OutsideLists:
         """List the peers that announce an address inside the range as in use."""
         return [peer for (peer, _), received in self._lists.items() if addr in received.inside]
 
+    def keepers(self, addr: int) -> list[int]:
+        """List the live peers that announce an address outside the range, and so would keep it."""
+        peers = (peer for (peer, _), one in self._lists.items() if addr in one.listed.addrs)
+        is_inside = self._state.universe.contains(addr)
+        return [] if is_inside else list(filter(self._duplicates.is_live, peers))
+
     def forget(self, peer: int) -> None:
         """Drop the lists of a peer that is gone for good."""
         self._lists.pop((peer, FORM_IPV6), None)
-        self.changed.emit()
+        self._lists_changed()
         if self._lists.pop((peer, FORM), None) is not None:
             self._on_lists()
 
@@ -310,64 +341,26 @@ class OutsideLists:
         ]
         return len(others) < PEERS_MAX and sum(others) + count <= ADDRS_TOTAL_MAX
 
-    def _duplicates(self) -> set[tuple[int, int]]:
-        """Return the addresses in use both here and at a reachable peer, each with the peer."""
-        outside = self._state.outside.keys() | (self._ipv6 or ())
-        held = self._state.allocations.at
-        return {
-            (addr, peer)
-            for (peer, _), received in self._lists.items()
-            if self._peers.reachable(peer)
-            for addr in (
-                *(outside & received.listed.addrs),
-                *(addr for addr in received.inside if held(addr) is not None),
-            )
-        }
-
-    def _log_duplicates(self) -> None:
-        duplicates = self._duplicates()
-        for duplicate in sorted(duplicates - self._known_duplicates):
-            self._out.notice(self._describe(*duplicate), warning=True)
-        self._known_duplicates = duplicates
-
-    def _describe(self, addr: int, peer: int) -> str:
-        if self._ipv6 and addr in self._ipv6:
-            address, holder = str(IPv6Address(addr)), self._ipv6[addr]
-        else:
-            held = self._state.allocations.at(addr)
-            address, holder = format_address(addr), held.ident if held else "?"
-        if ":" in holder:  # Users do not know an ident such as docker:ID, so name the container.
-            holder = self._container_at(PeerName.from_int(self._state.peer), addr) or holder
-        who = format_peer(PeerName.from_int(peer), self._peers.nick(peer))
-        remedy = "; detach one of the two" if self._names_remedy else ""
-        return f"{address} of {holder} is in use at {who}, too{remedy}"
-
-    def conflicts(self, refused: Iterable[tuple[int, int]] = ()) -> list[str]:
-        """Return a line for each address in use both here and elsewhere.
-
-        ``refused`` are addresses in use here that their owner has allocated too, each with the
-        owner.
-        """
-        return [
-            self._describe(*duplicate) for duplicate in sorted(self._duplicates() | set(refused))
-        ]
-
     # --- time ------------------------------------------------------------------------------------
 
     def next_deadline(self) -> float | None:
         """Return the latest time for the next call of :meth:`timeout`."""
-        moments = (self._announce_at, self._sweep_at)
+        awaits_lists = self._is_starting and self._duplicates.presumed
+        moments = (self._announce_at, self._sweep_at, self._all_heard_at if awaits_lists else None)
         return min((moment for moment in moments if moment is not None), default=None)
 
     def timeout(self, now: float) -> None:
         """Repeat the list if it is due, and expire old lists of other peers."""
         if self._announce_at is not None and self._announce_at <= now:
             self._announce(now)
+        if self._is_starting and self._all_heard_at <= now:
+            self._is_starting = False
+            self._duplicates.end_presumptions()
         if self._sweep_at is not None and self._sweep_at <= now:
             self._lists = {
                 key: received for key, received in self._lists.items() if received.until > now
             }
-            self.changed.emit()
+            self._lists_changed()
             self._on_lists()
             self._sweep_at = min(
                 (received.until for received in self._lists.values()), default=None

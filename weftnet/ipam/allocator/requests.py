@@ -41,7 +41,7 @@ from weftnet.ipam.allocator.event_buffer import Redo
 from weftnet.ipam.allocator.lookups import ContainerAt
 from weftnet.ipam.allocator.subnets import subnet_of, unlikely_fixed
 from weftnet.ipam.events import RequestResult
-from weftnet.ipam.idents import NETWORK_IDENT
+from weftnet.ipam.idents import EXPOSE_IDENT, NETWORK_IDENT
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.store import Allocation
 from weftnet.ipam.wire import ENTRIES_MAX
@@ -327,11 +327,21 @@ class Requests:
             )
             self._fail(pending, ClaimConflictError(text))
             return True
+        # A container that takes such an address is disconnected, but a bridge cannot be.
+        for user in (
+            self._context.outside.keepers(cidr.addr) if pending.ident == EXPOSE_IDENT else ()
+        ):
+            if name := self._container_at(PeerName.from_int(user), cidr.addr):
+                host = self._context.peers.nick(user)
+                text = f"address {cidr} is in use by container {name} on {host}"
+                self._fail(pending, ClaimConflictError(text))
+                return True
         single = Range(cidr.addr, cidr.addr + 1)
         # In an isolated network, a host may have borrowed the address while its owner was down.
         is_shared = pending.record_at is None and self._context.subnets.around(single) is not None
-        for user in self._context.outside.users(cidr.addr) if is_shared else ():
-            if self._context.peers.reachable(user):
+        for user in self._context.outside.users(cidr.addr) if pending.record_at is None else ():
+            is_used = is_shared or self._container_at(PeerName.from_int(user), cidr.addr)
+            if is_used and self._context.peers.reachable(user):
                 return self._claim_borrowed(pending, cidr, user, now)
         if is_shared and self._context.hold_down.covers(single):
             pending.waits_for = f"the end of the hold-down of {cidr}"

@@ -351,13 +351,13 @@ class LocalState:
         self._ring_changed()
         return gained
 
-    def hand_over(self, heir: int, now: float) -> None:
-        """Transfer all our ranges to ``heir``, and drop the allocations in them."""
+    def hand_over(self, heir: int, now: float, *, keeps_used: bool) -> None:
+        """Transfer our ranges to ``heir``. Addresses in use become unconfirmed, or are freed."""
         self._journal.record(self._restore_ring)
         for piece in self.ring.owned_joined(self.peer):
-            for addr in self.space.used_in(piece):
+            for addr in () if keeps_used else self.space.used_in(piece):
                 self.free(addr, now)
-            self.space.drop(piece)
+            self._disown(piece)
         self.ring.transfer(self.peer, heir)
         self._ring_changed()
 
