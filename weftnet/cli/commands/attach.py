@@ -79,8 +79,9 @@ Examples:
 """
 
 _AUDIT = """
-Check for leaked interfaces and addresses. Finds interfaces that the node has no record of, records
-whose interface is gone, and addresses whose container is gone. Exits with 1 if there are any.
+Check for leaked interfaces and addresses. Finds interfaces that the node has no record of, running
+containers whose interface is gone, and addresses whose container is gone. Exits with 1 if there are
+any. weft doctor includes this check.
 
 Examples:
   weft audit

@@ -57,7 +57,7 @@ Hand this node's addresses over to a peer, and stop allocating. The node keeps r
 drained across restarts until weft drain --undo.
 
 The command is refused while containers on this host have addresses: detach them first. With --force
-their addresses are handed over too, and may be allocated a second time.
+they keep running, and the peer allocates their addresses only after they are detached.
 
 Examples:
   weft drain

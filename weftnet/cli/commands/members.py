@@ -84,7 +84,7 @@ Shut hosts out of the network, at once. Run it on an admin.
 HOST is a nickname, a peer name or the beginning of a key, as in weft members. No host dials a
 revoked host any more. All existing tokens of weft invite become invalid, so the host can
 return only with a new token. Without --gone, you are asked on a terminal whether to free the
-host's addresses.
+addresses of a host that was unreachable.
 
 The command fails if some members have not confirmed within 5 s. Such a member is unreachable, or
 its control process does not run. It goes on exchanging frames with the revoked host until it
@@ -157,8 +157,8 @@ _Gone = Annotated[
     bool,
     typer.Option(
         "--gone",
-        help="The host will never come back: also free its addresses. If a replacement has the "
-        "same nickname, select the old host.",
+        help="The host will never come back: also free its addresses. A reachable host is "
+        "refused. If a replacement has the same nickname, select the old host.",
     ),
 ]
 _RootKey = Annotated[
