@@ -190,6 +190,7 @@ async def running(
         async with anyio.create_task_group() as tasks:
             if service is not None:
                 await tasks.start(service.run)
+            state.mark_used()
             if not writable:
                 set_writable(state, False)
             await tasks.start(containers.run)
