@@ -98,10 +98,10 @@ Examples:
 """
 
 _HOST_UNINSTALL = """
-Reset the node of this installation, and remove its CNI files. The package and install.sh run this
-before they remove the program. It does not touch Weave Net, or a node that belongs to a container,
-a pod or another installation. In a chroot it changes nothing. It exits with 3 if a node or another
-installation remains on the host.
+Stop the node of this installation, and disable its service. The node's key, state and options stay.
+The package and install.sh run this before they remove the program. It does not touch Weave Net, or
+a node that belongs to a container, a pod or another installation. In a chroot it changes nothing.
+It exits with 3 if another node or installation remains on the host.
 
 Examples:
   weft host-uninstall
