@@ -10,7 +10,6 @@ import pytest
 
 from tests.api.networks import ENDPOINTS, NETWORKS
 from tests.api.views import THEM, US, forwarder, live, member, node, pair, sample, target
-from tests.control.router_link.fake_router import READY
 from weftnet.api.node_view import KnownNetworks
 from weftnet.api.views import report, status
 from weftnet.api.views.connections import own_connections
@@ -45,16 +44,6 @@ def test_summary_of_the_vectors() -> None:
         "         Router: ready (pid 20, weave by vethwe-bridge)\n"
         "       Offloads: TCP joined, UDP joined, UDP segments to 1 of 1 peers\n"
     )
-
-
-@pytest.mark.parametrize(
-    ("fast", "mtu", "warned"), [(True, 1377, 1), (True, 1376, 0), (False, 1500, 0)]
-)
-def test_a_peer_whose_bridge_takes_less(fast: bool, mtu: int, warned: int) -> None:
-    ready = msgspec.structs.replace(READY, mtu=mtu)
-    text = status.summary(node(member(weave_fast={THEM: "host2"} if fast else {}), ready=ready))
-    assert text.count("Warning: ce:02:00:00:00:02(host2): with Weave's fast datapath") == warned
-    assert text.count("add the option --mtu 1376") == warned
 
 
 def test_summary_in_full() -> None:

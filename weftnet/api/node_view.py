@@ -80,8 +80,6 @@ class MembershipView(msgspec.Struct, frozen=True):
     remembered: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
     refused: int = 0
     is_thin: bool = False
-    #: The nicknames of the neighbours that are Weave Net routers and use Weave Net's fast datapath.
-    weave_fast: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
     #: A description of the release that each other peer runs, if that is known.
     releases: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
     #: The number of mesh messages that were ignored because they were unknown or malformed.

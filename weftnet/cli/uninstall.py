@@ -81,7 +81,7 @@ def uninstall() -> bool:
         notify(
             "the node is stopped, and its key, state and options stay; after a new installation, "
             "'weft launch --detach' starts it again",
-            "If this host is to leave its network, 'weft reset' comes before the removal.",
+            "The host stays a member. Only if it is to leave, run 'weft reset' before the removal.",
         )
     else:
         _remove_cni_files()

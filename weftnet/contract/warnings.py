@@ -70,7 +70,6 @@ class WarningCode(StrEnum):
     NO_IPV4_RELAY = "no-ipv4-relay", _ERROR
     IPV6_PREFIX_MISMATCH = "ipv6-prefix-mismatch", _ERROR
     IPV6_PREFIX_MISSING = "ipv6-prefix-missing", _INFO
-    PEER_MTU = "peer-mtu", _WARNING
 
     # State and addresses
     STATE_NOT_WRITABLE = "state-not-writable", _ERROR
@@ -82,7 +81,6 @@ class WarningCode(StrEnum):
     OWNER_UNREACHABLE = "owner-unreachable", _WARNING
     RANGE_OVERLAP = "range-overlap", _ERROR
     RANGE_INSIDE_ROUTE = "range-inside-route", _WARNING
-    GATEWAY_MISSING = "gateway-missing", _ERROR
     STALE_BRIDGE_ADDRESS = "stale-bridge-address", _WARNING
 
     # Networks by name

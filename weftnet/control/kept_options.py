@@ -32,7 +32,7 @@ from weftnet.state.own_bridge import stored_bridge
 from weftnet.state.store import StateStore, state_path
 
 _DECLARED: Final = declared(ControlOptions)
-_REMEDY: Final = "to change it, first detach the containers, or run 'weft reset'"
+_REMEDY: Final = "to change it, first detach the containers"
 
 
 def keep_options(options: ControlOptions) -> tuple[ControlOptions, list[NodeWarning]]:

@@ -63,7 +63,6 @@ from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.lookups import NO_LOOKUPS, ContainerAt, ListedNick, Lookups
 from weftnet.ipam.channel import MeshChannel, offers, reads_deltas
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.idents import GATEWAY_IDENT
 from weftnet.ipam.mapping import (
     AddressMapping,
     cidr_of,
@@ -593,7 +592,6 @@ class IpamService:
             counters=dict(self.allocator.counters),
             commits=self.commits,
             failures=self.failures,
-            gateways=self.allocator.held(GATEWAY_IDENT),
         )
 
     def waiting(self) -> tuple[Waiting, ...]:

@@ -159,11 +159,9 @@ class IpamView(msgspec.Struct, frozen=True):
     """A snapshot of address allocation: its status and its counters.
 
     ``counters`` has the numbers of ignored messages and refused merges, by reason.
-    ``gateways`` are addresses removed from the bridge that containers still use as their gateway.
     """
 
     status: IpamStatus
     counters: dict[str, int]
     commits: int
     failures: int
-    gateways: tuple[Cidr, ...] = ()

@@ -80,7 +80,6 @@ _REMEDIES: Final = {
         "delete the pod that the warning pods-need-restart names on one of the two nodes; a bridge "
         "gets another address by itself"
     ),
-    WarningCode.GATEWAY_MISSING: "delete this node's pod of weave-net, or the pods of that gateway",
     WarningCode.NO_IPV4_RELAY: "give an updated Node an address of each family",
     WarningCode.OPEN_FILES_LOW: (
         "raise LimitNOFILE of the container runtime, and delete this node's pod of weave-net"

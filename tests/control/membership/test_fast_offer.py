@@ -66,6 +66,13 @@ class OfferOnFakeKernel:
         return only
 
 
+@pytest.mark.parametrize(("theirs", "limit"), [("", 1376), (CIPHERS, 0)])
+def test_the_router_sends_weave_net_no_more_than_its_bridge_takes(
+    monkeypatch: pytest.MonkeyPatch, theirs: str, limit: int
+) -> None:
+    assert OfferOnFakeKernel(monkeypatch, "VXLAN", None, theirs).connection().bridge_mtu == limit
+
+
 @pytest.mark.parametrize(
     ("lacks", "password", "reason"),
     [

@@ -86,17 +86,24 @@ async def test_different_ranges_refuse_each_other() -> None:
 async def test_another_range_after_a_restart() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
-        init = seeds(lab.hosts)
-        await lab.start_weft(
-            "--ipalloc-range", "10.32.0.0/16", *init, mesh=True, connect_timeout_s=None
-        )
+
+        async def restart(cidr: str) -> None:
+            for host in lab.hosts:
+                if host.weft is not None:
+                    await host.stop_weft()
+            options = ("--ipalloc-range", cidr, *seeds(lab.hosts))
+            await lab.start_weft(*options, mesh=True, connect_timeout_s=None)
+
+        await restart("10.32.0.0/16")
         old = await attach_all(lab)
         await first.expose()
-        for host in lab.hosts:
-            await host.stop_weft()
-        await lab.start_weft(
-            "--ipalloc-range", "10.40.0.0/16", *init, mesh=True, connect_timeout_s=None
-        )
+        await restart("10.40.0.0/16")
+        for host in lab.hosts:  # the containers keep the range
+            assert (await host.report())["IPAM"]["Range"] == "10.32.0.0/16"
+        await until_all_reach(old)
+        for guest in old:
+            assert await guest.detach("--all") == [guest.ipv4]
+        await restart("10.40.0.0/16")
         assert first.weft is not None
         assert "stored allocations are of the range 10.32.0.0/16" in first.weft.stderr()
         await until_one_ring(lab.hosts)
@@ -105,10 +112,6 @@ async def test_another_range_after_a_restart() -> None:
             await guest.attach()
         assert [guest.ipv4 for guest in guests] == ["10.40.0.1", "10.40.128.0"]
         await until_all_reach(guests)
-        # who was there before stays there, until somebody detaches it
-        await until_all_reach(old)
-        for guest in old:
-            assert await guest.detach("--all") == [guest.ipv4]
         for host in lab.hosts:
             assert clean(await host.audit())
         assert await second.expose() == ["10.40.128.1"]

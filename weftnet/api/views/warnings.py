@@ -18,7 +18,6 @@ from weftnet.base.text import list_some
 from weftnet.contract.advice import check_host, if_gone, removal
 from weftnet.contract.ipc import ForwarderReport
 from weftnet.contract.members import MembersView
-from weftnet.contract.overlays import FAST, WEAVE_NET_MTU
 from weftnet.contract.status import LOSS_REMEDY
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.ipam.mapping import with_addresses
@@ -45,7 +44,7 @@ _MISLEADING: Final = (
 
 def warnings(view: NodeView) -> list[NodeWarning]:
     """Return all warnings of the node, the most severe first."""
-    found = [*view.membership.warnings, *view.service_warnings, *_narrow_peers(view)]
+    found = [*view.membership.warnings, *view.service_warnings]
     found += _faulty_links(view)
     found += _failing_tasks(view)
     if view.ipam is not None:
@@ -71,22 +70,6 @@ def _with_nicks(warning: NodeWarning, view: NodeView) -> NodeWarning:
         if f"{peer.name}(" not in text:
             text = text.replace(peer.name, peer.label)
     return replace(warning, text=text)
-
-
-def _narrow_peers(view: NodeView) -> Iterator[NodeWarning]:
-    """Warn of Weave Net peers whose default bridge MTU is below the packet size of this node."""
-    forwarders = view.report.forwarders if view.report else ()
-    # On the fast path, heartbeats have already probed the MTU.
-    probed = {PeerName(each.peer) for each in forwarders if each.overlay == FAST}
-    fast = [format_peer(*one) for one in view.membership.weave_fast.items() if one[0] not in probed]
-    if fast and view.ready is not None and view.ready.mtu > WEAVE_NET_MTU:
-        yield NodeWarning(
-            WarningCode.PEER_MTU,
-            f"{', '.join(fast)}: with Weave's fast datapath a bridge takes packets of "
-            f"{WEAVE_NET_MTU} bytes unless configured otherwise, and drops longer ones; this node "
-            f"sends up to {view.ready.mtu}",
-            view.remedies.set_mtu(WEAVE_NET_MTU),
-        )
 
 
 def _faulty_links(view: NodeView) -> Iterator[NodeWarning]:

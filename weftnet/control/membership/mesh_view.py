@@ -9,7 +9,6 @@ from collections.abc import Iterable
 from weftnet.api.node_view import MembershipView
 from weftnet.base.names import PeerName
 from weftnet.contract.features import Feature
-from weftnet.contract.overlays import FAST
 from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerRecord
 from weftnet.contract.warnings import NodeWarning
 from weftnet.mesh.endpoints import from_topology
@@ -83,11 +82,6 @@ def membership(mesh: Mesh, warnings: Iterable[NodeWarning], peers: PeerViews) ->
         warnings=tuple(warnings),
         remembered=mesh.cached_addresses(),
         is_thin=mesh.is_thin,
-        weave_fast={
-            one.peer: one.nick
-            for one in own
-            if FAST in one.offered and Feature.CIPHERS not in one.features
-        },
         releases={
             **{one.peer: "Weave Net" for one in own if Feature.CIPHERS not in one.features},
             **{name: info.release or "before 0.6.0" for name, info in mesh.peer_infos().items()},
