@@ -186,22 +186,22 @@ async def test_the_names_of_a_container() -> None:
 
 async def _name_containers(directory: Path) -> None:
     async with served(directory) as api:
-        api.containers.there["c"] = AttachedContainer(frozenset({1, 2}), frozenset({"lo"}))
+        api.containers.there["c"] = AttachedContainer(frozenset({1, 2}), is_connected=True)
         api.containers.named["c"] = ("web",)
         api.names.containers_changed(None)
         await until(lambda: api.rows() == ["web 0.0.0.1 c", "web 0.0.0.2 c"], "names")
         body = "fqdn=shop&fqdn=web"
         assert (await api.client.put("/name/c", content=body)).status_code == 204
         assert len(api.rows()) == 4
-        api.containers.there["c"] = AttachedContainer(frozenset({1, 2}), frozenset({"gone"}))
+        api.containers.there["c"] = AttachedContainer(frozenset({1, 2}), frozenset({1, 2}))
         api.names.containers_changed(None)
         await until(lambda: api.rows() == [], "names")
         api.containers.there["c"] = AttachedContainer(
-            frozenset({1}), frozenset({"lo"})
+            frozenset({1}), is_connected=True
         )  # it is back
         api.names.containers_changed(None)
         await until(lambda: api.rows() == ["shop 0.0.0.1 c", "web 0.0.0.1 c"], "names")
-        api.containers.there["quiet"] = AttachedContainer(frozenset({3}), frozenset({"lo"}))
+        api.containers.there["quiet"] = AttachedContainer(frozenset({3}), is_connected=True)
         assert (await api.client.put("/name/quiet")).status_code == 204
         api.containers.named["quiet"] = ("quiet",)
         api.names.containers_changed(None)
@@ -271,7 +271,7 @@ async def test_the_reverse_name_is_the_own_name_of_a_container() -> None:
 
     with tempfile.TemporaryDirectory() as directory:
         async with served(Path(directory)) as api:
-            api.containers.there["c"] = AttachedContainer(frozenset({1}), frozenset({"lo"}))
+            api.containers.there["c"] = AttachedContainer(frozenset({1}), is_connected=True)
             await api.client.put("/name/c", content="fqdn=db1&fqdn=alias")
             await api.client.put("/name/c/0.0.0.1?fqdn=aaa")
             await api.client.put("/name/weave:extern/0.0.0.1?fqdn=a")

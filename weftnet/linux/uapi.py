@@ -277,9 +277,6 @@ XFRMNLGRP_POLICY = 4
 SOCK_DIAG_BY_FAMILY = 20
 SOCK_DESTROY = 21
 
-# <linux/inet_diag.h>
-INET_DIAG_NOCOOKIE = 0xFFFFFFFF
-
 # <linux/netfilter.h>
 NF_DROP = 0
 NF_ACCEPT = 1
