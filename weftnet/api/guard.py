@@ -38,8 +38,8 @@ _READING: Final = ("GET", "HEAD", "OPTIONS")
 _TAKES_CHANGES: Final = "weftnet.takes_changes"
 _READ_ONLY: Final = (
     "this address only reads; send changes to the node's Unix socket (curl --unix-socket "
-    "/run/weave/weave.sock), or name the address in the node's --http-addr, which lets everybody "
-    "who can connect to it change the node"
+    "/run/weave/weave.sock), or name the address after that socket in the node's --http-addr, "
+    "which lets everybody who can connect to it change the node"
 )
 
 

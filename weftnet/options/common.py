@@ -39,7 +39,7 @@ BRIDGE: Final = Option(
 DB_PREFIX: Final = Option(
     "--db-prefix",
     DEFAULT_PREFIX,
-    "Path prefix of the state file; data.db is appended.",
+    "Path prefix of the node's state file and keys; the state file's name adds data.db.",
     metavar="PATH",
     pod_term="the volume state",
 )

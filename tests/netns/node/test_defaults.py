@@ -102,6 +102,21 @@ async def test_a_failed_launch_does_not_open_the_node() -> None:
         assert (await report(host))["Members"]["Locked"]
 
 
+async def test_a_state_file_without_its_keys_does_not_open_the_node() -> None:
+    async with hosts_of_their_own(1) as lab:
+        (host,) = lab.hosts
+        await weft(host, "launch -d")
+        await token(host)
+        await host.run("ip", "netns", "add", "db")
+        await weft(host, "attach --netns /run/netns/db db")
+        await weft(host, "stop")
+        await host.run("sh", "-c", "mkdir /var/lib/new; cp /var/lib/weave/*data.db* /var/lib/new")
+        assert "move" in (await weft(host, "set --db-prefix /var/lib/new/weft-", 1)).stderr
+        await host.run("sh", "-c", "rm -r /var/lib/weave/*; cp /var/lib/new/* /var/lib/weave")
+        await weft(host, "launch -d")
+        assert (await report(host))["Members"]["Locked"]
+
+
 async def test_a_launch_drops_no_option_and_containers_keep_their_range() -> None:
     async with hosts_of_their_own(1) as lab:
         (host,) = lab.hosts

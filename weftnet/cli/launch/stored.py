@@ -38,6 +38,7 @@ from weftnet.options.declaration import declared, words_by_field
 from weftnet.options.env_file import ARGS, KNOWN, EnvFile, split_words
 from weftnet.options.node import LaunchOptions
 from weftnet.options.settings import ONCE, Change, Settings
+from weftnet.state.key_files import KeyFiles
 from weftnet.options.variables import SECRETS
 
 ENV_FILE: Final = Path("/etc/weft/weft.env")
@@ -239,7 +240,10 @@ class Launch:
         if options.bridge != before.bridge:
             problem = f"this host's containers are on {before.bridge}; detach them first"
             raise OptionError("--weave-bridge", problem)
-        is_moved = not is_running and os.path.lexists(state_path(options.db_prefix))
+        has_left_keys = KeyFiles(before.db_prefix).has_list
+        has_left_keys &= not KeyFiles(options.db_prefix).has_list
+        has_state = os.path.lexists(state_path(options.db_prefix))
+        is_moved = has_state and not (is_running or has_left_keys)
         if options.db_prefix != before.db_prefix and not is_moved:
             raise OptionError(
                 "--db-prefix",

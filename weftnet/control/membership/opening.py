@@ -6,7 +6,7 @@ import os
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import ExitStack
 from functools import partial
-from typing import Protocol
+from typing import Final, Protocol
 
 from weftnet.api.http_addr import loopback_ports
 from weftnet.api.node_view import Remedies
@@ -40,6 +40,9 @@ from weftnet.state.own_bridge import save_bridge
 from weftnet.state.password_record import LockRecord
 from weftnet.state.store import StateStore, state_path
 
+#: This setting repeats the records next to the state file, in case only that file is restored.
+_PROTECTED: Final = "protected"
+
 
 class MemberSource(Protocol):
     """The service that maintains a node's member list, and gives the list to the mesh."""
@@ -71,8 +74,8 @@ def open_mesh(
     """
     password = take_password(options.password_file, os.environ, options.old_password_file)
     check_password(options, password)
-    has_run = _has_run(options.db_prefix)
-    is_locked = is_locked_by_default(options, password, has_run=has_run)
+    has_run, was_protected = _last_run(options.db_prefix)
+    is_locked = is_locked_by_default(options, password, has_run=has_run and not was_protected)
     # A node that has run keeps starting with peers, since it may have containers to serve.
     if is_locked and (options.adopt or options.no_host_keys or (options.peers and not has_run)):
         raise nothing_chosen()
@@ -105,19 +108,23 @@ def open_mesh(
     mesh.is_locked_by_default = is_locked
     save_bridge(store, options.bridge)
     save_installation(store, in_container=options.kubernetes or bool(options.host_root))
-    if options.no_password or (store.is_new and not options.kubernetes):
+    store.set_or_defer(_PROTECTED, "" if keys or password.value else None)
+    if options.no_password or is_locked or (store.is_new and not options.kubernetes):
         LockRecord(options.db_prefix).save(not options.no_password)
     store.mark_used()
     return mesh, store
 
 
-def _has_run(db_prefix: str) -> bool:
-    """Return whether a node has run on the state file. Raises ConfigError."""
+def _last_run(db_prefix: str) -> tuple[bool, bool]:
+    """Return whether a node has run on the state file, and whether it was closed to strangers.
+
+    Raises ConfigError.
+    """
     path = state_path(db_prefix)
     if not os.path.lexists(path) or is_weave_state(path):
-        return False
+        return False, False
     with StateStore.open(db_prefix) as store:
-        return not store.is_new
+        return not store.is_new, store.setting(_PROTECTED) is not None
 
 
 def open_members(

@@ -167,6 +167,7 @@ class Duplicates:
         elif addr in self.lost:
             remedy = "detach one of the two"
         else:
-            text += f"; {holder} keeps it"
+            if self.is_live(peer):  # Until frames reach the peer, nothing is decided.
+                text += f"; {holder} keeps it"
             remedy = "'weft status' on that host names the other container"
         return text if self._in_cluster else f"{text}; {remedy}"
