@@ -6,7 +6,9 @@ Ref: docs/protocol/packet-filter.md#closed-gateways.
 from __future__ import annotations
 
 import socket
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Network, ip_address
 from typing import NamedTuple
 
@@ -91,6 +93,28 @@ def publish(served: HostServiceThread, host_ip: str | None, target: str) -> None
     port = Published("tcp", ip_address(host_ip) if host_ip else None, 8080, ip_address(target), 80)
     served.call_sync(served.service.set_published, [port])
     served.call(served.service.apply_published)
+
+
+def test_a_flush_does_not_open_the_gateway(world: Routed) -> None:
+    inner = world.listen(world.pod, IPV4.pod, 80)
+    served = with_gateway(world)
+    until_sync(lambda: world.sh("nft list tables").count("flush-guard") == 2, "the guard")
+    is_flushed, may_repair = threading.Event(), threading.Event()
+
+    def flush() -> None:  # This blocks the node's event loop, so that the gap lasts.
+        world.sh("nft flush ruleset")
+        is_flushed.set()
+        may_repair.wait(30)
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(served.call_sync, flush)
+        assert is_flushed.wait(30)
+        is_closed = world.is_closed(world.outside, IPV4.pod)
+        may_repair.set()
+    assert is_closed
+    expose(served)
+    until_sync(lambda: "flush-guard" not in world.sh("nft list tables"), "no guard")
+    assert world.source_seen(inner, world.outside, IPV4.pod, 80)
 
 
 @both_families

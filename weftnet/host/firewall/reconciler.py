@@ -76,6 +76,7 @@ class FirewallKeeper:
         try:
             await firewall.apply(rules)
             is_protective = rules.port_security or rules.revoked_flows or bool(rules.isolation)
+            is_protective |= not all(each.is_open for each in rules.exposed)
             self.guard.want(bridge, is_wanted=is_protective)
         finally:
             if needs_check:  # third-party chains may need other accept rules
