@@ -38,8 +38,8 @@ from weftnet.options.declaration import declared, words_by_field
 from weftnet.options.env_file import ARGS, KNOWN, EnvFile, split_words
 from weftnet.options.node import LaunchOptions
 from weftnet.options.settings import ONCE, Change, Settings
-from weftnet.state.key_files import KeyFiles
 from weftnet.options.variables import SECRETS
+from weftnet.state.key_files import KeyFiles
 
 ENV_FILE: Final = Path("/etc/weft/weft.env")
 #: The settings file of a node in its own namespaces, as in a lab. Such a node shares /etc with the
