@@ -201,7 +201,7 @@ class Host(Machine):
                 environment["WEFT_CIPHERS"] = cipher
             argv = [*self.launch_argv(mtu=mtu, peers=peers, password=password), *options]
             has_secret = any(word.startswith(("--password", "--join")) for word in argv)
-            has_secret |= bool(environment.get("WEAVE_PASSWORD"))
+            has_secret |= any(map(environment.get, ("WEAVE_PASSWORD", "CREDENTIALS_DIRECTORY")))
             records = (self.run_path / f"weft-{each}" for each in ("encrypted", "locked"))
             if not (locked or has_secret or any(map(os.path.exists, records))):
                 environment["WEFT_NO_PASSWORD"] = "1"

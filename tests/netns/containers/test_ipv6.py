@@ -80,23 +80,21 @@ async def test_a_reused_address_is_reachable_within_a_second(lab: Lab) -> None:
     assert (await owned(second))["new"] == [f"{number}/12"]
 
 
-async def test_a_duplicate_address_outside_the_range_is_reported(lab: Lab) -> None:
+async def test_a_duplicate_address_outside_the_range_is_disconnected(lab: Lab) -> None:
     guests = [lab.new_guest(host, f"double{host.index}") for host in lab.hosts]
     for guest in guests:
         assert await guest.attach("fd00:99::5/64") == ["fd00:99::5"]
 
-    async def reports() -> int:
-        return sum(["fd00:99::5 of double" in await status(host) for host in lab.hosts])
+    async def is_disconnected() -> bool:
+        return "so double2 is disconnected" in await status(lab.hosts[1])
 
-    async def both() -> bool:
-        return await reports() == 2
+    async def is_settled() -> bool:
+        return not any(["fd00:99::5 of double" in await status(host) for host in lab.hosts])
 
-    async def none() -> bool:
-        return await reports() == 0
-
-    await until(both, "both hosts report the double")
+    await until(is_disconnected, "the second host disconnects its container")
+    assert "is disconnected" not in await status(lab.hosts[0])
     await guests[0].detach("fd00:99::5/64")
-    await until(none, "the reports end")
+    await until(is_settled, "the reports end")
 
 
 @pytest.mark.smoke

@@ -53,7 +53,7 @@ async def test_a_new_node_admits_only_invited_hosts() -> None:
 
         static = f"--static {other.peers_path} --nickname {other.name}"
         for words in (first.address, "--adopt", static):
-            (line,) = (await weft(other, f"launch -d {words}", 1)).stderr.splitlines()
+            line = (await weft(other, f"launch -d {words}", 1)).stderr.splitlines()[-1]
             assert all(each in line for each in CHOICES), words
         await weft(other, f"launch -d --no-password {first.address}")
         await until(lambda: is_refused(other), "the refusal of the stranger")

@@ -118,6 +118,10 @@ async def test_an_exposed_node_restores_its_rules_and_bridge_after_damage_and_a_
         await host.start_weft(*ALONE, peers=[])
         await until(partial(host_reaches, host, inside), "the host reaches it")
         await until_all_reach(guests)
+        assert await host.hide() == [gateway]  # This only closes it, since g1 routes through it.
+        assert await host_reaches(host, inside)
+        assert not await host_reaches(outside, inside)
+        guests[0].ip("route del default")
         assert await host.hide() == [gateway]
         assert await host.hide() == []
         assert not await host_reaches(host, inside)

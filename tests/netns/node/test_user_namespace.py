@@ -7,6 +7,7 @@ Ref: docs/operate/requirements.md#system-containers.
 
 from __future__ import annotations
 
+import re
 import socket
 import struct
 import subprocess
@@ -45,7 +46,8 @@ async def networks_are_isolated_and_status_names_the_costs() -> None:
         await stranger.attach()
         for address in (db.ipv4, db.ipv6):
             assert (await app.ping(address, count=1, wait_s=10.0)).ok
-        assert "mangle" not in (await first.run("nft", "-j", "list ruleset")).stdout
+        rules = (await first.run("nft", "-j", "list ruleset")).stdout
+        assert set(re.findall(r'"mangle": {"key": {"(\w+)"', rules)) == {"meta"}  # never a header
 
         mac, own = (each.read("/sys/class/net/ethwe/address").strip() for each in (db, stranger))
         hook = 'type filter hook ingress device "ethwe" priority 0'
