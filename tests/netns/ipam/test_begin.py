@@ -58,8 +58,9 @@ async def test_seeded_nodes_allocate_before_they_are_connected() -> None:
         assert {peer for _, peer in whole} == {host.peer_name for host in lab.hosts}
         await until_all_reach(guests)
 
-        # with another name it is somebody else, whom nothing of the old one belongs to
+        # Without containers it takes another name, and nothing of the old one belongs to that.
         old = third.peer_name
+        await guests[2].detach()
         await third.stop_weft()
         third.ip("link del weave")
         third.peer_name = "ce:33:00:00:00:33"
