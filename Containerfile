@@ -13,23 +13,23 @@ ARG BASE=docker.io/library/debian:12-slim
 # The same for the CPU of the machine that builds, which compiles for the other one without emulation.
 ARG BUILD_BASE=${BASE}
 
-# ---- what the compiler and pip make: /opt/weft ----------------------------------------------------
+# ---- Weftnet with its own Python: /opt/weft -------------------------------------------------------
 FROM --platform=$BUILDPLATFORM ${BUILD_BASE} AS build
 RUN apt-get -qq update \
     && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends \
-        gcc libc6-dev libsodium-dev libssl-dev python3-dev python3-venv
+        gcc libc6-dev libsodium-dev libssl-dev python3-venv
 ARG TARGETARCH
 ENV ARCH=$TARGETARCH PIP_NO_CACHE_DIR=1
 WORKDIR /src
 # The dependencies first: their layer stays when only our own files change. The secrets are
 # optional: a pip.conf and certificates of the machine that builds.
-COPY pyproject.toml requirements.lock ./
+COPY .python-version pyproject.toml requirements.lock ./
 COPY weftnet/base/version.py weftnet/base/
 COPY tools/cache.sh tools/common.sh tools/lock.py tools/setup.sh tools/sysroot.sh tools/wheels.sh tools/
 COPY tools/setup tools/setup
 RUN --mount=type=secret,id=pip.conf,target=/etc/pip.conf \
     --mount=type=secret,id=certificates,target=/etc/ssl/certs/ca-certificates.crt \
-    tools/setup.sh install && tools/wheels.sh dependencies
+    tools/setup.sh bundle && tools/wheels.sh bundle dependencies
 COPY tools/nft tools/nft
 RUN apt-get -qq update \
     && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends libnftnl-dev \
@@ -37,7 +37,7 @@ RUN apt-get -qq update \
 COPY . ./
 ARG COMMIT
 RUN if [ -n "$COMMIT" ]; then echo "$COMMIT" >weftnet/base/commit.txt; fi \
-    && tools/environment.sh /opt/weft
+    && tools/environment.sh --bundle /opt/weft
 
 # ---- the reference CNI plugins, from their source ------------------------------------------------
 FROM --platform=$BUILDPLATFORM ${BUILD_BASE} AS plugins
@@ -53,15 +53,13 @@ RUN --mount=type=secret,id=certificates,target=/etc/ssl/certs/ca-certificates.cr
 # ---- what Debian has: everything else --------------------------------------------------------------
 FROM --platform=$TARGETPLATFORM ${BASE} AS root
 RUN apt-get -qq update \
-    && packages="iptables kmod libsodium23 nftables python3" \
-    && if [ "$(dpkg --print-architecture)" = amd64 ]; then packages="$packages libipsec-mb1"; fi \
-    && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends $packages
+    && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends iptables kmod nftables
 # What a node never runs. Perl goes last, since others are removed by it. The licences stay.
 RUN dpkg --purge --force-all apt e2fsprogs gpgv libapt-pkg6.0 libdb5.3 libext2fs2 libgnutls30 \
         libhogweed6 libidn2-0 libnettle8 libp11-kit0 libunistring2 logsave tzdata \
     && dpkg --purge --force-all perl-base \
     && rm -rf /tmp/* /etc/apt /var/cache/* /var/lib/apt /var/log/* /usr/lib/*/gconv /usr/lib/*/perl-base \
-        /usr/lib/python3*/pydoc_data /usr/share/info /usr/share/locale /usr/share/man \
+        /usr/share/info /usr/share/locale /usr/share/man \
     && find /usr/share/doc -type f ! -name copyright -delete && find /usr/share/doc -xtype l -delete
 
 FROM scratch

@@ -43,5 +43,5 @@ setup(
     cffi_modules=["native/build.py:ffibuilder"],
     cmdclass={"build_py": BuildFiles, "sdist": SourceDistribution},
     # the module uses Python's stable interface, so one wheel fits this and all later versions
-    options={"bdist_wheel": {"py_limited_api": "cp311"}},
+    options={"bdist_wheel": {"py_limited_api": "cp314"}},
 )

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
 import msgspec
@@ -82,8 +82,6 @@ from bench.underlays.run import run as run_underlays
 from bench.wan.run import WanResult
 from bench.wan.run import run as run_wan
 from weftnet.base.errors import WeftError
-
-T = TypeVar("T")
 
 BUILD = environment.ROOT / "build" / "bench"
 RESULTS = environment.RESULTS
@@ -169,10 +167,10 @@ class Part:
         return _decode(self._files(directory)[1], environment.Run)
 
 
-def _decode(file: Path, kind: type[T]) -> T | None:
+def _decode[T](file: Path, kind: type[T]) -> T | None:
     try:
         return msgspec.json.decode(file.read_bytes(), type=kind)
-    except (FileNotFoundError, msgspec.DecodeError):
+    except FileNotFoundError, msgspec.DecodeError:
         return None
 
 

@@ -82,7 +82,7 @@ def open_packet(interface: str, buffer_bytes: int) -> PacketPort:
             sock.setsockopt(socket.SOL_SOCKET, uapi.SO_RCVBUFFORCE, buffer_bytes)
         except PermissionError:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer_bytes)
-        sock.bind((interface, uapi.ETH_P_ALL))
+        sock.bind((interface, socket.ETH_P_ALL))
     except OSError as err:
         sock.close()
         code = err.errno or errno.ENODEV  # if_nametoindex sets no errno

@@ -20,7 +20,7 @@ from ipaddress import (
     ip_interface,
     ip_network,
 )
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from weftnet.base.errors import CniError
 from weftnet.base.text import is_quoted_number
@@ -30,7 +30,6 @@ Address = IPv4Address | IPv6Address
 Interface = IPv4Interface | IPv6Interface
 Network = IPv4Network | IPv6Network
 
-_T = TypeVar("_T", str, bool)
 _SHOWN_LEN = 64
 #: The keys of CNI_ARGS that contain a container's name.
 _NAMES: Final = ("K8S_POD_NAME", "NERDCTL_CNI_DHCP_HOSTNAME")
@@ -56,7 +55,9 @@ def refuse_quoted_number(where: str, key: str, value: object) -> None:
         raise _quoted(where, key, "number", value)
 
 
-def _typed(found: Mapping[str, Any], key: str, default: _T, kind: type[_T], what: str) -> _T:
+def _typed[T: (str, bool)](
+    found: Mapping[str, Any], key: str, default: T, kind: type[T], what: str
+) -> T:
     value = found.get(key)
     if value is None:
         return default

@@ -22,7 +22,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Network
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import anyio
 import msgspec
@@ -47,8 +47,6 @@ from weftnet.ipam.service import IpamService, mapping_of
 from weftnet.linux.addresses import list_addresses
 from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
-
-_T = TypeVar("_T")
 
 #: The container id under which a bridge's address is requested from another IPAM. The node's usual
 #: name ``weave:expose`` does not work there, because some IPAMs refuse the colon.
@@ -325,7 +323,7 @@ def _contains(address: Interface, network: Network) -> bool:
 class Work(Protocol):
     """A callable that runs a blocking function in a worker thread."""
 
-    def __call__(self, function: Callable[[], _T], /) -> Awaitable[_T]:
+    def __call__[T](self, function: Callable[[], T], /) -> Awaitable[T]:
         """Return what ``function`` returns, or raise what it raises."""
 
 

@@ -274,7 +274,7 @@ def _versions(name: str, directory: Path, path: str) -> list[str] | None:
             return [one for one in _OFFERED if one in known]
         except BlockingIOError as err:  # no free process ID, which says nothing about the plugin
             raise ConfigError(f"{plugin} cannot be started: {err.strerror}") from err
-        except (OSError, ValueError, KeyError, TypeError, subprocess.SubprocessError):
+        except OSError, ValueError, KeyError, TypeError, subprocess.SubprocessError:
             return None
     return None
 
@@ -411,7 +411,7 @@ def is_managed(content: bytes) -> bool:
             and others
             == [{"type": "portmap", "capabilities": {"portMappings": True}, "snat": True}]
         )
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         return False
 
 

@@ -203,7 +203,7 @@ async def _communicate(process: anyio.abc.Process, given: bytes) -> tuple[bytes,
             try:
                 await process.stdin.send(given)
                 await process.stdin.aclose()
-            except (anyio.BrokenResourceError, anyio.ClosedResourceError):
+            except anyio.BrokenResourceError, anyio.ClosedResourceError:
                 pass  # a plugin need not read its whole standard input
     return outputs["stdout"], outputs["stderr"]
 

@@ -48,7 +48,7 @@ def read_list(path: Path) -> NetworkList:
     try:
         with path.open("rb") as file:
             return msgspec.json.decode(file.read(_FILE_LEN_MAX), type=NetworkList)
-    except (OSError, ValueError, RecursionError, msgspec.DecodeError):
+    except OSError, ValueError, RecursionError, msgspec.DecodeError:
         return NetworkList()
 
 

@@ -91,7 +91,7 @@ class PendingReleases:
         try:
             # the directory is almost always empty, so listing it is quicker than a thread switch
             return [name for name in os.listdir(self.directory) if not name.startswith(".")]  # noqa: PTH208
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
 
     def _read(self, names: Iterable[str]) -> list[PendingRelease]:

@@ -20,7 +20,7 @@ import threading
 from collections.abc import Collection
 from ipaddress import IPv6Interface
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -83,18 +83,15 @@ def record_key(container: str, ifname: str) -> str:
     return f"{container}@{ifname}"
 
 
-_Record = TypeVar("_Record", ExposeRecord, IpamRecord, LentRecord)
-
-
-class Records(Generic[_Record]):
+class Records[Record: (ExposeRecord, IpamRecord, LentRecord)]:
     """Records of one kind. Methods may be called from any thread."""
 
-    def __init__(self, directory: Path, suffix: str, kind: type[_Record]) -> None:
+    def __init__(self, directory: Path, suffix: str, kind: type[Record]) -> None:
         self._directory = directory
         self._suffix = suffix
         self._lock = threading.Lock()
-        self._known: dict[str, _Record] = {}
-        decoder: msgspec.json.Decoder[_Record] = msgspec.json.Decoder(kind)
+        self._known: dict[str, Record] = {}
+        decoder: msgspec.json.Decoder[Record] = msgspec.json.Decoder(kind)
         for path in directory.glob(f"[!.]*{suffix}"):
             try:
                 if path.stat().st_size > _LEN_MAX:
@@ -108,22 +105,22 @@ class Records(Generic[_Record]):
                 continue
             self._known[record.key] = record
 
-    def all(self) -> list[_Record]:
+    def all(self) -> list[Record]:
         """Return all records."""
         with self._lock:
             return list(self._known.values())
 
-    def get(self, key: str) -> _Record | None:
+    def get(self, key: str) -> Record | None:
         """Return the record of a key, or None."""
         with self._lock:
             return self._known.get(key)
 
-    def of_network(self, network: str) -> list[_Record]:
+    def of_network(self, network: str) -> list[Record]:
         """Return all records of a network."""
         with self._lock:
             return [one for one in self._known.values() if one.network == network]
 
-    def put(self, record: _Record) -> None:
+    def put(self, record: Record) -> None:
         """Store a record in place of an earlier one of the same interface.
 
         Raises:

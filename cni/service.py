@@ -279,7 +279,7 @@ class CniServer:
                     await self._respond(stream, request, fds[0] if fds else None, timer)
         except RemoteProtocolError as err:
             log.warning("invalid request on the CNI socket", extra=kv(err=err))
-        except (anyio.BrokenResourceError, anyio.EndOfStream, TimeoutError):
+        except anyio.BrokenResourceError, anyio.EndOfStream, TimeoutError:
             log.debug("CNI caller disconnected early, or sent no complete request in time")
         finally:
             for fd in fds:

@@ -57,7 +57,7 @@ class PrivateKey:
             raise ValueError(f'it has no complete block "{_LABEL}"')
         try:
             der = base64.b64decode("".join(found[1].split()), validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             raise ValueError("its text is damaged") from None
         if len(der) != len(_PKCS8_HEAD) + KEY_LEN or not der.startswith(_PKCS8_HEAD):
             raise ValueError("it is not an Ed25519 key")

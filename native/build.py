@@ -80,7 +80,7 @@ PREAMBLE = """
 
 def flags(sanitize: str) -> tuple[list[str], list[str]]:
     """Return compiler and linker flags; ``sanitize`` is the value for ``-fsanitize``, or ""."""
-    compile_flags = ["-std=gnu11", "-fvisibility=hidden", "-fno-strict-aliasing", *WARNINGS]
+    compile_flags = ["-std=gnu2x", "-fvisibility=hidden", "-fno-strict-aliasing", *WARNINGS]
     if os.environ.get("WEFT_WERROR") == "1":
         compile_flags.append("-Werror")
     for kind in ("include", "platinclude"):

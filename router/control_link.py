@@ -206,7 +206,7 @@ class ControlLink:
                 tasks.start_soon(self._write, stream)
                 await self._read(stream)
                 tasks.cancel_scope.cancel()
-        except* (OSError, anyio.BrokenResourceError, anyio.ClosedResourceError):
+        except* OSError, anyio.BrokenResourceError, anyio.ClosedResourceError:
             log.debug("control link broke", extra=kv(addr=self._path))
         except* RemoteProtocolError as group:
             log.error("control link closed", extra=kv(err=str(group.exceptions[0])))

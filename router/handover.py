@@ -210,13 +210,13 @@ async def take_over(settings: RouterOptions) -> Handover | None:
         _, descriptors = await stream.receive_fds(1, _DESCRIPTORS_MAX)
         (length,) = _LENGTH.unpack(await _receive(stream, _LENGTH.size))
         data = msgspec.msgpack.decode(await _receive(stream, length), type=HandoverData)
-    except (anyio.EndOfStream, anyio.BrokenResourceError):
+    except anyio.EndOfStream, anyio.BrokenResourceError:
         await stream.aclose()
         log.info("predecessor has ended without a handover")
         return None
     sockets = [fd for fd in descriptors if stat.S_ISSOCK(os.fstat(fd).st_mode)]
     tap, *more = descriptors[len(sockets) :]
-    pairs = map(SocketPair, sockets[::2], sockets[1::2])
+    pairs = map(SocketPair, sockets[::2], sockets[1::2], strict=False)
     by_family = {_family_of(pair.df): pair for pair in pairs}
     return Handover(data, by_family, tap, more[0] if more else None, stream)
 
@@ -314,7 +314,7 @@ async def _request(stream: UNIXSocketStream) -> HandoverRequest | None:
         return None
     try:
         return msgspec.msgpack.decode(await stream.receive(_REQUEST_LEN_MAX), type=HandoverRequest)
-    except (anyio.EndOfStream, anyio.BrokenResourceError):
+    except anyio.EndOfStream, anyio.BrokenResourceError:
         return None
     except msgspec.MsgspecError:
         return HandoverRequest("", 0, "", "")

@@ -75,8 +75,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Load our plugins, and refuse a sanitizer run that would test the ordinary build."""
-    for plugin in ("tests.fake_clock", "tests.tiers.node_logs", "tests.tiers.skips"):
-        config.pluginmanager.import_plugin(plugin)
+    for plugin in ("fake_clock", "loop_threads", "tiers.node_logs", "tiers.skips"):
+        config.pluginmanager.import_plugin(f"tests.{plugin}")
     if os.environ.get("WEFT_SANITIZED"):
         from weftnet.native import _datapath
 

@@ -29,7 +29,7 @@ def run(tree: Path, *argv: str, **environ: str) -> subprocess.CompletedProcess[s
 def tree(tmp_path: Path) -> Path:
     """Return a copy of the files that the scripts read."""
     names = ("tools", "CHANGELOG.md", "pyproject.toml", "*.lock", "*.yaml", "*/version.py")
-    for file in tracked(*names, *PAGES_WITH_VERSION):
+    for file in tracked(*names, ".python-version", *PAGES_WITH_VERSION):
         copy = tmp_path / file.relative_to(ROOT)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, copy)

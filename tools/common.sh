@@ -60,6 +60,7 @@ debian_name() { # print Debian's name of a CPU family
 }
 
 version=$(sed -n 's/^VERSION: Final = "\(.*\)"$/\1/p' weftnet/base/version.py)
+python_release=$(<.python-version)
 oldest_glibc=2.34 # that packages run on: RHEL 9 has it, and Ubuntu 22.04 has 2.35
 host_arch=$(dpkg --print-architecture 2>/dev/null || debian_name "$(uname -m)")
 arch=$(debian_name "${ARCH:-$host_arch}")
@@ -78,14 +79,16 @@ cross=
 [[ $arch == "$host_arch" ]] || cross=yes
 
 # Run a command of this machine so that it compiles for ARCH, and that pip chooses wheels for ARCH.
-for_arch() {
-    if [[ -z $cross ]]; then
-        "$@"
-        return
+# Python's own flags are replaced: those of a portable build lead to its libraries instead of the system's.
+for_arch() (
+    local cc=${CC:-gcc} flags="-O2 -DNDEBUG -fwrapv -fstack-protector-strong -D_FORTIFY_SOURCE=2"
+    if [[ -n $cross ]]; then
+        export _PYTHON_HOST_PLATFORM=linux-$cpu
+        cc="$triplet-gcc --sysroot=$sysroot"
+        flags+=" -I$work/cpython/include/python$python_release"
     fi
-    local cc="$triplet-gcc --sysroot=$sysroot"
-    CC=$cc LDSHARED="$cc -shared" _PYTHON_HOST_PLATFORM=linux-$cpu "$@"
-}
+    CC=$cc LDSHARED="$cc -shared" CFLAGS="$flags ${CFLAGS:-}" "$@"
+)
 
 # Run pip for ARCH: that of $python, by default of build/tools.
 pip_for_arch() {

@@ -3,8 +3,9 @@
 #
 #   tools/environment.sh [--bundle] DIRECTORY
 #
-# By default the environment uses this machine's Python and libraries; run tools/setup.sh install first. With --bundle
-# it contains its own Python and libraries, and needs only glibc from a host; run tools/setup.sh package first.
+# By default the environment uses this machine's Python and libraries; run tools/setup.sh install first. With --bundle,
+# or if the machine's Python is too old, it contains its own Python and libraries, and needs only glibc from a host.
+# For --bundle, run tools/setup.sh bundle first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh
@@ -14,7 +15,7 @@ options=(--no-index --no-deps --no-compile)
 rm -rf "$directory"
 mkdir -p "$directory"
 
-if [[ $1 == --bundle ]]; then
+if [[ $1 == --bundle || $(<build/.python) -ef $bundled_python ]]; then
     python=$bundled_python
     tools/wheels.sh bundle
     tools/wheel.sh "$work/bundle-product" libcrypto.so.3 >/dev/null # the bundled Python has one
@@ -26,8 +27,6 @@ else
     "$(<build/.python)" -m venv --without-pip "$directory"
     pip_for_arch --python "$directory/bin/python" install "${options[@]}" "$work"/{run,product}/*.whl
     python=$directory/bin/python
-    [[ $("$python" -V) =~ \ [0-9.]+$ ]] || # as Ubuntu 22.04's python3.11
-        say "warning: $("$python" -V) is a pre-release; prefer the package, which has its own Python"
     sed -i '/^command /d' "$directory/pyvenv.cfg"
 fi
 

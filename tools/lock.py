@@ -29,7 +29,7 @@ _HEAD: Final = """\
 # `python tools/lock.py select GROUP...` prints a part of it for `pip install --require-hashes`.
 """
 #: Every pinned package has a wheel for these, except one that is published as source.
-_PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14")
+_PYTHONS: Final = ("3.14", "3.15")
 _PLATFORMS: Final = ("x86_64-manylinux_2_34", "aarch64-manylinux_2_34")
 _SOURCE_ONLY: Final = "python-pytun"
 _UV: Final = (str(Path(sys.executable).with_name("uv")), "--quiet", "--no-config", "pip")

@@ -35,10 +35,11 @@ _PYTHON: Final = re.compile(r"(.*/site-packages/)?[^/]+\.dist-info/METADATA")
 #: dpkg's own lists, and the one that tools/licenses.sh writes.
 _DEBIAN: Final = re.compile(r"var/lib/dpkg/status|.*/licenses/bundled/packages")
 #: The list that tools/runtime.py writes.
-_CONDA: Final = re.compile(r".*/lib/weftnet/licenses/conda\.json")
+_CONDA: Final = re.compile(r"(.*/lib/weftnet|opt/weft)/licenses/conda\.json")
 _LICENCE: Final = re.compile(
     r".*\.dist-info/(licenses/.+|(LICEN[CS]E|COPYING|NOTICE)[^/]*)"
-    r"|.*/lib/weftnet/licenses/.+|usr/share/(doc/[^/]+/copyright|doc/cni-plugins/.+|common-licenses/.+)"
+    r"|(.*/lib/weftnet|opt/weft)/licenses/.+"
+    r"|usr/share/(doc/[^/]+/copyright|doc/cni-plugins/.+|common-licenses/.+)"
 )
 #: Go programs. The linker writes the versions of Go and of all modules into them.
 _GO: Final = re.compile(r"usr/lib/cni/[^/]+")

@@ -29,8 +29,8 @@ plan_python
 show_plan
 
 provide_debian
-provide_python
 provide_conda
+provide_python
 provide_nfpm
 [[ -z ${wants[tree]:-} ]] || build_tree
 

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Unpack Debian's libraries, headers and Python for the CPU family ARCH: build/ARCH/sysroot.
+# Unpack Debian's libraries and headers for the CPU family ARCH: build/ARCH/sysroot.
 #
 #   tools/sysroot.sh [FURTHER PACKAGE...]
 #
-# The cross compiler builds against these files, and build/ARCH/python runs that Python under qemu-user.
+# The cross compiler builds against these files, and build/ARCH/python runs build/ARCH/cpython under qemu-user.
 # Nothing is installed, so this needs neither root nor a second architecture in the machine's dpkg.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh
-packages=(libc6-dev libpython3-dev libsodium-dev libssl-dev libstdc++6 python3)
+packages=(libc6-dev libsodium-dev libssl-dev libstdc++6)
 [[ $arch != amd64 ]] || packages+=(libipsec-mb-dev)
 packages+=("$@")
 [[ -z $cross || -x $qemu ]] || die "no emulator for $arch: Debian's package qemu-user-static is missing"
@@ -49,8 +49,7 @@ done
 rm -rf "$apt"
 
 if [[ -n $cross ]]; then
-    python3 -m compileall -q -j 0 "$sysroot"/usr/lib/python3.* >/dev/null # much faster than under emulation
-    printf '#!/bin/sh\nexec "%s" -L "%s" "%s" "$@"\n' "$qemu" "$sysroot" "$sysroot/usr/bin/python3" >"$work/python"
+    printf '#!/bin/sh\nexec "%s" -L "%s" "%s" "$@"\n' "$qemu" "$sysroot" "$work/cpython/bin/python" >"$work/python"
     chmod +x "$work/python"
 fi
 echo "$PWD ${packages[*]}" >"$work/.sysroot"

@@ -17,6 +17,8 @@ if ! stamp_is "$site/.stamp" "$stamp"; then
     build/tools/bin/python tools/lock.py select emulated >"$work/emulated.txt"
     pip_for_arch install --target "$site/tests" --require-hashes --no-deps --requirement "$work/emulated.txt"
     pip_for_arch install --target "$site/run" --no-index --no-deps "$work"/run/*.whl
+    # much faster than under emulation
+    [[ -z $cross ]] || build/tools/bin/python -m compileall -q -j 0 "$work/cpython/lib/python$python_release"
     echo "$stamp" >"$site/.stamp"
 fi
 rm -rf "$site/product"

@@ -17,11 +17,7 @@ share=$tree/share
 rm -rf "$tree"
 tools/environment.sh "${@:1:$#-1}" "$home"
 python=("$home/bin/python" -B -P)
-if [[ -n $cross && $1 == --bundle ]]; then
-    python=("$qemu" -L "$sysroot" "${python[@]}")
-elif [[ -n $cross ]]; then
-    python=(env PYTHONPATH="$(echo "$home"/lib/python*/site-packages)" "$work/python" -B -P)
-fi
+[[ -z $cross ]] || python=("$qemu" -L "$sysroot" "${python[@]}")
 
 # The command runs wherever the tree is unpacked. To Python the second line is a string;
 # deploy/install.sh replaces both lines by the path of the installed Python. With -I it ignores PYTHONPATH and

@@ -5,9 +5,9 @@
 #   build/ARCH/run/       wheels of the dependencies, by requirements.lock
 #   build/ARCH/product/   Weftnet's wheel, built from the source distribution; it uses the system's libraries
 #
-# `tools/wheels.sh dependencies` builds only the wheels of the dependencies. `tools/wheels.sh bundle` builds those
-# wheels for the Python that the packages contain, in build/ARCH/bundle-run.
-# Run tools/setup.sh install first, or for the bundle tools/setup.sh package.
+# `tools/wheels.sh bundle` builds the wheels of the dependencies for the Python that the packages and the image
+# contain, in build/ARCH/bundle-run. `tools/wheels.sh bundle dependencies` builds only those.
+# Run tools/setup.sh install first, or for the bundle tools/setup.sh bundle.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh
@@ -37,7 +37,7 @@ make_bundled_dependencies() (
     trap 'rm -rf "$backend"' EXIT
     ln -s "$PWD"/build/tools/lib/python*/site-packages/{setuptools*,_distutils_hack} "$backend"
     headers=$(echo "$work"/cpython/include/python3*)
-    export PYTHONPATH=$backend CC=gcc LDSHARED="gcc -shared" CFLAGS="-O2 -fPIC -I$headers"
+    export PYTHONPATH=$backend CFLAGS=-I$headers
     python=$bundled_python make_dependencies bundle-run
 )
 
@@ -68,6 +68,6 @@ make_product() (
 )
 
 if [[ ${1:-} == bundle ]]; then make_bundled_dependencies; else make_dependencies run; fi
-[[ ${1:-} != dependencies ]] || exit 0
+[[ ${2:-} != dependencies ]] || exit 0
 make_sdist
 make_product

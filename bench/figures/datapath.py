@@ -120,7 +120,11 @@ def add_wan(figures: Figures, result: WanResult) -> None:
             suffix = "" if variant == "weft" else f"_{variant}"
             figures.put(key + suffix, statistics.median(values), values)
     bursts = [result.rounds[f"wan_{line}_arrived"]["weft"] for line in ("uplink", "stream")]
-    figures.put("wan_bursts_arrived", min(map(statistics.median, bursts)), list(map(min, *bursts)))
+    figures.put(
+        "wan_bursts_arrived",
+        min(map(statistics.median, bursts)),
+        list(map(min, *bursts, strict=False)),
+    )
 
 
 def add_ciphers(figures: Figures, result: CipherResult) -> None:

@@ -22,7 +22,9 @@ def add_mesh(figures: Figures, result: MeshResult) -> None:
         f"join_{scale.peers}_kb": scale.join_kb,
         f"converge_{scale.peers}_intervals": scale.converge_intervals,
         "direct_path_ms": result.direct_path_ms,
-        "relay_failover_ms": list(map(max, failover.dead_relay_ms, failover.hung_relay_ms)),
+        "relay_failover_ms": list(
+            map(max, failover.dead_relay_ms, failover.hung_relay_ms, strict=False)
+        ),
         "udp_failover_ms": failover.udp_cut_ms,
         "relay_upgrade_gap_ms": failover.upgrade_gap_ms,
         **join.rounds(result.joins),

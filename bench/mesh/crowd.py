@@ -152,7 +152,7 @@ class IdleNeighbour:
                     self.established.set()
             try:
                 done.frames.feed(await stream.receive())
-            except (anyio.EndOfStream, anyio.BrokenResourceError):
+            except anyio.EndOfStream, anyio.BrokenResourceError:
                 return
 
     async def _tcp_heartbeats(self) -> None:

@@ -127,7 +127,7 @@ def compile_tool(name: str, build_dir: Path, options: Sequence[str] = ()) -> Pat
     """
     source, binary = TOOLS / f"{name}.c", build_dir / name
     build_dir.mkdir(parents=True, exist_ok=True)
-    command = ["cc", "-D_GNU_SOURCE", "-std=gnu11", "-O2", "-Wall", "-Wextra", "-Werror"]
+    command = ["cc", "-D_GNU_SOURCE", "-std=gnu2x", "-O2", "-Wall", "-Wextra", "-Werror"]
     try:
         subprocess.run(
             [*command, "-o", str(binary), str(source), *options],

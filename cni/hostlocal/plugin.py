@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from ipaddress import ip_interface
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 from msgspec.structs import replace
@@ -37,8 +37,6 @@ from weftnet.cni.result import Ip, Result
 from weftnet.cni.weave_ipam import WeaveIpam
 from weftnet.host.files import HostFiles
 from weftnet.linux.boot import boot_id
-
-_T = TypeVar("_T")
 
 _THREADS: Final = 8
 _UNDO_TIMEOUT_S = 10
@@ -67,7 +65,7 @@ class HostLocal:
                 )
         return replace(call, base=replace(call.base, raw={**call.base.raw, "ipam": ipam}))
 
-    async def _run(self, command: Callable[[Call], _T], call: Call) -> _T:
+    async def _run[T](self, command: Callable[[Call], T], call: Call) -> T:
         return await run_in_thread(command, self._with_local_paths(call), limiter=self._threads)
 
     async def add(self, call: Call) -> Result:

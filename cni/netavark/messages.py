@@ -19,7 +19,7 @@ from ipaddress import (
     ip_address,
     summarize_address_range,
 )
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -36,8 +36,6 @@ from weftnet.cni.result import Result, Route
 from weftnet.contract.networks import NamedNetwork, is_replica
 from weftnet.host.address_spec import PREFIX_LEN_MAX
 from weftnet.ipam.mapping import AddressMapping
-
-_T = TypeVar("_T")
 
 #: The plugin's file name, which podman calls the driver.
 DRIVER: Final = "weave"
@@ -303,7 +301,7 @@ def _resolver(text: str) -> str:
         raise invalid(f'--dns: "{text}" is not an IP address') from err
 
 
-def _convert(given: Mapping[str, Any], kind: type[_T]) -> _T:
+def _convert[T](given: Mapping[str, Any], kind: type[T]) -> T:
     try:
         return msgspec.convert(given, kind)
     except msgspec.ValidationError as err:

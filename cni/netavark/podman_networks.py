@@ -278,14 +278,14 @@ class PodmanNetworks:
         for directory in directories:
             try:
                 paths = list(Path(self._files.path(directory)).iterdir())
-            except (OSError, ValueError, ConfigError):
+            except OSError, ValueError, ConfigError:
                 continue
             listing = found[directory] = _Listing()
             for path in (one for one in paths if one.suffix == ".json"):
                 try:
                     content = self._files.read(f"{directory}/{path.name}", CONFIG_LEN_MAX)
                     shape = decode_object(content or b"")
-                except (OSError, WeftError):  # podman writes in place, so a file may be partial
+                except OSError, WeftError:  # podman writes in place, so a file may be partial
                     listing.unreadable.add(path.stem)
                     continue
                 keys = (shape.get(key) for key in ("name", "driver", "network_interface"))

@@ -20,7 +20,7 @@ HERE = Path(__file__).resolve().parent
 TARGET = HERE / "weft-cni"
 
 FLAGS = [
-    "-std=c11",
+    "-std=c2x",
     "-O2",
     "-Wall",
     "-Wextra",

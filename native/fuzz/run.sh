@@ -25,7 +25,7 @@ root=$(cd "$(dirname "$0")/../.." && pwd)
 cd "$root"
 out=build/fuzz
 clang=${CLANG:-clang}
-flags=(-std=gnu11 -O2 -g -fno-omit-frame-pointer -fno-sanitize-recover=all -Wall -Wextra -Werror
+flags=(-std=gnu2x -O2 -g -fno-omit-frame-pointer -fno-sanitize-recover=all -Wall -Wextra -Werror
     -Inative/include -Inative/src -Inative/fuzz)
 libraries=(-pthread -lsodium -lcrypto)
 if echo '#include <intel-ipsec-mb.h>' | "$clang" -E - >/dev/null 2>&1; then

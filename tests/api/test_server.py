@@ -34,7 +34,7 @@ async def test_a_request_that_the_shutdown_cancels_gets_503() -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("sent", [b"", b"GET / HT", b"GET / HTTP/1.1\r\n\r\n"])
+@pytest.mark.parametrize("sent", [b"", b"GET / HT", b"GET / HTTP/1.1\r\nHost: node\r\n\r\n"])
 async def test_a_connection_without_a_request_ends(
     monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:

@@ -210,5 +210,5 @@ def test_any_template_and_any_data(text: str, data: Any) -> None:
     """Parses and renders, or raises one of its own errors; the text can be sent."""
     try:
         Template(text).render(data).encode()
-    except (TemplateError, RenderError):
+    except TemplateError, RenderError:
         pass

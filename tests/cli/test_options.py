@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from pathlib import Path
-from typing import TypeVar, get_args
+from typing import get_args
 
 import pytest
 import typer
@@ -16,10 +16,8 @@ from weftnet.options.node import ControlOptions, LaunchOptions, RouterOptions
 from weftnet.options.parsing import parse_options
 from weftnet.router.settings import parse
 
-R = TypeVar("R")
 
-
-def _parsed(record: type[R], argv: list[str]) -> R:
+def _parsed[R](record: type[R], argv: list[str]) -> R:
     """Return the record that a command with these arguments receives."""
     seen: list[R] = []
     app = typer.Typer()

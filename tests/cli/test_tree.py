@@ -24,8 +24,6 @@ main()
 print("imported:", *sys.modules)
 """
 _SLOW = {"anyio", "httpcore2", "logging", "pyroute2", "rich", "sqlite3"}
-if sys.version_info < (3, 14):  # from then on traceback imports it, and typer imports traceback
-    _SLOW.add("dataclasses")
 
 
 def _imported(*words: str) -> set[str]:

@@ -82,7 +82,8 @@ def test_bill_of_materials_and_licences(image: Path, wheel: Path, tmp_path: Path
     assert listed(wheel, "deb").keys() >= {"libc6-dev", "libsodium23"}
     assert listed(image, "pypi") == locked("run") | {"weftnet": VERSION}
     debian = listed(image, "deb").keys()
-    assert debian >= {"libsodium23", "nftables", "python3"}
+    assert debian >= {"libsodium23", "nftables"}
+    assert listed(image, "conda").keys() >= {"openssl", "python"}
     assert not debian & {"apt", "gcc", "perl-base"}
 
     with tarfile.open(tmp_path / f"{image.name}.licenses.tar.gz") as archive:

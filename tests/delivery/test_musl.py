@@ -41,7 +41,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def compile_in(directory: Path, *arguments: str | Path) -> None:
     includes = [f"-I{NATIVE / name}" for name in ("include", "src", "fuzz")]
-    flags = ("-std=gnu11", "-O1", "-isystem", directory, *includes)
+    flags = ("-std=gnu2x", "-O1", "-isystem", directory, *includes)
     run("musl-gcc", *flags, *arguments, cwd=directory)
 
 

@@ -7,7 +7,6 @@ import os
 import re
 import socket
 import subprocess
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -101,6 +100,5 @@ def test_every_constant_is_used_and_no_module_defines_one_again() -> None:
     assert defined & set(CONSTANTS) == set()
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="later versions have more constants")
 def test_no_constant_of_the_socket_module_is_repeated() -> None:
     assert [name for name in CONSTANTS if hasattr(socket, name)] == []

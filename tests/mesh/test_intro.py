@@ -182,7 +182,7 @@ def _through(ends: dict[str, Intro], liar: str, change: Callable[[bytearray], No
                 continue
             try:
                 done = ends[OTHER[side]].receive(bytes(sent))
-            except (RemoteProtocolError, CryptoError):
+            except RemoteProtocolError, CryptoError:
                 results[OTHER[side]] = None
             else:
                 if done is not None:
@@ -333,5 +333,5 @@ def test_any_bytes_are_read_or_refused(data: bytes, encrypted: bool) -> None:
         intro = Intro(Features.from_map(GOOD), outbound=True, password=b"x" if encrypted else None)
         try:
             intro.receive(prefix + data)
-        except (RemoteProtocolError, CryptoError):
+        except RemoteProtocolError, CryptoError:
             pass

@@ -54,7 +54,7 @@ async def _read_to_the_end(stream: SocketStream) -> bytes:
         try:
             while True:
                 received += await stream.receive()
-        except (anyio.EndOfStream, anyio.BrokenResourceError):
+        except anyio.EndOfStream, anyio.BrokenResourceError:
             return received
 
 

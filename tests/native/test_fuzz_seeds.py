@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.native, pytest.mark.timeout(300)]
 NATIVE = Path(__file__).parents[2] / "native"
 TARGETS = sorted(path.stem for path in (NATIVE / "fuzz").glob("*.c") if path.stem != "replay")
 FLAGS = [
-    "-std=gnu11",
+    "-std=gnu2x",
     "-O0",  # compiling takes far longer than the replay
     "-g",
     "-fsanitize=address,undefined",

@@ -12,7 +12,7 @@ from tests.netns.support import BENCH_TOOLS, CIPHERS, PASSWORD, TIMER_SCALE, TOO
 from weftnet.base import timer_scale
 from weftnet.lab.lab import Lab
 
-_CC = ("cc", "-D_GNU_SOURCE", "-std=gnu11", "-O2", "-Wall", "-Wextra", "-Werror")
+_CC = ("cc", "-D_GNU_SOURCE", "-std=gnu2x", "-O2", "-Wall", "-Wextra", "-Werror")
 
 
 @pytest.fixture(scope="session")

@@ -46,7 +46,7 @@ def test_unwatched_pods_get_no_extra_access_and_watching_more_changes_nothing(
         for other, port in product(others, PORTS):
             unknown, known = (passes(own, End(UNATTRIBUTED, each), port) for each in (None, other))
             if ranges:
-                assert all(map(operator.le, unknown, known)), number
+                assert all(map(operator.le, unknown, known, strict=False)), number
             if not any(is_watched(other, each) for each in needs):
                 assert unknown == known, number
 

@@ -116,7 +116,7 @@ class FakeControlConnection:
             try:
                 while True:
                     self._bodies += self._reader.feed(await self.stream.receive())
-            except (anyio.EndOfStream, anyio.BrokenResourceError):
+            except anyio.EndOfStream, anyio.BrokenResourceError:
                 await self.stream.aclose()
 
 

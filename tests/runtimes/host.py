@@ -112,7 +112,7 @@ def build_root(directory: Path) -> Path:
     for name in ("proc", "sys", "dev", "etc", "run"):
         (root / name).mkdir(parents=True)
     subprocess.run(
-        ["gcc", "-std=gnu11", "-O2", "-static", "-Wall", "-Werror", "-o", root / "server", SOURCE],
+        ["gcc", "-std=gnu2x", "-O2", "-static", "-Wall", "-Werror", "-o", root / "server", SOURCE],
         check=True,
     )
     return root

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.timeout(900)  # pip compiles the dependencies that have
 
 SPECS = {
     "oldest": f"python={METADATA['project']['requires-python'].removeprefix('>=')}",
-    "newest": "python>=3.14",
+    "newest": "python>=3.15",
 }
 #: The modules whose content depends on the headers and libraries that Python was built with.
 BUILD_DEPENDENT = {

@@ -1,7 +1,7 @@
 // The reference CNI plugins that the image brings. tools/plugins.sh builds them.
 module weftnet.invalid/plugins
 
-go 1.26.8
+go 1.27.5
 
 tool (
 	github.com/containernetworking/plugins/plugins/main/loopback

@@ -14,13 +14,18 @@ plan_conda() {
     done
     if ((${#to_create[@]})) && ! command -v micromamba >/dev/null; then
         announce "install from conda-forge into build/bin" "micromamba=$micromamba"
-        need_python build/rattler conda
     fi
+}
+
+download_micromamba() { # DIRECTORY
+    find_system_python || die "no Python >= 3.11 with venv to fetch micromamba (package python3-venv)"
+    create_venv build/rattler && install_group build/rattler conda &&
+        build/rattler/bin/python tools/setup/fetch_micromamba.py "$micromamba" "$1"
 }
 
 fetch_micromamba() (
     use_entry micromamba "$micromamba" "$host_arch"
-    fill_entry build/rattler/bin/python tools/setup/fetch_micromamba.py "$micromamba" && cp "$entry/micromamba" build/bin
+    fill_entry download_micromamba && cp "$entry/micromamba" build/bin
 )
 
 create_prefix() (
@@ -50,7 +55,7 @@ provide_conda() {
         log=$prefix.log
         mkdir -p "${prefix%/*}"
         if ! { { command -v micromamba || fetch_micromamba; } && create_prefix "$prefix"; } >"$log" 2>&1 </dev/null; then
-            [[ $prefix != */cpython ]] || die "no Python for the package: $(tail -n 1 "$log"); see $log"
+            [[ $prefix != */cpython ]] || die "no Python $python_release: $(tail -n 1 "$log"); see $log"
             do_without "${prefixes[$prefix]}" "$(tail -n 1 "$log"); see $log"
         fi
     done

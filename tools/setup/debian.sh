@@ -86,7 +86,7 @@ newer_python() {
     dpkg --compare-versions "${candidates[python3]:-3.11}" lt 3.11 || return 0
     for name in python3.{20..11}; do
         read_candidates "$name-venv"
-        [[ -z ${candidates[$name-venv]:-} ]] || { printf '%s\n' "$name"-{venv,dev} && return; }
+        [[ -z ${candidates[$name-venv]:-} ]] || { printf '%s\n' "$name-venv" && return; }
     done
 }
 
@@ -138,7 +138,7 @@ plan_debian() {
     fi
     # apt is not asked again for packages that this release does not have
     if ! printf '%s\n' "${to_install[@]}" "${wanted[@]}" "${to_unpack[@]}" | grep . |
-        grep -vxFf <(cat build/.apt-absent 2>/dev/null) >/dev/null && { ((${#venvs[@]} == 0)) || find_python; }; then
+        grep -vxFf <(cat build/.apt-absent 2>/dev/null) >/dev/null && { ((${#venvs[@]} == 0)) || find_system_python; }; then
         to_unpack=()
         return
     fi
@@ -152,7 +152,7 @@ plan_debian() {
     keep_available wanted
     keep_available to_unpack
     if ((EUID == 0)); then
-        ((${#venvs[@]} == 0)) || find_python || mapfile -t -O "${#to_install[@]}" to_install < <(newer_python)
+        ((${#venvs[@]} == 0)) || find_system_python || mapfile -t -O "${#to_install[@]}" to_install < <(newer_python)
         ((${#to_unpack[@]} == 0)) || mapfile -t libraries < <(
             apt_cache depends --important "${to_unpack[@]}" | awk '$2 ~ /^lib/ && $2 !~ /^libjs-/ { print $2 }'
         )
@@ -213,6 +213,10 @@ provide_debian() {
     done
     if [[ -n $toolchain ]]; then
         tools/setup/toolchain.sh
+        if [[ ! -e /etc/ssl/certs/ca-certificates.crt ]]; then
+            export SSL_CERT_FILE=${SSL_CERT_FILE:-$PWD/build/toolchain/certificates.crt}
+            export PIP_CERT=${PIP_CERT:-$SSL_CERT_FILE} MAMBA_SSL_VERIFY=${MAMBA_SSL_VERIFY:-$SSL_CERT_FILE}
+        fi
     elif [[ -n ${wants[compiler]:-} ]]; then
         rm -rf build/toolchain # the packages are installed now
     fi

@@ -28,8 +28,17 @@ require_nodes() {
         die "$cannot: /dev/net/tun is unavailable; run modprobe tun, or give the container --device /dev/net/tun"
 }
 
+need_cpython() { # ARCHITECTURE: conda-forge's Python in build/ARCHITECTURE/cpython
+    local -A platforms=([amd64]=linux-64 [arm64]=linux-aarch64)
+    [[ -n ${platforms[$1]:-} ]] ||
+        die "Python is bundled only for amd64 and arm64; on $1, install Python $python_release and use make install"
+    prefixes[build/$1/cpython]="python=$python_release.*=*_cp${python_release/./} libstdcxx pip"
+    conda_options[build/$1/cpython]="--platform ${platforms[$1]} --relocate-prefix /usr/lib/weftnet --no-pyc"
+}
+
 need_python() { # DIRECTORY GROUP...
-    required+=(python3 python3-venv python3-dev)
+    required+=(python3 python3-venv)
+    find_python || need_cpython "$host_arch"
     venvs[$1]+=" ${*:2}"
 }
 
@@ -41,6 +50,7 @@ need_compiler() {
         required+=("gcc-${triplet//_/-}")
         unpacked+=(qemu-user-static)
         wants[sysroot]=yes
+        need_cpython "$arch"
     fi
 }
 
@@ -55,16 +65,9 @@ need_packaging() { # GROUP...: build/tools, for making what is delivered
     need_python build/tools pack "$@"
 }
 
-need_bundle() { # GROUP...: build/ARCH/cpython for the packages, and this machine's to install and compile with
-    local each
-    local -A platforms=([amd64]=linux-64 [arm64]=linux-aarch64)
-    [[ -n ${platforms[$arch]:-} ]] || die "packages are for amd64 and arm64; on $arch, use make install"
-    need_packaging repair "$@"
-    wants[nfpm]=yes
-    for each in "$arch" "$host_arch"; do
-        prefixes[build/$each/cpython]="python=3.14.*=*_cp314 libstdcxx pip"
-        conda_options[build/$each/cpython]="--platform ${platforms[$each]} --relocate-prefix /usr/lib/weftnet --no-pyc"
-    done
+need_bundle() { # what an environment with its own Python is built from
+    need_packaging repair
+    need_cpython "$host_arch"
 }
 
 need_podman() {
@@ -102,7 +105,7 @@ add_needs() {
         need_tree dev bench
         need_docker
         need_newer_programs
-        need_bundle # the part host-restart boots hosts with the package
+        add_needs package # the part host-restart boots hosts with the package
         required+=("${servers[@]}" debootstrap:debootstrap valgrind:valgrind)
         unpacked+=(systemd-container:systemd-nspawn 'libsystemd-shared?')
         optional+=('user-mode-linux?')
@@ -179,11 +182,16 @@ add_needs() {
         need_podman
         required+=(ca-certificates gh:gh)
         ;;
-    install) need_packaging ;;
-    package) need_bundle ;;
+    install) if find_python; then need_packaging; else need_bundle; fi ;;
+    bundle) need_bundle ;;
+    package)
+        need_bundle
+        wants[nfpm]=yes
+        ;;
     wheel | test-arm64) need_packaging repair ;;
     release)
-        need_bundle sbom
+        add_needs package
+        need_packaging sbom
         required+=(git:git rpm2cpio:rpm2archive)
         ;;
     docs) need_python build/docs docs ;;

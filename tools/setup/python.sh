@@ -6,16 +6,22 @@
 
 lock="$PWD $(sha256sum <requirements.lock)"
 
-find_python() { # set $python
+first_python() { # CHECK CANDIDATE...: set $python to the first one that has venv and passes this Python statement
     local candidate
-    for candidate in ${WEFT_PYTHON:+"$WEFT_PYTHON"} /usr/bin/python3 python3 /usr/bin/python3.{20..11} "build/$host_arch/sysroot/usr/bin/python3"; do
+    for candidate in "${@:2}"; do
         # by its own name, since a later release of the system may give python3 to another version
-        python=$("$candidate" -c '
-import ensurepip, os, sys, sysconfig, venv
-assert sys.version_info >= (3, 11)
-os.stat(os.path.join(sysconfig.get_path("include"), "Python.h"))
-print(os.path.realpath(sys.executable))' 2>/dev/null) && return
+        python=$("$candidate" -c "import ensurepip, os, sys, sysconfig, venv; $1
+print(os.path.realpath(sys.executable))" 2>/dev/null) && return
     done
+}
+
+find_python() { # set $python to a Python of this machine that can build and run Weftnet
+    first_python "assert sys.version_info >= (${python_release/./, }); os.stat(sysconfig.get_path('include') + '/Python.h')" \
+        ${WEFT_PYTHON:+"$WEFT_PYTHON"} {/usr/bin/,}"python$python_release" {/usr/bin/,}python3
+}
+
+find_system_python() { # set $python to one that can fetch micromamba
+    first_python "import tomllib" /usr/bin/python3 python3 /usr/bin/python3.{20..11} "build/$host_arch/sysroot/usr/bin/python3"
 }
 
 lacking_groups() { # DIRECTORY
@@ -79,12 +85,8 @@ create_venv() ( # DIRECTORY
 provide_python() {
     local venv group
     ((${#venvs[@]})) || return 0
-    find_python || die "no Python >= 3.11 with venv and headers (packages python3-venv, python3-dev)"
+    find_python || python=$(realpath "$bundled_python")
     stamp_is build/.python "$python" || echo "$python" >build/.python
-    if [[ -d build/toolchain && ! -e /etc/ssl/certs/ca-certificates.crt ]]; then
-        export SSL_CERT_FILE=${SSL_CERT_FILE:-$PWD/build/toolchain/certificates.crt}
-        export PIP_CERT=${PIP_CERT:-$SSL_CERT_FILE} MAMBA_SSL_VERIFY=${MAMBA_SSL_VERIFY:-$SSL_CERT_FILE}
-    fi
     [[ -n ${venvs[build/lock]:-} ]] || "$python" tools/lock.py select build >/dev/null
     for venv in "${!venvs[@]}"; do
         { stamp_is "$venv/.weft-lock-build" "$lock" && [[ $venv/bin/python -ef $python ]]; } || create_venv "$venv"

@@ -142,7 +142,7 @@ class _Handlers:
                     timeout_s=timeout_s,
                 )
                 return Response(status_code=204)
-        except (RequestCancelledError, NotStoredError):
+        except RequestCancelledError, NotStoredError:
             raise
         except AllocationError as err:
             raise ClaimConflictError(f"Unable to claim: {err}") from err

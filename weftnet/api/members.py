@@ -9,7 +9,7 @@ Ref: docs/reference/http-api.md#members.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from starlette.requests import Request
@@ -27,7 +27,6 @@ from weftnet.contract.members import MembersView
 if TYPE_CHECKING:
     from weftnet.members.commands import MemberCommands
 
-_Body = TypeVar("_Body")
 
 _NO_LIST: Final = MembersView("", False, "", ())
 _ABSENT: Final = (
@@ -94,8 +93,8 @@ def routes(observe: Observe, commands: MemberCommands | None) -> list[Route]:
     async def members(_: Request) -> Response:
         return _json((await observe(0)).members or _NO_LIST)
 
-    def post(
-        path: str, kind: type[_Body], act: Callable[[MemberCommands, _Body], Awaitable[Any]]
+    def post[Body](
+        path: str, kind: type[Body], act: Callable[[MemberCommands, Body], Awaitable[Any]]
     ) -> Route:
         async def handle(request: Request) -> Response:
             if (caller := caller_in(request.scope)) is not None and not caller.is_unix:

@@ -22,7 +22,7 @@ from __future__ import annotations
 import hmac
 import secrets
 import time
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from starlette.requests import Request
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from weftnet.policy.service import PolicyService
     from weftnet.policy.watch.service import ClusterWatch
 
-_Part = TypeVar("_Part")
 
 _ABSENT: Final = (
     "this node does not enforce network policy: it is not a pod of Kubernetes, or it was started "
@@ -80,7 +79,7 @@ def routes(
     return [route("/policy", policies), *_denial_routes(denials), *_query_routes(queries)]
 
 
-def _enforcing(policy: _Part | None) -> _Part:
+def _enforcing[Part](policy: Part | None) -> Part:
     """Return ``policy``. Raises ConfigError if it is None, since the node then enforces none."""
     if policy is None:
         raise ConfigError(_ABSENT)

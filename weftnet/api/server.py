@@ -121,7 +121,7 @@ class CountedProtocol(CallerProtocol):
             self.connections.discard(self)
             self._shares.refuse(transport)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         """Parse received bytes, and start the time-out for the headers of a new request.
 
         uvicorn's own idle timer is not enough, because any received byte stops it.

@@ -15,13 +15,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
 from weftnet.base.ip import Address, Network
-
-_Value = TypeVar("_Value")
 
 #: RFC 1918, shared address space (RFC 6598), and the blocks for tests (RFC 2544, RFC 5737).
 _PRIVATE: Final = tuple(
@@ -64,16 +62,16 @@ class Slot(msgspec.Struct, frozen=True):
         return int(self.window.network_address) - int(self.ring_subnet.network_address)
 
 
-class _Index(Generic[_Value]):
+class _Index[Value]:
     """A table for longest-prefix matches, whose keys are subnets of one IP family."""
 
-    def __init__(self, values: Mapping[IPv4Network, _Value] | Mapping[IPv6Network, _Value]) -> None:
+    def __init__(self, values: Mapping[IPv4Network, Value] | Mapping[IPv6Network, Value]) -> None:
         self._values = {
             (int(key.hostmask), int(key.network_address)): value for key, value in values.items()
         }
         self._masks = sorted({mask for mask, _ in self._values})
 
-    def at(self, address: Address) -> _Value | None:
+    def at(self, address: Address) -> Value | None:
         """Return the value of the smallest subnet that contains ``address``, or None."""
         keys = ((mask, int(address) & ~mask) for mask in self._masks)
         return next((self._values[key] for key in keys if key in self._values), None)

@@ -11,7 +11,7 @@ def exists(path: Path) -> bool:
     """Return whether a path exists. Unlike ``Path.exists``, raise OSError if that is unknown."""
     try:
         path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True
 

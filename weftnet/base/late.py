@@ -7,12 +7,8 @@ placeholder callback would hide the mistake.
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
 
-_T = TypeVar("_T")
-
-
-class Late(Generic[_T]):
+class Late[T]:
     """A value that is set exactly once, and must be set before it is read."""
 
     __slots__ = ("_name", "_value")
@@ -20,15 +16,15 @@ class Late(Generic[_T]):
     def __init__(self, name: str) -> None:
         """Create an unset reference; ``name`` describes the value in error messages."""
         self._name = name
-        self._value: tuple[_T] | None = None
+        self._value: tuple[T] | None = None
 
-    def set(self, value: _T) -> None:
+    def set(self, value: T) -> None:
         """Store the value. Raises ``RuntimeError`` if it was set before."""
         if self._value is not None:
             raise RuntimeError(f"{self._name} was set twice")
         self._value = (value,)
 
-    def get(self) -> _T:
+    def get(self) -> T:
         """Return the value. Raises ``RuntimeError`` if it has not been set yet."""
         if self._value is None:
             raise RuntimeError(f"{self._name} was read before it was set")

@@ -6,23 +6,20 @@ With a plain lock, each task would run the job itself, and the last task would w
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 from weftnet.base.trigger import Notification
 
-_T = TypeVar("_T")
 
-
-class SharedRun(Generic[_T]):
+class SharedRun[T]:
     """A job that processes the items of all waiting tasks at once. One of those tasks runs it."""
 
-    def __init__(self, job: Callable[[list[_T]], Awaitable[object]]) -> None:
+    def __init__(self, job: Callable[[list[T]], Awaitable[object]]) -> None:
         self._job = job
-        self._waiting: dict[object, _T] = {}
+        self._waiting: dict[object, T] = {}
         self._is_running = False
         self._ended = Notification()
 
-    async def join(self, item: _T) -> None:
+    async def join(self, item: T) -> None:
         """Submit ``item``, and return when a run of the job has processed it.
 
         That run begins after this call, so the caller waits for at most two successful runs. If a

@@ -7,22 +7,19 @@ before its receivers exist.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, ParamSpec
-
-_P = ParamSpec("_P")
 
 
-class Signal(Generic[_P]):
+class Signal[**P]:
     """A list of receivers, which are called synchronously in the order in which they connected."""
 
     def __init__(self) -> None:
-        self._receivers: list[Callable[_P, object]] = []
+        self._receivers: list[Callable[P, object]] = []
 
-    def connect(self, receiver: Callable[_P, object]) -> None:
+    def connect(self, receiver: Callable[P, object]) -> None:
         """Call ``receiver`` at every later :meth:`emit`."""
         self._receivers.append(receiver)
 
-    def emit(self, *args: _P.args, **kwargs: _P.kwargs) -> None:
+    def emit(self, *args: P.args, **kwargs: P.kwargs) -> None:
         """Call all receivers. An exception in a receiver propagates to the sender."""
         for receiver in self._receivers:
             receiver(*args, **kwargs)

@@ -4,36 +4,44 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Final, TypeVar, TypeVarTuple
+from typing import Final
 
 import anyio
 import anyio.to_thread
 
 log = logging.getLogger(__name__)
 
-_Result = TypeVar("_Result")
-_Arguments = TypeVarTuple("_Arguments")
 
 #: CPython raises a plain RuntimeError when it cannot start a thread; only this text identifies it.
 _NO_THREAD: Final = ("can't start new thread",)
 _RETRY_S: Final = 0.02
 
 
-async def run_in_thread(
-    function: Callable[[*_Arguments], _Result],
-    *arguments: *_Arguments,
+def _keep_idle_workers() -> None:
+    """Keep anyio from ending its idle workers, which could not be replaced without a process ID.
+
+    anyio has no public setting for this, and a timer that kept a worker busy would wake idle nodes.
+    """
+    from anyio._backends import _asyncio  # imported late: not every command runs a loop
+
+    _asyncio._threadpool.max_idle_time = None  # type: ignore[assignment]
+
+
+async def run_in_thread[*Arguments, Result](
+    function: Callable[[*Arguments], Result],
+    *arguments: *Arguments,
     abandon_on_cancel: bool = False,
     limiter: anyio.CapacityLimiter | None = None,
-) -> _Result:
+) -> Result:
     """Call ``function`` as ``anyio.to_thread.run_sync`` does, but wait if no thread can be started.
 
     anyio starts a thread whenever all its workers are busy. That fails if the host or the cgroup
-    has no free process ID. The call then waits until an existing worker is free. Such a worker
-    exists, because anyio never ends its last one.
+    has no free process ID. The call then waits until an existing worker is free.
     """
+    _keep_idle_workers()
     has_begun = has_waited = False
 
-    def call() -> _Result:
+    def call() -> Result:
         nonlocal has_begun
         has_begun = True
         return function(*arguments)

@@ -7,7 +7,7 @@ import itertools
 import math
 import time
 from collections.abc import Callable, Hashable, Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from weftnet.base.reconciler import keep_running
 from weftnet.base.trigger import Trigger
@@ -15,8 +15,6 @@ from weftnet.base.trigger import Trigger
 #: The initial and the maximum delay before a failed timer task is restarted. With longer delays,
 #: connections to peers would time out.
 TIMERS_RETRY_S: Final = (0.1, 1.0)
-
-_Key = TypeVar("_Key", bound=Hashable)
 
 
 def last_tick(when: float, tick_s: float, origin: float = 0.0) -> float:
@@ -34,23 +32,23 @@ def wall_clock_origin() -> float:
     return time.monotonic() - time.time()
 
 
-class Timers(Generic[_Key]):
+class Timers[Key: Hashable]:
     """Deadlines by key. Setting a key again replaces its deadline."""
 
     def __init__(self) -> None:
-        self._when: dict[_Key, float] = {}
-        self._heap: list[tuple[float, int, _Key]] = []
+        self._when: dict[Key, float] = {}
+        self._heap: list[tuple[float, int, Key]] = []
         self._count = itertools.count()
 
-    def __contains__(self, key: _Key) -> bool:
+    def __contains__(self, key: Key) -> bool:
         return key in self._when
 
-    def set(self, key: _Key, when: float) -> None:
+    def set(self, key: Key, when: float) -> None:
         """Set the deadline of ``key``."""
         self._when[key] = when
         heapq.heappush(self._heap, (when, next(self._count), key))
 
-    def set_by(self, key: _Key, when: float) -> None:
+    def set_by(self, key: Key, when: float) -> None:
         """Set the deadline of ``key`` unless the key has an earlier one already.
 
         Use this for deadlines that are often postponed. Waking up too early costs less than adding
@@ -60,7 +58,7 @@ class Timers(Generic[_Key]):
         if armed is None or armed > when:
             self.set(key, when)
 
-    def cancel(self, key: _Key) -> None:
+    def cancel(self, key: Key) -> None:
         """Remove the deadline of ``key``, if there is one."""
         self._when.pop(key, None)
 
@@ -70,7 +68,7 @@ class Timers(Generic[_Key]):
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else None
 
-    def due(self, now: float) -> Iterator[_Key]:
+    def due(self, now: float) -> Iterator[Key]:
         """Remove and yield the keys whose deadline has passed, earliest first."""
         while (when := self.next_deadline()) is not None and when <= now:
             key = heapq.heappop(self._heap)[2]
@@ -78,7 +76,7 @@ class Timers(Generic[_Key]):
             yield key
 
 
-class TimerTask(Generic[_Key]):
+class TimerTask[Key: Hashable]:
     """A task that calls ``on_due`` with a key and the current time when the key's deadline passes.
 
     A new deadline wakes the task only if it is earlier than all others. A key's deadline is never
@@ -86,14 +84,14 @@ class TimerTask(Generic[_Key]):
     ``name`` names the task for :func:`~weftnet.base.reconciler.keep_running`.
     """
 
-    def __init__(self, on_due: Callable[[_Key, float], None], name: str) -> None:
+    def __init__(self, on_due: Callable[[Key, float], None], name: str) -> None:
         self._name = name
         self._on_due = on_due
-        self._timers = Timers[_Key]()
+        self._timers = Timers[Key]()
         self._rearm = Trigger()
         self._wakes_at = math.inf
 
-    def set_by(self, key: _Key, when: float) -> None:
+    def set_by(self, key: Key, when: float) -> None:
         """Schedule a call of ``on_due`` for ``key`` at the monotonic time ``when``, or earlier."""
         self._timers.set_by(key, when)
         if when < self._wakes_at:

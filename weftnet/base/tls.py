@@ -18,8 +18,8 @@ def client_context(*, file: Path | None = None, pem: str = "") -> ssl.SSLContext
     """Return a context that trusts the CAs in ``file`` or ``pem``, or by default the host's CAs.
 
     The context trusts each of these CAs even if it is not a root, as Go and curl do. Python's
-    default flags are not used. Before 3.13 they require a self-signed root. Since 3.13 they require
-    key identifiers, which the CAs of older Kubernetes clusters lack.
+    default flags are not used: they require key identifiers, which the CAs of older Kubernetes
+    clusters lack.
 
     Raises:
         OSError: a file cannot be read, or a certificate is not valid.

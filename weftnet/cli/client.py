@@ -359,5 +359,5 @@ def running_bridge(http_addr: str, timeout_s: float = TIMEOUT_S) -> str:
     try:
         found = get(http_addr, "/status", JSON, timeout_s=timeout_s).json()
         return str(found["Router"]["Bridge"] or "")
-    except (WeftError, ValueError, KeyError, TypeError):
+    except WeftError, ValueError, KeyError, TypeError:
         return ""

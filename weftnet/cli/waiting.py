@@ -46,7 +46,7 @@ def _poll(http_addr: str, ident: str, done: threading.Event) -> None:
         try:
             found = client.get(http_addr, "/ipinfo/waiting", client.JSON).json()
             causes = [each["Cause"] for each in found if _is_for(each["For"], ident)]
-        except (WeftError, ValueError, LookupError, TypeError):
+        except WeftError, ValueError, LookupError, TypeError:
             causes = []
         if not causes and not printed and polls >= _QUIET_POLLS:
             causes = [

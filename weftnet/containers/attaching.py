@@ -419,7 +419,7 @@ class Attaching:
         with logged("record of the attachment stays marked as unfinished"):
             try:
                 await self._locked.roll_back(begun)
-            except (WriteError, anyio.get_cancelled_exc_class()):  # a full or a hanging disk
+            except WriteError, anyio.get_cancelled_exc_class():  # a full or a hanging disk
                 if not unreleased:  # otherwise the next start needs the record to release them
                     self._locked.roll_back_later(begun)
                 raise

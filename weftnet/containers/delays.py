@@ -54,7 +54,7 @@ class Delays:
         for each in self._waiting():
             if each.ident.partition(":")[0] == container:
                 return f"it waits for {each.cause}"
-        took_s, disk_s, cpu_s, interfaces_s = map(operator.sub, self.usage(), since)
+        took_s, disk_s, cpu_s, interfaces_s = map(operator.sub, self.usage(), since, strict=False)
         if max(disk_s, cpu_s) < took_s / 2:
             return _SLOW_KERNEL if interfaces_s >= took_s / 2 else ""
         if disk_s > cpu_s:

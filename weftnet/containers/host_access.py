@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, ParamSpec, TypeVar
+from typing import Final
 
 import anyio
 
@@ -12,9 +12,6 @@ from weftnet.base.threads import run_in_thread
 from weftnet.containers.attach_queue import AttachQueue
 from weftnet.containers.interfaces import Attacher
 from weftnet.host.files import HostFiles
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 CONCURRENCY: Final = 8
 
@@ -32,7 +29,9 @@ class HostAccess:
         self.queue = AttachQueue()
         self._limiter = anyio.CapacityLimiter(CONCURRENCY)
 
-    async def run(self, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    async def run[**P, T](
+        self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         """Run a blocking function in a worker thread; cancellation waits for it to return.
 
         At most :data:`CONCURRENCY` such functions run at the same time.

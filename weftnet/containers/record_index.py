@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from typing import TypeVar
 
 from weftnet.containers.records import Attachment, Key
 
-V = TypeVar("V", bound=Hashable)
 
-
-class RecordIndex(Mapping[V, list[Attachment]]):
+class RecordIndex[V: Hashable](Mapping[V, list[Attachment]]):
     """A mapping from a value to the records that have the value, oldest first.
 
     ``values_of`` returns the values of a record, and must depend on nothing but the record. Any

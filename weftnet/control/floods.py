@@ -34,7 +34,7 @@ import socket
 import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 import msgspec
@@ -82,8 +82,6 @@ NARROWING_S: Final = 30.0
 #: Multicast groups, each as the last 32 bits of its address. None stands for all groups.
 Groups = frozenset[int] | None
 
-_K = TypeVar("_K")
-_V = TypeVar("_V")
 #: The addresses that peers use but do not own. The key is the peer's name as an integer, together
 #: with the format number of the peer's list.
 Lists = Mapping[tuple[int, int], frozenset[int]]
@@ -327,8 +325,8 @@ class Receivers:
             self._owners[token] = peer
             self._changes[Receives.TOKEN.entry(peer.to_bytes(NAME_LEN), token)] = True
 
-    def _compare(
-        self, old: Mapping[_K, _V], new: Mapping[_K, _V], entries: Callable[[_K, _V], set[bytes]]
+    def _compare[K, V](
+        self, old: Mapping[K, V], new: Mapping[K, V], entries: Callable[[K, V], set[bytes]]
     ) -> None:
         changed = [key for key, value in new.items() if old.get(key) is not value]
         for key in (*changed, *(old.keys() - new.keys())):

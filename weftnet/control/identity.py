@@ -64,7 +64,7 @@ def bridge_mac(bridge: str, net: Path = Path("/sys/class/net")) -> PeerName | No
         return None
     try:
         return PeerName.parse((net / bridge / "address").read_text().strip())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None  # the bridge was removed meanwhile, or is not an Ethernet device
 
 

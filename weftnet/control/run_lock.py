@@ -194,7 +194,7 @@ class RunLock:
         """
         try:
             fd = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except OSError as err:
             raise self._no_access(err) from err

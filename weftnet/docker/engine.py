@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import quote
 
 import anyio
@@ -25,8 +25,6 @@ from weftnet.base.threads import run_in_thread
 from weftnet.containers.runtimes.api_client import Docker, EngineError
 from weftnet.containers.runtimes.description import Description, read_description
 from weftnet.docker.messages import DRIVERS
-
-_T = TypeVar("_T")
 
 #: Time limit of a request. Docker responds to a request about a container only when the container
 #: has started, and that start may have to wait for an address.
@@ -225,13 +223,13 @@ class Engine:
         path = f"/containers/json?all=1&filters={quote(json.dumps(filters))}"
         return [read_description(each) for each in await self._get(path, list[Any]) or ()]
 
-    async def _get(self, path: str, kind: type[_T], *, waits: bool = False) -> _T | None:
+    async def _get[T](self, path: str, kind: type[T], *, waits: bool = False) -> T | None:
         return await self._in_thread(partial(self._docker.get, path, kind), waits=waits)
 
     async def _send(self, method: str, path: str, body: object = None) -> None:
         await self._in_thread(partial(self._docker.send, method, path, body), waits=True)
 
-    async def _in_thread(self, call: Callable[[], _T], *, waits: bool) -> _T:
+    async def _in_thread[T](self, call: Callable[[], T], *, waits: bool) -> T:
         """Run a blocking call in a thread.
 
         Set ``waits`` if the call may wait for a container's start. The number of such calls is

@@ -6,13 +6,11 @@ Ref: moby, daemon/libnetwork/drivers/remote/api and ipams/remote/api.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 
 from weftnet.base.errors import ConfigError
-
-_T = TypeVar("_T")
 
 #: The two names of the driver. Weave Net's networks and the network "weave" use "weavemesh".
 DRIVERS: Final = ("weave", "weavemesh")
@@ -118,7 +116,7 @@ def options_of(request: EndpointRequest) -> EndpointOptions:
         raise ConfigError(f"invalid option of the endpoint: {err}") from err
 
 
-def parsed(kind: Callable[[str], _T], text: str, what: str) -> _T:
+def parsed[T](kind: Callable[[str], T], text: str, what: str) -> T:
     """Parse an address or subnet. Raises ConfigError if it is invalid."""
     try:
         return kind(text)

@@ -81,7 +81,7 @@ def ipv6_forwards(
     for binding in bindings:
         try:
             name, host_ip = _NAMES[binding.proto], IPv6Address(binding.host_ip or "::")
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             continue
         listed = reserved.get(f"{binding.port}/{name}") or ()
         host_ports = _reserved(binding, listed, str(host_ip))

@@ -376,7 +376,7 @@ class Sandboxes:
         """Open a namespace. Return None if its file is missing, or is not mounted yet."""
         try:
             return self._host.files.netns(path)
-        except (NetnsGoneError, NetnsError):
+        except NetnsGoneError, NetnsError:
             return None
 
 

@@ -85,7 +85,7 @@ def _unmanaged(file: Path) -> Iterator[str]:
     settings = ConfigParser(interpolation=None, strict=False, delimiters=("=",))
     try:
         settings.read_string(file.read_text(encoding="utf-8", errors="replace"))
-    except (OSError, ConfigParserError):  # NetworkManager cannot read it either
+    except OSError, ConfigParserError:  # NetworkManager cannot read it either
         return
     for section in settings.values():
         found = section.get("unmanaged-devices", "") if section.name == "keyfile" else ""

@@ -114,11 +114,11 @@ class HostFiles(msgspec.Struct, frozen=True):
         """
         try:
             return Netns.open(path, at=self.path(path))
-        except (NetnsError, NetnsGoneError):
+        except NetnsError, NetnsGoneError:
             for root in self._docker_roots() if _SANDBOX_KEY.fullmatch(path) else ():
                 try:
                     return Netns.open(path, at=HostFiles(root, self.proc).path(path))
-                except (NetnsError, NetnsGoneError):
+                except NetnsError, NetnsGoneError:
                     continue
                 # Raise NetnsError, so that callers still expect that the namespace may appear.
                 except PlatformError as err:
@@ -145,7 +145,7 @@ class HostFiles(msgspec.Struct, frozen=True):
         try:
             with Path(self.path(path)).open("rb") as file:
                 return file.read(most)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
 
 
@@ -153,5 +153,5 @@ def _target(link: str) -> str | None:
     """Return the target of a symbolic link; None if the path is not a symbolic link."""
     try:
         return str(Path(link).readlink())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

@@ -401,7 +401,7 @@ class Api:
     def _status_error(self, response: httpcore2.Response, body: bytes) -> ApiError:
         try:
             reason = msgspec.json.decode(body, type=_Status).message
-        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+        except msgspec.DecodeError, RecursionError, UnicodeDecodeError:
             reason = ""
         after = dict(response.headers).get(b"Retry-After", b"")
         return ApiError(

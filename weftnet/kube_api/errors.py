@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from weftnet.base.errors import WeftError
-
-T = TypeVar("T")
 
 #: The first and the longest back-off after a failed request.
 BACKOFF_S: Final = (0.5, 30.0)
@@ -51,7 +49,7 @@ def is_outage(status: int) -> bool:
     return status in (0, _THROTTLED) or status >= _SERVER_ERROR
 
 
-def decode(body: bytes, kind: type[T]) -> T:
+def decode[T](body: bytes, kind: type[T]) -> T:
     """Decode a response of the API server. Raises ApiError."""
     try:
         return msgspec.json.decode(body, type=kind)

@@ -13,13 +13,11 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import IPv6Address, ip_address, ip_network
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from weftnet.base.ip import Family
-
-K = TypeVar("K")
 
 PATH: Final = "/api/v1/nodes"
 UNAVAILABLE: Final = "NetworkUnavailable"
@@ -212,7 +210,7 @@ def host_addresses(texts: Iterable[str]) -> Iterator[str]:
             yield str(address)
 
 
-class Groups(Generic[K]):
+class Groups[K]:
     """An index that groups names by a key. A name has one key. Groups are sorted by ``order``."""
 
     def __init__(self, order: Callable[[str], Any] = str) -> None:

@@ -154,5 +154,5 @@ def _listed(entries: Iterable[Member]) -> dict[str, str]:
 def _decoded(text: str | None, kind: Any, otherwise: Any) -> Any:
     try:
         return otherwise if text is None else msgspec.json.decode(text, type=kind)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return otherwise

@@ -8,12 +8,10 @@ the stores.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Final, Generic, TypeVar
+from typing import Final
 from urllib.parse import quote
 
 import msgspec
-
-T = TypeVar("T")
 
 
 class ApiSource(msgspec.Struct, frozen=True):
@@ -63,7 +61,7 @@ def revision_of(version: str) -> int:
     return int(version) if version.isascii() and version.isdecimal() else 0
 
 
-class ApiStore(Generic[T]):
+class ApiStore[T]:
     """The records of a source, which stay usable while the API server is unreachable.
 
     ``read`` makes a record from an object's JSON; an object counts as changed if its record

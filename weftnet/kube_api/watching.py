@@ -20,7 +20,7 @@ import logging
 import random
 import re
 from collections.abc import Callable
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 import anyio
@@ -35,7 +35,6 @@ from weftnet.kube_api.store import ApiSource, ApiStore
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 #: A watch pauses for ``batch_s`` after this many events in quick succession that changed nothing,
 #: once it has read all events that have already arrived.
@@ -110,14 +109,14 @@ def watched_revision(api: Api, source: ApiSource) -> int:
     return max((each.reflector.revision for each in watches), default=0)
 
 
-class ApiList(NamedTuple, Generic[T]):
+class ApiList[T](NamedTuple):
     """The records of a list by their objects' names, and the list's revision."""
 
     items: dict[str, T]
     revision: int
 
 
-async def list_once(
+async def list_once[T](
     api: Api, source: ApiSource, read: Callable[[msgspec.Raw], T | None], timeout_s: float
 ) -> ApiList[T]:
     """Return the records of a source without watching it.
@@ -304,7 +303,7 @@ async def _await_definition(api: Api, reflector: Reflector, known: bytes) -> byt
     return known
 
 
-async def _discover(api: Api, path: str, kind: type[T]) -> T:
+async def _discover[T](api: Api, path: str, kind: type[T]) -> T:
     try:
         return decode(await api.request("GET", path), kind)
     except ApiError as err:

@@ -195,7 +195,7 @@ def _load(db_prefix: str) -> _Record | None:
         with StateStore.open(db_prefix) as store:
             text = store.setting(OWNER_SETTING)
         return None if text is None else msgspec.json.decode(text, type=_Record)
-    except (ConfigError, msgspec.DecodeError):
+    except ConfigError, msgspec.DecodeError:
         return None  # no evidence; the start reports a file that cannot be used
 
 

@@ -172,7 +172,7 @@ def _changed_variables(environ: Mapping[str, str]) -> Iterator[NodeWarning]:
     """Warn of variables that the ConfigMaps would give the next pod with another value."""
     try:
         files = read_volume(Path(environ[_SETTINGS_DIR]))
-    except (KeyError, OSError):  # a manifest of one's own may lack the volume
+    except KeyError, OSError:  # a manifest of one's own may lack the volume
         return
     stored = {name: os.fsdecode(value) for name, value in files.items() if name[0] != "."}
     started = {

@@ -53,7 +53,7 @@ def describe(frame: bytes) -> str:
             what = _describe_ipv6(body)
         else:
             what = f"type {kind:#06x}"
-    except (struct.error, IndexError, ValueError):
+    except struct.error, IndexError, ValueError:
         what = f"truncated, type {kind:#06x}"
     macs = f"{frame[6:12].hex(':')} → {frame[:6].hex(':')}"
     return f"{tag}{what} ({macs}, {len(frame)} bytes)"

@@ -307,7 +307,7 @@ class Lab:
         shared = (
             next(family for family in families if family in host.underlay) for families in theirs
         )
-        return list(map(plan.underlay_address, numbers, shared))
+        return list(map(plan.underlay_address, numbers, shared, strict=False))
 
     async def wait_connected(self, timeout_s: float = _TIMEOUT_S) -> None:
         """Wait until each container reaches all others.

@@ -19,12 +19,9 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from weftnet.base.errors import PlatformError
 from weftnet.lab import syscalls
-
-T = TypeVar("T")
 
 _GUARDIAN_TIMEOUT_S = 30.0
 _TOOL_TIMEOUT_S = 20.0
@@ -136,7 +133,9 @@ class Namespaces:
             self._fds.remove(fd)
             os.close(fd)
 
-    def call(self, namespace: Namespace, function: Callable[[], T], *, mounts: bool = False) -> T:
+    def call[T](
+        self, namespace: Namespace, function: Callable[[], T], *, mounts: bool = False
+    ) -> T:
         """Run ``function`` on the worker thread inside ``namespace`` and return its result.
 
         The function must be short and must not start threads. With ``mounts`` it also sees the
@@ -144,7 +143,7 @@ class Namespaces:
         """
         return self._worker.submit(self._call_inside, namespace, function, mounts).result()
 
-    def _call_inside(self, namespace: Namespace, function: Callable[[], T], mounts: bool) -> T:
+    def _call_inside[T](self, namespace: Namespace, function: Callable[[], T], mounts: bool) -> T:
         syscalls.setns(namespace.net_fd, syscalls.CLONE_NEWNET)
         try:
             if mounts:

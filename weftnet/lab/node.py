@@ -9,13 +9,10 @@ import os
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TypeVar
 
 from weftnet.lab.namespaces import Namespace, Namespaces
 from weftnet.lab.process import CommandError, Completed, Process, run
 from weftnet.lab.sniff import Capture
-
-T = TypeVar("T")
 
 #: The sysctls of every namespace in a lab, written before its first link appears. Bridged frames
 #: bypass iptables unless a test changes that, because iptables lowers the throughput. IPv6
@@ -110,7 +107,7 @@ class Node:
         """
         return self.namespaces.read(self.namespace, path).strip()
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Run a short function inside this network namespace, for example to open a socket."""
         return self.namespaces.call(self.namespace, function)
 

@@ -5,27 +5,25 @@ from __future__ import annotations
 import signal
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import anyio
 import anyio.abc
 
 from weftnet.base.errors import WeftError
 
-T = TypeVar("T")
-
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 @dataclass(slots=True, frozen=True)
-class Ended(Generic[T]):
+class Ended[T]:
     """The result of the work, or the number of the signal that ended it."""
 
     result: T | None
     signal: int = 0
 
 
-async def until_signal(work: Callable[[], Awaitable[T]]) -> Ended[T]:
+async def until_signal[T](work: Callable[[], Awaitable[T]]) -> Ended[T]:
     """Do the work until it ends or SIGINT, SIGTERM or SIGHUP cancels it.
 
     A signal takes precedence over an error. Ctrl-C also kills any program that is just being

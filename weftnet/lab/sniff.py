@@ -121,7 +121,7 @@ def _open(interface: str) -> socket.socket:
         sock.setsockopt(socket.SOL_SOCKET, uapi.SO_TIMESTAMPNS, 1)
         sock.setsockopt(uapi.SOL_PACKET, uapi.PACKET_VNET_HDR, 1)
         sock.setsockopt(uapi.SOL_PACKET, uapi.PACKET_AUXDATA, 1)
-        sock.bind((interface, uapi.ETH_P_ALL))
+        sock.bind((interface, socket.ETH_P_ALL))
     except BaseException:
         sock.close()
         raise

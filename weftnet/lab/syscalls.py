@@ -1,7 +1,8 @@
-"""Wrappers for the Linux system calls for namespaces and mounts, which Python 3.11 lacks.
+"""Wrappers for the Linux system calls for namespaces and mounts, as the lab uses them.
 
-The lab's init process (guardian.py) imports this module and runs without site packages, so the
-module uses only the standard library. Every function raises OSError with the kernel's errno.
+The lab's init process (guardian.py) imports this module and runs without site packages, and scripts
+import it with the system's Python. So it uses only the standard library of Python 3.11. Every
+function raises OSError with the kernel's errno.
 """
 
 from __future__ import annotations

@@ -178,7 +178,7 @@ def _attach(ifindex: int, program: bytes, name: str, *, priority: int) -> None:
             + _attribute(uapi.TCA_BPF_NAME, name.encode() + b"\0")
             + _attribute(uapi.TCA_BPF_FLAGS, struct.pack("=I", uapi.TCA_BPF_FLAG_ACT_DIRECT))
         )
-        info = (priority << 16) | socket.htons(uapi.ETH_P_ALL)
+        info = (priority << 16) | socket.htons(socket.ETH_P_ALL)
         body = struct.pack("=BxxxiIII", 0, ifindex, 0, _CLSACT_INGRESS, info)
         body += _attribute(uapi.TCA_KIND, b"bpf\0") + _attribute(uapi.TCA_OPTIONS, options)
         header = struct.pack(

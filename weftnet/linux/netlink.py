@@ -23,12 +23,10 @@ import struct
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from weftnet.linux import socket_filter, uapi
 from weftnet.linux.socket_filter import Instruction
-
-_Buffer = TypeVar("_Buffer", bytes, memoryview)
 
 HEADER: Final = struct.Struct("=IHHII")
 #: Length of an NLMSG_ERROR message up to the end of its error code.
@@ -52,7 +50,7 @@ def group_mask(group: int) -> int:
     return 1 << (group - 1)
 
 
-def split(datagram: _Buffer) -> Iterator[tuple[int, int, int, _Buffer]]:
+def split[Buffer: (bytes, memoryview)](datagram: Buffer) -> Iterator[tuple[int, int, int, Buffer]]:
     """Yield the type, flags, sequence number and bytes of each complete message in a datagram."""
     offset = 0
     while offset + HEADER.size <= len(datagram):

@@ -22,15 +22,13 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Self
 
 import msgspec
 
 from weftnet.base.errors import PlatformError
 from weftnet.linux import uapi
 from weftnet.linux.errors import NO_TASK, NetnsError, NetnsGoneError
-
-T = TypeVar("T")
 
 #: The directory in which ``ip netns`` keeps named namespaces.
 NAMED: Final = Path("/var/run/netns")
@@ -119,7 +117,7 @@ class Netns:
         if self.ident == NetnsId.of_caller():
             raise NetnsError(f"{self.path} is the host's own network namespace")
 
-    def run(self, function: Callable[[], T]) -> T:
+    def run[T](self, function: Callable[[], T]) -> T:
         """Run ``function`` in a new thread inside the namespace, and pass on its result or error.
 
         Raises:
@@ -151,7 +149,7 @@ class Netns:
         self.close()
 
 
-class _NamespaceThread(threading.Thread, Generic[T]):
+class _NamespaceThread[T](threading.Thread):
     """A thread that runs one function inside a namespace."""
 
     def __init__(self, fd: int, function: Callable[[], T]) -> None:
@@ -182,9 +180,7 @@ class _NamespaceThread(threading.Thread, Generic[T]):
 def process_netns_paths(proc: str) -> list[str]:
     """Return the path of the network namespace of each process in the /proc mounted at ``proc``.
 
-    A process may end at any moment, so the caller must expect paths that cannot be opened. Do not
-    replace this function by a glob for ``[0-9]*/ns/net``: a lookup in the directory of an ending
-    process fails with ESRCH, and in Python 3.11 that error aborts ``Path.glob``.
+    A process may end at any moment, so the caller must expect paths that cannot be opened.
     """
     return [f"{process}/ns/net" for process in Path(proc).glob("[0-9]*")]
 

@@ -15,16 +15,13 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from weftnet.base.errors import NetlinkError
 from weftnet.linux import netlink as nl
 from weftnet.linux import uapi
-
-T = TypeVar("T")
-
 
 _LISTS: Final = (
     uapi.RTM_GETLINK,
@@ -128,7 +125,7 @@ class RouteSocket(nl.NetlinkSocket):
         response.check(*tolerated)
         return response
 
-    def listed(self, request: Request, read: Callable[[bytes], T], *tolerated: int) -> list[T]:
+    def listed[T](self, request: Request, read: Callable[[bytes], T], *tolerated: int) -> list[T]:
         """Execute a request, and return the messages of the response as decoded by ``read``.
 
         Raises:

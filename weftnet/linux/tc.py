@@ -135,7 +135,7 @@ class Hook(msgspec.Struct, frozen=True):
         return _LAST_PRIORITY if self.is_last else _PRIORITY
 
     def _filter(self) -> bytes:
-        info = self._priority << 16 | socket.htons(uapi.ETH_P_ALL)
+        info = self._priority << 16 | socket.htons(socket.ETH_P_ALL)
         head = _HEAD.pack(self.index, self.handle, self.side, info)
         return head + attribute(uapi.TCA_KIND, "bpf")
 

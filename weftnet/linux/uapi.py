@@ -2,7 +2,7 @@
 
 Each group begins with the name of its C header, which documents the constants. Import this module
 as a whole and write ``uapi.RTM_NEWLINK``. To add a constant, put it into the group of its header,
-unless the standard library of Python 3.11 already has it, as ``socket`` and ``errno`` often do.
+unless the standard library already has it, as ``socket`` and ``errno`` often do.
 
 tests/linux/test_uapi.py compiles every name against the headers and compares the values. If a
 constant is newer than Linux 6.1, mark it with "since Linux X.Y", so that the test skips it with
@@ -677,7 +677,6 @@ TCP_LISTEN = 10
 SIOCGIFINDEX = 0x8933
 
 # <linux/in.h>
-IP_PKTINFO = 8
 IP_MTU = 14
 
 # <linux/in6.h>
@@ -705,7 +704,6 @@ ETH_P_RARP = 0x8035
 ETH_P_8021Q = 0x8100
 ETH_P_IPV6 = 0x86DD
 ETH_P_8021AD = 0x88A8
-ETH_P_ALL = 0x0003
 
 # <net/if_arp.h>
 ARPOP_REQUEST = 1

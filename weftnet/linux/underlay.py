@@ -155,6 +155,6 @@ def is_recursive(bridge: str, addr: str, source: str = "") -> bool:
 def _interface_to(addr: str, source: str = "") -> int:
     try:
         found = route(addr, source)
-    except (PlatformError, OSError):
+    except PlatformError, OSError:
         return 0
     return 0 if found.local else found.interface

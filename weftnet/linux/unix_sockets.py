@@ -127,7 +127,7 @@ def is_listening(path: Path) -> bool:
         probe.setblocking(False)
         try:
             probe.connect(str(path))
-        except (ConnectionRefusedError, FileNotFoundError):
+        except ConnectionRefusedError, FileNotFoundError:
             return False
         except BlockingIOError:
             pass  # The backlog is full, so the listener is alive.

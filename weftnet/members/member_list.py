@@ -27,7 +27,7 @@ import hashlib
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -52,7 +52,6 @@ from weftnet.members.records import (
 from weftnet.mesh.connection.key_handshake import Keyless
 
 _LAPSED_MAX: Final = 2 * SIGNED_MAX
-_Kind = TypeVar("_Kind", bound=Record)
 #: An admin's term of office: its key, and the epoch of its appointment.
 _Term = tuple[bytes, int]
 
@@ -205,7 +204,7 @@ class MemberList:
             parts[ident in self._extra].append(self._records[ident].signed)
         return Change(self.signed_admins, *map(tuple, parts))
 
-    def entries(self, kind: type[_Kind]) -> Iterator[tuple[Signed, _Kind]]:
+    def entries[Kind: Record](self, kind: type[Kind]) -> Iterator[tuple[Signed, Kind]]:
         """Yield the records of one kind, each in its signed and its decoded form."""
         return ((one, entry) for one, entry in self._records.values() if isinstance(entry, kind))
 
@@ -350,7 +349,7 @@ def _read_extra(records: Iterable[Signed]) -> dict[bytes, _Record]:
     return {one.id: _Record(one, entry) for one in records if (entry := read_record(one))}
 
 
-def _of_kind(kind: type[_Kind], records: Iterable[_Record]) -> list[_Kind]:
+def _of_kind[Kind: Record](kind: type[Kind], records: Iterable[_Record]) -> list[Kind]:
     return [each.entry for each in records if isinstance(each.entry, kind)]
 
 

@@ -118,7 +118,7 @@ class Relay(UnicastOnly):
         """Handle a flight. A damaged one is ignored, since the neighbour may only be a relay."""
         try:
             flight = msgspec.msgpack.decode(data, type=Flight)
-        except (msgspec.DecodeError, ValueError, RecursionError):
+        except msgspec.DecodeError, ValueError, RecursionError:
             return
         if not flight.is_response:
             self._serve(source, flight)

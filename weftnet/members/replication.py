@@ -131,7 +131,7 @@ def decode(data: bytes) -> Message | None:
     """Decode a message; return None if it is damaged, or of an unknown kind."""
     try:
         message: Message = _DECODER.decode(data)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return None
     return message
 

@@ -94,7 +94,7 @@ def _address(text: str, host: str, port: int | None) -> str | None:
             raise ConfigError(f"address {host}:{port or 0}: too many colons in address") from None
         try:
             socket.inet_aton(host)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             return None
         raise ConfigError(
             f'peer "{text}": "{host}" is not a complete IPv4 address; write it as 192.0.2.1'

@@ -112,7 +112,7 @@ class MeshSocket(asyncio.BufferedProtocol):
             acknowledged = self.acknowledged()
             try:
                 (queued,) = struct.unpack("i", fcntl.ioctl(self._raw, termios.TIOCOUTQ, bytes(4)))
-            except (OSError, ValueError):  # The socket is closed.
+            except OSError, ValueError:  # The socket is closed.
                 return 0
             if acknowledged == self.acknowledged():  # Retry if an ACK arrived between the calls.
                 return acknowledged + int(queued)

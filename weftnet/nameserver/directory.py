@@ -19,7 +19,7 @@ import enum
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from ipaddress import ip_address
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -29,8 +29,6 @@ from weftnet.mesh.gossip.dns_wire import Name
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.registry import EXPOSE, EXTERN
 from weftnet.nameserver.table import NameTable
-
-_Key = TypeVar("_Key", bound=Hashable)
 
 
 class Runtime(enum.Enum):
@@ -307,7 +305,9 @@ def _covers(endpoint: NetworkEndpoint, member: Membership) -> bool:
     )
 
 
-def _toggle(index: dict[_Key, set[Located]], keys: set[_Key], located: Located) -> None:
+def _toggle[Key: Hashable](
+    index: dict[Key, set[Located]], keys: set[Key], located: Located
+) -> None:
     """Add an endpoint under these keys, or remove it if it is there."""
     for key in keys:
         index.setdefault(key, set()).symmetric_difference_update({located})

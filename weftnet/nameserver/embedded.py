@@ -319,5 +319,5 @@ def addresses_in(response: bytes) -> list[int]:
             if records.rdtype in _TYPES.values() and records.rdclass == dns.rdataclass.IN
             for record in records
         ]
-    except (dns.exception.DNSException, ValueError):
+    except dns.exception.DNSException, ValueError:
         return []

@@ -217,7 +217,7 @@ async def _query_by_tcp(server: str, port: int, query: bytes) -> bytes | None:
             messages = MessageStream(stream)
             await messages.send(ident + query[2:])
             response = await messages.receive()
-    except (OSError, anyio.EndOfStream, anyio.BrokenResourceError):
+    except OSError, anyio.EndOfStream, anyio.BrokenResourceError:
         return None
     return response if response[:2] == ident else None
 

@@ -333,7 +333,7 @@ class NamespaceServers:
         """Open a namespace; return None if its path is missing or nothing is mounted there yet."""
         try:
             return self._files.netns(path)
-        except (NetnsGoneError, NetnsError):
+        except NetnsGoneError, NetnsError:
             return None
 
 

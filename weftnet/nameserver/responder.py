@@ -173,7 +173,7 @@ class Responder:
         try:
             message = dns.message.from_wire(query, ignore_trailing=True)
             (question,) = message.question
-        except (dns.exception.DNSException, ValueError):
+        except dns.exception.DNSException, ValueError:
             return error_response(query, dns.rcode.FORMERR)
         if (found := find(question)) is None:
             return None

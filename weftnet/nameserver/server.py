@@ -20,7 +20,6 @@ from anyio.abc import SocketStream, TaskGroup
 from weftnet.base.ip import Family
 from weftnet.base.readiness import Readiness
 from weftnet.base.signals import Signal
-from weftnet.linux import uapi
 from weftnet.nameserver.responder import Responder, error_response, is_query
 from weftnet.nameserver.tcp import MessageStream
 
@@ -36,7 +35,7 @@ QUERIES_MAX: Final = 128
 
 #: The wildcard addresses, each with the socket option that reports a datagram's destination.
 ANYWHERE: Final = {
-    "0.0.0.0": (socket.IPPROTO_IP, uapi.IP_PKTINFO),
+    "0.0.0.0": (socket.IPPROTO_IP, socket.IP_PKTINFO),
     "::": (socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO),
 }
 #: The position of the interface index in in_pktinfo and in6_pktinfo, by the option's level.

@@ -197,7 +197,7 @@ class NameService:
                 )
                 try:
                     await self._reconcile()
-                except (WeftError, OSError):
+                except WeftError, OSError:
                     notify()  # Start the node anyway. The reconciler retries and reports the error.
                 for name, task in (
                     ("watch other DNS servers", partial(listeners.watch_others, notify)),

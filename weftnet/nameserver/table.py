@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -29,8 +29,6 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
 from weftnet.mesh.gossip.dns_wire import NEW, NUMBERS, Name, State, is_expired, is_valid
 from weftnet.nameserver.registry import EXTERN
-
-_Key = TypeVar("_Key", str, int)
 
 #: Maximum number of entries of one router.
 ORIGIN_MAX: Final = 10_000
@@ -305,7 +303,7 @@ def all_entries(*tables: NameTable) -> list[tuple[Name, State]]:
     return sorted(found, key=lambda entry: _sort_key(entry[0]))
 
 
-def _take_out(lists: dict[_Key, tuple[Name, ...]], key: _Key, name: Name) -> None:
+def _take_out[Key: (str, int)](lists: dict[Key, tuple[Name, ...]], key: Key, name: Name) -> None:
     if left := tuple(each for each in lists[key] if each != name):
         lists[key] = left
     else:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Iterable, Mapping
 from hashlib import blake2b
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
@@ -27,7 +27,6 @@ from weftnet.base.ip import Family
 from weftnet.mesh.gossip import dns_wire
 from weftnet.mesh.gossip.dns_wire import NEW, Name, State
 
-_T = TypeVar("_T")
 Entry = tuple[Name, State]
 _Bytes16 = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 
@@ -98,7 +97,7 @@ def _body(data: bytes) -> bytes:
     return data[_HEAD.size :]
 
 
-def _unpack(decoder: msgspec.msgpack.Decoder[_T], data: bytes) -> _T:
+def _unpack[T](decoder: msgspec.msgpack.Decoder[T], data: bytes) -> T:
     try:
         return decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as err:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import bisect
 from collections.abc import Collection, Iterator
 from ipaddress import IPv4Address, IPv4Network
-from typing import TypeVar
 
 from weftnet.base.custom_subnets import may_be_custom
 from weftnet.base.names import PeerName
@@ -21,9 +20,6 @@ from weftnet.ipam.address import ADDRESS_MAX, Cidr, Range, format_address
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.networks.subnets import Space, subnet_of
 from weftnet.networks.wire import Claim, Settings, Usage, Value
-
-_Key = TypeVar("_Key")
-_Value = TypeVar("_Value")
 
 
 class _Disjoint:
@@ -256,8 +252,8 @@ def _subnet(network: Settings) -> Cidr:
     return network.subnet
 
 
-def _set(
-    table: dict[_Key, dict[PeerName, _Value]], key: _Key, host: PeerName, value: _Value | None
+def _set[Key, V](
+    table: dict[Key, dict[PeerName, V]], key: Key, host: PeerName, value: V | None
 ) -> None:
     by_host = table.setdefault(key, {})
     if value is None:

@@ -1,13 +1,11 @@
 """Provides the decorator for the option classes of :mod:`weftnet.options.node`."""
 
 from dataclasses import MISSING, dataclass, fields
-from typing import Any, TypeVar, dataclass_transform
-
-T = TypeVar("T")
+from typing import Any, dataclass_transform
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True)
-def group(cls: type[T]) -> type[T]:
+def group[T](cls: type[T]) -> type[T]:
     """Turn a class into a frozen dataclass. All of its fields must have defaults.
 
     The class gets no generated ``__repr__``, which could show a password. All groups share one

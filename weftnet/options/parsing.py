@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
-from typing import NoReturn, TypeVar, get_args
+from typing import NoReturn, get_args
 
 from weftnet.base.errors import ConfigError, OptionError
 from weftnet.options.declaration import POSITIONAL, declared
-
-T = TypeVar("T")
 
 
 class _Parser(argparse.ArgumentParser):
@@ -23,7 +21,7 @@ class _Parser(argparse.ArgumentParser):
         raise ConfigError(f"{message}; see `{self.prog} --help`")
 
 
-def parse_options(group: type[T], command: str, argv: Sequence[str]) -> T:
+def parse_options[T](group: type[T], command: str, argv: Sequence[str]) -> T:
     """Parse the arguments of ``command`` into a class of :mod:`weftnet.options.node`.
 
     Raises:

@@ -21,7 +21,7 @@ from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from weftnet.base.errors import ConfigError, OptionError
 from weftnet.base.log import kv
@@ -37,7 +37,6 @@ _FAMILIES: Final = "--ip-families"
 _OF_ADDRESSES: Final = FIELDS[1:4]
 _STRICT: Final = ("ipalloc_range", "ipalloc_range6", "dns_domain")
 _DECLARED: Final = {field: declared(ControlOptions)[field] for field in FIELDS}
-_Options = TypeVar("_Options", bound=ControlOptions)
 
 #: The values of shared options, by option name, such as ``--port``.
 Settings = Mapping[str, str]
@@ -74,7 +73,9 @@ def check_running(options: ControlOptions, offered: Settings) -> None:
     _compare(options, _relevant_fields(options, offered), offered, remedy)
 
 
-def applied(options: _Options, given: Container[str], taken: Settings) -> _Options:
+def applied[Options: ControlOptions](
+    options: Options, given: Container[str], taken: Settings
+) -> Options:
     """Return ``options`` with the ``taken`` values. Raises ConfigError for an invalid value."""
     changes: dict[str, Any] = {}
     if "ipalloc_range6" in given and not options.ipalloc_range6:
@@ -96,7 +97,7 @@ def read(path: Path) -> dict[str, str]:
         found = json.loads(path.read_bytes())
         return {str(name): str(value) for name, value in found.items()}
     # The node itself reports a PermissionError later.
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return {}
     except OSError as err:
         raise ConfigError(f"--db-prefix: cannot read {path}: {err.strerror}") from err

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Mapping
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -32,8 +31,6 @@ from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.model import Node, Pod, Policy
 from weftnet.policy.rules.modes import Modes
 from weftnet.policy.rules.objects import KnownPod
-
-_T = TypeVar("_T")
 
 
 class HostState(msgspec.Struct, frozen=True):
@@ -232,7 +229,7 @@ class Rounds:
         return self._index.pods.get(next(keys, ""))
 
 
-def _apply(items: dict[str, _T], changes: Mapping[str, _T | None]) -> None:
+def _apply[T](items: dict[str, T], changes: Mapping[str, T | None]) -> None:
     for key, each in changes.items():
         if each is None:
             items.pop(key, None)

@@ -19,7 +19,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 
@@ -34,7 +34,6 @@ from weftnet.policy.rules.fields import subtract
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 
 #: Maximum delay of a deletion. IPAM waits longer than this before it reuses a freed address.
 BATCH_S: Final = 20.0
@@ -203,10 +202,10 @@ def _with_flows(ranges: tuple[Range, ...]) -> set[str]:
     return {each for each in map(unpack, flow_addresses()) if is_within(number_of(each), ranges)}
 
 
-async def _timed(work: Callable[[], _T]) -> tuple[_T, float]:
+async def _timed[T](work: Callable[[], T]) -> tuple[T, float]:
     """Run a function in a worker thread; return its result and its CPU time."""
 
-    def run() -> tuple[_T, float]:
+    def run() -> tuple[T, float]:
         begun_s = time.thread_time()
         return work(), time.thread_time() - begun_s
 

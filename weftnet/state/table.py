@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Mapping
-from typing import Generic, TypeVar
 
 import msgspec
 
 from weftnet.state.store import StateStore, put_setting
 
-Value = TypeVar("Value")
 
-
-class Table(Generic[Value]):
+class Table[Value]:
     """The settings of a state file whose keys start with ``prefix``.
 
     The methods raise ConfigError if the disk fails, and all except :meth:`commit` block. ``decode``
@@ -70,7 +67,7 @@ def _put_all(connection: sqlite3.Connection, texts: Mapping[str, str | None]) ->
         put_setting(connection, key, text)
 
 
-def json_table(state: StateStore, prefix: str, kind: type[Value]) -> Table[Value]:
+def json_table[Value](state: StateStore, prefix: str, kind: type[Value]) -> Table[Value]:
     """Return a table whose values are stored as JSON, with IP addresses as their text."""
     return Table(
         state,

@@ -26,7 +26,7 @@ def _started_again(weft: Supervised, starts: int) -> bool:
 def _gone(pid: int) -> bool:
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
     return state == "Z"
 

@@ -375,7 +375,7 @@ def test_libfuzzer(tmp_path: Path) -> None:
         "{\n    (void)fd;\n    (void)data;\n    return (int)(len & 0);\n}\n"
         "uint8_t request[HEADER_LEN + NAME_MAX_LEN + ENVIRONMENT_MAX + CONFIG_MAX + 4];\n"
     )
-    flags = ["-std=gnu11", "-O1", "-g", "-fsanitize=fuzzer,address,undefined", f"-I{directory}"]
+    flags = ["-std=gnu2x", "-O1", "-g", "-fsanitize=fuzzer,address,undefined", f"-I{directory}"]
     subprocess.run(["clang", *flags, "-o", target, *sources], check=True)
     seeds = tmp_path / "seeds"
     seeds.mkdir()

@@ -65,7 +65,7 @@ async def _crowd(member: MeshControlProcess, count: int, kill_after: int | None)
                     answer += await stream.receive()
         except anyio.EndOfStream:
             pass
-        except (OSError, anyio.BrokenResourceError):
+        except OSError, anyio.BrokenResourceError:
             return  # nothing was promised
         head, _, body = answer.partition(b"\r\n\r\n")
         if not body:

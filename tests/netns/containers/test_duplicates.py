@@ -153,7 +153,9 @@ async def test_a_mac_address_is_refused_while_its_holder_runs(tmp_path):
             run = partial(call, plugin, guest.host, command, pod, "ethwe", name=name)
             return await anyio.to_thread.run_sync(partial(run, runtimeConfig={"mac": mac}))
 
-        db, near, far = map(lab.new_guest, (first, first, second), ("db", "near", "far"))
+        db, near, far = map(
+            lab.new_guest, (first, first, second), ("db", "near", "far"), strict=False
+        )
         clients = {host: lab.new_guest(host, f"client{host.index}") for host in lab.hosts}
         for client in clients.values():
             await client.attach("--network=prod")
@@ -180,7 +182,9 @@ async def test_a_running_container_keeps_an_address_outside_the_range():
         first, second = lab.hosts
         await lab.start_weft(*seeds(lab.hosts), mesh=True)
         await lab.converged()
-        old, new, client = map(lab.new_guest, (second, first, second), ("old", "new", "client"))
+        old, new, client = map(
+            lab.new_guest, (second, first, second), ("old", "new", "client"), strict=False
+        )
         await client.attach("10.9.0.1/24")
         await old.attach("10.9.0.9/24")
         await until_named(first, old, new)
@@ -201,7 +205,9 @@ async def test_release_0_6_takes_no_address_from_a_running_container():
         first.code = await built(RELEASES["0.6.0"])
         await lab.start_weft(*seeds(lab.hosts), mesh=True)
         await lab.converged()
-        ours, theirs, late = map(lab.new_guest, (second, first, second), ("ours", "theirs", "late"))
+        ours, theirs, late = map(
+            lab.new_guest, (second, first, second), ("ours", "theirs", "late"), strict=False
+        )
         await ours.attach("10.9.0.9/24")
         await theirs.attach("10.9.0.9/24", "10.9.1.9/24")
 

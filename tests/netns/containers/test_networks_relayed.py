@@ -20,7 +20,9 @@ async def test_an_old_node_relays_records_and_donates_the_subnet() -> None:
         options = ("--no-discovery", *seeds([old]))
         await old.start_weft(*options, peers=[])
         await first.start_weft(*options, peers=[old.address])
-        web, db, plain = map(lab.new_guest, (first, last, old), ("web", "db", "plain"))
+        web, db, plain = map(
+            lab.new_guest, (first, last, old), ("web", "db", "plain"), strict=False
+        )
         await web.attach("--network=shop", "net:10.33.0.0/28")
 
         await last.start_weft(*options, peers=[old.address])  # it has missed the broadcast

@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import anyio
 from anyio.abc import TaskGroup
@@ -30,8 +30,6 @@ from weftnet.host.service import HostService, HostSettings
 from weftnet.ipam.service import IpamService
 from weftnet.lab.namespaces import Namespace, Namespaces
 from weftnet.lab.syscalls import CLONE_NEWNET, setns
-
-T = TypeVar("T")
 
 PATIENCE_S: Final = 20.0
 #: For what must not arrive.
@@ -193,7 +191,7 @@ class HostServiceThread:
             await portal.sleep_until_stopped()
             tasks.cancel_scope.cancel()
 
-    def call(self, function: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> T:
+    def call[T](self, function: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> T:
         """Run a coroutine function of the service, and return its result."""
         result: T = self._portal.call(function, *arguments)
         return result

@@ -380,7 +380,7 @@ def _for_each(containers: list[str], act: Callable[[str], None]) -> None:
     for container in containers:
         try:
             act(container)
-        except (AccessDeniedError, client.NodeUnreachableError):
+        except AccessDeniedError, client.NodeUnreachableError:
             raise
         except WeftError as err:
             notify(f"{container}: {err}")

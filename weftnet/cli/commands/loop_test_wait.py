@@ -26,7 +26,7 @@ def is_tested_for_loops(bridge: str, http_addr: str) -> bool:
     try:
         router = client.get(http_addr, "/status", client.JSON).json()["Router"]
         return (router["Bridge"], router["Protocol"]) == (bridge, "weave")
-    except (WeftError, ValueError, KeyError, TypeError):
+    except WeftError, ValueError, KeyError, TypeError:
         return False
 
 

@@ -56,7 +56,7 @@ def list_policies(
         rows.append(([str(each[key]) for key in columns], f"{each['Policy']}{problem}"))
     widths = [max(len(counts[at]) for counts, _ in rows) for at in range(len(columns))]
     for counts, name in rows:
-        print(*map(str.rjust, counts, widths), name, sep="  ")
+        print(*map(str.rjust, counts, widths, strict=False), name, sep="  ")
 
 
 @commands.command(help=_WATCH)

@@ -103,7 +103,7 @@ def last_run(db_prefix: str) -> LastRun:
     """Read the state file of a stopped node. Return the defaults if the file cannot be opened."""
     try:
         return _read_last_run(db_prefix)
-    except (StateInUseError, PermissionError):
+    except StateInUseError, PermissionError:
         return LastRun()
 
 

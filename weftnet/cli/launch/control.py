@@ -13,7 +13,7 @@ import time
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import anyio
 
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from weftnet.contract.warnings import NodeWarning
     from weftnet.control.daemon import MakeControl
 
-_Options = TypeVar("_Options", bound=ControlOptions)
 #: Maximum time to wait for the predecessor's control to end. After that time the start fails, and
 #: the error names the state file or the socket that is still in use.
 _PREDECESSOR_S: Final = 30.0
@@ -134,7 +133,7 @@ def refusing_mistakes() -> Iterator[None]:
         raise
 
 
-def with_shared(options: _Options, given: Container[str]) -> _Options:
+def with_shared[Options: ControlOptions](options: Options, given: Container[str]) -> Options:
     """Add the options that this host has taken from its inviter, unless they are ``given``."""
     if options.kubernetes or options.static is not None:
         return options

@@ -19,13 +19,10 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Hashable, Iterable, KeysView
-from typing import Generic, TypeVar
 
 import msgspec
 
 from weftnet.base.backoff import Backoff
-
-K = TypeVar("K", bound=Hashable)
 
 
 class ContainerState(enum.Enum):
@@ -73,7 +70,7 @@ class _Watch(msgspec.Struct):
     is_released: bool = False
 
 
-class Query(msgspec.Struct, Generic[K], frozen=True):
+class Query[K: Hashable](msgspec.Struct, frozen=True):
     """One query about ``key``, which is void once ``watch`` is replaced or discarded."""
 
     """One query about ``key``. It becomes invalid once ``watch`` is replaced or discarded."""
@@ -82,7 +79,7 @@ class Query(msgspec.Struct, Generic[K], frozen=True):
     began_at: float
 
 
-class LivenessCore(Generic[K]):
+class LivenessCore[K: Hashable]:
     """The watches of containers by key. ``now`` is monotonic time in seconds."""
 
     def __init__(self, rule: WatchRule) -> None:

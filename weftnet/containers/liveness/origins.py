@@ -211,10 +211,10 @@ def _podman_pid(files: HostFiles, pid_file: Path, ident: str) -> int:
                 if arguments := (process.with_name(str(parent)) / "cmdline").read_bytes():
                     is_owners = _status(process.with_name(str(parent)), b"Uid") == owner
                     return int(text) if is_owners and ident.encode() in arguments else 0
-            except (FileNotFoundError, ProcessLookupError):
+            except FileNotFoundError, ProcessLookupError:
                 pass
             time.sleep(_PARENT_PAUSE_S)
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         pass
     return 0
 

@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Mapping
 from functools import partial
-from typing import Any, Generic
+from typing import Any
 
 import anyio
 import msgspec
@@ -26,7 +26,6 @@ from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.containers.liveness.core import (
     ContainerState,
-    K,
     LivenessCore,
     Observation,
     Query,
@@ -37,7 +36,7 @@ from weftnet.containers.runtimes.events import RuntimeEvents
 log = logging.getLogger(__name__)
 
 
-class LivenessSource(msgspec.Struct, Generic[K], frozen=True):
+class LivenessSource[K: Hashable](msgspec.Struct, frozen=True):
     """A source of containers' states.
 
     A key is UNKNOWN if ``query`` omits it or fails. With ``one_by_one``, ``query`` is called for
@@ -51,7 +50,7 @@ class LivenessSource(msgspec.Struct, Generic[K], frozen=True):
     forget: Callable[[K], object] = lambda _: None
 
 
-class LivenessVerdict(msgspec.Struct, Generic[K], frozen=True):
+class LivenessVerdict[K: Hashable](msgspec.Struct, frozen=True):
     """An observation on which a subscriber has to act.
 
     A subscriber that has waited for a lock must call ``is_current`` first, because the container
@@ -64,10 +63,10 @@ class LivenessVerdict(msgspec.Struct, Generic[K], frozen=True):
 
 
 #: Acts on a verdict, and returns False if that has to be retried.
-Subscriber = Callable[[LivenessVerdict[K]], Awaitable[bool]]
+type Subscriber[K: Hashable] = Callable[[LivenessVerdict[K]], Awaitable[bool]]
 
 
-class Watches(Generic[K]):
+class Watches[K: Hashable]:
     """The containers that one subscriber watches. Call the methods in the event loop's thread."""
 
     def __init__(
@@ -181,7 +180,7 @@ class ContainerLiveness:
         self._unstarted: list[Watches[Any]] = []
         self._subscribed = Trigger()
 
-    def subscribe(
+    def subscribe[K: Hashable](
         self,
         source: LivenessSource[K],
         on_ended: Subscriber[K],

@@ -124,7 +124,7 @@ def namespaces(
             # exists. Otherwise this process may just be seeing other mounts than before.
             if found or path.startswith(f"{PROC}/") or exists(Path(files.path(path)).parent):
                 return presence(found == ident)
-        except (ConfigError, OSError):
+        except ConfigError, OSError:
             if start and started(files, path) not in ("", start):
                 return presence(False)  # the PID was reused by a process that the node cannot read
         return Observation(ContainerState.UNKNOWN)
@@ -145,7 +145,7 @@ def netns_ident(files: HostFiles, netns: str | int) -> str:
     """
     try:
         status = os.stat(files.path(netns) if isinstance(netns, str) else netns)  # noqa: PTH116
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
     return f"{status.st_dev}:{status.st_ino}"
 
@@ -203,7 +203,7 @@ def _locate(sockets: Iterable[Path], ident: str) -> tuple[ContainerState, Path |
         for socket in filter(exists, sockets if RUNTIME_ID.fullmatch(ident) else ()):
             if (state := inspect(socket, ident).state) is not ContainerState.GONE:
                 return state, socket
-    except (NoResponseError, EngineError, OSError):
+    except NoResponseError, EngineError, OSError:
         state = ContainerState.UNKNOWN  # the container may belong to this runtime
     return state, None
 

@@ -26,7 +26,7 @@ from collections import deque
 from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
-from typing import Final, TypeVar, get_origin
+from typing import Final, get_origin
 
 import msgspec
 
@@ -34,8 +34,6 @@ from weftnet.base import http_request
 from weftnet.base.errors import WeftError
 from weftnet.base.http_request import HttpConnection, HttpResponse, RequestError, ServerDownError
 from weftnet.base.node_container import in_container
-
-_T = TypeVar("_T")
 
 TIMEOUT_S: Final = 10.0
 _MESSAGE_LEN_MAX: Final = 300
@@ -108,7 +106,7 @@ class Activation:
             done = subprocess.run(
                 argv, capture_output=True, check=False, env=environ, timeout=_ASK_S
             )
-        except (OSError, subprocess.TimeoutExpired):
+        except OSError, subprocess.TimeoutExpired:
             return False
         if is_stopping := done.stdout.strip() == b"deactivating":
             _stopping_until[self.name] = time.monotonic() + SETTLE_S / 2
@@ -140,7 +138,7 @@ class Docker:
         self._may_start = may_start
         self._timeout_s = timeout_s
 
-    def get(self, path: str, kind: type[_T]) -> _T | None:
+    def get[T](self, path: str, kind: type[T]) -> T | None:
         """Request an object of this type; return None if the runtime does not have it."""
         response = self._request("GET", path, {}, "")
         if response.status == HTTPStatus.NOT_FOUND:

@@ -222,7 +222,7 @@ def fetch_hostnames(sockets: Iterable[Path], ident: str) -> tuple[str, ...]:
     for socket in filter(Path.exists, sockets):
         try:
             found = inspect_by_socket(socket, ident)
-        except (NoResponseError, EngineError):
+        except NoResponseError, EngineError:
             continue
         if found is not None:
             return hostnames(found)

@@ -46,7 +46,7 @@ class User(msgspec.Struct, frozen=True):
         text = environ.get("SUDO_UID", "") or str(os.getuid())
         try:
             entry = pwd.getpwuid(int(text))
-        except (ValueError, KeyError, OverflowError):
+        except ValueError, KeyError, OverflowError:
             return None
         if entry.pw_uid == 0:
             return None

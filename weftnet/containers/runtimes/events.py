@@ -127,7 +127,7 @@ class EventDecoder:
         for line in lines:
             try:
                 found = msgspec.json.decode(line, type=_Message)
-            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
                 continue
             actor = found.actor
             self._notices.append(

@@ -242,7 +242,7 @@ def cri_sockets(
 def _docker_netns(ident: str) -> str:
     try:
         found = inspect_by_socket(DOCKER_SOCKET, ident) if _exists(DOCKER_SOCKET) else None
-    except (NoResponseError, EngineError):
+    except NoResponseError, EngineError:
         return ""
     return "" if found is None else _container(found).netns
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -35,7 +35,6 @@ WARNINGS_MAX: Final = 16
 REFUSED_MAX: Final = 8
 SAME_PASSWORD: Final = "give all nodes the same password"
 
-_Key = TypeVar("_Key")
 
 #: Maximum number of warnings of one kind. Each warning is about one peer or prefix.
 _EACH_MAX: Final = 3
@@ -266,7 +265,7 @@ class RecentWarnings:
         return found
 
 
-def _fresh(times: dict[_Key, float], now: float) -> dict[_Key, float]:
+def _fresh[Key](times: dict[Key, float], now: float) -> dict[Key, float]:
     return {key: at for key, at in times.items() if now - at < WARNING_S}
 
 
@@ -418,7 +417,7 @@ def other_prefixes(mesh: Mesh) -> Iterator[NodeWarning]:
         by_prefix.setdefault(infos[name].prefix, []).append(name)
     for prefix, names in sorted(by_prefix.items(), key=lambda each: -len(each[1]))[:_EACH_MAX]:
         nicks = (getattr(mesh.peers.get(name), "nick", "") for name in names)
-        who = list_some(list(map(format_peer, names, nicks)))
+        who = list_some(list(map(format_peer, names, nicks, strict=False)))
         who += " has" if len(names) == 1 else " have"
         if not prefix:
             code = WarningCode.IPV6_PREFIX_MISSING

@@ -93,7 +93,7 @@ def decode(data: bytes) -> Message | None:
         return None
     try:
         message: Message = _DECODER.decode(data)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return None
     return message
 

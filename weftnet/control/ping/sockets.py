@@ -187,7 +187,7 @@ def _receiver(device: str, program: Sequence[Instruction], resources: ExitStack)
     sock.setsockopt(socket.SOL_SOCKET, uapi.SO_TIMESTAMPING, _STAMP_RECEIVED)
     # Bind to all protocols. A socket for a single protocol would get no frames on a bridge port,
     # because the bridge takes them first.
-    sock.bind((device, uapi.ETH_P_ALL))
+    sock.bind((device, socket.ETH_P_ALL))
     return sock
 
 

@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from weftnet.base.errors import WeftError
 from weftnet.base.ip import Address, Family, Interface
@@ -30,8 +30,6 @@ from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
 from weftnet.linux.packet_filter.conntrack import translated_source
 from weftnet.linux.rtnetlink import RouteSocket
-
-_T = TypeVar("_T")
 
 #: Maximum number of containers that send probes.
 SENDERS_MAX: Final = 8
@@ -137,7 +135,7 @@ class Sender:
     netns: Netns | None = None
     _links: dict[str, socket.socket] = field(default_factory=dict, init=False)
 
-    def run(self, function: Callable[[], _T]) -> _T:
+    def run[T](self, function: Callable[[], T]) -> T:
         """Call a function in the sender's network namespace; see :meth:`Netns.run` for errors."""
         return function() if self.netns is None else self.netns.run(function)
 

@@ -240,7 +240,7 @@ class LinkServer:
             while True:
                 data = await stream.receive(_CHUNK_BYTES)
                 self._run_actions(self._core.receive(session, data))
-        except (anyio.EndOfStream, anyio.BrokenResourceError):
+        except anyio.EndOfStream, anyio.BrokenResourceError:
             return
 
     def _run_actions(self, actions: Iterable[Action]) -> None:

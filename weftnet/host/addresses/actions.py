@@ -10,13 +10,11 @@ from __future__ import annotations
 import enum
 from collections.abc import Generator, Mapping
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from weftnet.base.ip import Interface
-
-_T = TypeVar("_T")
 
 
 class Action(msgspec.Struct, frozen=True):
@@ -24,7 +22,7 @@ class Action(msgspec.Struct, frozen=True):
 
 
 #: A generator that yields the actions of one request, and returns the request's result.
-Steps = Generator[Action, Any, _T]
+type Steps[T] = Generator[Action, Any, T]
 
 
 class Use(enum.Enum):

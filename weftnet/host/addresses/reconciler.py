@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 import anyio.lowlevel
@@ -49,7 +49,6 @@ from weftnet.state.store import SET_SETTING, StateStore
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 
 #: The pause between two rounds: often many containers start or end at the same time.
 _PAUSE_S: Final = 0.4
@@ -333,7 +332,7 @@ class BridgeAddresses:
 
     # Actions -------------------------------------------------------------------------------------
 
-    async def _grant(self, bridge: str, steps: Steps[_T]) -> _T:
+    async def _grant[T](self, bridge: str, steps: Steps[T]) -> T:
         """Run a request that adds an address.
 
         Require the node's rules first, so that an unprotected host is never opened to the overlay.
@@ -344,7 +343,7 @@ class BridgeAddresses:
         await self._announce_to_peers()
         return granted
 
-    async def _drive(self, steps: Steps[_T], *, shield: bool = True) -> _T:
+    async def _drive[T](self, steps: Steps[T], *, shield: bool = True) -> T:
         """Perform the actions of one request; hold the lock except during a ``Wait``."""
 
         async def perform(action: do.Action) -> Callable[[], do.Action]:
@@ -363,7 +362,7 @@ class BridgeAddresses:
                         waiting = action.action
                 resume = await perform(waiting)
         except StopIteration as end:
-            result: _T = end.value
+            result: T = end.value
             return result
 
     async def _perform(self, action: do.Action) -> object:  # noqa: C901 - one case for each action

@@ -53,7 +53,7 @@ def is_loadable() -> bool:
     try:
         argv = [modprobe, "--dry-run", MODULE]
         subprocess.run(argv, capture_output=True, check=True, timeout=_TIMEOUT_S)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return False
     return True
 

@@ -149,7 +149,7 @@ class Flow:
             spans = [
                 one[1:] for one in map(address_span, condition.values) if one[0] == self._protocol
             ]
-        except (OSError, ValueError):  # a named set, a MAC address, or a mask with gaps
+        except OSError, ValueError:  # a named set, a MAC address, or a mask with gaps
             return Match.PERHAPS
         if not spans:
             return Match.NONE

@@ -222,7 +222,7 @@ class Tracer:
             is_remote = (condition.key == SOURCE) == is_inbound
             try:
                 spans = [address_span(value) for value in condition.values if value[:1] != "@"]
-            except (OSError, ValueError):  # a mask with gaps, or an element with a comment
+            except OSError, ValueError:  # a mask with gaps, or an element with a comment
                 return 0, self._all
             if not spans:
                 sure, may = self._in_set(chain, "".join(condition.values), is_remote=is_remote)

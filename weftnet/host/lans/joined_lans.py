@@ -97,7 +97,7 @@ class ProbeSocket:
             self._socket.setsockopt(uapi.SOL_PACKET, uapi.PACKET_IGNORE_OUTGOING, 1)
             self._socket.setsockopt(uapi.SOL_PACKET, uapi.PACKET_AUXDATA, 1)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_LEN)
-            self._socket.bind((interface, uapi.ETH_P_ALL))
+            self._socket.bind((interface, socket.ETH_P_ALL))
         except BaseException:
             self._socket.close()
             raise

@@ -69,9 +69,9 @@ def check_entries(universe: Range, entries: Sequence[RingEntry]) -> None:
         return
     tokens = [entry[0] for entry in entries]
     # Check in Weave Net's order, so that both report the same error if several rules are broken.
-    if any(map(gt, tokens, tokens[1:])):
+    if any(map(gt, tokens, tokens[1:], strict=False)):
         raise RingError("Ring not sorted")
-    if any(map(eq, tokens, tokens[1:])):
+    if any(map(eq, tokens, tokens[1:], strict=False)):
         raise RingError("Token appears twice in ring")
     if tokens[0] < universe.start or tokens[-1] >= universe.end:
         raise RingError("Token is out of range")
@@ -92,8 +92,8 @@ def overfull(universe: Range, entries: Sequence[RingEntry]) -> list[tuple[int, i
     if not entries:
         return []
     tokens = [entry[0] for entry in entries]
-    sizes = [*map(sub, tokens[1:], tokens), distance(universe, tokens[-1], tokens[0])]
-    too_much = map(gt, [entry[3] for entry in entries], sizes)
+    sizes = [*map(sub, tokens[1:], tokens, strict=False), distance(universe, tokens[-1], tokens[0])]
+    too_much = map(gt, [entry[3] for entry in entries], sizes, strict=False)
     return list(compress(enumerate(sizes), too_much))
 
 

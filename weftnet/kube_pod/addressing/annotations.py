@@ -152,7 +152,7 @@ def parse_ips(text: str, whose: str, plan: AddressPlan = IPV4_ONLY) -> tuple[Ran
             start, end = (
                 _ring_address(each.strip(), plan) for each in (first, last if dash else first)
             )
-        except (AddressError, ValueError):
+        except AddressError, ValueError:
             raise bad(f"{word[:_SHOWN_LEN]!r} is neither an address nor a range") from None
         if start is None or end is None:
             raise _not_mapped(word, IPS, whose, plan)
@@ -178,7 +178,7 @@ def parse_subnet(text: str, whose: str, plan: AddressPlan = IPV4_ONLY) -> Cidr:
         if (ring_subnet := plan.ring_subnet(IPv6Network(text))) is None:
             raise _not_mapped(text, SUBNET, whose, plan)
         return Cidr.parse_subnet(str(ring_subnet))
-    except (AddressError, ValueError):
+    except AddressError, ValueError:
         raise invalid(
             f"the annotation {SUBNET} of {whose} is invalid",
             f"{text[:_SHOWN_LEN]!r} is not a subnet of 4 or more addresses without host bits; "

@@ -13,7 +13,7 @@ import logging
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 import msgspec
@@ -48,7 +48,6 @@ from weftnet.kube_pod.addressing.claims import UNRESERVED, name_of, read_claim
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 FILE: Final = "annotations.state"
 #: Time limit for API requests about a pod that is not known to have annotations. Requests about an
@@ -298,7 +297,7 @@ class AnnotationCache:
         """Request a Node, since the watch may lag. Raises ApiError."""
         return await request_node(self._api, name)
 
-    async def _list(
+    async def _list[T](
         self, source: ApiSource, read: Callable[[msgspec.Raw], T | None], *, is_needed: bool = True
     ) -> dict[str, T]:
         """Request the current objects by a list, so that the account needs no right to ``get``."""

@@ -68,7 +68,7 @@ class Claim(msgspec.Struct, frozen=True):
         try:
             addr = parse_address(lease.name.removeprefix(_PREFIX))
             peer = PeerName.parse(lease.labels.get(_PEER, "").replace("-", ":"))
-        except (AddressError, ValueError):
+        except AddressError, ValueError:
             return None
         return cls(
             addr,

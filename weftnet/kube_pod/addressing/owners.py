@@ -68,7 +68,7 @@ def decode(data: bytes) -> Query | Response | None:
     """Decode a message; return None if it is malformed, or of a later release."""
     try:
         return _messages.decode(data)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return None
 
 

@@ -170,7 +170,7 @@ def _select(key: bytes) -> bytes:
     *ends, source_port, port, ethertype, protocol = _KEY.unpack(key)
     family = _FAMILIES[ethertype]
     packed = (each[-family.bits // 8 :] for each in ends)
-    addresses = b"".join(map(attribute, ADDRESS_ATTRIBUTES[family], packed))
+    addresses = b"".join(map(attribute, ADDRESS_ATTRIBUTES[family], packed, strict=False))
     transport = attribute(uapi.CTA_PROTO_NUM, protocol)
     transport += attribute(uapi.CTA_PROTO_SRC_PORT, source_port)
     transport += attribute(uapi.CTA_PROTO_DST_PORT, port)

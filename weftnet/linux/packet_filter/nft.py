@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Sequence, Set
 from contextlib import suppress
 from functools import partial
 from operator import itemgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -51,7 +51,6 @@ _NO_NFTABLES: Final = re.compile(
 )
 _SIGNALS: Final = {each.value: each.name for each in signal.Signals}
 
-_T = TypeVar("_T")
 #: A command or expression in the JSON form of libnftables.
 Command = dict[str, Any]
 #: The objects in a listing of nft. Each is a dictionary whose only key is the object's kind.
@@ -266,7 +265,7 @@ async def is_dormant(family: str, table: str) -> bool:
     return await _ask_kernel(nft_chains.is_dormant, family, table)
 
 
-async def _ask_kernel(request: Callable[..., _T], *names: str) -> _T:
+async def _ask_kernel[T](request: Callable[..., T], *names: str) -> T:
     try:
         return await run_in_thread(request, *names)
     except PermissionError as err:

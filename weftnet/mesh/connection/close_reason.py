@@ -204,7 +204,7 @@ class CloseNotice(msgspec.Struct, frozen=True):
             found = json.loads(data)
             reason, duplicate = found["reason"], found.get("namesake", "")
             flags = [found.get(key) is True for key in ("full", "silent", "surplus", "replaced")]
-        except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+        except ValueError, TypeError, KeyError, AttributeError, RecursionError:
             return None
         if not isinstance(reason, str) or not isinstance(duplicate, str):
             return None

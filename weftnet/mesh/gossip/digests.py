@@ -18,7 +18,7 @@ import random
 import struct
 import zlib
 from collections.abc import Iterator, Mapping
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -39,17 +39,15 @@ _PARTNERS_MIN: Final = 2
 #: detect a loss in such a dense mesh.
 _SPARSE_MAX: Final = 16
 
-_Record = TypeVar("_Record")
 
-
-class Buckets(Generic[_Record]):
+class Buckets[R]:
     """Records by key, divided into buckets. Each bucket's sum is the XOR of its records' hashes."""
 
     def __init__(self) -> None:
         self._sums = [0] * BUCKETS
-        self._buckets: dict[int, dict[bytes, tuple[_Record, int]]] = {}
+        self._buckets: dict[int, dict[bytes, tuple[R, int]]] = {}
 
-    def put(self, key: bytes, record: _Record | None, hashed: int = 0) -> None:
+    def put(self, key: bytes, record: R | None, hashed: int = 0) -> None:
         """Replace a record, or with None remove it; ``hashed`` is the record's 32-bit hash."""
         index = zlib.crc32(key) % BUCKETS
         bucket = self._buckets.setdefault(index, {})
@@ -67,7 +65,7 @@ class Buckets(Generic[_Record]):
         """Return the digest of all records."""
         return hashlib.sha256(self.sums()).digest()[:8]
 
-    def differing(self, sums: bytes, start: int = 0) -> Iterator[tuple[int, list[_Record]]]:
+    def differing(self, sums: bytes, start: int = 0) -> Iterator[tuple[int, list[R]]]:
         """Yield the index and records of each bucket from ``start`` on whose sum differs."""
         for index, theirs in enumerate(_SUMS.unpack(sums)[start:], start):
             if theirs != self._sums[index]:

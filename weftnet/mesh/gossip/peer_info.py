@@ -100,7 +100,7 @@ class Record(NamedTuple):
         try:
             info = _INFO.decode(data)
             return cls.of(msgspec.structs.replace(info, features=_shared(info.features)), data)
-        except (msgspec.DecodeError, ValueError, RecursionError):
+        except msgspec.DecodeError, ValueError, RecursionError:
             return None
 
 
@@ -130,7 +130,7 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True):
             return None
         try:
             return _MESSAGE.decode(data)
-        except (msgspec.DecodeError, ValueError, RecursionError):
+        except msgspec.DecodeError, ValueError, RecursionError:
             return None
 
 

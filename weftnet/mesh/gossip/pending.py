@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import anyio
 
@@ -29,34 +29,32 @@ from weftnet.mesh.interface import GossipChannel
 #: no request. Released nodes drop a ``WeftLeases`` message with a wider ID.
 ID_BITS: Final = 62
 
-_Response = TypeVar("_Response")
 
-
-class _Request(Generic[_Response]):
+class _Request[Response]:
     def __init__(self) -> None:
         self.done = anyio.Event()
-        self.response: _Response | None = None
+        self.response: Response | None = None
 
 
-class Pending(Generic[_Response]):
+class Pending[Response]:
     """The requests that this node has sent on ``channel``, each of which waits ``timeout_s``."""
 
     def __init__(self, channel: GossipChannel, timeout_s: float) -> None:
         self._channel = channel
         self._timeout_s = timeout_s
-        self._requests: dict[tuple[PeerName, int], _Request[_Response]] = {}
+        self._requests: dict[tuple[PeerName, int], _Request[Response]] = {}
 
     def __len__(self) -> int:
         return len(self._requests)
 
-    async def request(self, peer: PeerName, encode: Callable[[int], bytes]) -> _Response | None:
+    async def request(self, peer: PeerName, encode: Callable[[int], bytes]) -> Response | None:
         """Send a request to ``peer`` and return its response.
 
         ``encode`` gets a new request ID and returns the message to send. The result is None if the
         peer is unreachable, or does not respond in time.
         """
         request_id = secrets.randbits(ID_BITS)
-        request = self._requests[peer, request_id] = _Request[_Response]()
+        request = self._requests[peer, request_id] = _Request[Response]()
         try:
             if self._channel.send(peer, encode(request_id)):
                 with anyio.move_on_after(self._timeout_s):
@@ -65,7 +63,7 @@ class Pending(Generic[_Response]):
             del self._requests[peer, request_id]
         return request.response
 
-    def resolve(self, source: PeerName, request_id: int, response: _Response) -> None:
+    def resolve(self, source: PeerName, request_id: int, response: Response) -> None:
         """Pass a response to the request that waits for it.
 
         The response is ignored if its request has ended, or was not sent to ``source``.

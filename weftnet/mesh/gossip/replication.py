@@ -27,7 +27,7 @@ import itertools
 import math
 import random
 from collections.abc import Callable, Iterable, Iterator
-from typing import Annotated, Final, Generic, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
@@ -60,8 +60,6 @@ _EXPIRY_CHECK_S: Final = 2.0
 _FAN_OUT: Final = 3
 #: Maximum number of requests that wait for a response, and of peers that wait for a pull.
 _WAITING_MAX: Final = 64
-
-_Value = TypeVar("_Value")
 
 
 class Message(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -100,7 +98,7 @@ class _Pull(NamedTuple):
     until: float
 
 
-class Replication(WithoutGossip, Generic[_Value]):
+class Replication[Value](WithoutGossip):
     """The owner of the gossip channel ``channel``, on which it replicates ``table``.
 
     The node announces ``feature``, and repairs the table only with peers that announce it too.
@@ -115,7 +113,7 @@ class Replication(WithoutGossip, Generic[_Value]):
     def __init__(
         self,
         mesh: Mesh,
-        table: Table[_Value],
+        table: Table[Value],
         *,
         channel: str,
         feature: Feature,
@@ -358,9 +356,9 @@ class Replication(WithoutGossip, Generic[_Value]):
             self._outbox += [(peer, Message(part)) for part in first]
             self._outbox.append((peer, Message(last, self._digest, end=end)))
 
-    def _differing(self, request: Message) -> tuple[list[Record[_Value]], int]:
+    def _differing(self, request: Message) -> tuple[list[Record[Value]], int]:
         """Return the records of the next buckets that differ, and the bucket to continue at."""
-        records: list[Record[_Value]] = []
+        records: list[Record[Value]] = []
         size = 0
         for index, bucket in self._table.buckets.differing(request.buckets, request.start):
             if size >= PART_BYTES:
@@ -391,7 +389,7 @@ class Replication(WithoutGossip, Generic[_Value]):
         self._outbox.append((peer, Message(buckets=self._table.buckets.sums(), start=start)))
 
 
-def _parts(records: Iterable[Record[_Value]]) -> Iterator[tuple[bytes, ...]]:
+def _parts[Value](records: Iterable[Record[Value]]) -> Iterator[tuple[bytes, ...]]:
     """Encode records and yield them in groups of about PART_BYTES; yield at least one group."""
     part: list[bytes] = []
     size = 0

@@ -26,7 +26,7 @@ import hashlib
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass
-from typing import Annotated, Final, Generic, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
@@ -46,10 +46,8 @@ _OVERHEAD: Final = 128
 #: The exceptions that the decoding of damaged MessagePack can raise.
 DECODE_ERRORS: Final = (msgspec.DecodeError, ValueError, RecursionError)
 
-_Value = TypeVar("_Value")
 
-
-class Record(NamedTuple, Generic[_Value]):
+class Record[Value](NamedTuple):
     """One version of a record of the peer ``origin``. A record without a ``body`` is a tombstone.
 
     ``value`` is the decoded body. It is None for a tombstone, and for a kind that only a later
@@ -62,7 +60,7 @@ class Record(NamedTuple, Generic[_Value]):
     key: str
     version: int
     body: bytes = b""
-    value: _Value | None = None
+    value: Value | None = None
 
     @property
     def ident(self) -> bytes:
@@ -73,7 +71,7 @@ class Record(NamedTuple, Generic[_Value]):
         """Encode the record as a MessagePack array; :meth:`Codec.decode_record` is the inverse."""
         return msgspec.msgpack.encode((self.origin.octets, *self[1:5]))
 
-    def tombstone(self, version: int) -> Record[_Value]:
+    def tombstone(self, version: int) -> Record[Value]:
         """Return a tombstone for this record with the given version."""
         return Record(self.origin, self.kind, self.key, version)
 
@@ -87,22 +85,22 @@ class _WireRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 @dataclass(frozen=True)
-class Codec(Generic[_Value]):
+class Codec[Value]:
     """The format of the values in one table. All nodes on a channel must use the same format."""
 
     #: Encodes a value as the body of a record. The body must not be empty.
-    encode_value: Callable[[_Value], bytes]
+    encode_value: Callable[[Value], bytes]
     #: Decodes the value from a record's kind, key and body. It returns None for an unknown kind,
     #: and raises one of :data:`DECODE_ERRORS` to have the record dropped.
-    decode_value: Callable[[int, str, bytes], _Value | None]
+    decode_value: Callable[[int, str, bytes], Value | None]
     #: The kinds whose records stay while their origin is unreachable. A kind is a number up to 255.
     durable_kinds: frozenset[int] = frozenset()
 
-    def is_durable(self, record: Record[_Value]) -> bool:
+    def is_durable(self, record: Record[Value]) -> bool:
         """Return whether a record is of a durable kind."""
         return record.kind in self.durable_kinds
 
-    def decode_record(self, data: bytes) -> Record[_Value] | None:
+    def decode_record(self, data: bytes) -> Record[Value] | None:
         """Decode a record and its value; return None if the record is damaged or too long."""
         if len(data) > RECORD_LEN_MAX:
             return None
@@ -114,7 +112,7 @@ class Codec(Generic[_Value]):
             return None
 
 
-class Table(Generic[_Value]):
+class Table[Value]:
     """The copy of a table that the node ``ourself`` has. ``clock`` returns the seconds since 1970.
 
     ``on_change`` is called with the previous version of a record, if any, and with the new version.
@@ -126,32 +124,32 @@ class Table(Generic[_Value]):
     def __init__(
         self,
         ourself: PeerName,
-        codec: Codec[_Value],
+        codec: Codec[Value],
         *,
         clock: Callable[[], float],
-        on_change: Callable[[Record[_Value] | None, Record[_Value]], None],
+        on_change: Callable[[Record[Value] | None, Record[Value]], None],
         on_limit: Callable[[PeerName], None],
     ) -> None:
         self.codec = codec
-        self.buckets = Buckets[Record[_Value]]()
+        self.buckets = Buckets[Record[Value]]()
         #: The records that this node has written and not broadcast yet, by their ``ident``.
-        self.unsent: dict[bytes, Record[_Value]] = {}
+        self.unsent: dict[bytes, Record[Value]] = {}
         #: The durable records that the owner has yet to store, by their ``ident``. None means that
         #: the stored record must be deleted. The owner removes the entries that it has stored.
-        self.unsaved: dict[bytes, Record[_Value] | None] = {}
+        self.unsaved: dict[bytes, Record[Value] | None] = {}
         self._ourself = ourself
         self._is_durable = codec.is_durable
         self._clock = clock
         self._on_change = on_change
         self._on_limit = on_limit
-        self._live: dict[PeerName, dict[bytes, Record[_Value]]] = {}
+        self._live: dict[PeerName, dict[bytes, Record[Value]]] = {}
         self._tombstones = {
-            durable: OrderedDict[bytes, Record[_Value]]() for durable in (False, True)
+            durable: OrderedDict[bytes, Record[Value]]() for durable in (False, True)
         }
         #: The size of the records by origin and durability. The origin None has the totals.
         self._bytes = Counter[tuple[PeerName | None, bool]]()
         #: This node's own values by kind and key.
-        self._announced: dict[int, dict[str, _Value | None]] = {}
+        self._announced: dict[int, dict[str, Value | None]] = {}
         self._absent: set[PeerName] = set()
         self._is_limit_reported = False
 
@@ -162,11 +160,11 @@ class Table(Generic[_Value]):
         """Return the peers that have durable records, or the peers that have other records."""
         return {origin for origin in self._live if self._bytes[origin, durable]}
 
-    def of(self, origin: PeerName) -> list[Record[_Value]]:
+    def of(self, origin: PeerName) -> list[Record[Value]]:
         """List the records of a peer, without tombstones."""
         return list(self._live.get(origin, {}).values())
 
-    def load(self, records: Iterable[Record[_Value]]) -> None:
+    def load(self, records: Iterable[Record[Value]]) -> None:
         """Add the durable records that the previous run stored. Call this method first."""
         for record in sorted(records, key=lambda each: each.version):
             self._put(record)
@@ -175,7 +173,7 @@ class Table(Generic[_Value]):
                 self._announced.setdefault(record.kind, {})[record.key] = record.value
 
     def announce(
-        self, kind: int, values: Mapping[str, _Value], replaced: Set[str] | None = None
+        self, kind: int, values: Mapping[str, Value], replaced: Set[str] | None = None
     ) -> None:
         """Replace this node's records of one kind by ``values``, which are given by key.
 
@@ -198,11 +196,11 @@ class Table(Generic[_Value]):
                 announced[key] = value
                 self._write(record)
 
-    def delete(self, record: Record[_Value]) -> None:
+    def delete(self, record: Record[Value]) -> None:
         """Delete another peer's record on all nodes. A later version by its origin still wins."""
         self._publish(record.tombstone(min(record.version + 1, VERSION_MAX)))
 
-    def merge(self, record: Record[_Value]) -> bool:
+    def merge(self, record: Record[Value]) -> bool:
         """Merge a received record; return whether the sums of the buckets have changed."""
         known = self._get(record)
         if known is not None and (known.version, known.body) >= (record.version, record.body):
@@ -235,12 +233,12 @@ class Table(Generic[_Value]):
                 self._remove(record)
                 self._on_change(record, record.tombstone(record.version))
 
-    def _get(self, record: Record[_Value]) -> Record[_Value] | None:
+    def _get(self, record: Record[Value]) -> Record[Value] | None:
         ident = record.ident
         live = self._live.get(record.origin, {}).get(ident)
         return live or self._tombstones[self._is_durable(record)].get(ident)
 
-    def _write(self, record: Record[_Value], above: int = 0) -> None:
+    def _write(self, record: Record[Value], above: int = 0) -> None:
         """Publish a record of this node with a new version, which is higher than ``above``.
 
         The version is also above the clock in milliseconds. After a restart it is therefore usually
@@ -250,11 +248,11 @@ class Table(Generic[_Value]):
         version = max(above, known.version if known else 0, int(self._clock() * 1000)) + 1
         self._publish(record._replace(version=min(version, VERSION_MAX)))
 
-    def _publish(self, record: Record[_Value]) -> None:
+    def _publish(self, record: Record[Value]) -> None:
         self.unsent[record.ident] = record
         self._put(record)
 
-    def _fits(self, record: Record[_Value]) -> bool:
+    def _fits(self, record: Record[Value]) -> bool:
         growth, durable = _size(record) - _size(self._get(record)), self._is_durable(record)
         total = 0 if record.origin == self._ourself else self._bytes[None, durable]
         own = self._bytes[record.origin, durable]
@@ -263,12 +261,12 @@ class Table(Generic[_Value]):
         self._report_limit(record)
         return False
 
-    def _report_limit(self, record: Record[_Value]) -> None:
+    def _report_limit(self, record: Record[Value]) -> None:
         if not self._is_limit_reported:
             self._is_limit_reported = True
             self._on_limit(record.origin)
 
-    def _put(self, record: Record[_Value]) -> None:
+    def _put(self, record: Record[Value]) -> None:
         if (before := self._get(record)) is not None:
             self._remove(before)
         if record.body:
@@ -284,7 +282,7 @@ class Table(Generic[_Value]):
         self._hash(record)
         self._on_change(before, record)
 
-    def _remove(self, record: Record[_Value]) -> None:
+    def _remove(self, record: Record[Value]) -> None:
         ident = record.ident
         if record.body:
             del self._live[record.origin][ident]
@@ -297,18 +295,18 @@ class Table(Generic[_Value]):
             self.unsaved[ident] = None
         self.buckets.put(ident, None)
 
-    def _count(self, record: Record[_Value], size: int) -> None:
+    def _count(self, record: Record[Value], size: int) -> None:
         durable = self._is_durable(record)
         for key in ((record.origin, durable), (None, durable)):
             self._bytes[key] += size
             if not self._bytes[key]:
                 del self._bytes[key]
 
-    def _hash(self, record: Record[_Value]) -> None:
+    def _hash(self, record: Record[Value]) -> None:
         counts = self._is_durable(record) or record.origin not in self._absent
         hashed = int.from_bytes(hashlib.sha256(record.encode()).digest()[:4]) if record.body else 0
         self.buckets.put(record.ident, record if counts else None, hashed)
 
 
-def _size(record: Record[_Value] | None) -> int:
+def _size[Value](record: Record[Value] | None) -> int:
     return len(record.body) + len(record.key) + _OVERHEAD if record and record.body else 0

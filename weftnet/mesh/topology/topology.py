@@ -16,7 +16,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Iterable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -25,8 +25,6 @@ from weftnet.base.go import gob
 from weftnet.base.names import NAME_LEN, PeerName
 from weftnet.mesh.connection.features import SHORT_ID_BITS
 from weftnet.mesh.topology.peer import ConnectionRecord, Connections, Peer
-
-_T = TypeVar("_T", bool, int, bytes, str)
 
 CHANNEL: Final = "topology"
 ADDR_LEN_MAX: Final = 255
@@ -255,7 +253,7 @@ def _read_summary(stream: gob.Decoder, raw: gob.RawValue) -> Summary:
     return summary
 
 
-def _field(fields: Any, name: str, zero: _T) -> _T:
+def _field[T: (bool, int, bytes, str)](fields: Any, name: str, zero: T) -> T:
     """Return a field, or ``zero`` if it was omitted. Raises GobError if their types differ."""
     value = fields.get(name, zero) if isinstance(fields, dict) else None
     if type(value) is not type(zero):

@@ -61,7 +61,7 @@ def decode_response(message: bytes) -> Resolution | None:
     """Decode a message; return None unless it is a well-formed response with addresses."""
     try:
         return _decode(message)
-    except (dns.exception.DNSException, struct.error, IndexError):
+    except dns.exception.DNSException, struct.error, IndexError:
         return None
 
 

@@ -74,7 +74,7 @@ class Document(msgspec.Struct, frozen=True):
         for step in path:
             try:
                 line, value = value.lines[step], value[step]
-            except (AttributeError, LookupError, TypeError):
+            except AttributeError, LookupError, TypeError:
                 break
         return line
 

@@ -166,6 +166,6 @@ def _marked(text: str, line: int) -> Any:
     as_yaml = re.sub(r"\\u[dD]", r"\\u4", text).replace("\t", " ")
     try:
         *_, last = read_yaml(TextStream("", ()), as_yaml, line)
-    except (ConfigError, RecursionError, ValueError):
+    except ConfigError, RecursionError, ValueError:
         return None
     return last.value

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
 from weftnet.policy.rules.labels import Labels
 from weftnet.policy.rules.model import Node, Policy
 from weftnet.policy.rules.objects import KnownPod
-
-_T = TypeVar("_T")
 
 
 class Key(NamedTuple):
@@ -111,5 +109,5 @@ class Manifests(msgspec.Struct):
         """The labels of each namespace for which the files have a Namespace object."""
         return {key.name: each.labels for key, each in self._all(Namespace).items()}
 
-    def _all(self, kind: type[_T]) -> dict[Key, _T]:
+    def _all[T](self, kind: type[T]) -> dict[Key, T]:
         return {key: each for key, each in self.objects.items() if isinstance(each, kind)}

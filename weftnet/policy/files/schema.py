@@ -15,14 +15,12 @@ import difflib
 from collections.abc import Callable, Collection
 from enum import Enum, auto
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec import inspect
 
 from weftnet.policy.files.documents import FieldError, Path
-
-_T = TypeVar("_T")
 
 #: The types of values, in the terms of YAML.
 _NAMES: Final[dict[type, str]] = {
@@ -55,7 +53,7 @@ class Schema(Enum):
     PARTIAL = auto()
 
 
-def decode(value: Any, kind: type[_T], path: Path, schema: Schema = Schema.BUILT_IN) -> _T:
+def decode[T](value: Any, kind: type[T], path: Path, schema: Schema = Schema.BUILT_IN) -> T:
     """Convert the part of a document at ``path``.
 
     Raises:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -53,7 +53,6 @@ from weftnet.policy.rules.nodes import DNS_PORT, judge_own_host
 
 #: A list of conditions, all of which must be true.
 Match = list[Command]
-_T = TypeVar("_T")
 
 #: The set of (pod address, destination) pairs that a ``domainNames`` rule has recently matched.
 USED_SET: Final = "used"
@@ -176,7 +175,7 @@ class Matcher:
             is_own = self._path is Path.TO_NODE and self._hosts.own
             yield from self._own_host(blocks) if is_own else self._blocks(blocks)
 
-    def _follow(self, sets: dict[str, tuple[_T, Family]], prefix: str, content: _T) -> str:
+    def _follow[T](self, sets: dict[str, tuple[T, Family]], prefix: str, content: T) -> str:
         """Declare a set whose elements the compiler will fill in; return its name."""
         name = name_for(name_in(self._family, prefix), content)
         sets[name] = content, self._family

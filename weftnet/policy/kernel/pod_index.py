@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from weftnet.base.ip import Family
 from weftnet.policy.kernel.tables import ADDRESSES, SERVICES, Element, LiveSet, Set
@@ -31,7 +31,6 @@ _NONE: Final = frozenset[str]()
 _INTERSECTIONS_PER_TEST: Final = 20
 #: A set in use.
 _Followed = tuple[Wanted, Family, LiveSet]
-_K = TypeVar("_K")
 
 
 class PodIndex:
@@ -222,7 +221,7 @@ def _total(groups: Iterable[Collection[str]]) -> int:
     return sum(map(len, groups))
 
 
-def _remove(index: dict[_K, set[str]], under: Iterable[_K], key: str) -> None:
+def _remove[K](index: dict[K, set[str]], under: Iterable[K], key: str) -> None:
     for each in under:
         index[each].remove(key)
         if not index[each]:

@@ -131,7 +131,7 @@ def _candidates(
 
 
 def _are_same(some: _Policies, others: _Policies) -> bool:
-    return len(some) == len(others) and all(map(operator.is_, some, others))
+    return len(some) == len(others) and all(map(operator.is_, some, others, strict=False))
 
 
 def _by_path(

@@ -61,7 +61,7 @@ class SetOf(msgspec.Struct, frozen=True):
     def pack(self, element: Element) -> bytes:
         """Return an element of a live set in the kernel's form; parts are padded to four bytes."""
         values = (element,) if isinstance(element, str) else element
-        return b"".join(map(_pack, self.parts, values))
+        return b"".join(map(_pack, self.parts, values, strict=False))
 
 
 def _pack(part: str, value: str | int) -> bytes:

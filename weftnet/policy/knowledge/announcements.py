@@ -187,6 +187,6 @@ def decode_confirmation(data: bytes) -> int | None:
     """Return the number of the confirmed request; None for any other message."""
     try:
         found = msgspec.msgpack.decode(data, type=_Confirmation)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return None
     return found.request if found.form == FORM else None

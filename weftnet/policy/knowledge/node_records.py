@@ -77,7 +77,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         """Decode a record; return None if it is malformed."""
         try:
             found = _decoder.decode(data)
-        except (msgspec.DecodeError, ValueError, RecursionError):
+        except msgspec.DecodeError, ValueError, RecursionError:
             return None
         is_valid = all(len(each) in (4, 16) for each in found.strays)
         return found if is_valid and not len(found.others) % _RING_ADDRESS.size else None

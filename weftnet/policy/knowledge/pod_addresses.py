@@ -17,7 +17,6 @@ API knows only an older pod of the same name, the new pod's labels count as unkn
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TypeVar
 
 import msgspec
 
@@ -25,8 +24,6 @@ from weftnet.base.ip import Family
 from weftnet.policy.kernel.selection import LocalPod
 from weftnet.policy.rules.model import Pod
 from weftnet.policy.rules.objects import KnownPod
-
-_T = TypeVar("_T")
 
 
 class PodRef(msgspec.Struct, frozen=True, gc=False):
@@ -187,7 +184,7 @@ class PodAddresses:
     def _age(self, key: str) -> tuple[str, str]:
         return self.known[key].made_at, key
 
-    def _claim(self, claims: dict[str, _T], changes: Mapping[str, _T | None]) -> None:
+    def _claim[T](self, claims: dict[str, T], changes: Mapping[str, T | None]) -> None:
         for address, new in changes.items():
             for key in self._claimants(address):
                 self._claimed[key].remove(address)

@@ -14,7 +14,7 @@ import logging
 import operator
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Final, TypeGuard, TypeVar
+from typing import Final, TypeGuard
 
 import msgspec
 from msgspec.structs import replace
@@ -37,7 +37,6 @@ FORM: Final = 1
 #: earlier releases would let those pods pass. They do not know this number, so they ignore the file
 #: and leave the kernel's rules alone until they have listed all pods.
 PARTIAL_FORM: Final = 2
-_Snapshot = TypeVar("_Snapshot", bound="ClusterSnapshot")
 
 
 class ClusterSnapshot(msgspec.Struct, frozen=True):
@@ -146,12 +145,12 @@ def _ipv4_block(block: Block) -> Block:
     return replace(block, ranges=ranges, without=without)
 
 
-def _changed(
-    state: _Snapshot,
+def _changed[Snapshot: "ClusterSnapshot"](
+    state: Snapshot,
     ipv6: _Ipv6,
     addresses: Callable[[tuple[str, ...], tuple[str, ...]], tuple[str, ...]],
     block: Callable[[Block], Block],
-) -> _Snapshot:
+) -> Snapshot:
     """Return a copy of ``state`` in which the parts that involve IPv6 are converted.
 
     ``addresses`` converts the addresses of a pod or Node. It gets the object's addresses in

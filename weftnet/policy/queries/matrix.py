@@ -413,7 +413,9 @@ def _pairs(
                 found.update(zip(*(row[columns] for row in each), strict=True))
             if all(each[:2] == each[2:] for each in found):
                 continue
-            results = {tuple(map(sets.common, each[::2], each[1::2])) for each in found}
+            results = {
+                tuple(map(sets.common, each[::2], each[1::2], strict=False)) for each in found
+            }
             yield (source, destination), results
 
 

@@ -24,7 +24,7 @@ def canonical_address(text: str) -> str:
     """Return the canonical spelling of an address, or "" if the text is not an address."""
     try:
         return unpack(pack(text))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 

@@ -1,7 +1,7 @@
 // Nebula, which the benchmarks measure next to Weftnet. Offloads begin with v1.12.0.
 module weftnet.invalid/nebula
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	github.com/slackhq/nebula/cmd/nebula

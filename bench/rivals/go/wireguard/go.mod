@@ -1,7 +1,7 @@
 // wireguard-go, which the benchmarks measure next to Weftnet.
 module weftnet.invalid/wireguard
 
-go 1.24.0
+go 1.27.0
 
 tool golang.zx2c4.com/wireguard
 

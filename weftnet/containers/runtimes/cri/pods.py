@@ -135,7 +135,7 @@ def netns_path(response: Any) -> str:
             continue
         try:
             info = msgspec.json.decode(entry.value, type=_Info)
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             return ""
         linux = info.runtime_spec and info.runtime_spec.linux
         for one in (linux and linux.namespaces) or ():

@@ -2,7 +2,7 @@
 // replaced by the release that belongs to it: v1.X.Y and v0.X.Y.
 module weftnet.invalid/kube
 
-go 1.26.6
+go 1.27.0
 
 require (
 	github.com/spf13/cobra v1.10.2

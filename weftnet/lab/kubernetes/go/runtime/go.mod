@@ -1,7 +1,7 @@
 // The container runtime of the lab's Kubernetes: containerd with its shim and ctr.
 module weftnet.invalid/runtime
 
-go 1.26.6
+go 1.27.0
 
 tool (
 	github.com/containerd/containerd/v2/cmd/containerd
