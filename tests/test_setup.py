@@ -35,7 +35,9 @@ class Tree:
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / "tree"
-        for file in sources("tools", "Makefile", "requirements.lock", "weftnet/base/version.py"):
+        for file in sources(
+            "tools", "Makefile", ".python-version", "*.lock", "weftnet/base/version.py"
+        ):
             copy = self.path / file.relative_to(ROOT)
             copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(file, copy)
@@ -203,7 +205,7 @@ def test_the_demo_refuses_in_one_line(debian: Debian, restricted: str, cause: st
 
 def test_no_target_installs_a_container_runtime(tree: Tree) -> None:
     script = """
-        source tools/common.sh; source tools/setup/needs.sh
+        source tools/common.sh; source tools/setup/needs.sh; source tools/setup/python.sh
         require_root() { :; }; require_nodes() { :; }
         for target in $(sed -n 's|.*@tools/setup.sh||p' Makefile); do add_needs "$target"; done
         echo "${required[@]%%[?:]*}" "${optional[@]%%[?:]*}"
