@@ -190,7 +190,7 @@ class HostService:
     ) -> None:
         self.settings = settings
         self._ranges = () if addresses is None else settings.plan.ranges(addresses.universe)
-        self._reconciler = FirewallKeeper(settings.backend)
+        self._reconciler = FirewallKeeper(settings.backend, settings.bridge)
         self.addresses = BridgeAddresses(
             settings.bridge,
             addresses,

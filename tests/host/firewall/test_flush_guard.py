@@ -40,7 +40,7 @@ async def node() -> AsyncIterator[FirewallKeeper]:
     async with anyio.create_task_group() as tasks:
         await tasks.start(keeper.run)
         await keeper.apply(HostRules(port_security=True))
-        await until(is_guarded)
+        assert is_guarded()
         yield keeper
         tasks.cancel_scope.cancel()
 
@@ -82,4 +82,13 @@ async def test_the_canary_returns_only_after_all_tables_even_if_a_second_flush_c
         await until(is_guarded)
         assert rounds == 2
         await keeper.apply(HostRules())
-        await until(lambda: "flush" not in sh("nft list tables"), "open networks need no guard")
+        assert "flush" not in sh("nft list tables"), "open networks need no guard"
+
+
+@in_netns
+async def test_the_rules_of_another_bridge_leave_the_guard_in_place() -> None:
+    async with node() as keeper:
+        await keeper.apply(HostRules("other"))
+        assert is_guarded()
+        sh("nft flush ruleset")
+        await until(is_guarded)

@@ -30,6 +30,7 @@ from weftnet.host.firewall.third_party import Backend, legacy_chains
 from weftnet.linux.packet_filter.nft_elements import ElementWriter
 from weftnet.linux.packet_filter.nft_events import NftEvents
 from weftnet.linux.packet_filter.per_packet.legacy import table_size
+from weftnet.options.common import DEFAULT_BRIDGE
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +43,7 @@ _POLL_S: Final = 2.0
 class FirewallKeeper:
     """Owns the :class:`Firewall` of each bridge. It touches only bridges passed to apply()."""
 
-    def __init__(self, backend: Backend = Backend.AUTO) -> None:
+    def __init__(self, backend: Backend = Backend.AUTO, own_bridge: str = DEFAULT_BRIDGE) -> None:
         self._backend = backend
         self.firewalls: dict[str, Firewall] = {}
         #: Emitted when :attr:`Firewall.missing` of any bridge has changed.
@@ -55,7 +56,7 @@ class FirewallKeeper:
         self._interval_s = RECONCILE_S
         #: A netlink socket for set elements. It is open while nftables is being watched.
         self._writer: ElementWriter | None = None
-        self.guard = FlushGuard()
+        self.guard = FlushGuard(own_bridge)
 
     async def apply(self, rules: HostRules) -> None:
         """Apply the rules of a bridge, and keep them applied from then on.
@@ -75,9 +76,10 @@ class FirewallKeeper:
         needs_check = (rules.joined, rules.exposed) != (before.joined, before.exposed)
         try:
             await firewall.apply(rules)
-            is_protective = rules.port_security or rules.revoked_flows or bool(rules.isolation)
-            is_protective |= not all(each.is_open for each in rules.exposed)
-            self.guard.want(bridge, is_wanted=is_protective)
+            if bridge == self.guard.bridge:
+                is_protective = rules.port_security or rules.revoked_flows or bool(rules.isolation)
+                is_protective |= not all(each.is_open for each in rules.exposed)
+                await self.guard.want(is_wanted=is_protective)
         finally:
             if needs_check:  # third-party chains may need other accept rules
                 self._schedule(bridge, 0.0)
