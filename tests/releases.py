@@ -21,6 +21,7 @@ import pytest
 
 from tests.cache import cached
 from tests.tree import GIT, IS_CLONE, ROOT
+from weftnet.linux import uapi
 
 #: The commit of each release, oldest first.
 RELEASES: Final[dict[str, str]] = {
@@ -35,12 +36,26 @@ RELEASES: Final[dict[str, str]] = {
 OLD_ROUTER: Final = RELEASES["0.2.0"]
 #: The last release that renews no keys. It has direct paths.
 WITHOUT_RENEWAL: Final = RELEASES["0.3.0"]
+#: Releases up to 0.3.0 rely on the pidfd calls, which portable builds of Python lack, and on the
+#: checks of certificates that were the default before Python 3.13.
+_SITECUSTOMIZE: Final = f"""
+import _ssl, ctypes, os, signal
+
+def syscall(*words):
+    if (result := ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, words))) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
+
+os.pidfd_open = lambda pid, flags=0: syscall({uapi.SYS_pidfd_open}, pid, flags)
+signal.pidfd_send_signal = lambda fd, sig: syscall({uapi.SYS_pidfd_send_signal}, fd, sig, 0, 0)
+_ssl.VERIFY_X509_STRICT = 0
+"""
 
 
 async def built(commit: str, *, optimised: bool = False) -> Path:
     """Return the tree of a commit with its C module; skip the test without git or the history."""
     require(commit)
-    key = f"{commit} {sys.version} {cffi.__version__}" + " optimised" * optimised
+    key = f"{commit} {sys.version} {cffi.__version__} {_SITECUSTOMIZE}" + " optimised" * optimised
     # no test measures an earlier release's speed, and optimising takes most of the build's time
     build = partial(_build, commit, {} if optimised else {"CFLAGS": "-O0 -g0"})
     return await anyio.to_thread.run_sync(cached, "release", key, build)
@@ -85,7 +100,9 @@ def _ship(commit: str, tree: Path) -> None:
 def _pack(commit: str, directory: Path) -> None:
     (tree := directory / "tree").mkdir()
     _unpack(commit, tree)
-    subprocess.run(["make", "deb"], cwd=tree, env=os.environ | {"MAKEFLAGS": ""}, check=True)
+    # Packages up to 0.4.0 depend on Debian's libraries, and so need Debian's compiler.
+    variables = {"MAKEFLAGS": "", "PATH": f"/usr/bin:{os.environ['PATH']}"}
+    subprocess.run(["make", "deb"], cwd=tree, env=os.environ | variables, check=True)
     for package in tree.glob("build/*.deb"):
         shutil.move(package, directory)
     shutil.rmtree(tree)
@@ -95,6 +112,8 @@ def _build(commit: str, flags: dict[str, str], tree: Path) -> None:
     _unpack(commit, tree)
     environment = {**os.environ, **flags, "WEFT_SANITIZE": "", "WEFT_WERROR": ""}
     subprocess.run([sys.executable, "native/build.py"], cwd=tree, env=environment, check=True)
+    if commit in (RELEASES["0.1.0"], OLD_ROUTER, WITHOUT_RENEWAL):
+        (tree / "sitecustomize.py").write_text(_SITECUSTOMIZE)
     if not (tree / "weftnet").exists():
         _install_first_release(tree)
 
