@@ -59,7 +59,8 @@ mkdir -p /host/run/weave-played /host/run/weave
 # Weave Net derives its name from the machine, and so gets its range back after a rollback
 name=02$(echo $HOSTNAME | md5sum | cut -c1-10 | sed 's/../:&/g')
 weft launch $again --name $name --nickname $HOSTNAME --db-prefix /host/run/weave-played/ \\
-    --capture packet --no-fastdp --no-masq-local --control-socket /host/run/weave/router.sock \\
+    --capture packet --no-fastdp --no-masq-local --no-password \\
+    --control-socket /host/run/weave/router.sock \\
     --ipalloc-range {settings.PODS[Family.IPV4]} \\
     --ipalloc-init consensus=$(echo $PEERS | wc -w) $PEERS &
 router=$!
