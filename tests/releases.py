@@ -8,6 +8,7 @@ A release is built once, in the user's cache, and runs with today's libraries.
 from __future__ import annotations
 
 import os
+import platform
 import shutil
 import subprocess
 import sys
@@ -100,8 +101,9 @@ def _ship(commit: str, tree: Path) -> None:
 def _pack(commit: str, directory: Path) -> None:
     (tree := directory / "tree").mkdir()
     _unpack(commit, tree)
-    # Packages up to 0.4.0 depend on Debian's libraries, and so need Debian's compiler.
-    variables = {"MAKEFLAGS": "", "PATH": f"/usr/bin:{os.environ['PATH']}"}
+    # Packages up to 0.4.0 depend on Debian's libraries. Another GCC's must not be found first.
+    libraries = f"/usr/lib/{platform.machine()}-linux-gnu"
+    variables = {"MAKEFLAGS": "", "LD_LIBRARY_PATH": libraries}
     subprocess.run(["make", "deb"], cwd=tree, env=os.environ | variables, check=True)
     for package in tree.glob("build/*.deb"):
         shutil.move(package, directory)
