@@ -168,6 +168,7 @@ def connect(lab: Lab) -> tuple[socket.socket, socket.socket]:
         return near, listener.accept()[0]
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize(
     "kind",
     [
