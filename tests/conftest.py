@@ -29,9 +29,8 @@ pytest.register_assert_rewrite(*(_MODULES - sys.modules.keys()))
 # programs that the set-up has unpacked, behind those of the machine
 os.environ["PATH"] += f"{os.pathsep}{ROOT / 'build' / 'bin'}"
 
-# a busy machine needs more than Hypothesis' 0.2 s for an example
-settings.register_profile("unhurried", deadline=None)
-settings.load_profile("unhurried")
+# Hypothesis' profile for CI is seeded and has no deadline. A contributor's run must be the same.
+settings.load_profile("ci")
 
 _UVLOOP = pytest.param(("asyncio", {"use_uvloop": True}), id="uvloop")
 _ASYNCIO = pytest.param(("asyncio", {"use_uvloop": False}), id="asyncio")
