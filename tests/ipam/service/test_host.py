@@ -15,7 +15,7 @@ from tests.host.netns_host import in_netns, sh
 from tests.waiting import until
 from weftnet.base.errors import ClaimConflictError, OutOfBoundsError
 from weftnet.base.names import PeerName
-from weftnet.host.address_spec import parse_specs
+from weftnet.host.address_spec import Access, parse_specs
 from weftnet.host.addresses.actions import Use
 from weftnet.host.service import HostService, HostSettings
 from weftnet.ipam.database import IpamStore
@@ -89,13 +89,58 @@ async def test_the_gateway_stays_over_restarts_and_the_loss_of_the_bridge() -> N
 
 @pytest.mark.slow
 @in_netns
-async def test_a_subnet_of_the_default_one_is_exposed_beside_it() -> None:
-    """The allocator gives one address for both, and records it once."""
+async def test_an_inner_subnet_gets_an_address_of_its_own() -> None:
+    await check_nested_subnets(16, 24)
+
+
+@pytest.mark.slow
+@in_netns
+async def test_an_outer_subnet_gets_an_address_of_its_own() -> None:
+    await check_nested_subnets(24, 16)
+
+
+async def check_nested_subnets(first: int, second: int) -> None:
+    """Expose subnets of two prefix lengths, lose the bridge as at a boot, and hide the inner."""
+    sh(BRIDGE)
+    specs = [f"net:10.32.0.0/{each}" for each in (first, second)]
+    both = [f"10.32.0.1/{first}", f"10.32.0.2/{second}"]
+    with tempfile.TemporaryDirectory() as directory:
+        async with node(directory) as it:
+            assert await it.expose(*specs) == both
+        sh(f"ip link delete weave; {BRIDGE}")
+        async with node(directory) as it:
+            await until(lambda: on_bridge() == both, "put back")
+            assert await it.expose(*specs) == both == await it.held()
+            inner, outer = both if first == 24 else both[::-1]
+            assert await it.hide("net:10.32.0.0/24") == [inner]
+            assert on_bridge() == await it.held() == [outer]
+
+
+@pytest.mark.slow
+@in_netns
+async def test_concurrent_requests_get_one_gateway_from_the_pool() -> None:
+    sh(BRIDGE)
+    subnet, pool = IPv4Network("10.32.0.0/24"), IPv4Network("10.32.0.128/25")
+    with tempfile.TemporaryDirectory() as directory:
+        async with node(directory) as it:
+            assert await it.expose() == ["10.32.0.1/16"]
+            async with anyio.create_task_group() as tasks:
+                for _ in range(8):
+                    tasks.start_soon(it.host.addresses.allocate, "weave", subnet, None, pool)
+                    await anyio.sleep(0.002)
+            assert on_bridge() == await it.held() == ["10.32.0.1/16", "10.32.0.129/24"]
+
+
+@pytest.mark.slow
+@in_netns
+async def test_an_address_that_is_exposed_in_two_subnets_serves_both() -> None:
+    """Weave Net and 0.6.0 leave such an address, with one record."""
     sh(BRIDGE)
     inner, both = "net:10.32.5.0/24", ["10.32.5.1/16", "10.32.5.1/24"]
     with tempfile.TemporaryDirectory() as directory:
         async with node(directory) as it:
             assert await it.expose(inner) == ["10.32.5.1/24"]
+            await it.host.addresses.add("weave", IPv4Interface(both[0]), Access.MASQUERADED)
             assert await it.expose(inner, "net:default") == both[::-1]
             assert (on_bridge(), await it.held()) == (both, ["10.32.5.1/24"])
         async with node(directory) as it:

@@ -112,3 +112,16 @@ async def test_a_container_on_two_networks_reaches_foreign_addresses(
         return not any(each in routes for each in addresses)
 
     await until(has_no_host_routes)
+
+
+async def test_an_exposed_subnet_that_becomes_isolated_takes_no_gateway_along() -> None:
+    async with Lab(2, containers=0) as lab:
+        host, outside = lab.hosts
+        await host.start_weft(peers=[])
+        for subnet in ("net:10.33.11.0/24", "net:default"):
+            await host.weft_command("expose", "--http-addr", host.http_socket, subnet)
+        plain, member = (lab.new_guest(host, name) for name in ("plain", "member"))
+        await plain.attach("--network=weave")
+        await member.attach("--network=late", "net:10.33.11.0/24")
+        for guest in (plain, member):
+            await guest.run("ping", "-c1", "-i0.2", "-w10", outside.address)

@@ -186,23 +186,24 @@ class AddressCore:
 
         A new address of the node's bridge comes from ``pool``, which is a part of the subnet.
         """
-        is_own = bridge == self.own
-        held: set[IPv4Address] = set()
-        if is_own:
-            yield from self._list_open()
-            held = yield from self.reclaim(subnet)
-        ident = expose_ident("" if is_own else bridge)
-        if pool and pool != subnet and not (yield do.Lookup(ident, subnet)):
-            found = yield do.Wait(do.Allocate(ident, pool, timeout_s))
+        if bridge != self.own:
+            ident = expose_ident(bridge)
+            gateway: IPv4Interface = yield do.Wait(do.Allocate(ident, subnet, timeout_s))
+            yield from self.add(bridge, gateway)
+            return gateway
+        yield from self._list_open()
+        held = yield from self.reclaim(subnet)
+        if pool and pool != subnet and not (yield from self._held_for(subnet)):
+            found = yield do.Wait(do.Allocate(EXPOSE_IDENT, pool, timeout_s))
             # The address is restored with the prefix length of its record, so use the subnet's.
+            # A request that has waited at the same time may have done that already.
             if not self._is_exposed(found.ip):
-                yield do.Release(ident, found.ip)
-                yield do.Claim(IPv4Interface((found.ip, subnet.prefixlen)))
-        ring_address: IPv4Interface = yield do.Wait(do.Allocate(ident, subnet, timeout_s))
-        if is_own:
-            yield from self._expose_recorded(ring_address, access, held)
-        else:
-            yield from self.add(bridge, ring_address)
+                yield do.Release(EXPOSE_IDENT, found.ip)
+                if not (yield from self._held_for(subnet)):
+                    yield do.Claim(IPv4Interface((found.ip, subnet.prefixlen)))
+        known = yield from self._held_for(subnet)
+        ring_address = known or (yield do.Wait(do.Allocate(EXPOSE_IDENT, subnet, timeout_s)))
+        yield from self._expose_recorded(ring_address, access, held)
         return ring_address
 
     def claim(
@@ -263,17 +264,21 @@ class AddressCore:
             yield from self._withdraw(siblings, address)
 
     def reclaim(self, subnet: IPv4Network) -> Steps[set[IPv4Address]]:
-        """Reassign a retained ring address in ``subnet`` to the bridge.
+        """Reassign the retained ring address of ``subnet`` to the bridge. A /32 names one address.
 
-        Do nothing if the bridge already holds an address in that subnet.
+        Do nothing if the bridge already holds an address for that subnet.
 
         Return the ring addresses that the bridge held before.
         """
-        held = {each.ip for each in (yield do.Lookup(EXPOSE_IDENT))}
-        retained = [each.ip for each in (yield do.Lookup(GATEWAY_IDENT)) if each.ip in subnet]
-        if retained and not any(each in subnet for each in held):
-            yield do.Release(GATEWAY_IDENT, retained[-1], to=EXPOSE_IDENT)
-        return held
+
+        def fits(record: IPv4Interface) -> bool:
+            return subnet in (record.network, IPv4Network(record.ip))
+
+        held = yield do.Lookup(EXPOSE_IDENT)
+        retained = [*filter(fits, (yield do.Lookup(GATEWAY_IDENT)))]
+        if retained and not any(map(fits, held)):
+            yield do.Release(GATEWAY_IDENT, retained[-1].ip, to=EXPOSE_IDENT)
+        return {each.ip for each in held}
 
     def release(self, ring_address: IPv4Address) -> Steps[None]:
         """Free a ring address of the bridge.
@@ -636,12 +641,27 @@ class AddressCore:
             )
             return [spec.address] if is_known else []
         subnet = self._subnet(spec)
-        held = yield do.Lookup(EXPOSE_IDENT, subnet)
+        inside = yield do.Lookup(EXPOSE_IDENT, subnet)
+        held = [each for each in inside if each.network.subnet_of(subnet)]
         ring_addresses = list(filter(None, map(self._mapping.ring_address, self.exposed)))
         # an address recorded with one prefix length may be exposed with others
         found = [each for each in ring_addresses if each.network == subnet]
         found += [each for each in held if each in ring_addresses or not self._is_exposed(each.ip)]
         return [self._with_siblings(each)[0] for each in found]
+
+    def _held_for(self, subnet: IPv4Network) -> Steps[IPv4Interface | None]:
+        """Return the ring address that the bridge holds for exactly this subnet, if any.
+
+        An exposed address counts even if its record is for another subnet. Weave Net and releases
+        before 0.7.0 have given nested subnets one address.
+        """
+        held: list[IPv4Interface] = yield do.Lookup(EXPOSE_IDENT, subnet)
+        exposed = {*map(self._key, self.exposed)}
+        for record in held:
+            address = IPv4Interface((record.ip, subnet.prefixlen))
+            if address == record or address in exposed:
+                return address
+        return None
 
     def _is_present(self, address: Interface) -> Steps[bool]:
         state, _ = yield do.ReadBridge()

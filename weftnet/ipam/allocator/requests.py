@@ -169,10 +169,16 @@ class Requests:
         """Respond with the address that the ident already has in the subnet; return False if none.
 
         Unlike in :meth:`lookup`, the subnet's first and last address count too.
+
+        The bridge gets another address for each of two nested subnets, because a record has one
+        prefix length. That length decides which subnet the address serves after a reboot, and
+        whether the address belongs to an isolated network that is created later.
         """
         network_of = self._context.subnets.allocated_for
         for held in self._context.state.allocations.of(pending.ident):
             if held.ident == NETWORK_IDENT and held.addr in self._context.contested:
+                continue
+            if held.ident == EXPOSE_IDENT and held.prefix_len != subnet.prefix_len:
                 continue
             if subnet.range.contains(held.addr) and network_of(cidr_of(held)) is network_of(subnet):
                 result = Cidr(held.addr, subnet.prefix_len)
