@@ -64,7 +64,7 @@ from weftnet.router.connections.forwarder import (
     State,
 )
 from weftnet.router.connections.keys import ForwarderKeys, HandedKeys
-from weftnet.router.connections.path_mtu import overhead
+from weftnet.router.connections.path_mtu import fitting, overhead
 from weftnet.router.connections.streams import LINGER_S, Streams
 from weftnet.router.liveness import Liveness
 from weftnet.router.peer_table import Neighbour, PeerTable
@@ -275,9 +275,14 @@ class SleeveConnections:
         # Do not let the underlay fragment long packets if the neighbour's bridge has a limit. The
         # neighbour would reassemble the fragments, and its bridge would then drop the packet.
         stack_frag = sleeve.forwarder.stack_frag and not sleeve.bridge_mtu
-        self._datapath.set_mtu(sleeve.index, mtu, sleeve.cipher.overhead, stack_frag=stack_frag)
         if not sleeve.forwarder.on_stream:
             self._emit(PathMtuChanged(name, mtu, path.kernel_bytes))
+            # Discovery begins once the connection is established. If it replaces another one,
+            # frames flow before that, and would be packed into datagrams that the kernel refuses.
+            if not path.kernel_bytes and (to := self._datapath.forwarder_stats(sleeve.index)).addr:
+                route_bytes = self._route_mtu(name, to.addr, to.port, sleeve.source)
+                mtu = min(mtu, fitting(route_bytes, path.overhead)) if route_bytes else mtu
+        self._datapath.set_mtu(sleeve.index, mtu, sleeve.cipher.overhead, stack_frag=stack_frag)
 
     def _begin(self, name: bytes, neighbour: Neighbour, now: float) -> SleeveConnection:
         """Create the state of a new connection, and send its first heartbeat if possible."""
@@ -571,6 +576,7 @@ class SleeveConnections:
                 self._emit(OverlayMessage(name, sleeve.conn, kind, data))
             case SetAddress(addr, port):
                 self._table.set_address(name, addr, port)
+                self._set_mtu(name, sleeve)
                 self._emit(RemoteAddress(name, sleeve.conn, addr, port))
                 is_move = sleeve.forwarder.state is State.ESTABLISHED
                 log.log(
@@ -623,12 +629,16 @@ class SleeveConnections:
 
     def _read_kernel_mtu(self, name: bytes, sleeve: SleeveConnection, now: float) -> None:
         forwarder = sleeve.forwarder
+        if kernel_bytes := self._route_mtu(name, forwarder.addr, forwarder.port, sleeve.source):
+            forwarder.handle_kernel_mtu(kernel_bytes, now)
+
+    def _route_mtu(self, name: bytes, addr: str, port: int, source: str) -> int:
+        """Return the kernel's path MTU to a neighbour; 0 if there is no route."""
         try:
-            kernel_bytes = self._kernel_mtu(forwarder.addr, forwarder.port, sleeve.source)
+            return self._kernel_mtu(addr, port, source)
         except UnderlayError as err:
             log.debug("path MTU unknown", extra=kv(peer=PeerName(name), err=str(err)))
-        else:
-            forwarder.handle_kernel_mtu(kernel_bytes, now)
+            return 0
 
 
 def _is_current(sleeve: SleeveConnection, neighbour: Neighbour | None) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from functools import partial
 
 import anyio
@@ -9,7 +10,7 @@ import pytest
 
 from tests.netns.mesh.routes import until_route
 from tests.netns.stopping import killed
-from tests.netns.support import PASSWORD, Pinging, http_get, netns
+from tests.netns.support import PASSWORD, Pinging, counters, grown, http_get, netns
 from tests.waiting import until
 from weftnet.base import timer_scale
 from weftnet.lab.container import Container
@@ -53,6 +54,22 @@ async def test_control_killed(password: str | None) -> None:
         print(f"{len(ping.missing)} of {ping.sent} lost, at most {ping.longest_gap_s:.2f} s")
         assert ping.longest_gap_s < CHANGE_S
         assert [each.pids("router") for each in lab.hosts] == routers
+
+
+@pytest.mark.daily
+async def test_bursts_fit_the_path_while_a_connection_is_replaced() -> None:
+    async with Lab(2) as lab:
+        await lab.start_weft(mesh=True, password=PASSWORD)
+        await lab.converged()
+        (host, neighbour), (here, there) = lab.hosts, lab.containers
+        before = await counters(neighbour)
+        # Any two of these frames together exceed the path MTU.
+        with closing(there.spawn("ping", "-fq", "-l16", "-s1000", "-w60", here.ipv4)):
+            host.kill_control()
+            await until(lambda: neighbour.weft.stderr().count("connection established") > 1)
+            await lab.converged()
+        refused = grown(before, await counters(neighbour)).get("drop_path_mtu", 0)
+        assert refused == 1, "only the first test of the new connection is too long"
 
 
 async def resolves_and_reaches(source: Container, target: Container) -> bool:

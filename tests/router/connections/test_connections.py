@@ -73,6 +73,18 @@ def test_ipv6_costs_20_bytes_more(cipher: str, key: bytes, mtu: int) -> None:
     assert (node.stats.addr, node.stats.mtu) == ("2001:db8::2", mtu)
 
 
+def test_datagrams_fit_the_route_before_a_connection_is_established() -> None:
+    """Frames flow while a connection replaces another, and several may share a datagram."""
+    accepted = msgspec.structs.replace(INBOUND, source=OUTBOUND.source)
+    node = RouterWithFakeSocket(OUTBOUND)
+    assert node.stats.mtu == 1438
+    node.connect(accepted)
+    assert (node.stats.addr, node.stats.mtu) == (OUTBOUND.addr, 1438)
+    node = RouterWithFakeSocket(accepted)
+    node.heartbeat(OUTBOUND.addr)
+    assert node.stats.mtu == 1438
+
+
 def test_a_new_connection_takes_no_address_of_the_other_family() -> None:
     node = RouterWithFakeSocket(OUTBOUND)
     node.connect(INBOUND)
