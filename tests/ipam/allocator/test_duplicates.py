@@ -73,6 +73,19 @@ def test_one_host_keeps_an_address_until_it_frees_it(address, users, winner):
     stay(cluster, others - {min(others)})
 
 
+def test_a_grant_ends_the_conflict_although_the_restarted_owner_sends_no_list():
+    cluster = connected()
+    loser, _, owner = cluster.hosts
+    apart(cluster, INSIDE, 1, 3)
+    cluster.pass_time(11)
+    assert loser.core.status().conflicts
+    restart(owner)
+    owner.ask("delete", "c")
+    cluster.pass_time(6)
+    assert loser.core.owns(Cidr.parse(INSIDE).addr)
+    assert not any(host.core.status().conflicts for host in cluster.hosts)
+
+
 def test_an_owner_that_sends_no_list_wins_by_its_second_denial():
     cluster = connected()
     cluster.announces_outside = False

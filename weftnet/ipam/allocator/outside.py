@@ -206,11 +206,25 @@ class OutsideLists:
         if foreign == self._compared and not (duplicates.users or duplicates.lost):
             return
         self._compared = foreign
+        for addr, winner in duplicates.lost.items():
+            if self._state.is_mine(addr):
+                self._unlist(winner, addr)
         users: dict[int, set[int]] = {}
         for (peer, _), received in self._lists.items():
             for addr in (*(foreign & received.listed.addrs), *filter(held, received.inside)):
                 users.setdefault(addr, set()).add(peer)
         duplicates.decide(foreign, users, self._announced)
+
+    def _unlist(self, peer: int, addr: int) -> None:
+        """Take an address out of the list of the peer that has granted it to this host.
+
+        That list is out of date, and a peer that has restarted with nothing to list sends no other.
+        """
+        if (received := self._lists.get((peer, FORM))) is not None:
+            listed = msgspec.structs.replace(received.listed, addrs=received.listed.addrs - {addr})
+            self._lists[peer, FORM] = _Received(listed, received.inside - {addr}, received.until)
+            self.changed.emit()
+            self._on_lists()
 
     def on_denied(self, addr: int, owner: int) -> None:
         """Record that an address's owner has denied it, although this host uses it."""
