@@ -33,6 +33,8 @@ RELEASES: Final[dict[str, str]] = {
     "0.5.0": "0ef93876",
     "0.6.0": "7cba2079",
 }
+#: The commit of the preceding release, 0.6.0.
+PREVIOUS: Final = "7cba2079"
 #: The last release without IPv6.
 OLD_ROUTER: Final = RELEASES["0.2.0"]
 #: The last release that renews no keys. It has direct paths.

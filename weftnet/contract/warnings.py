@@ -66,6 +66,7 @@ class WarningCode(StrEnum):
     NAME_COLLISION = "name-collision", _ERROR
     CONNECTION_LIMIT = "connection-limit", _WARNING
     OLD_ROUTERS = "old-routers", _WARNING
+    RELEASE_TOO_OLD = "release-too-old", _ERROR
     MESH_CLIENT_LIMITED = "mesh-client-limited", _WARNING
     NO_IPV4_RELAY = "no-ipv4-relay", _ERROR
     IPV6_PREFIX_MISMATCH = "ipv6-prefix-mismatch", _ERROR

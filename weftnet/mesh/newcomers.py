@@ -205,6 +205,9 @@ class Newcomers:
     def _refusal(self, connection: Connection, features: Features) -> Closure | None:
         """Return the reason to refuse a peer; None if it may connect."""
         ours = self._peers.ourself
+        # Such a node enforces network policy only if its peers wait for it, which they do not.
+        if Feature.CIPHERS in features.extra and Feature.ECHO not in features.extra:
+            return Closure(CloseReason.TOO_OLD)
         if connection.family is Family.IPV6 and Feature.IPV6 not in features.extra:
             return Closure(CloseReason.NO_IPV6)
         if self._is_recursive(host_of(connection.addr), connection.source):

@@ -32,9 +32,8 @@ def test_a_node_begins_esp_only_for_weave_net_or_its_user_and_follows_a_neighbou
 ) -> None:
     net = SimulatedMesh()
     for number, offer in enumerate((ours, theirs), 1):
-        host = net.add(
-            number, password=b"secret", features=((Feature.CIPHERS, offer),) if offer else ()
-        )
+        features = ((Feature.CIPHERS, offer), (Feature.ECHO, "true")) if offer else ()
+        host = net.add(number, password=b"secret", features=features)
         host.mesh.prefer_overlay(FAST, encrypted_too=True)
     host = net.hosts[1]
     host.connect(2)

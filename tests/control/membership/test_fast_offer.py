@@ -25,6 +25,11 @@ pytestmark = pytest.mark.anyio
 CIPHERS = "aes-256-gcm secretbox"
 
 
+def features(ciphers: str) -> tuple[tuple[str, str], ...]:
+    """Return the features of a node that offers ``ciphers``; without any, those of Weave Net."""
+    return ((Feature.CIPHERS, ciphers), (Feature.ECHO, "true")) if ciphers else ()
+
+
 class OfferOnFakeKernel:
     """A node on a kernel that ``lacks`` parts, next to one that offers the fast datapath."""
 
@@ -37,10 +42,8 @@ class OfferOnFakeKernel:
         monkeypatch.setattr(fast_offer, "no_ipsec", lambda: self._check("IPsec"))
         monkeypatch.setattr(fast_offer, "FAST_RETRY_S", (0.0, 0.0))
         self.net = SimulatedMesh()
-        self.host = self.net.add(1, password=password, features=((Feature.CIPHERS, CIPHERS),))
-        other = self.net.add(
-            2, password=password, features=((Feature.CIPHERS, theirs),) if theirs else ()
-        )
+        self.host = self.net.add(1, password=password, features=features(CIPHERS))
+        other = self.net.add(2, password=password, features=features(theirs))
         other.mesh.prefer_overlay(FAST, encrypted_too=True)
         self.links = MeshLinks(self.host.mesh, CIPHERS)
         self.offer = FastOffer(self.links, 6783, sealed=password is not None)

@@ -8,6 +8,7 @@ from tests.sim.mesh.net import SimulatedMesh, name_of
 from tests.sim.mesh.thin import start
 from weftnet.base.names import PeerName
 from weftnet.cli.commands.ipam import silent_targets
+from weftnet.contract.features import Feature
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.membership import mesh_warnings
 from weftnet.control.membership.mesh_warnings import (
@@ -18,6 +19,7 @@ from weftnet.control.membership.mesh_warnings import (
     RecentWarnings,
     SilentNeighbours,
     legacy_peers,
+    too_old,
 )
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason, Closure
@@ -76,6 +78,35 @@ def test_legacy_peers_are_named_only_in_a_large_network(monkeypatch: pytest.Monk
     start(net, 2, 1)
     net.run(30)
     assert list(legacy_peers(mesh)) == []
+
+
+def test_a_peer_whose_record_names_no_release_is_an_error_until_it_is_upgraded() -> None:
+    net = SimulatedMesh()
+    mesh = start(net, 1).mesh
+    net.add(2).connect(1)  # Weave Net has no record at all
+    start(net, 3, 1).mesh.describe(release="0.6.0")
+    start(net, 4, 1)
+    net.run(30)
+    (warning,) = too_old(mesh)
+    assert warning.code is WarningCode.RELEASE_TOO_OLD
+    assert warning.about == (str(name_of(4)),)
+    assert warning.text.endswith(f": {name_of(4)}(host4)")
+    assert mesh.connection_count == 3
+    start(net, 4, 1).mesh.describe(release="0.6.0")
+    net.run(30)
+    assert list(too_old(mesh)) == []
+
+
+@pytest.mark.parametrize("we_dial", [True, False])
+def test_a_weftnet_node_without_echoes_is_refused(we_dial: bool) -> None:
+    net = SimulatedMesh()
+    ours, old = net.add(1), net.add(2, features=((Feature.CIPHERS, "secretbox"),))
+    ours.connect(2) if we_dial else old.connect(1)
+    net.run(5)
+    assert not ours.seen(events.ConnectionAdded)
+    assert {each.reason for each in ours.seen(events.Close)} == {CloseReason.TOO_OLD}
+    errors = [each.last_error for each in ours.mesh.targets()]
+    assert errors == [CloseReason.TOO_OLD] * we_dial
 
 
 def test_rmpeer_names_the_unreachable_targets() -> None:

@@ -84,7 +84,7 @@ def membership(mesh: Mesh, warnings: Iterable[NodeWarning], peers: PeerViews) ->
         is_thin=mesh.is_thin,
         releases={
             **{one.peer: "Weave Net" for one in own if Feature.CIPHERS not in one.features},
-            **{name: info.release or "before 0.6.0" for name, info in mesh.peer_infos().items()},
+            **{name: info.release for name, info in mesh.peer_infos().items()},
         },
     )
 

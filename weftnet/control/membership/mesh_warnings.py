@@ -106,6 +106,7 @@ class MeshWarnings:
             *self._silent.warnings(now),
             *unreached(mesh),
             *legacy_peers(mesh),
+            *too_old(mesh),
             *old_password(mesh),
             *other_prefixes(mesh),
             *no_relay(mesh),
@@ -383,9 +384,25 @@ def legacy_peers(mesh: Mesh) -> Iterator[NodeWarning]:
     if old := [str(peer) for peer in map(mesh.peers.get, mesh.legacy_peers()) if peer is not None]:
         yield NodeWarning(
             WarningCode.OLD_ROUTERS,
-            f"the network has {len(mesh.peers)} peers, but Weave Net and Weftnet 0.2 bear only "
-            f"{LEGACY_PEERS_MAX}; these run one of them: {list_some(sorted(old))}",
-            "update those nodes",
+            f"the network has {len(mesh.peers)} peers, but Weave Net can handle only "
+            f"{LEGACY_PEERS_MAX}; these peers run it: {list_some(sorted(old))}",
+            "migrate those hosts to Weftnet",
+        )
+
+
+def too_old(mesh: Mesh) -> Iterator[NodeWarning]:
+    """Yield a warning about the peers whose record names no release.
+
+    Their connections stay, because the handshake does not show the release.
+    """
+    if names := sorted(name for name, info in mesh.peer_infos().items() if not info.release):
+        who = list_some([str(mesh.peers.get(name) or name) for name in names])
+        yield NodeWarning(
+            WarningCode.RELEASE_TOO_OLD,
+            "these nodes run a release before 0.6.0, so network policy, isolation and revocations "
+            f"may not hold there: {who}",
+            "upgrade those hosts to 0.6.0 first",
+            about=tuple(map(str, names)),
         )
 
 

@@ -48,6 +48,7 @@ class CloseReason(enum.StrEnum):
     OURSELF = "cannot connect to ourself"
     NAME_COLLISION = "peer names collision"
     UNKNOWN_PEER = "unknown peer"
+    TOO_OLD = "the node there runs a release before 0.4.0: upgrade that host to 0.6.0 first"
     NO_OVERLAY = "no overlays in common"
     NO_IPV6 = "the router there forwards only over IPv4: connect to its IPv4 address, or update it"
     RECURSIVE = RECURSIVE_ROUTE
@@ -114,6 +115,7 @@ POLICIES: Final = {
     CloseReason.OURSELF: ClosePolicy(Redial.NEVER),
     CloseReason.NAME_COLLISION: ClosePolicy(Redial.NEVER),
     CloseReason.UNKNOWN_PEER: ClosePolicy(),
+    CloseReason.TOO_OLD: ClosePolicy(),
     CloseReason.NO_OVERLAY: ClosePolicy(),
     CloseReason.NO_IPV6: ClosePolicy(),
     CloseReason.RECURSIVE: ClosePolicy(),

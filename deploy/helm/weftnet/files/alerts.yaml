@@ -29,7 +29,7 @@ groups:
         "kind", "lost", "code", "peer-unreachable|owner-unreachable"),
         "kind", "shared", "code", "container-name-twice|network-conflict|networks-share-subnet|isolation-.*|subnet-old-nodes|lan-loop"),
         "kind", "shared", "code", "address-conflict|addresses-low|ring-large|rival-root-key|records-lapsed|member-replaced|.*old-routers"),
-        "kind", "shared", "code", "api-unreachable|host-keys-unconfined|secret-not-applied|policy-(stale|not-installed|version-unknown)"),
+        "kind", "shared", "code", "api-unreachable|host-keys-unconfined|release-too-old|secret-not-applied|policy-(stale|not-installed|version-unknown)"),
         "kind", "effect", "code", "task-failing|allocation-blocked|pods-not-served|reattach-failed|docker-container")
 
   # The nodes that take no part in the network, for a cause that they show themselves.
