@@ -92,7 +92,7 @@ demo-kubernetes:
 	@tools/setup.sh kubernetes image
 	@tools/image.sh
 	@tools/kubernetes.sh
-	@$(PYTHON) -m weftnet.lab.kubernetes.demo
+	@$(PYTHON) -m tests.lab.kubernetes.demo
 
 test-kubernetes:
 	@tools/setup.sh test image

@@ -277,7 +277,7 @@ def test_every_package_is_shipped() -> None:
         for package in ALLOWED_IMPORTS
         for path in python_files(package)
     }
-    assert found - {"weftnet.lab.kubernetes"} == set(SHIPPED)  # that one needs a checkout
+    assert found == set(SHIPPED)
 
 
 def test_no_dependency_provides_one_of_our_top_level_packages() -> None:

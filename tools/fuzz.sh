@@ -13,10 +13,10 @@ mkdir -p build/fuzz
 python=$!
 trap 'kill "$python" 2>/dev/null || true' EXIT
 
-targets=(native/fuzz/*.c)
+targets=(tests/fuzz/native/*.c)
 each=$((seconds / (${#targets[@]} - 1))) # replay.c is not a target
 failed=0
-native/fuzz/run.sh -s "$((each > 0 ? each : 1))" || failed=1
+tests/fuzz/native/run.sh -s "$((each > 0 ? each : 1))" || failed=1
 wait "$python" || failed=1
 trap - EXIT
 cat build/fuzz/python.log

@@ -4,12 +4,12 @@
 #   tools/kubernetes.sh            Kubernetes, etcd and containerd
 #   tools/kubernetes.sh suites     upstream's test suites, and the programs of their pods
 #
-# The Go modules are those that weftnet/lab/kubernetes/go lists. The first build takes 10 to 20 minutes on two
+# The Go modules are those that tests/lab/kubernetes/go lists. The first build takes 10 to 20 minutes on two
 # cores and 5 GB in Go's caches; the user's cache keeps the cluster's programs. tools/go.sh finds or
 # installs Go. Run tools/setup.sh kubernetes first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-sources=$PWD/weftnet/lab/kubernetes/go
+sources=$PWD/tests/lab/kubernetes/go
 store=$PWD/build/kubernetes
 bin=$store/bin
 mkdir -p "$bin"
@@ -42,7 +42,7 @@ show_progress() {
     done
 }
 
-build() { # NAME LDFLAGS PACKAGE...: build the programs of the module lab/kubernetes/go/NAME
+build() { # NAME LDFLAGS PACKAGE...: build the programs of the module NAME in $sources
     local name=$1 flags=$2 total
     shift 2
     cd "$sources/$name"

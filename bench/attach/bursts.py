@@ -12,6 +12,7 @@ from typing import Final
 from bench.attach.runtime import start_node
 from bench.startup.plugins import Burst, PodNamespaces
 from bench.system import load
+from tests.lab.cgroups import confine
 from weftnet.base.errors import WeftError
 from weftnet.lab import cgroups
 from weftnet.lab.host import Host
@@ -26,7 +27,7 @@ _PERIOD_US: Final = 100_000
 def _limit_cpu(host: Host) -> None:
     pids = [pid for role in ("launch", "control", "router") for pid in host.pids(role)]
     try:
-        group = cgroups.confine(host.control_group, "cpu", pids)
+        group = confine(host.control_group, "cpu", pids)
         quota = group / ("cpu.max" if cgroups.is_v2() else "cpu.cfs_quota_us")
         quota.write_text(str(round(CORES * _PERIOD_US)))
     except OSError as err:

@@ -17,11 +17,11 @@ import anyio
 import msgspec
 
 from bench.cluster_size.objects import Entry
+from tests.lab.kubernetes import programs
+from tests.lab.kubernetes.settings import ADMINISTRATOR, API_PORT, Accounts
 from tests.waiting import until
 from weftnet.base.errors import WeftError
 from weftnet.lab.host import Host
-from weftnet.lab.kubernetes import programs
-from weftnet.lab.kubernetes.settings import ADMINISTRATOR, API_PORT, Accounts
 from weftnet.lab.process import Completed
 
 _ETCD_PORT: Final = 2379

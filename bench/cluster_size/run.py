@@ -24,6 +24,8 @@ from bench.cluster_size import control_plane
 from bench.cluster_size.objects import PODS_PER_NODE, Objects
 from bench.mesh.prepared import PreparedMesh
 from bench.system import usage
+from tests.lab.kubernetes import programs
+from tests.lab.kubernetes.settings import API_PORT
 from tests.netns.kube import Kubelets
 from tests.netns.support import http_get
 from tests.waiting import until
@@ -32,8 +34,6 @@ from weftnet.base.names import PeerName
 from weftnet.cni.install import CONFLIST
 from weftnet.host.firewall.ruleset import POLICY_TABLE
 from weftnet.kube_api.nodes import CONTACTS
-from weftnet.lab.kubernetes import programs
-from weftnet.lab.kubernetes.settings import API_PORT
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import Process
 

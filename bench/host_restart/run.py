@@ -14,11 +14,11 @@ from typing import Final
 
 import msgspec
 
+from tests.lab.kubernetes.traffic import Silence
 from tests.systemd import roots
 from tests.systemd.machine import Machine, Switch
 from tests.waiting import until_sync
 from weftnet.base.errors import WeftError
-from weftnet.lab.kubernetes.traffic import Silence
 
 ROUNDS: Final = 5
 _INTERVAL_S: Final = 0.002

@@ -15,10 +15,10 @@ import anyio
 import msgspec
 
 from bench.system import usage
-from weftnet.lab.kubernetes import busy, settings, web
-from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
-from weftnet.lab.kubernetes.node import KubeNode
-from weftnet.lab.kubernetes.traffic import flowing, tcp_mbps
+from tests.lab.kubernetes import busy, settings, web
+from tests.lab.kubernetes.cluster import DAEMON_SET, Cluster
+from tests.lab.kubernetes.node import KubeNode
+from tests.lab.kubernetes.traffic import flowing, tcp_mbps
 
 ROUNDS: Final = 3
 PODS: Final = 3

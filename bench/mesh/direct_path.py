@@ -8,10 +8,10 @@ from typing import Final
 
 import anyio
 
+from tests.lab.nat import put_behind_nat
 from weftnet.base.errors import WeftError
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
-from weftnet.lab.nat import put_behind_nat
 
 _TIMEOUT_S: Final = 30.0
 _POLL_S: Final = 0.01

@@ -15,11 +15,11 @@ from typing import Final
 import anyio
 
 from bench.mesh.result import Failover
+from tests.lab.numbered import BROADCAST, NumberedTraffic
 from weftnet.base.errors import WeftError
 from weftnet.lab.container import Container
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
-from weftnet.lab.numbered import BROADCAST, NumberedTraffic
 
 _NODES: Final = 8
 THIN: Final = ("--full-mesh-limit=4", "--flood-limit=4")

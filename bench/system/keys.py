@@ -13,10 +13,10 @@ from bench.mesh import failover
 from bench.system import load
 from bench.system.load import LoadError, Pair
 from bench.system.run import Settings
+from tests.lab.numbered import BROADCAST, NumberedTraffic
 from weftnet.lab import preflight
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
-from weftnet.lab.numbered import BROADCAST, NumberedTraffic
 
 _PASSWORD: Final = "a benchmark's password"
 _NODES: Final = 10

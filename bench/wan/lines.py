@@ -19,11 +19,11 @@ import anyio
 from bench.rivals.overlays import RIVALS
 from bench.system.load import LoadError, Pair
 from bench.wan.bursts import Bursts, udp_socket
+from tests.lab.numbered import NumberedTraffic
 from weftnet.lab import plan, references
 from weftnet.lab.container import Container
 from weftnet.lab.lab import SWITCH, Lab
 from weftnet.lab.node import Node
-from weftnet.lab.numbered import NumberedTraffic
 
 VARIANTS: Final = ("weft", "vxlan", "wireguard_go")
 

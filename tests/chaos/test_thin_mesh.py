@@ -11,11 +11,11 @@ import anyio
 
 from bench.system.usage import rss_mb
 from tests.chaos.faults import OPTIONS, SPARED, Chaos
+from tests.lab.numbered import BROADCAST, GROUP, NumberedTraffic, join_group
 from tests.netns.addresses import ask
 from tests.netns.support import PASSWORD, http_get, netns
 from tests.waiting import until
 from weftnet.lab.lab import Lab
-from weftnet.lab.numbered import BROADCAST, GROUP, NumberedTraffic, join_group
 
 SEED = int(os.environ.get("WEFT_CHAOS_SEED", "1"))
 STEPS = int(os.environ.get("WEFT_CHAOS_STEPS", "27"))

@@ -19,6 +19,7 @@ from weftnet.native.build import LIBRARIES, WARNINGS
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("musl")]
 
 NATIVE = ROOT / "native"
+FUZZ = ROOT / "tests" / "fuzz" / "native"
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +41,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def compile_in(directory: Path, *arguments: str | Path) -> None:
-    includes = [f"-I{NATIVE / name}" for name in ("include", "src", "fuzz")]
+    includes = [f"-I{path}" for path in (NATIVE / "include", NATIVE / "src", FUZZ)]
     flags = ("-std=gnu2x", "-O1", "-isystem", directory, *includes)
     run("musl-gcc", *flags, *arguments, cwd=directory)
 
@@ -70,8 +71,8 @@ def test_the_rwlock_prefers_its_writer_and_threads_have_stack_enough(built: Path
     "target", ["checksum", "decap", "encap", "fragment", "frame", "icmp", "sleeve"]
 )
 def test_the_fuzz_seeds_pass(built: Path, target: str) -> None:
-    sources = (NATIVE / "fuzz" / f"{target}.c", NATIVE / "fuzz" / "replay.c")
-    seeds = sorted((NATIVE / "fuzz" / "corpus" / target).iterdir())
+    sources = (FUZZ / f"{target}.c", FUZZ / "replay.c")
+    seeds = sorted((FUZZ / "corpus" / target).iterdir())
     assert seeds
     run(program(built, target, "-DWITHOUT_CIPHERS", *sources), *seeds)
 

@@ -37,7 +37,7 @@ def test_it_holds_the_product_and_nothing_else(names: list[str]) -> None:
     assert "weftnet/cni/stub/weft-cni" in names
     assert "weftnet/ui/assets/page.js" in names
     assert "weftnet/host/dropins/70-weft.link" in names
-    assert [name for name in names if "lab/kubernetes" in name or name.endswith((".c", ".h"))] == []
+    assert [name for name in names if name.endswith((".c", ".h"))] == []
 
 
 def test_every_library_inside_has_its_licence(names: list[str]) -> None:

@@ -13,6 +13,7 @@ import anyio
 import pytest
 
 from tests.faults.scene import PORT, Scene, Staged
+from tests.lab.cgroups import confine
 from tests.waiting import until
 from weftnet.lab import cgroups
 from weftnet.lab.host import Role
@@ -25,7 +26,7 @@ def _cgroup(scene: Scene, controller: str) -> Path:
     """Put the processes of the faulty host's node into a cgroup, which ends with the lab."""
     host = scene.faulty.host
     pids = [pid for role in _ROLES for pid in host.pids(role)]
-    return cgroups.confine(host.control_group, controller, pids)
+    return confine(host.control_group, controller, pids)
 
 
 async def no_process_ids(scene: Scene) -> Staged:

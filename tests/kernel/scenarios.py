@@ -20,6 +20,7 @@ from tests.kernel import esp_end, fast_path, underlays
 from tests.kernel.esp import Talk, begin, by_esp, says, unencrypted
 from tests.kernel.hosts import Hosts, kernel_before, offloads, status
 from tests.kernel.traffic import Datagrams, tcp_arrives
+from tests.lab.vlan import add_vlan
 from tests.native.fast_path.restricted import load_command
 from tests.netns.flow_cache import network
 from tests.netns.flow_cache.differential import run_rounds
@@ -221,7 +222,7 @@ async def vlan_in_a_container(hosts: Hosts) -> None:
     """Send full packets, which are four bytes too long: a VLAN has the MTU of its link."""
     one, other, _ = hosts.containers
     for number, container in enumerate((one, other), 1):
-        container.add_vlan(7, f"10.7.0.{number}/24")
+        add_vlan(container, 7, f"10.7.0.{number}/24")
     await tcp_arrives(one, other, "10.7.0.2")
     await tcp_arrives(other, one, "10.7.0.1")
 

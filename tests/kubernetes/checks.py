@@ -6,10 +6,10 @@ import json
 
 import anyio
 
+from tests.lab.kubernetes import web
+from tests.lab.kubernetes.cluster import DAEMON_SET, Cluster
+from tests.lab.kubernetes.node import KubeNode
 from tests.waiting import until
-from weftnet.lab.kubernetes import web
-from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
-from weftnet.lab.kubernetes.node import KubeNode
 
 
 async def all_answer(cluster: Cluster, servers: web.Web) -> None:

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from weftnet.lab.kubernetes import web
-from weftnet.lab.kubernetes.cluster import Cluster
+from tests.lab.kubernetes import web
+from tests.lab.kubernetes.cluster import Cluster
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import json
 
+from tests.lab.kubernetes import settings
+from tests.lab.kubernetes.node import KubeNode
 from weftnet.base.ip import Family
-from weftnet.lab.kubernetes import settings
-from weftnet.lab.kubernetes.node import KubeNode
 
 #: After flannel's pkg/trafficmngr/iptables, and its back end vxlan.
 FLANNEL = f"""

@@ -16,12 +16,12 @@ from tests.control.processes import ROOT
 from tests.docs.pages import Page
 from tests.kubernetes import weave_net
 from tests.kubernetes.checks import all_answer
+from tests.lab.kubernetes import programs, settings, web
+from tests.lab.kubernetes.cluster import Cluster
+from tests.lab.kubernetes.node import KubeNode
 from tests.netns.support import has_interface
 from tests.waiting import until
 from weftnet.cni.install import CONFLIST, MARKER
-from weftnet.lab.kubernetes import programs, settings, web
-from weftnet.lab.kubernetes.cluster import Cluster
-from weftnet.lab.kubernetes.node import KubeNode
 
 pytestmark = [pytest.mark.netns, pytest.mark.anyio, pytest.mark.timeout(1800)]
 

@@ -10,16 +10,16 @@ import anyio
 import pytest
 
 from tests.kubernetes.checks import is_encrypted, until_placeholders_request
+from tests.lab.kubernetes import busy, web
+from tests.lab.kubernetes.cluster import DAEMON_SET, Cluster
+from tests.lab.kubernetes.node import KubeNode
+from tests.lab.kubernetes.traffic import tcp_mbps
 from tests.netns.support import netns
 from tests.releases import RELEASES, require
 from tests.tree import GIT
 from tests.waiting import until
 from weftnet.base.version import VERSION
 from weftnet.lab import cgroups
-from weftnet.lab.kubernetes import busy, web
-from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
-from weftnet.lab.kubernetes.node import KubeNode
-from weftnet.lab.kubernetes.traffic import tcp_mbps
 
 pytestmark = [*netns(900), pytest.mark.daily, pytest.mark.alone]
 

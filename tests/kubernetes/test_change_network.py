@@ -16,13 +16,13 @@ import pytest
 from tests.docs.pages import Page
 from tests.kubernetes import other_networks
 from tests.kubernetes.checks import all_answer
+from tests.lab.kubernetes import programs, settings, web
+from tests.lab.kubernetes.cluster import DAEMON_SET, Cluster
+from tests.lab.kubernetes.node import KubeNode
 from tests.netns.support import netns
 from tests.tree import ROOT
 from tests.waiting import until
 from weftnet.base.ip import Family
-from weftnet.lab.kubernetes import programs, settings, web
-from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
-from weftnet.lab.kubernetes.node import KubeNode
 
 pytestmark = [*netns(1200), pytest.mark.daily]
 

@@ -15,14 +15,14 @@ from contextlib import ExitStack, asynccontextmanager, closing
 import pytest
 
 from tests.helm import CHART, HELM, needs_helm
+from tests.lab.kubernetes import programs, settings, web
+from tests.lab.kubernetes.cluster import Cluster
+from tests.lab.kubernetes.node import KubeNode
+from tests.lab.kubernetes.traffic import flowing, pod_namespace
 from tests.netns.support import netns
 from tests.releases import WITHOUT_RENEWAL, shipped
 from tests.waiting import until
 from weftnet.base.version import VERSION
-from weftnet.lab.kubernetes import programs, settings, web
-from weftnet.lab.kubernetes.cluster import Cluster
-from weftnet.lab.kubernetes.node import KubeNode
-from weftnet.lab.kubernetes.traffic import flowing, pod_namespace
 
 pytestmark = [*netns(1200), needs_helm, pytest.mark.alone]
 

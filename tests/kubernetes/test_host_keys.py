@@ -12,13 +12,13 @@ import pytest
 from tests.busy_router import load_tap_queues
 from tests.helm import CHART, needs_helm
 from tests.kubernetes.test_helm_upgrade import SYSTEM, helm
+from tests.lab.kubernetes import web
+from tests.lab.kubernetes.cluster import Cluster
+from tests.lab.kubernetes.node import KubeNode
+from tests.lab.kubernetes.traffic import flowing, pod_namespace
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.kube_api.nodes import HOST_KEY
-from weftnet.lab.kubernetes import web
-from weftnet.lab.kubernetes.cluster import Cluster
-from weftnet.lab.kubernetes.node import KubeNode
-from weftnet.lab.kubernetes.traffic import flowing, pod_namespace
 
 pytestmark = [*netns(1200), needs_helm, pytest.mark.alone]
 

@@ -9,8 +9,8 @@ import pytest
 
 from tests.control.processes import ROOT
 from tests.docs.pages import Page
-from weftnet.lab.kubernetes import programs
-from weftnet.lab.kubernetes.cluster import Cluster
+from tests.lab.kubernetes import programs
+from tests.lab.kubernetes.cluster import Cluster
 
 pytestmark = [pytest.mark.netns, pytest.mark.anyio, pytest.mark.timeout(600)]
 

@@ -8,10 +8,10 @@ from functools import partial
 import pytest
 
 from tests.kubernetes.checks import all_answer, owners
+from tests.lab.kubernetes import web
+from tests.lab.kubernetes.cluster import Cluster
 from tests.waiting import until
 from weftnet.base.ip import Family
-from weftnet.lab.kubernetes import web
-from weftnet.lab.kubernetes.cluster import Cluster
 
 pytestmark = [pytest.mark.netns, pytest.mark.anyio, pytest.mark.timeout(900)]
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 
+from tests.lab.kubernetes import web
+from tests.lab.kubernetes.cluster import Cluster
 from tests.netns.support import netns
 from tests.waiting import until
-from weftnet.lab.kubernetes import web
-from weftnet.lab.kubernetes.cluster import Cluster
 
 pytestmark = netns(900)
 

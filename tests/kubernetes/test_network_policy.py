@@ -11,11 +11,11 @@ from functools import partial
 import pytest
 
 from tests import cached_stream
+from tests.lab.kubernetes import web
+from tests.lab.kubernetes.cluster import DAEMON_SET, Cluster
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.base.version import VERSION
-from weftnet.lab.kubernetes import web
-from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
 
 pytestmark = netns(600)
 

@@ -14,11 +14,11 @@ import pytest
 
 from tests.docs.pages import Page
 from tests.kubernetes.checks import all_answer, owners
+from tests.lab.kubernetes import programs, settings, web
+from tests.lab.kubernetes.cluster import DAEMON_SET, Cluster
+from tests.lab.kubernetes.traffic import flowing
 from tests.netns.support import netns
 from tests.waiting import until
-from weftnet.lab.kubernetes import programs, settings, web
-from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
-from weftnet.lab.kubernetes.traffic import flowing
 
 API_DOWN_S = int(os.environ.get("WEFT_API_AWAY_S", "10"))
 REPLACED_NODES = int(os.environ.get("WEFT_REPLACED_NODES", "2"))

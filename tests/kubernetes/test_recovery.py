@@ -8,12 +8,12 @@ from collections.abc import AsyncIterator
 import pytest
 
 from tests.kubernetes.checks import all_answer
+from tests.lab.kubernetes import web
+from tests.lab.kubernetes.cluster import DAEMON_SET, Cluster
+from tests.lab.kubernetes.node import KubeNode
+from tests.lab.kubernetes.traffic import flowing
 from tests.netns.support import netns
 from tests.waiting import until
-from weftnet.lab.kubernetes import web
-from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
-from weftnet.lab.kubernetes.node import KubeNode
-from weftnet.lab.kubernetes.traffic import flowing
 
 pytestmark = [*netns(900), pytest.mark.daily]
 

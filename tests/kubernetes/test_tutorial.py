@@ -17,11 +17,11 @@ from anyio import from_thread, to_thread
 from tests.docs.pages import Page, Step
 from tests.helm import HELM, needs_helm
 from tests.kubernetes.checks import is_encrypted, until_placeholders_request
+from tests.lab.kubernetes import busy, programs, settings
+from tests.lab.kubernetes.cluster import DAEMON_SET, Cluster
 from tests.tree import ROOT
 from tests.waiting import until
 from weftnet.base.version import VERSION
-from weftnet.lab.kubernetes import busy, programs, settings
-from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
 from weftnet.lab.process import Completed
 
 pytestmark = [pytest.mark.netns, pytest.mark.anyio, pytest.mark.timeout(900), pytest.mark.daily]

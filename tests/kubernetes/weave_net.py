@@ -18,9 +18,9 @@ import sys
 from typing import Any, Final
 
 from tests.control.processes import ROOT
+from tests.lab.kubernetes import programs, settings
+from tests.lab.kubernetes.cluster import Cluster
 from weftnet.base.ip import Family
-from weftnet.lab.kubernetes import programs, settings
-from weftnet.lab.kubernetes.cluster import Cluster
 
 MANIFEST: Final = programs.MANIFEST.read_text(encoding="utf-8")
 (IMAGE,) = set(re.findall(r"image: (\S+)", MANIFEST))

@@ -1,1 +1,1 @@
-"""Tests of the lab itself."""
+"""Tests of the lab, and the parts of the lab that only tests and benchmarks use."""

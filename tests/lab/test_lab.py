@@ -19,11 +19,12 @@ import anyio.to_thread
 import pytest
 from scapy.layers.inet import ICMP, IP
 
+from tests.lab.numbered import BROADCAST, NumberedTraffic
+from tests.lab.vlan import add_vlan
 from tests.waiting import until
 from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.lab.lab import Lab
 from weftnet.lab.node import LOGS_VARIABLE
-from weftnet.lab.numbered import BROADCAST, NumberedTraffic
 from weftnet.lab.process import CommandError
 
 pytestmark = [
@@ -160,10 +161,10 @@ async def test_underlay_mtu() -> None:
 
 async def test_vlan(lab: Lab) -> None:
     one, other = lab.vxlan_pair()
-    assert one.add_vlan(5, "10.5.0.1/24", "fd05::1/64") == "eth0.5"
-    other.add_vlan(5, "10.5.0.2/24", "fd05::2/64")
-    one.add_vlan(6, "10.6.0.1/24")
-    other.add_vlan(6, "10.6.0.2/24")
+    assert add_vlan(one, 5, "10.5.0.1/24", "fd05::1/64") == "eth0.5"
+    add_vlan(other, 5, "10.5.0.2/24", "fd05::2/64")
+    add_vlan(one, 6, "10.6.0.1/24")
+    add_vlan(other, 6, "10.6.0.2/24")
     with lab.hosts[0].capture("vxlan42") as capture:
         assert (await one.ping("10.5.0.2")).received == 3
         assert (await one.ping("fd05::2", ipv6=True)).received == 3

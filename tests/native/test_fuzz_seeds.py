@@ -13,14 +13,15 @@ from weftnet.native.build import LIBRARIES, has_ipsec_mb
 pytestmark = [pytest.mark.native, pytest.mark.timeout(300)]
 
 NATIVE = Path(__file__).parents[2] / "native"
-TARGETS = sorted(path.stem for path in (NATIVE / "fuzz").glob("*.c") if path.stem != "replay")
+FUZZ = Path(__file__).parents[1] / "fuzz" / "native"
+TARGETS = sorted(path.stem for path in FUZZ.glob("*.c") if path.stem != "replay")
 FLAGS = [
     "-std=gnu2x",
     "-O0",  # compiling takes far longer than the replay
     "-g",
     "-fsanitize=address,undefined",
     "-fno-sanitize-recover=all",
-    *(f"-I{NATIVE / directory}" for directory in ("include", "src", "fuzz")),
+    *(f"-I{directory}" for directory in (NATIVE / "include", NATIVE / "src", FUZZ)),
 ]
 LINK = ["-pthread", *(f"-l{name}" for name in LIBRARIES)]
 if has_ipsec_mb():
@@ -42,7 +43,7 @@ def run(*command: str | Path) -> None:
 def library(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     """Compile the whole C library, and the program that replays seeds."""
     directory = tmp_path_factory.mktemp("fuzz")
-    sources = [*sorted((NATIVE / "src").rglob("*.c")), NATIVE / "fuzz" / "replay.c"]
+    sources = [*sorted((NATIVE / "src").rglob("*.c")), FUZZ / "replay.c"]
     objects = []
     for source in sources:
         target = directory / f"{source.stem}.o"
@@ -52,7 +53,7 @@ def library(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
 
 
 def test_every_target_has_seeds() -> None:
-    directories = sorted(path.name for path in (NATIVE / "fuzz" / "corpus").iterdir())
+    directories = sorted(path.name for path in (FUZZ / "corpus").iterdir())
     assert directories == TARGETS
 
 
@@ -60,7 +61,7 @@ def test_every_target_has_seeds() -> None:
 @pytest.mark.parametrize("target", TARGETS)
 def test_replay(target: str, library: list[Path], tmp_path: Path) -> None:
     program = tmp_path / target
-    run("cc", *FLAGS, NATIVE / "fuzz" / f"{target}.c", *library, *LINK, "-o", program)
-    seeds = sorted((NATIVE / "fuzz" / "corpus" / target).iterdir())
+    run("cc", *FLAGS, FUZZ / f"{target}.c", *library, *LINK, "-o", program)
+    seeds = sorted((FUZZ / "corpus" / target).iterdir())
     assert seeds
     run(program, *seeds)

@@ -31,6 +31,7 @@ from pathlib import Path
 import anyio
 import pytest
 
+from tests.lab.cgroups import prepare_for_runtime
 from weftnet.lab.host import Host
 from weftnet.lab.process import CommandError, Completed, Process
 
@@ -98,7 +99,7 @@ def box_archive() -> bytes:
 async def prepare_host(host: Host) -> None:
     """Give a host its own /run, /etc, /var/lib and the control groups, by docker.sh; once."""
     if not (host.run_path / "disk").exists():
-        await host.prepare_for_runtime(Path(__file__).with_suffix(".sh"), TIMEOUT_S)
+        await prepare_for_runtime(host, Path(__file__).with_suffix(".sh"), TIMEOUT_S)
 
 
 class Docker:

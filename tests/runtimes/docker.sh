@@ -9,7 +9,7 @@ name=$1 group=$2
 disk=/run/$name/disk
 mkdir "$disk"
 mount -t tmpfs tmpfs "$disk"
-env -C "$(dirname "$0")/../.." python3 -B -m weftnet.lab.cgroups "$group" "$disk"
+env -C "$(dirname "$0")/../.." python3 -B -m tests.lab.cgroups "$group" "$disk"
 
 for each in etc var/lib; do
     mkdir -p "$disk/changes/$each" "$disk/work/$each"

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from tests.cni.calls.runtime import REFERENCE
+from tests.lab.oci_image import build_image
 from tests.runtimes.containerd import IMAGE, Containerd
 from tests.runtimes.cri import Cri, SandboxConfig
 from tests.runtimes.host import RuntimeLabHost, build_root
 from tests.waiting import until_sync
 from weftnet.containers.runtimes.cri.sandboxes import list_sandboxes
 from weftnet.lab.lab import Lab
-from weftnet.lab.oci_image import build_image
 
 pytestmark = [
     pytest.mark.netns,

@@ -16,12 +16,12 @@ import pytest
 from tests.cli.daemon import BRIDGE_ADDRESS, Daemon
 from tests.cni.calls.runtime import REFERENCE, inside
 from tests.containers.wires import make_bridge
+from tests.lab.oci_image import build_image
 from tests.native.namespace import in_new_netns
 from tests.runtimes.containerd import IMAGE, Containerd
 from tests.runtimes.cri import Cri, SandboxConfig
 from tests.runtimes.host import build_root
 from weftnet.containers.runtimes.names import CRI_VARIABLE
-from weftnet.lab.oci_image import build_image
 
 pytestmark = [
     pytest.mark.timeout(300),

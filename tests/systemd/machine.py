@@ -19,6 +19,7 @@ from typing import Self
 
 import pytest
 
+from tests.lab.cgroups import joining
 from tests.waiting import until_sync
 from weftnet.lab import cgroups
 
@@ -184,7 +185,7 @@ class Machine:
 
     def _ask(self, words: tuple[str, ...], timeout_s: float) -> subprocess.CompletedProcess[str]:
         # With the mount option nsdelegate, a host cannot move processes from outside its own group.
-        join = cgroups.joining(f"{self._group}/payload/init.scope")
+        join = joining(f"{self._group}/payload/init.scope")
         return subprocess.run(
             [*join, "nsenter", "--target", str(self._leader), "--all", "--", *words],
             env={"PATH": _PATH, "HOME": HOME, "TERM": "dumb", "LANG": "C.UTF-8"},

@@ -18,6 +18,7 @@ import pytest
 
 from tests.cluster.server import NAMESPACES, PODS, POLICIES, ApiServer, listen
 from tests.docs.pages import Page
+from tests.lab.oci_image import layer_of, write_images
 from tests.runtimes.containerd import CONFIG, IMAGE
 from tests.runtimes.cri import Cri, SandboxConfig
 from tests.systemd import roots
@@ -26,7 +27,6 @@ from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
 from tests.waiting import until_sync
 from weftnet.base.version import described
 from weftnet.lab import syscalls
-from weftnet.lab.oci_image import layer_of, write_images
 
 pytestmark = NEEDS_MACHINES
 

@@ -15,6 +15,7 @@ from functools import partial
 import pytest
 
 from tests.docs.pages import Page
+from tests.lab.kubernetes.programs import IMAGE
 from tests.systemd.docker import NEEDS_DOCKER_HOSTS, Hosts, docker_hosts, inspect, on_both
 from tests.systemd.examples import allow_ssh, follow, shell_on
 from tests.systemd.machine import Machine
@@ -22,7 +23,6 @@ from tests.tree import ROOT
 from tests.versions.programs import newest_docker
 from tests.waiting import until_sync
 from weftnet.base.version import VERSION
-from weftnet.lab.kubernetes.programs import IMAGE
 
 pytestmark = [*NEEDS_DOCKER_HOSTS, pytest.mark.xdist_group("node-container")]
 

@@ -11,8 +11,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from weftnet.lab.kubernetes import programs
-from weftnet.lab.oci_image import layer_of, write_images
+from tests.lab.kubernetes import programs
+from tests.lab.oci_image import layer_of, write_images
 
 STORE = programs.DIRECTORY.parent
 POLICY_MODULE = STORE / "network-policy-api"

@@ -16,12 +16,12 @@ from xml.etree import ElementTree as ET
 import anyio
 import pytest
 
+from tests.lab.kubernetes import programs, settings
+from tests.lab.kubernetes.cluster import DAEMON_SET, Cluster
 from tests.netns.support import netns
 from tests.upstream import images
 from tests.waiting import until
 from weftnet.base.ip import Family
-from weftnet.lab.kubernetes import programs, settings
-from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
 
 LIMIT_S = 3600
 pytestmark = netns(LIMIT_S + 900)

@@ -24,6 +24,7 @@ from typing import Final
 import anyio
 
 from tests.kernel.guest import RESULTS, put_result
+from tests.lab.kubernetes.node import KubeNode
 from tests.runtimes import docker, netavark
 from tests.runtimes.host import Podman, RuntimeLabHost, wait_for_cleanup
 from tests.systemd import roots
@@ -31,7 +32,6 @@ from tests.systemd.machine import Machine, Switch
 from tests.tree import ROOT
 from tests.vm.probes import expect
 from weftnet.lab import cgroups, syscalls
-from weftnet.lab.kubernetes.node import KubeNode
 from weftnet.lab.lab import Lab
 
 _Starter = Callable[[Path], Awaitable[str]]

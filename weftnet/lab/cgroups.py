@@ -1,33 +1,28 @@
-"""Set-up of cgroups for test hosts that run containers: lab hosts, booted hosts, and this machine.
+"""Delegation of this machine's cgroup controllers to containers, and removal of a lab's cgroups.
 
 With cgroup v2, a group has only the controllers that its parent enables, and a parent cannot enable
 them while it has processes. The machine's root group is exempt from that rule; the root group of a
 container is not.
 
-Shell scripts run this module as ``python3 -m weftnet.lab.cgroups``. Without arguments it calls
-:func:`delegate`; with NAME and DISK it calls :func:`mount`. These scripts and the lab's init
-process (guardian.py) have no third-party packages, so this module must not import any.
+The build of the image runs ``python3 -m weftnet.lab.cgroups``, which calls :func:`delegate`. That
+Python and the lab's init process (guardian.py) have no third-party packages, so this module must
+not import any.
 
-Ref: Documentation/admin-guide/cgroup-v2.rst, "No Internal Process Constraint" and "Namespace".
+Ref: Documentation/admin-guide/cgroup-v2.rst, "No Internal Process Constraint".
 """
 
 from __future__ import annotations
 
 import errno
 import os
-import sys
 import time
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from weftnet.lab import syscalls
-
 ROOT: Final = Path("/sys/fs/cgroup")
 #: The child group into which a group's processes are moved, so that it can enable controllers.
 LEAF: Final = "init"
-_NAMESPACE: Final = "cgroup.ns"
 _MOVE_TIMEOUT_S: Final = 10.0
 
 
@@ -67,67 +62,6 @@ def delegate(group: Path = ROOT) -> None:
                 (group / LEAF / "cgroup.procs").write_text(pid)
 
 
-def confine(name: str, controller: str, pids: Iterable[int]) -> Path:
-    """Move processes into the group ``name``; return the directory with ``controller``'s files.
-
-    Raises:
-        OSError: the hierarchy is read-only, or a process has ended.
-    """
-    group = ROOT if is_v2() else ROOT / controller
-    for part in Path(name).parts:
-        delegate(group)
-        (group := group / part).mkdir(exist_ok=True)
-    for pid in pids:
-        (group / "cgroup.procs").write_text(str(pid))
-    return group
-
-
-def mount(name: str, disk: Path) -> None:
-    """Mount the cgroups of a lab host. Call this in a new process in the host's mount namespace.
-
-    With cgroup v1, the host sees the machine's hierarchies. With v2, it sees the new group ``name``
-    as its root. The cgroup namespace is bind-mounted on a file in the directory ``disk``, where
-    :func:`entering` finds it. Mounting the group somewhere below /sys/fs/cgroup would not work,
-    because runc opens the files of cgroup v2 with RESOLVE_NO_XDEV.
-    """
-    syscalls.unmount("/sys")  # The lab's /sys hides the machine's /sys, which has the cgroups.
-    group = ROOT
-    if is_v2():
-        for part in Path(name).parts:
-            delegate(group)
-            group /= part
-            group.mkdir(exist_ok=True)
-        (group / "cgroup.procs").write_text("0")
-        syscalls.unshare(syscalls.CLONE_NEWCGROUP)
-        (disk / _NAMESPACE).touch()
-        _bind(Path("/proc/self/ns/cgroup"), disk / _NAMESPACE)
-        delegate(group)
-    kept = disk / "cgroup"
-    kept.mkdir()
-    _bind(group, kept)
-    syscalls.mount("sysfs", "/sys", "sysfs")
-    _bind(kept, ROOT)
-
-
-def _bind(source: Path, target: Path) -> None:
-    syscalls.mount(str(source), str(target), "", syscalls.MS_BIND | syscalls.MS_REC)
-
-
-def joining(name: str) -> list[str]:
-    """Return a command prefix that runs a command in the v2 group ``name``; empty with v1."""
-    script = 'echo 0 >"$0/cgroup.procs" && exec "$@"'
-    return ["/bin/sh", "-c", script, str(ROOT / name)] if is_v2() else []
-
-
-def entering(disk: Path) -> list[str]:
-    """Return a command prefix that enters the cgroup namespace which :func:`mount` created.
-
-    The path in the command's /proc/self/cgroup is then relative to the mounted root. kubelet,
-    containerd and runc need that, because they append this path to the mount point.
-    """
-    return [*joining(LEAF), "nsenter", f"--cgroup={disk / _NAMESPACE}", "--"] if is_v2() else []
-
-
 def remove(name: str) -> None:
     """Remove a group and its descendants from every hierarchy. Groups with processes stay."""
     for top in [ROOT / name] if is_v2() else ROOT.glob(f"*/{name}"):
@@ -137,7 +71,4 @@ def remove(name: str) -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[1:]:
-        mount(sys.argv[1], Path(sys.argv[2]))
-    else:
-        delegate()
+    delegate()

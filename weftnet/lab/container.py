@@ -10,7 +10,6 @@ from typing import Literal
 import anyio
 
 from weftnet.base.ip import Family
-from weftnet.lab import vlan
 from weftnet.lab.late_replies import listener, with_late_replies
 from weftnet.lab.machine import Machine
 from weftnet.lab.measure import IperfResult, PingResult, parse_iperf, parse_ping
@@ -64,14 +63,6 @@ class Container(Node):
     async def offloads(self, *, on: bool) -> None:
         """Switch the offloads of the container's interface on or off."""
         await self.set_offloads(self.interface, on=on)
-
-    def add_vlan(self, vid: int, *addresses: str) -> str:
-        """Add a VLAN interface with ``addresses`` (each with prefix length) and return its name.
-
-        Raises:
-            PlatformError: the kernel can neither create VLAN devices nor load the BPF replacement.
-        """
-        return vlan.add(self, self.interface, vid, addresses)
 
     async def ping(
         self,

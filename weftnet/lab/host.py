@@ -20,7 +20,7 @@ import msgspec
 from weftnet.base.importing import code_directory
 from weftnet.base.ip import Family
 from weftnet.base.standby import is_held_back
-from weftnet.lab import cgroups, plan
+from weftnet.lab import plan
 from weftnet.lab.container import Container
 from weftnet.lab.machine import Machine
 from weftnet.lab.namespaces import Namespace, Namespaces
@@ -115,20 +115,6 @@ class Host(Machine):
     def control_group(self) -> str:
         """Name of the cgroup for this host's containers, which ends with the lab."""
         return f"{self.namespaces.control_group}/{self.name}"
-
-    async def prepare_for_runtime(self, script: Path, timeout_s: float) -> None:
-        """Give this host its own files and cgroups, and run all later programs in them.
-
-        The bash ``script`` does the set-up. Its arguments are the names of the host and its cgroup.
-        It must call :func:`cgroups.mount` with a directory that then appears as /run/disk.
-
-        Raises:
-            CommandError: the script fails.
-            OSError: this machine's cgroups cannot be changed.
-        """
-        cgroups.delegate()
-        await self.run("bash", str(script), self.name, self.control_group, timeout_s=timeout_s)
-        self.namespaces.set_prefix(self.namespace, cgroups.entering(Path("/run/disk")))
 
     def write_peers(self, text: str) -> None:
         """Replace this host's peers file atomically, as an editor would."""

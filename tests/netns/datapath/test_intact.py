@@ -14,6 +14,7 @@ from typing import Literal
 import anyio
 import pytest
 
+from tests.lab.vlan import add_vlan
 from tests.netns.support import PASSWORD, TcpFlow, UdpFlow, counters, netns, send
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
@@ -90,7 +91,7 @@ def _add_vlans(*containers: Container) -> None:
     """Give each container a VLAN interface, whose MTU leaves room for the tag."""
     for container in containers:
         number = container.host.index
-        name = container.add_vlan(VID, f"10.9.0.{number}/24", f"fd09::{number}/64")
+        name = add_vlan(container, VID, f"10.9.0.{number}/24", f"fd09::{number}/64")
         mtu = min(container.mtu(container.interface), VLAN_MTU_MAX)
         container.ip(f"link set {name} mtu {mtu}")
 

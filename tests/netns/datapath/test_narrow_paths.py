@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.lab.vlan import add_vlan
 from tests.netns.support import TcpFlow, counters, netns, send
 from tests.waiting import until
 from weftnet.lab.container import Container
@@ -132,7 +133,7 @@ async def test_vlans_work_where_fragments_get_lost(stream_tool: Path) -> None:
         await lab.converged()
         one, other = lab.containers
         for number, container in enumerate((one, other), 1):
-            name = container.add_vlan(7, f"10.7.0.{number}/24", f"fd07::{number}/64")
+            name = add_vlan(container, 7, f"10.7.0.{number}/24", f"fd07::{number}/64")
             assert container.mtu(name) == one.mtu("eth0") == 1438
         assert (await one.ping("10.7.0.2", size=5000, dont_fragment=False)).received == 3
         for address in ("10.7.0.2", "fd07::2"):

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.lab.vlan import add_vlan
 from tests.netns.datapath import underlay
 from tests.netns.support import Pinging, TcpFlow, UdpFlow, attachment, counters, netns, send
 from tests.waiting import until
@@ -39,7 +40,7 @@ async def test_all_kinds_of_traffic(stream_tool: Path, *, offloads: bool) -> Non
         for container in (one, other):
             await container.offloads(on=offloads)
             number = container.host.index
-            container.add_vlan(5, f"10.5.0.{number}/24", f"fd05::{number}/64")
+            add_vlan(container, 5, f"10.5.0.{number}/24", f"fd05::{number}/64")
         assert (await lab.hosts[0].report())["Capture"] == "packet"
         assert "vethwe-bridge" in lab.hosts[0].ports()
         with lab.hosts[0].capture() as capture:

@@ -16,6 +16,7 @@ from pathlib import Path
 import anyio
 import pytest
 
+from tests.lab.vlan import add_vlan
 from tests.netns.datapath import underlay
 from tests.netns.support import TcpFlow, UdpFlow, netns, send
 from weftnet.lab.container import Container
@@ -57,8 +58,8 @@ async def _traffic(lab: Lab, tool: Path) -> None:
 
 
 async def _vlan(first: Container, last: Container, tool: Path) -> None:
-    first.add_vlan(7, "10.7.0.1/24")
-    last.add_vlan(7, "10.7.0.2/24")
+    add_vlan(first, 7, "10.7.0.1/24")
+    add_vlan(last, 7, "10.7.0.2/24")
     assert (await first.ping("10.7.0.2", count=3, size=1400)).received == 3
     await send(tool, TcpFlow(first, last, "10.7.0.2", bytes_=1_000_000))
 

@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 import anyio
 import pytest
 
+from tests.lab.nat import put_behind_nat
 from tests.netns.encryption.test_host_keys import refusal, roles, until_warned, weft
 from tests.netns.support import PASSWORD, netns
 from tests.releases import RELEASES, built
@@ -19,7 +20,6 @@ from tests.waiting import SLOW_STOP
 from weftnet.cli.removal import Membership
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
-from weftnet.lab.nat import put_behind_nat
 from weftnet.lab.process import Completed
 
 pytestmark = netns(300)

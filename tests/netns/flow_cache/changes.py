@@ -10,11 +10,11 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Final
 
+from tests.lab.vlan import load_program
 from tests.netns.flow_cache.flows import VXLAN_PORT, Plan
 from tests.netns.flow_cache.network import HOSTS, PLANS, FlowLab, flush_conntrack
 from tests.netns.stopping import killed, stopped
 from weftnet.base.ip import Family
-from weftnet.lab.vlan import load_program
 from weftnet.linux import uapi
 from weftnet.linux.netlink import attribute
 from weftnet.linux.packet_filter.revoked_flows import MARK

@@ -13,6 +13,7 @@ from pathlib import Path
 import anyio
 import pytest
 
+from tests.lab.nat import public_address, put_behind_nat
 from tests.netns.mesh.routes import drop, until_route
 from tests.netns.node.successors import ENDED_S, GAP_S, stand_by
 from tests.netns.support import PASSWORD, Pinging, TcpFlow, http_get, netns, send
@@ -23,7 +24,6 @@ from weftnet.control.paths.keeper import PASSWORD_CHANGED, REMOVED
 from weftnet.lab import plan
 from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab
-from weftnet.lab.nat import public_address, put_behind_nat
 from weftnet.router.direct_paths.path import IDLE_S
 
 pytestmark = netns()

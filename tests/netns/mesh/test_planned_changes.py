@@ -7,11 +7,11 @@ from contextlib import ExitStack
 import anyio
 import pytest
 
+from tests.lab.numbered import BROADCAST, GROUP, Flow, NumberedTraffic, join_group
 from tests.netns.mesh.routes import until_route
 from tests.netns.support import PASSWORD, netns
 from tests.waiting import until
 from weftnet.lab.lab import Lab
-from weftnet.lab.numbered import BROADCAST, GROUP, Flow, NumberedTraffic, join_group
 
 pytestmark = [*netns(), pytest.mark.alone]
 

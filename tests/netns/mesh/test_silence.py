@@ -10,13 +10,13 @@ import time
 import anyio
 import pytest
 
+from tests.lab.numbered import BROADCAST, NumberedTraffic
 from tests.netns.mesh.routes import drop
 from tests.netns.stopping import stopped
 from tests.netns.support import http_get, netns
 from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
-from weftnet.lab.numbered import BROADCAST, NumberedTraffic
 
 pytestmark = netns()
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.lab.nat import put_behind_nat
 from tests.netns.node.successors import ENDED_S, stand_by
 from tests.netns.support import (
     PASSWORD,
@@ -26,7 +27,6 @@ from tests.releases import WITHOUT_RENEWAL, built
 from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
-from weftnet.lab.nat import put_behind_nat
 from weftnet.mesh.targets import SILENT_S
 
 pytestmark = netns()

@@ -26,12 +26,12 @@ from typing import Any, Final, Self
 import anyio
 from anyio import to_thread
 
+from tests.lab.kubernetes import programs, settings
+from tests.lab.kubernetes.node import START_TIMEOUT_S, KubeNode
+from tests.lab.oci_image import build_image
 from weftnet.base.address_plan import FAMILIES
 from weftnet.base.ip import Family
-from weftnet.lab.kubernetes import programs, settings
-from weftnet.lab.kubernetes.node import START_TIMEOUT_S, KubeNode
 from weftnet.lab.lab import Lab
-from weftnet.lab.oci_image import build_image
 from weftnet.lab.process import CommandError, Completed
 
 _PAUSE: Final = Path(__file__).with_name("pause.c")

@@ -21,10 +21,10 @@ import os
 import platform
 import socket
 import struct
-from collections.abc import Sequence
 from typing import Final
 
 from weftnet.base.errors import PlatformError
+from weftnet.lab.container import Container
 from weftnet.lab.node import Node
 from weftnet.linux import uapi
 
@@ -39,12 +39,13 @@ _NLM_REQUEST_ACK_CREATE_EXCL: Final = (
 _CLSACT_INGRESS: Final = uapi.TC_H_CLSACT & uapi.TC_H_MAJ_MASK | uapi.TC_H_MIN_INGRESS
 
 
-def add(node: Node, parent: str, vid: int, addresses: Sequence[str]) -> str:
-    """Create the interface ``parent.vid`` in ``node`` with ``addresses`` and return its name.
+def add_vlan(node: Container, vid: int, *addresses: str) -> str:
+    """Add a VLAN interface with ``addresses`` (each with prefix length) and return its name.
 
     Raises:
         PlatformError: the kernel has neither VLAN devices nor BPF.
     """
+    parent = node.interface
     name = f"{parent}.{vid}"
     try:
         node.ip(f"link add link {parent} name {name} type vlan id {vid}")

@@ -10,9 +10,9 @@ from typing import Final
 import anyio
 import msgspec
 
+from tests.lab.kubernetes.cluster import Cluster
+from tests.lab.kubernetes.node import KubeNode
 from weftnet.base.ip import Family
-from weftnet.lab.kubernetes.cluster import Cluster
-from weftnet.lab.kubernetes.node import KubeNode
 from weftnet.lab.process import CommandError
 
 MANIFEST: Final = Path(__file__).with_name("web.yaml")

@@ -9,10 +9,11 @@ from typing import Final
 
 import anyio
 
+from tests.lab.cgroups import prepare_for_runtime
+from tests.lab.kubernetes import programs, settings
 from weftnet.base.ip import Family
 from weftnet.lab import cgroups
 from weftnet.lab.host import Host
-from weftnet.lab.kubernetes import programs, settings
 from weftnet.lab.process import CommandError, Process
 
 #: Maximum time for one program to start. It is long enough for a busy machine.
@@ -44,7 +45,7 @@ class KubeNode:
         Raises:
             CommandError: the kernel refuses something.
         """
-        await self.host.prepare_for_runtime(_MACHINE, START_TIMEOUT_S)
+        await prepare_for_runtime(self.host, _MACHINE, START_TIMEOUT_S)
         # Add a default route, without which packets to Service addresses could not be sent.
         self.host.ip(*(f"route add {each.everywhere} dev eth0" for each in self.host.underlay))
         self.host.sysctl({"net/ipv4/ip_forward": 1})

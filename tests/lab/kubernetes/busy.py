@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
+from tests.lab.kubernetes import settings
+from tests.lab.kubernetes.cluster import Cluster
+from tests.lab.kubernetes.node import KubeNode
 from weftnet.base.version import VERSION
-from weftnet.lab.kubernetes import settings
-from weftnet.lab.kubernetes.cluster import Cluster
-from weftnet.lab.kubernetes.node import KubeNode
 
 _IMAGE_WITH_SHELL: Final = f"localhost/weftnet:{VERSION}"
 _LOOPS: Final = "for _ in $(seq $(nproc)); do while :; do :; done & done; wait"

@@ -1,5 +1,5 @@
 // Command kube contains all programs of Kubernetes, and etcd, because one file is built faster than
-// seven. It runs the program whose name it is called by: weftnet/lab/kubernetes needs a symbolic link for each.
+// seven. It runs the program whose name it is called by: tests/lab/kubernetes needs a symbolic link for each.
 package main
 
 import (

@@ -13,9 +13,9 @@ from typing import Final
 import anyio
 import msgspec
 
-from weftnet.lab.kubernetes.cluster import Cluster
-from weftnet.lab.kubernetes.node import KubeNode
-from weftnet.lab.kubernetes.web import Web
+from tests.lab.kubernetes.cluster import Cluster
+from tests.lab.kubernetes.node import KubeNode
+from tests.lab.kubernetes.web import Web
 from weftnet.lab.measure import parse_iperf
 from weftnet.lab.process import CommandError, Process
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Build every fuzz target and run each for a while, one after the other.
 #
-#   native/fuzz/run.sh [-s SECONDS] [-b] [TARGET...]
+#   tests/fuzz/native/run.sh [-s SECONDS] [-b] [TARGET...]
 #
 #   -s SECONDS  time for each target (default 60)
 #   -b          build only
@@ -21,12 +21,12 @@ while getopts s:b option; do
 done
 shift $((OPTIND - 1))
 
-root=$(cd "$(dirname "$0")/../.." && pwd)
+root=$(cd "$(dirname "$0")/../../.." && pwd)
 cd "$root"
 out=build/fuzz
 clang=${CLANG:-clang}
 flags=(-std=gnu2x -O2 -g -fno-omit-frame-pointer -fno-sanitize-recover=all -Wall -Wextra -Werror
-    -Inative/include -Inative/src -Inative/fuzz)
+    -Inative/include -Inative/src -Itests/fuzz/native)
 libraries=(-pthread -lsodium -lcrypto)
 if echo '#include <intel-ipsec-mb.h>' | "$clang" -E - >/dev/null 2>&1; then
     flags+=(-DWEFT_IPSEC_MB)
@@ -35,7 +35,7 @@ fi
 mkdir -p "$out/obj" "$out/failed"
 
 if [ $# -eq 0 ]; then
-    for file in native/fuzz/*.c; do
+    for file in tests/fuzz/native/*.c; do
         [ "$(basename "$file")" = replay.c ] || set -- "$@" "$(basename "$file" .c)"
     done
 fi
@@ -49,7 +49,7 @@ done
 for target in "$@"; do
     # comparisons in the oracles would only slow the run down; those in our code guide it
     "$clang" "${flags[@]}" -fsanitize=fuzzer-no-link,address,undefined -fno-sanitize-coverage=trace-cmp \
-        -c "native/fuzz/$target.c" -o "$out/obj/target_$target.o"
+        -c "tests/fuzz/native/$target.c" -o "$out/obj/target_$target.o"
     "$clang" -fsanitize=fuzzer,address,undefined "$out/obj/target_$target.o" "${objects[@]}" "${libraries[@]}" \
         -o "$out/$target"
 done
@@ -57,12 +57,12 @@ done
 
 failed=0
 for target in "$@"; do
-    mkdir -p "$out/corpus/$target" "native/fuzz/corpus/$target"
+    mkdir -p "$out/corpus/$target" "tests/fuzz/native/corpus/$target"
     echo "== $target, $seconds s"
     log=$out/$target.log
     "$out/$target" -max_total_time="$seconds" -timeout=120 -rss_limit_mb=2048 -max_len=66000 \
         -len_control=20 -print_final_stats=1 -artifact_prefix="$out/failed/$target-" \
-        "$out/corpus/$target" "native/fuzz/corpus/$target" >"$log" 2>&1 || {
+        "$out/corpus/$target" "tests/fuzz/native/corpus/$target" >"$log" 2>&1 || {
         failed=1
         tail -n 40 "$log"
         find "$out/failed" -name "$target-*" -printf "%T@ again: $out/$target %p\n" | sort -n | tail -n 1 | cut -d' ' -f2-
