@@ -12,7 +12,7 @@ from weftnet.base.version import VERSION
 from weftnet.cli.main import app
 
 MANIFEST = (ROOT / "deploy" / "kubernetes" / "weave-net.yaml").read_text(encoding="utf-8")
-WEB = (ROOT / "weftnet" / "lab" / "kubernetes" / "web.yaml").read_text(encoding="utf-8")
+WEB = (ROOT / "tests" / "lab" / "kubernetes" / "web.yaml").read_text(encoding="utf-8")
 
 
 def test_the_image_is_the_one_that_is_built() -> None:
