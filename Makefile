@@ -1,7 +1,6 @@
 # Every target does all of its own set-up; see docs/internals/testing.md#the-set-up. The second run is quick.
 .PHONY: help demo demo-kubernetes image deb rpm archive wheel install uninstall bench docs reference lint format clean clean-cache
-.PHONY: check test test-all test-rest test-kubernetes test-upstream test-package
-.PHONY: test-ci test-daily test-system test-versions test-vm test-bare
+.PHONY: check test test-ci test-daily test-all test-upstream
 .NOTPARALLEL:
 
 PYTHON := .venv/bin/python
@@ -30,26 +29,18 @@ Build: add ARCH=arm64 to build a package, image or wheel for arm64
   reference        regenerate the generated parts of the manual and of the Helm chart
   clean            remove all build and test output from this tree
   clean-cache      remove the downloads and builds in ~/.cache/weftnet
-More checks and tests: see docs/internals/testing.md. All from test-ci on need root, except test-arm64
+More checks and tests: see docs/internals/testing.md. All from test-ci on need root
   lint             run ruff, mypy, shellcheck and clang-format
   format           reformat the Python and C code
   test-ci          run the rest of .ci/run: lint, slow and system tests, sanitizers, package, Kubernetes
   test-daily       run the endurance tests and variants that .ci/run leaves out; SUBJECT=mesh selects one subject
-  test-all         run every suite except test-bare and test-upstream, with coverage
-  test-rest        run the suites of test-all that test leaves out
-  test-system      test whole nodes and container runtimes
-  test-kubernetes  test the image and its manifest on a real Kubernetes
-  test-package     test the packages and the image on minimal hosts that boot systemd
-  test-delivery    test installation from source distribution, zip, git URL and wheel; also image, musl, workflows
-  test-arm64       test the arm64 wheel and its C code under qemu-user
-  test-versions    test with the oldest and newest supported nft, Python, Docker and podman
-  test-vm          test on Debian's stock kernel and NIC drivers, under qemu
-  test-bare        run make demo and make test on a minimal Debian 12 and 13
+  test-all         run every suite except bare and upstream, with coverage
   test-upstream    run Kubernetes' own test suites for networking and network policy
+  test SUITE=NAME  run one suite, such as system, kubernetes or package; PYTEST_ARGS selects tests
 Release: see docs/internals/releasing.md
   lock             update requirements.lock; UPGRADE=1 takes the newest versions
   version          set the version in all files: NEW=1.2.3
-  release          run test-all and test-bare, then build every file of a release in dist/release (needs root)
+  release          run test-all and the suite bare, then build every file of a release in dist/release (needs root)
   publish          upload the images and files that release has built
 endef
 
@@ -61,7 +52,7 @@ demo:
 	@tools/setup.sh demo
 	@.venv/bin/weft demo $(DEMO_ARGS)
 
-# The tiers of docs/internals/testing.md. With PYTEST_ARGS, make test runs lint and only those tests.
+# The tiers of docs/internals/testing.md. With PYTEST_ARGS alone, make test runs lint and only those tests.
 TIERS = $(PYTHON) -m tests.tiers $(if $(COVERAGE),--coverage)
 
 check:
@@ -69,7 +60,9 @@ check:
 	@$(TIERS) check
 
 test:
-ifdef PYTEST_ARGS
+ifneq ($(SUITE),)
+	@tools/suite.sh '$(SUITE)' $(PYTEST_ARGS)
+else ifdef PYTEST_ARGS
 	@tools/setup.sh test
 	@tools/lint.sh
 	@$(PYTHON) -m pytest $(PYTEST_ARGS)
@@ -82,10 +75,17 @@ test-ci:
 	@tools/setup.sh test
 	@$(TIERS) ci
 
-test-all test-rest: COVERAGE := 1
-test-all test-rest test-daily test-system:
+test-daily:
 	@tools/setup.sh test-daily
-	@$(TIERS) $(@:test-%=%) $(if $(filter test-daily,$@),$(SUBJECT))
+	@$(TIERS) daily $(SUBJECT)
+
+test-all: COVERAGE := 1
+test-all:
+	@tools/setup.sh test-daily
+	@$(TIERS) all
+
+test-upstream:
+	@tools/suite.sh upstream $(PYTEST_ARGS)
 
 # A real Kubernetes is built from source at first, which takes 10 to 20 minutes.
 demo-kubernetes:
@@ -93,39 +93,6 @@ demo-kubernetes:
 	@tools/image.sh
 	@tools/kubernetes.sh
 	@$(PYTHON) -m tests.lab.kubernetes.demo
-
-test-kubernetes:
-	@tools/setup.sh test image
-	@tools/image.sh
-	@tools/kubernetes.sh
-	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/kubernetes)
-
-test-upstream:
-	@tools/setup.sh test image
-	@tools/image.sh
-	@tools/kubernetes.sh
-	@tools/kubernetes.sh suites
-	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/upstream)
-
-test-package:
-	@tools/setup.sh test-package image
-	@tools/image.sh
-	@$(PYTHON) -m pytest -n 3 --dist loadgroup $(or $(PYTEST_ARGS),tests/systemd)
-
-test-versions:
-	@tools/setup.sh test-versions package image
-	@tools/image.sh
-	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/versions)
-
-test-vm:
-	@tools/setup.sh test-vm
-	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/vm)
-
-test-bare:
-	@tools/bare-check.sh --release bookworm --from zip demo test
-	@tools/bare-check.sh --release trixie --from shallow demo test
-	@tools/bare-check.sh --release bookworm --from clone --user test
-	@tools/bare-check.sh --release trixie --from zip --user test
 
 image:
 	@tools/setup.sh image
@@ -178,17 +145,7 @@ clean:
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # ---- delivery and releases: docs/internals/releasing.md ----------------------------------------------------
-.PHONY: test-delivery test-arm64 lock version release publish
-
-test-delivery:
-	@tools/setup.sh test-delivery image
-	@tools/image.sh
-	@tools/wheel.sh
-	@$(PYTHON) -m pytest -n 2 --dist loadgroup $(or $(PYTEST_ARGS),tests/delivery)
-
-test-arm64:
-	@tools/setup.sh test-arm64
-	@tools/test-arm64.sh $(PYTEST_ARGS)
+.PHONY: lock version release publish
 
 lock:
 	@tools/setup.sh lock

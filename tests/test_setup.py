@@ -207,7 +207,8 @@ def test_no_target_installs_a_container_runtime(tree: Tree) -> None:
     script = """
         source tools/common.sh; source tools/setup/needs.sh; source tools/setup/python.sh
         require_root() { :; }; require_nodes() { :; }
-        for target in $(sed -n 's|.*@tools/setup.sh||p' Makefile); do add_needs "$target"; done
+        targets=$(sed -nE 's|^\\s+@?tools/setup.sh||p' Makefile tools/suite.sh)
+        for target in $targets; do add_needs "$target"; done
         echo "${required[@]%%[?:]*}" "${optional[@]%%[?:]*}"
     """
     installed = set(tree.run("bash", "-ec", script).split())

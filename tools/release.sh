@@ -18,7 +18,8 @@ image=${image,,} # registries want lower case, and the name of a repository need
 [[ $(id -u) -eq 0 ]] || die "needs root: run it with sudo"
 
 # The variables of the release are not for the tests.
-env -u MAKEFLAGS -u IMAGE -u TAG -u ARCH make --no-print-directory test-all test-bare
+env -u MAKEFLAGS -u IMAGE -u TAG -u ARCH make --no-print-directory test-all
+env -u IMAGE -u TAG -u ARCH tools/suite.sh bare
 
 # Nothing of earlier builds is reused, so that the release has the latest security updates of Debian and conda-forge.
 export WEFT_CACHE=$PWD/build/release-cache

@@ -1,1 +1,1 @@
-"""Tests that apply only to the arm64 wheel. ``make test-arm64`` runs them under qemu-user."""
+"""Tests that apply only to the arm64 wheel. ``make test SUITE=arm64`` runs them under qemu-user."""

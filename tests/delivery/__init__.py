@@ -1,1 +1,1 @@
-"""Tests that install each release artifact as a user would: ``make test-delivery``."""
+"""Tests that install each release artifact as a user would: ``make test SUITE=delivery``."""

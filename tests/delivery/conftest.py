@@ -1,4 +1,4 @@
-"""Fixtures that provide what ``make test-delivery`` has built, and install it without an index."""
+"""Fixtures that provide what the suite ``delivery`` has built, and install it without an index."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.tree import ROOT
 
 def _built(pattern: str) -> Path:
     found = sorted(ROOT.glob(pattern))
-    assert len(found) == 1, f"{pattern}: {found}; run these tests by make test-delivery"
+    assert len(found) == 1, f"{pattern}: {found}; run these tests by make test SUITE=delivery"
     return found[0]
 
 

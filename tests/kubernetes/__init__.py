@@ -1,1 +1,1 @@
-"""Tests on a real Kubernetes: ``make test-kubernetes``."""
+"""Tests on a real Kubernetes: ``make test SUITE=kubernetes``."""

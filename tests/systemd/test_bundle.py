@@ -26,7 +26,7 @@ pytestmark = [
     pytest.mark.xdist_group("bundle"),
     pytest.mark.skipif(
         shutil.which("rpm") is None or not (ROOT / "build/rhel9/.weft-packages").exists(),
-        reason="needs rpm and AlmaLinux's C library; run make test-package",
+        reason="needs rpm and AlmaLinux's C library; run make test SUITE=package",
     ),
 ]
 

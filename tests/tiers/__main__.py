@@ -50,7 +50,7 @@ def main() -> int:
     signal.signal(signal.SIGQUIT, signal.SIG_DFL)
 
     coverage = Coverage()
-    if options.coverage and options.tier != "rest":  # which adds to the coverage of "test"
+    if options.coverage:
         coverage.erase()
     directory = reports.begin_run(reports.STORE, options.tier)
     runner = Runner(

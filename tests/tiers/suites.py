@@ -30,6 +30,7 @@ class Suite:
 Stage = tuple[Suite, ...]
 
 _PYTEST: Final = (sys.executable, "-m", "pytest", "-q", "--durations=10")
+_MAKE: Final = ("make", "--no-print-directory")
 _CORES: Final = len(os.sched_getaffinity(0))
 
 
@@ -55,9 +56,9 @@ def _pytest(name: str, markers: str, workers: int, *paths: str, needs_root: bool
     return Suite(name, command, needs_root, coverable=True)
 
 
-def _make(target: str, *variables: str, needs_root: bool = True) -> Suite:
-    command = ("make", "--no-print-directory", target, *variables)
-    return Suite(target.removeprefix("test-"), command, needs_root)
+def _suite(name: str, *pytest_args: str) -> Suite:
+    """Return a suite of ``make test SUITE=``, which does its own set-up."""
+    return Suite(name, ("tools/suite.sh", name, *pytest_args), needs_root=True)
 
 
 def _idle(suite: Suite) -> Suite:
@@ -78,7 +79,7 @@ def _unprivileged(suite: Suite) -> Suite:
 _SOME_WAIT: Final = min(_CORES + 1, 8)
 _MOST_WAIT: Final = min(2 * _CORES + 1, 8)
 
-_LINT: Final[Stage] = (Suite("lint", ("tools/lint.sh",)), _make("docs", needs_root=False))
+_LINT: Final[Stage] = (Suite("lint", ("tools/lint.sh",)), Suite("docs", (*_MAKE, "docs")))
 _COLLECT: Final = Suite("collect", (sys.executable, "-m", "tests.tiers.compile"))
 _UNIT: Final = _unprivileged(
     _pytest("unit", "not root and not slow", min(_CORES, 8), needs_root=False)
@@ -97,12 +98,15 @@ QUICK: Final[tuple[Stage, ...]] = (
 CI: Final[tuple[Stage, ...]] = (
     _LINT,
     (_SLOW, _pytest("root-slow", "root and not system and slow", min(_CORES, 8))),
-    (_pytest("system", _IN_CI, _MOST_WAIT), _idle(_make("image"))),
+    (
+        _pytest("system", _IN_CI, _MOST_WAIT),
+        _idle(Suite("image", (*_MAKE, "image"), needs_root=True)),
+    ),
     (_pytest("system-alone", "system and alone and not daily", 1),),
     # These two have tests of timing and loss, which fail next to another suite or a second cluster.
     (Suite("sanitizers", ("tools/sanitize.sh", *_WITH_C_CODE)),),
-    (_make("test-kubernetes", "PYTEST_ARGS=-m 'alone and not daily' tests/kubernetes"),),
-    (_make("test-package", "PYTEST_ARGS=-m 'not daily' tests/systemd"), _MIGRATIONS),
+    (_suite("kubernetes", "-m", "alone and not daily", "tests/kubernetes"),),
+    (_suite("package", "-m", "not daily", "tests/systemd"), _MIGRATIONS),
 )
 
 #: The subjects of ``make test-daily``, with the directories of their system tests.
@@ -116,10 +120,10 @@ _DIRECTORIES: Final = {
 _FURTHER: Final = {
     "datapath": Suite("sanitized-sim", ("tools/sanitize.sh", "tests/sim/router")),
     "kubernetes": replace(
-        _make("test-kubernetes", "PYTEST_ARGS=-m daily tests/kubernetes"), name="daily-kube"
+        _suite("kubernetes", "-m", "daily", "tests/kubernetes"), name="daily-kube"
     ),
     # whole, since tests that share booted hosts build on each other
-    "package": replace(_make("test-package"), name="daily-package"),
+    "package": replace(_suite("package"), name="daily-package"),
 }
 SUBJECTS: Final = sorted({*_DIRECTORIES, *_FURTHER})
 
@@ -140,11 +144,11 @@ def daily(*subjects: str) -> tuple[Stage, ...]:
 DAILY: Final = daily(*SUBJECTS)
 #: Emulated kernels have timers too, so nothing runs beside them.
 BEFORE_RELEASE: Final[tuple[Stage, ...]] = (
-    (_make("test-delivery"), _idle(_make("test-arm64")), _idle(Suite("fuzz", ("tools/fuzz.sh",)))),
-    (_make("test-versions"),),
-    (Suite("chaos", (*_PYTEST, "tests/chaos"), needs_root=True),),
-    (Suite("kernel", (*_PYTEST, "tests/kernel"), needs_root=True),),
-    (_make("test-vm"),),
+    (_suite("delivery"), _idle(_suite("arm64")), _idle(Suite("fuzz", ("tools/fuzz.sh",)))),
+    (_suite("versions"),),
+    (_suite("chaos"),),
+    (_suite("kernel"),),
+    (_suite("vm"),),
 )
 SYSTEM: Final[tuple[Stage, ...]] = (
     (_pytest("system", "system and not alone", _MOST_WAIT),),
@@ -157,6 +161,5 @@ TIERS: Final = {
     "ci": CI,
     "daily": DAILY,
     "system": SYSTEM,
-    "rest": (*CI, *DAILY, *BEFORE_RELEASE),
     "all": (*QUICK, *CI, *DAILY, *BEFORE_RELEASE),
 }

@@ -150,6 +150,20 @@ def test_each_system_test_has_one_daily_subject() -> None:
             assert sum(map(module.is_relative_to, directories)) == 1, module
 
 
+def test_an_unknown_suite_is_refused_with_the_known_ones() -> None:
+    argv = ["make", "--no-print-directory", "test", "SUITE=kube"]
+    done = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode != 0
+    assert "SUITE=kube is unknown" in done.stderr
+    known = set(done.stderr.splitlines()[0].partition("choose from ")[2].split(", "))
+    commands = [suite.command for stage in TIERS["all"] for suite in stage]
+    used = {each[each.index("tools/suite.sh") + 1] for each in commands if "tools/suite.sh" in each}
+    assert "kubernetes" in used
+    assert used <= known
+    manual = (ROOT / "docs/internals/testing.md").read_text(encoding="utf-8")
+    assert [name for name in known if f"\n| `{name}` |" not in manual] == []
+
+
 def test_an_unknown_subject_is_refused_with_the_known_ones() -> None:
     argv = [sys.executable, "-m", "tests.tiers", "daily", "mash"]
     done = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, check=False)

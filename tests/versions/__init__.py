@@ -1,1 +1,1 @@
-"""Tests with the oldest and newest supported nft, Python and Docker: ``make test-versions``."""
+"""The suite ``versions``: tests with the oldest and newest supported nft, Python and Docker."""

@@ -1,1 +1,1 @@
-"""Tests of nodes on Debian's stock kernel, with the drivers of real NICs: ``make test-vm``."""
+"""The suite ``vm``: tests of nodes on Debian's stock kernel, with the drivers of real NICs."""
