@@ -3,33 +3,24 @@
 There are two kinds of such keys. With its *host key*, a host proves that it is a member of a
 network. The *root key* of a network appoints the admins, who may invite and revoke hosts.
 
-This module uses libsodium, which every node loads anyway. It avoids the large TLS library, which
-only :mod:`weftnet.crypto.tls` loads. A key file has the PEM format of RFC 8410, so that
-``openssl pkey`` can read it.
+Signatures come from libsodium, which every node loads anyway. The large library ``cryptography`` is
+imported only for a key file. Such a file has the PEM format of RFC 8410, so that ``openssl pkey``
+can read it.
 """
 
 from __future__ import annotations
 
-import base64
-import binascii
-import re
 import secrets
 from typing import Final, Self
 
 import nacl.bindings
 import nacl.exceptions
 
-from weftnet.base.text import decode_text
-
 KEY_LEN: Final = 32
 SIGNATURE_LEN: Final = 64
 #: Number of leading bytes of a public key that form its fingerprint. This is long enough that
 #: nobody can generate another key with the same fingerprint.
 _SHOWN_LEN: Final = 10
-#: The fixed bytes that precede the seed in the DER encoding of an Ed25519 private key (PKCS #8).
-_PKCS8_HEAD: Final = bytes.fromhex("302e020100300506032b657004220420")
-_LABEL: Final = "PRIVATE KEY"
-_PEM: Final = re.compile(f"-----BEGIN {_LABEL}-----([^-]*)-----END {_LABEL}-----")
 
 
 class PrivateKey:
@@ -53,20 +44,29 @@ class PrivateKey:
         Raises:
             ValueError: the content is not an Ed25519 private key. The message says what is wrong.
         """
-        if (found := _PEM.search(decode_text(content))) is None:
-            raise ValueError(f'it has no complete block "{_LABEL}"')
+        from cryptography.exceptions import UnsupportedAlgorithm
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+        from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
         try:
-            der = base64.b64decode("".join(found[1].split()), validate=True)
-        except binascii.Error, ValueError:
-            raise ValueError("its text is damaged") from None
-        if len(der) != len(_PKCS8_HEAD) + KEY_LEN or not der.startswith(_PKCS8_HEAD):
+            key = load_pem_private_key(content, password=None)
+        except (ValueError, TypeError, UnsupportedAlgorithm) as err:
+            raise ValueError("it has no unencrypted private key in PEM format") from err
+        if not isinstance(key, Ed25519PrivateKey):
             raise ValueError("it is not an Ed25519 key")
-        return cls(der[-KEY_LEN:])
+        return cls(key.private_bytes_raw())
 
     def to_pem(self) -> bytes:
         """Return the key in PEM format, as the content of a key file."""
-        text = base64.b64encode(_PKCS8_HEAD + self.seed).decode()
-        return f"-----BEGIN {_LABEL}-----\n{text}\n-----END {_LABEL}-----\n".encode()
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+        from cryptography.hazmat.primitives.serialization import (
+            Encoding,
+            NoEncryption,
+            PrivateFormat,
+        )
+
+        key = Ed25519PrivateKey.from_private_bytes(self.seed)
+        return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
     def sign(self, message: bytes) -> bytes:
         """Return the signature of a message."""
