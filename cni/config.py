@@ -10,6 +10,7 @@ Ref: docs/reference/cni.md#configuration, docs/protocol/cni.md#weaves-ipam,
 
 from __future__ import annotations
 
+import codecs
 from collections.abc import Mapping
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, ip_interface
 from typing import Any, Final
@@ -17,7 +18,6 @@ from typing import Any, Final
 import msgspec
 
 from weftnet.base.errors import CniError, ConfigError
-from weftnet.base.text import EncodingError, without_mark
 from weftnet.cni import fields
 from weftnet.cni.codes import CniCode, invalid, unsupported
 from weftnet.cni.environment import (
@@ -105,8 +105,8 @@ def decode_object(given: bytes) -> dict[str, Any]:
     if len(given) > CONFIG_LEN_MAX:
         raise CniError(CniCode.UNDECODABLE, "configuration is too long", f"{len(given)} bytes")
     try:
-        found = msgspec.json.decode(without_mark(given))
-    except (msgspec.DecodeError, RecursionError, EncodingError, UnicodeDecodeError) as err:
+        found = msgspec.json.decode(given.decode("utf-8-sig"))
+    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as err:
         raise CniError(CniCode.UNDECODABLE, "configuration is not valid JSON", str(err)) from err
     if not isinstance(found, dict):
         raise CniError(CniCode.UNDECODABLE, "configuration is not a JSON object")
@@ -132,7 +132,7 @@ def parse_base(given: bytes) -> BaseConfig:
     if "/" in ipam_type:
         raise invalid("ipam.type has a slash", f'"{ipam_type[:64]}"')
     # other plugins get these bytes too, and not all of them accept a byte order mark
-    plain = without_mark(given)
+    plain = given.removeprefix(codecs.BOM_UTF8)
     return BaseConfig(version, name, fields.text(raw, "type"), ipam_type, raw, plain)
 
 

@@ -19,7 +19,6 @@ import msgspec
 
 from weftnet.base.errors import CniError
 from weftnet.base.resolv_conf import parse_resolver
-from weftnet.base.text import without_mark
 from weftnet.cni import fields
 from weftnet.cni.codes import CniCode, invalid
 from weftnet.cni.config import BaseConfig, requested_ips
@@ -236,7 +235,6 @@ def read_resolver(path: str) -> dict[str, Any]:
         return {}
     try:
         with Path(path).open("rb") as file:
-            content = without_mark(file.read(_RESOLV_LEN_MAX))
-        return parse_resolver(content.decode(errors="replace"))
+            return parse_resolver(file.read(_RESOLV_LEN_MAX))
     except (OSError, ValueError) as err:
         raise CniError(CniCode.IO_FAILURE, "cannot read ipam.resolvConf", f"{path}: {err}") from err

@@ -255,8 +255,17 @@ def test_valid_attachments_are_null_when_there_are_none() -> None:
 def test_a_byte_order_mark_is_left_out() -> None:
     plain = config()
     assert parse_base(b"\xef\xbb\xbf" + plain) == parse_base(plain)
-    with pytest.raises(CniError, match="saved as UTF-16"):
-        parse_base(plain.decode().encode("utf-16"))
+
+
+def test_a_configuration_with_cr_lf_and_other_scripts() -> None:
+    typed = '{\r\n"cniVersion": "1.0.0",\r\n"name": "a",\r\n"note": "Zürich 東京"\r\n}\r\n'
+    assert parse_base(typed.encode("utf-8-sig")).raw["note"] == "Zürich 東京"
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
+def test_a_configuration_in_utf_16_is_refused(encoding: str) -> None:
+    with pytest.raises(CniError, match="not valid JSON"):
+        parse_base(config().decode().encode(encoding))
 
 
 def test_a_resolvers_file_with_a_byte_order_mark(tmp_path: Path) -> None:

@@ -61,18 +61,20 @@ def test_a_byte_order_mark_is_no_part_of_it(tmp_path: Path) -> None:
     path = _file(tmp_path, "correct horse battery\r\n".encode("utf-8-sig"))
     password = find_password(path, {})
     assert password.value == b"correct horse battery"
-    assert tuple(map(str, password.warnings)) == (
-        f"{path} begins with a byte order mark, which is not part of the password",
-    )
+    assert not password.warnings
     longest = b"\xef\xbb\xbf" + b"x" * 4096 + b"\r\n"
     assert find_password(_file(tmp_path, longest), {}).value == b"x" * 4096
 
 
-@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le"])
-def test_another_encoding_is_named(tmp_path: Path, encoding: str) -> None:
-    with pytest.raises(
-        ConfigError, match=r"^--password-file: .* saved as UTF-16; save it as UTF-8"
-    ):
+@pytest.mark.parametrize("value", ["пароль 合言葉".encode(), "Zürich, Genève".encode("latin-1")])
+@pytest.mark.parametrize("start", [b"", b"\xef\xbb\xbf"])
+def test_other_scripts_keep_their_bytes(tmp_path: Path, start: bytes, value: bytes) -> None:
+    assert find_password(_file(tmp_path, start + value + b"\r\n"), {}).value == value
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
+def test_utf_16_is_refused(tmp_path: Path, encoding: str) -> None:
+    with pytest.raises(ConfigError, match=r"^--password-file: .* not one line of text; .* UTF-8"):
         find_password(_file(tmp_path, "correct horse battery".encode(encoding)), {})
 
 
@@ -92,6 +94,7 @@ def test_the_variable_counts_as_it_is() -> None:
     assert password.value == b"weave"
     assert "shorter than 20" in str(password.warnings[0])
     assert find_password(None, {"WEAVE_PASSWORD": " spaces stay \n"}).value == b" spaces stay \n"
+    assert find_password(None, {"WEAVE_PASSWORD": "\ufeffmark"}).value == b"\xef\xbb\xbfmark"
 
 
 @pytest.mark.parametrize(
@@ -100,7 +103,6 @@ def test_the_variable_counts_as_it_is() -> None:
         (b"correct horse battery\n", "ends with a newline"),
         (b"correct horse battery ", "ends with white space"),
         (b"\tcorrect horse battery", "begins with white space"),
-        (b"\xef\xbb\xbfcorrect horse battery", "begins with a byte order mark"),
         (b"correct horse battery", None),
     ],
 )
@@ -109,7 +111,7 @@ def test_invisible_characters_are_warned_of(tmp_path: Path, value: bytes, says: 
     assert password.value == value
     assert [says in str(text) for text in password.warnings if says] == [True] * (says is not None)
     assert bool(password.warnings) == (says is not None)
-    if says is not None and "newline" not in says and "mark" not in says:
+    if says is not None and "newline" not in says:
         (text,) = find_password(_file(tmp_path, value + b"\n"), {}).warnings
         assert says in str(text)
 

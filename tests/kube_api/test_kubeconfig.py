@@ -42,8 +42,12 @@ def inline(server, name):
 @pytest.mark.anyio
 async def test_files_and_inline_credentials_work(server, tmp_path):
     client = {"client-certificate-data": inline(server, "server.crt"), "client-key": "account/key"}
+    (tmp_path / "証明書.crt").symlink_to("account/ca.crt")
+    typed = yaml.safe_dump(
+        config(server, {"certificate-authority": "証明書.crt"}), allow_unicode=True
+    )
     for content in (
-        yaml.safe_dump(config(server)).replace("\n", "\r\n").encode("utf-8-sig"),
+        typed.replace("\n", "\r\n").encode("utf-8-sig"),
         json.dumps(config(server, user={"tokenFile": "account/token", **client})).encode(),
         json.dumps(
             config(server, {"certificate-authority-data": inline(server, "ca.crt")})
@@ -67,7 +71,8 @@ def test_each_fault_is_named_without_the_token(server, tmp_path):
         (good.replace("ca.crt", "missing"), "cannot read .*missing"),
         (good.replace("ca.crt", "token"), "certificate or key is not valid"),
         (good.replace("token: s3cret", "exec: {command: aws}"), "plugins do not work"),
-        (good.encode("utf-16"), "saved as UTF-16"),
+        (good.encode("utf-16"), "config: 'utf-8' codec can't decode"),
+        (good.encode("utf-16-le"), "config is not valid YAML"),
     ):
         path = tmp_path / "config"
         path.write_bytes(content if isinstance(content, bytes) else content.encode())

@@ -236,4 +236,4 @@ def replace(file: Path, content: bytes | None) -> None:
     ],
 )
 def test_resolver_files(text: str, found: Resolvers) -> None:
-    assert parse(text) == found
+    assert parse(text.encode()) == found

@@ -94,7 +94,7 @@ def test_a_container_of_docker_gets_the_mapped_addresses_in_its_subnets():
 
 def test_resolvers_are_compared_in_one_spelling():
     text = "nameserver FD00:0::0035\nnameserver fd00::35\nnameserver fe80::1%eth0\n"
-    assert parse(text).servers == ("fd00::35", "fe80::1%eth0")
+    assert parse(text.encode()).servers == ("fd00::35", "fe80::1%eth0")
 
 
 # Messages ----------------------------------------------------------------------------------------

@@ -30,11 +30,17 @@ def test_spellings(content: bytes) -> None:
     assert read(file.with_arguments(AWKWARD)).arguments == AWKWARD
 
 
+@pytest.mark.parametrize("start", [b"", b"\xef\xbb\xbf", b"# Z\xfcrich, in Latin-1\r\n"])
+def test_other_scripts(start: bytes) -> None:
+    file = read(start + "WEFT_ARGS=--nickname=東京\r\nWEAVE_PASSWORD=пароль\r\n".encode())
+    assert file.variables == {"WEFT_ARGS": "--nickname=東京", "WEAVE_PASSWORD": "пароль"}
+
+
 @pytest.mark.parametrize(
     ("content", "cause"),
     [
-        ("WEFT_ARGS=hush".encode("utf-16"), "saved as UTF-16"),
-        ("WEFT_ARGS=hush".encode("utf-16-le"), "saved as UTF-16"),
+        ("WEFT_ARGS=hush".encode("utf-16"), "save it as UTF-8"),
+        ("WEFT_ARGS=hush".encode("utf-16-le"), "save it as UTF-8"),
         (b"A=1\0\nWEFT_ARGS=hush", "NUL"),
         (b"WEFT_ARGS=hush\nOTHER=\xe9", "line 2: this is not UTF-8"),
         ("WEFT_ARGS=\u201chush --no-dns\u201d", "typographic"),

@@ -347,10 +347,10 @@ def test_exit_codes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: str,
     assert main(["policy", *words.split()]) == code
 
 
-def test_an_ascii_locale_gets_ascii(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_output_is_utf_8_in_any_locale(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "é.yaml").write_text(CLOSED)
     monkeypatch.setenv("PYTHONIOENCODING", "ascii")
     done = weft("policy", "explain", "-f", "é.yaml", "shop/a=b", "shop/c=d", "80", cwd=tmp_path)
     assert (done.returncode, done.stderr) == (1, "")
-    assert done.stdout.startswith("shop/a=b -> shop/c=d, TCP 80: denied\n")
-    assert "\\u00e9.yaml has none" in done.stdout
+    assert done.stdout.startswith("shop/a=b → shop/c=d, TCP 80: denied\n")
+    assert "é.yaml has none" in done.stdout

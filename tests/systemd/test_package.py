@@ -306,7 +306,7 @@ def test_settings_are_not_lost(hosts: tuple[Machine, Machine], units: str) -> No
 
     for content, cause in (
         (b"", "has had a password"),
-        (typed.decode().encode("utf-16"), "UTF-16"),
+        (typed.decode().encode("utf-16"), "save it as UTF-8"),
     ):
         file.write_bytes(content)
         assert host.ask("systemctl", "start", first).returncode != 0

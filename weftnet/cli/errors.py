@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import io
 import os
 import signal
 import sys
@@ -12,14 +13,14 @@ from typing import Final
 from weftnet.base.errors import AccessDeniedError, WeftError
 from weftnet.base.node_container import in_local_terms
 from weftnet.cli.hints import command_line, hide_tokens
-from weftnet.cli.terminal import tolerate_encoding
 
 EXIT_USER_ERROR: Final = 1
 
 
 def reporting_errors(command: Callable[[], int | None], failure: int = EXIT_USER_ERROR) -> int:
     """Run a command and return its exit code. After an error, the code is at least ``failure``."""
-    tolerate_encoding()
+    if isinstance(sys.stdout, io.TextIOWrapper):  # A file's name may have bytes that are not UTF-8.
+        sys.stdout.reconfigure(encoding="utf-8", errors="surrogateescape")
     try:
         code = command()
         if sys.stdout is not None:

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Final
 
 from weftnet.base.errors import ConfigError
-from weftnet.base.text import EncodingError, decode_text
 
 STANDARD_INPUT: Final = "-"
 _LEN_MAX: Final = 32 * 1024
@@ -35,13 +34,13 @@ def read_secret(source: str | Path, option: str, prompt: str = "") -> str:
             content = sys.stdin.buffer.read(_LEN_MAX + 1)
         if len(content) > _LEN_MAX:
             raise ConfigError(f"{option}: {name} is longer than {_LEN_MAX} bytes")
-        text = decode_text(content)
+        text = content.decode("utf-8-sig")
     except EOFError:
         text = ""
     except OSError as err:
         raise ConfigError(f"{option}: cannot read {name}: {err.strerror}") from err
-    except EncodingError as err:
-        raise ConfigError(f"{option}: {name}: {err}") from err
+    except UnicodeDecodeError as err:
+        raise ConfigError(f"{option}: {name} is not UTF-8 text") from err
     if not text.strip():
         raise ConfigError(f"{option}: {name} is empty")
     return text

@@ -1,13 +1,10 @@
-"""Provides the output of commands: messages, colours, tables, and encodings other than UTF-8.
+"""Provides the output of commands: messages, colours and tables.
 
 The module does not use rich, whose import would slow down short commands.
 """
 
 from __future__ import annotations
 
-import codecs
-import io
-import json
 import os
 import re
 import sys
@@ -24,9 +21,6 @@ _MARKS: Final = (
     (re.compile(r"\bfailed\b|\bunreachable!|^fail\b", re.MULTILINE), _RED),
 )
 _COLOURS: Final = re.compile(r"\x1b\[\d+m")
-_HANDLER: Final = "weft"
-#: ASCII replacements for the characters that our own messages use.
-_PLAIN: Final = {"→": "->", "←": "<-", "…": "...", "×": "x", "µ": "u"}
 
 
 def notify(*lines: str) -> None:
@@ -78,23 +72,3 @@ def _colour(colour: str, text: str) -> str:
     if not is_terminal() or "NO_COLOR" in os.environ or os.environ.get("TERM") == "dumb":
         return text
     return f"\x1b[{colour}m{text}\x1b[0m"
-
-
-def tolerate_encoding() -> None:
-    """Replace the characters that the output's encoding lacks by ASCII, instead of failing.
-
-    The escape sequences that are used are valid in JSON.
-    """
-    codecs.register_error(_HANDLER, _replace)
-    for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper) and codecs.lookup(stream.encoding).name != "utf-8":
-            stream.reconfigure(errors=_HANDLER)
-
-
-def _replace(error: UnicodeError) -> tuple[str | bytes, int]:
-    if not isinstance(error, UnicodeEncodeError):
-        raise error
-    character = error.object[error.start]
-    if "\udc80" <= character <= "\udcff":  # a byte of a file's name that could not be decoded
-        return character.encode("ascii", "surrogateescape"), error.start + 1
-    return _PLAIN.get(character) or json.dumps(character)[1:-1], error.start + 1

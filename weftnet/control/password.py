@@ -7,8 +7,8 @@ The password comes from the first of these sources that exists:
 3. The systemd credential ``weave-password``.
 
 As in Weave Net, an empty variable means no password, and a newline at the end of the variable is
-part of the password. In a file, the line ending and any empty lines are ignored. An empty file is
-an error, since it is never intended.
+part of the password. In a file, a byte order mark, the line ending and any empty lines are ignored.
+An empty file is an error, since it is never intended.
 
 During a password rotation, ``--old-password-file`` or else WEAVE_PASSWORD_OLD holds the previous
 password. Nothing here logs or prints a password, or puts one into a message.
@@ -32,7 +32,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from weftnet.base.errors import ConfigError, StartRefusedError
-from weftnet.base.text import EncodingError, without_mark
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.options.node import ControlOptions
 from weftnet.options.variables import SECRETS
@@ -285,19 +284,17 @@ def _read(file: Path, source: str, *, shared: bool) -> Password:
     try:
         with file.open("rb") as opened:
             content = opened.read(_FILE_LEN_MAX + 1)
-        value = without_mark(content)
     except OSError as err:
         raise ConfigError(f"{source}: cannot read {file}: {err.strerror}") from err
-    except EncodingError as err:
-        raise ConfigError(f"{source}: {file}: {err}") from err
-    marked = len(value) < len(content)
-    lines = value.split(b"\n")
+    lines = content.removeprefix(codecs.BOM_UTF8).split(b"\n")
     filled = [line for line in lines if line.strip()] or lines[:1]
     value = filled[0].removesuffix(b"\r")
     if not value:
         raise ConfigError(f"{source}: {file} is empty; write the password into it")
     if b"\0" in value or len(filled) > 1:
-        raise ConfigError(f"{source}: {file} is not one line of text; write only the password")
+        raise ConfigError(
+            f"{source}: {file} is not one line of text; write only the password, in UTF-8"
+        )
     if len(value) < LENGTH_MIN:
         raise ConfigError(
             f"{source}: the password in {file} is shorter than {LENGTH_MIN} bytes; choose a longer "
@@ -309,9 +306,6 @@ def _read(file: Path, source: str, *, shared: bool) -> Password:
     if shared:
         text = f"{file} can be read by others"
         warnings.append(NodeWarning(WarningCode.WEAK_PASSWORD, text, f"chmod 600 {file}"))
-    if marked:
-        text = f"{file} begins with a byte order mark, which is not part of the password"
-        warnings.append(NodeWarning(WarningCode.PASSWORD_WHITESPACE, text))
     return Password(
         value,
         (*warnings, *_odd_ends(value, str(file)), *_guessable(value, f"the password in {file}")),
@@ -319,10 +313,7 @@ def _read(file: Path, source: str, *, shared: bool) -> Password:
 
 
 def _odd_ends(value: bytes, source: str) -> tuple[NodeWarning, ...]:
-    """Warn of invisible characters at the ends of a password, which other nodes may not have."""
-    if value.startswith(codecs.BOM_UTF8):
-        text = f"the password of {source} begins with a byte order mark, which is part of it"
-        return (NodeWarning(WarningCode.PASSWORD_WHITESPACE, text),)
+    """Warn of white space at the ends of a password, which other nodes may not have."""
     if value == value.strip():
         return ()
     kind = "a newline" if value.endswith((b"\n", b"\r")) else "white space"

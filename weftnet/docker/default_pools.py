@@ -142,6 +142,6 @@ def reserved_subnets(files: HostFiles) -> list[Network]:
     found = [each.destination for each in routes if each.destination.prefixlen]
     for path in _RESOLVERS:
         with suppress(OSError, ConfigError, ValueError):
-            text = (files.read(path, _FILE_LEN_MAX) or b"").decode(errors="replace")
-            found += map(ip_network, parse_resolver(text).get("nameservers", ()))
+            content = files.read(path, _FILE_LEN_MAX) or b""
+            found += map(ip_network, parse_resolver(content).get("nameservers", ()))
     return found

@@ -18,7 +18,6 @@ import msgspec
 import yaml
 
 from weftnet.base.errors import OptionError
-from weftnet.base.text import decode_text
 from weftnet.kube_api.api import Credentials, Server
 
 _OPTION: Final = "--members-kubeconfig"
@@ -60,7 +59,8 @@ def read_kubeconfig(path: Path) -> Server:
             content = file.read(_LEN_MAX + 1)
         if len(content) > _LEN_MAX:
             raise ValueError(f"it is longer than {_LEN_MAX} bytes")
-        return _server(msgspec.convert(yaml.safe_load(decode_text(content)), _Config), path.parent)
+        document = yaml.safe_load(content.decode("utf-8-sig"))
+        return _server(msgspec.convert(document, _Config), path.parent)
     except ssl.SSLError as err:
         raise OptionError(_OPTION, f"{path}: a certificate or key is not valid") from err
     except OSError as err:

@@ -14,7 +14,6 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
 from weftnet.base.resolv_conf import parse_resolver
-from weftnet.base.text import without_mark
 
 log = logging.getLogger(__name__)
 
@@ -60,7 +59,7 @@ class HostResolvers:
                 return
             self._identity = identity
             with Path(path).open("rb") as file:
-                found = parse(without_mark(file.read(_LEN_MAX)).decode("utf-8", "replace"))
+                found = parse(file.read(_LEN_MAX))
         except (OSError, ValueError, ConfigError) as err:
             if self._identity:
                 log.warning(
@@ -73,9 +72,9 @@ class HostResolvers:
         self._found = found
 
 
-def parse(text: str) -> Resolvers:
-    """Return the servers and search domains in the text of a resolver file."""
-    found = parse_resolver(text)
+def parse(content: bytes) -> Resolvers:
+    """Return the servers and search domains of a resolver file. Raises ValueError."""
+    found = parse_resolver(content)
     servers = filter(None, map(_canonical, found.get("nameservers", ())))
     search = found.get("search") or [found[key] for key in ("domain",) if key in found]
     search = [domain for domain in search if domain != "."]  # systemd-resolved writes "." for none.

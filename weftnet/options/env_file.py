@@ -19,7 +19,6 @@ from difflib import get_close_matches
 from typing import Final, NamedTuple
 
 from weftnet.base.errors import StartRefusedError
-from weftnet.base.text import EncodingError, without_mark
 from weftnet.options.variables import DECLARED, OPTIONS, SECRETS
 
 ARGS: Final = "WEFT_ARGS"
@@ -83,13 +82,10 @@ class EnvFile:
 
     def __init__(self, content: bytes, path: str) -> None:
         self._path = path
-        try:
-            without_mark(content)
-        except EncodingError as err:
-            raise StartRefusedError(f"{path}: {err}") from err
         if b"\0" in content:
             raise StartRefusedError(f"{path}: it has a NUL byte; save it as UTF-8 text")
-        self._text = content.decode(errors="surrogateescape")  # comments may have any encoding
+        # Comments may have any encoding. A byte order mark stays, since systemd stumbles over it.
+        self._text = content.decode(errors="surrogateescape")
         self._statements = list(_STATEMENT.finditer(self._text))
         self._assigned: dict[str, _Assignment] = {}
         self._unread: list[tuple[str, _Assignment]] = []
