@@ -19,11 +19,11 @@ from typing import Any
 import msgspec
 
 from bench import environment, report
+from bench.ciphers.tunnels import CipherResult
 from bench.environment import BUSY_PERCENT, RESULTS
 from bench.figures import Figures
 from bench.figures.stages import Benchmark, BenchmarkFile
 from bench.parts import PARTS, Part
-from bench.system.ciphers import CipherResult
 from bench.system.run import SystemResult
 from weftnet.base.errors import ConfigError, WeftError
 

@@ -13,32 +13,29 @@ import anyio
 import msgspec
 
 from bench import environment
-from bench.attach.run import AttachResult
-from bench.attach.run import run as run_attach
-from bench.cluster.run import ClusterResult
-from bench.cluster.run import run as run_cluster
-from bench.cluster_size.run import ClusterSizeResult
-from bench.cluster_size.run import run as run_cluster_size
-from bench.commands.run import CommandResult
-from bench.commands.run import run as run_commands
+from bench.ciphers.keys import KeysResult
+from bench.ciphers.keys import run as run_keys
+from bench.ciphers.tunnels import CipherResult
+from bench.ciphers.tunnels import run as run_ciphers
+from bench.containers.attach import AttachResult
+from bench.containers.attach import run as run_attach
+from bench.containers.docker import DockerResult
+from bench.containers.docker import run as run_docker
+from bench.containers.startup import StartupResult
+from bench.containers.startup import run as run_startup
 from bench.dns.run import DnsResult
 from bench.dns.run import run as run_dns
-from bench.docker.run import DockerResult
-from bench.docker.run import run as run_docker
 from bench.figures import Figures
 from bench.figures.containers import add_attach, add_dns, add_docker, add_ipam, add_startup
 from bench.figures.datapath import (
     add_ciphers,
     add_families,
-    add_instructions,
     add_keys,
     add_networks,
     add_system,
-    add_underlays,
     add_wan,
 )
 from bench.figures.kubernetes import (
-    add_cluster,
     add_cluster_size,
     add_export,
     add_kubernetes,
@@ -47,38 +44,32 @@ from bench.figures.kubernetes import (
 )
 from bench.figures.nodes import add_commands, add_host_restart, add_mesh, add_node_start
 from bench.figures.stages import BenchmarkFile, add_stages
-from bench.host_restart.run import HostRestartResult
-from bench.host_restart.run import run as run_host_restart
-from bench.instructions.run import InstructionResult
-from bench.instructions.run import run as run_instructions
 from bench.ipam.run import IpamResult
 from bench.ipam.run import run as run_ipam
-from bench.kubernetes.run import KubernetesResult
-from bench.kubernetes.run import run as run_kubernetes
+from bench.kubernetes.installation import KubernetesResult
+from bench.kubernetes.installation import run as run_kubernetes
+from bench.kubernetes.size import ClusterSizeResult
+from bench.kubernetes.size import run as run_cluster_size
 from bench.mesh import direct_path, failover, join, node_cost, scale
 from bench.mesh.result import MeshResult
-from bench.node_start.run import NodeStartResult
-from bench.node_start.run import run as run_node_start
+from bench.node.commands import CommandResult
+from bench.node.commands import run as run_commands
+from bench.node.host_restart import HostRestartResult
+from bench.node.host_restart import run as run_host_restart
+from bench.node.start import NodeStartResult
+from bench.node.start import run as run_node_start
 from bench.policy.export import ExportResult
 from bench.policy.export import run as run_export
 from bench.policy.run import PolicyResult
 from bench.policy.run import run as run_policy
 from bench.policy.size import SizeResult
 from bench.policy.size import run as run_policy_size
-from bench.startup.run import StartupResult
-from bench.startup.run import run as run_startup
-from bench.system.ciphers import CipherResult
-from bench.system.ciphers import run as run_ciphers
 from bench.system.families import FamilyResult
 from bench.system.families import run as run_families
-from bench.system.keys import KeysResult
-from bench.system.keys import run as run_keys
 from bench.system.networks import NetworksResult
 from bench.system.networks import run as run_networks
 from bench.system.run import SystemResult
 from bench.system.run import run as run_system
-from bench.underlays.run import UnderlayResult
-from bench.underlays.run import run as run_underlays
 from bench.wan.run import WanResult
 from bench.wan.run import run as run_wan
 from weftnet.base.errors import WeftError
@@ -196,13 +187,6 @@ PARTS: Final = {
             add_ciphers,
         ),
         Part(
-            "instructions",
-            "the router's instructions for one encrypted super-frame, next to release 0.5.0",
-            InstructionResult,
-            run_instructions,
-            add_instructions,
-        ),
-        Part(
             "keys",
             "TCP with host keys and with a password; a revocation among ten nodes",
             KeysResult,
@@ -273,13 +257,6 @@ PARTS: Final = {
             add_dns,
         ),
         Part(
-            "cluster",
-            "a node among 1,000 of a Kubernetes cluster",
-            ClusterResult,
-            lambda: anyio.run(run_cluster),
-            add_cluster,
-        ),
-        Part(
             "kubernetes",
             "installation, pod starts, an update and a saturated node on a real Kubernetes",
             KubernetesResult,
@@ -320,13 +297,6 @@ PARTS: Final = {
             StartupResult,
             lambda: anyio.run(run_startup),
             add_startup,
-        ),
-        Part(
-            "underlays",
-            "IPsec, a VPN, no checksum offload; also on Debian's kernel",
-            UnderlayResult,
-            run_underlays,
-            add_underlays,
         ),
         Part(
             "wan",

@@ -9,10 +9,10 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
+from bench.ciphers.tunnels import CipherResult
 from bench.figures import Figures
 from bench.figures.stages import Benchmark, stage_table
 from bench.mesh.result import MeshResult
-from bench.system.ciphers import CipherResult
 from bench.system.run import SystemResult
 from bench.targets import GOALS
 from bench.targets.goal import Goal

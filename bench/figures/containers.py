@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import statistics
 
-from bench.attach import cost, latency
-from bench.attach.run import AttachResult
+from bench.containers import cost, latency
+from bench.containers.attach import AttachResult
+from bench.containers.docker import DockerResult
+from bench.containers.startup import StartupResult
 from bench.dns.run import DnsResult
-from bench.docker.run import DockerResult
 from bench.figures import Figures
 from bench.ipam.run import IpamResult
-from bench.startup.run import StartupResult
 
 
 def add_attach(figures: Figures, result: AttachResult) -> None:

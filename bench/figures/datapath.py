@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import statistics
 
+from bench.ciphers import limit
+from bench.ciphers.keys import KeysResult
+from bench.ciphers.tunnels import CipherResult
 from bench.figures import Figures
-from bench.instructions.run import InstructionResult, outside_cipher
-from bench.system import limit
-from bench.system.ciphers import CipherResult
 from bench.system.families import FamilyResult
-from bench.system.keys import KeysResult
 from bench.system.networks import NetworksResult
 from bench.system.run import UDP_LARGE_PAYLOADS, SystemResult
-from bench.underlays.run import UnderlayResult
 from bench.wan.run import WanResult
 
 SMALL_PAYLOAD = 64
@@ -98,21 +96,6 @@ def add_system(figures: Figures, result: SystemResult) -> None:
                 figures.put(f"{name}_{variant}_{unit}", statistics.median(values), values)
 
 
-def add_underlays(figures: Figures, result: UnderlayResult) -> None:
-    """Add the figures of underlays that refuse offloads; of bursts the worst size of a group."""
-    for prefix, found in (("", result.own), ("debian_", result.debian)):
-        if found is None:
-            continue
-        for name, ours in found.weft_gbps.items():
-            figures.put_ratio(f"{prefix}tcp_{name}_over_host", ours, found.host_gbps[name])
-            figures.put(f"{prefix}tcp_{name}_weft_gbps", statistics.median(ours), ours)
-        if arrived := found.bursts_arrived:
-            figures.put(f"{prefix}udp_bursts_arrived", min(arrived), arrived)
-        for path, lost in found.steady_lost.items():
-            suffix = "" if path == "weft" else f"_{path}"
-            figures.put(f"{prefix}udp_50m_lost{suffix}", statistics.median(lost), lost)
-
-
 def add_wan(figures: Figures, result: WanResult) -> None:
     """Add the figures of WAN lines; the keys of other overlays end in their names."""
     for key, by_variant in result.rounds.items():
@@ -153,14 +136,6 @@ def add_ciphers(figures: Figures, result: CipherResult) -> None:
         for variant, values in measured.items():
             # a separate key each, since these are only comparable with one another
             figures.put(f"cipher_{variant}_{name}", statistics.median(values), values)
-
-
-def add_instructions(figures: Figures, result: InstructionResult) -> None:
-    """Add the instructions for one super-frame outside the cipher."""
-    ours = outside_cipher(result.ours)
-    figures.put("super_frame_instructions", ours)
-    if result.reference:
-        figures.put("super_frame_instructions_over_050", ours / outside_cipher(result.reference))
 
 
 def add_keys(figures: Figures, result: KeysResult) -> None:

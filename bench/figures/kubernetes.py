@@ -4,19 +4,12 @@ from __future__ import annotations
 
 import statistics
 
-from bench.cluster.run import ClusterResult
-from bench.cluster_size.run import ClusterSizeResult
 from bench.figures import Figures
-from bench.kubernetes.run import KubernetesResult
+from bench.kubernetes.installation import KubernetesResult
+from bench.kubernetes.size import ClusterSizeResult
 from bench.policy.export import ExportResult
 from bench.policy.run import PolicyResult
 from bench.policy.size import SizeResult
-
-
-def add_cluster(figures: Figures, result: ClusterResult) -> None:
-    """Add the figures of a large cluster: control's cost in addition to that of a single node."""
-    figures.put("nodes_1000_cpu_percent", result.nodes_cpu_percent - result.alone_cpu_percent)
-    figures.put("nodes_1000_rss_mb", result.nodes_rss_mb - result.alone_rss_mb)
 
 
 def add_kubernetes(figures: Figures, result: KubernetesResult) -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import statistics
 
-from bench.commands.run import CommandResult
 from bench.figures import Figures
-from bench.host_restart.run import HostRestartResult
 from bench.mesh import join
 from bench.mesh.result import MeshResult
-from bench.node_start.run import REFERENCE, NodeStartResult
+from bench.node.commands import CommandResult
+from bench.node.host_restart import HostRestartResult
+from bench.node.start import REFERENCE, NodeStartResult
 
 
 def add_mesh(figures: Figures, result: MeshResult) -> None:

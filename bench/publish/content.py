@@ -8,12 +8,13 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
 
+from bench.ciphers import limit, tunnels
+from bench.ciphers.tunnels import CipherResult
 from bench.environment import BUSY_PERCENT, Run
 from bench.figures import Figures
 from bench.publish import chart
 from bench.publish.chart import Series
-from bench.system import ciphers, limit, paths
-from bench.system.ciphers import CipherResult
+from bench.system import paths
 from bench.system.load import LOADED_STREAMS, UDP_PAYLOAD_BYTES, LoadedRtt
 from bench.system.run import SystemResult
 from bench.targets import GOALS
@@ -318,7 +319,7 @@ def _add_ciphers(content: Content, result: CipherResult, record: Run) -> None:
         "rivals": _rivals(result),
     }
     content.charts[ENCRYPTED_CHART] = chart.bars(
-        "Encrypted paths", labels, ciphers.VARIANTS, series[:_PANELS]
+        "Encrypted paths", labels, tunnels.VARIANTS, series[:_PANELS]
     )
     rows = _headlines("gcm", "wireguard_go", series)
     loaded_us = result.under_load.loaded_us

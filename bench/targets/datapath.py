@@ -103,37 +103,6 @@ GOALS = (
         reach=0.5,
         aim=0.9,
     ),
-    Goal("tcp_txoff_over_host", "TCP ÷ host to host, without checksum offload", reach=0.6),
-    Goal("tcp_vpn_over_host", "TCP ÷ host to host, by a VPN with a TUN device", reach=0.6),
-    Goal(
-        "debian_tcp_txoff_over_host",
-        "Debian's kernel: TCP ÷ host to host, without checksum offload",
-        reach=0.6,
-    ),
-    Goal(
-        "debian_tcp_vpn_over_host",
-        "Debian's kernel: TCP ÷ host to host, by a VPN with a TUN device",
-        reach=0.6,
-    ),
-    Goal(
-        "debian_tcp_ipsec_over_host",
-        "Debian's kernel: TCP ÷ host to host, with IPsec between the hosts",
-        reach=0.6,
-    ),
-    Goal(
-        "debian_udp_bursts_arrived",
-        "Debian's kernel: share of 10,000 datagrams that arrives, worst of bursts of 8, 32, 64",
-        reach=0.999,
-        digits=4,
-    ),
-    Goal(
-        "debian_udp_50m_lost",
-        "Debian's kernel: share that iperf3 -u -b 50M -l 1200 loses",
-        reach=0.01,
-        at_least=False,
-        digits=4,
-    ),
-    Goal("debian_udp_50m_lost_host", "the same from host to host", at_least=False, digits=4),
     Goal(
         "workers2_over_1",
         "two workers ÷ one, with one peer: the worse of sending and receiving",
@@ -175,15 +144,6 @@ GOALS = (
     Goal("gcm_rr_over_nebula", "requests/s, AES-256-GCM ÷ Nebula", reach=1.05),
     Goal("gcm_redis_over_wireguard_go", "Redis, requests/s, AES-256-GCM ÷ wireguard-go"),
     Goal("gcm_redis_over_nebula", "Redis, requests/s, AES-256-GCM ÷ Nebula"),
-    Goal(
-        "super_frame_instructions",
-        "instructions for one super-frame outside the cipher, sender and receiver",
-        at_least=False,
-        digits=0,
-    ),
-    Goal(
-        "super_frame_instructions_over_050", "the same ÷ release 0.5.0", reach=0.5, at_least=False
-    ),
     Goal("keys_tcp1_over_password", "TCP, 1 stream, with host keys ÷ with a password", reach=0.95),
     Goal(
         "revoke_ms",

@@ -4,20 +4,6 @@ from bench.targets.goal import Goal
 
 GOALS = (
     Goal(
-        "nodes_1000_cpu_percent",
-        "added CPU of control for 1,000 Node objects with 10 changes/s, of one core",
-        reach=3,
-        at_least=False,
-        unit="%",
-    ),
-    Goal(
-        "nodes_1000_rss_mb",
-        "added resident memory of control for 1,000 Node objects",
-        reach=40,
-        at_least=False,
-        unit="MB",
-    ),
-    Goal(
         "apply_to_ready_s",
         "from kubectl apply until three nodes are Ready, image present",
         reach=20,

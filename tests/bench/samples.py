@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from bench.attach.cost import Costs, HostCost
-from bench.attach.latency import Times
-from bench.attach.run import AttachResult
+from bench.ciphers.tunnels import CipherResult, RivalFacts
+from bench.containers.attach import AttachResult
+from bench.containers.cost import Costs, HostCost
+from bench.containers.latency import Times
+from bench.containers.plugins import Burst
 from bench.rivals.offloads import Offloads
-from bench.startup.plugins import Burst
-from bench.system.ciphers import CipherResult, RivalFacts
 from bench.system.load import LoadedRtt
 from bench.system.run import Idle, LocalResult, SystemResult
 

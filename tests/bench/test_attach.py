@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from bench.attach import bursts, cost
-from bench.attach.cost import Lives, Schedule
-from bench.attach.runtime import start_node
-from bench.startup.plugins import PodNamespaces
+from bench.containers import bursts, cost
+from bench.containers.cost import Lives, Schedule
+from bench.containers.plugins import PodNamespaces
+from bench.containers.runtime import start_node
 from tests.netns.support import netns
 from weftnet.lab.lab import Lab
 

@@ -6,15 +6,12 @@ from typing import Any
 
 import pytest
 
-from bench.cluster.run import ClusterResult
-from bench.commands.run import CommandResult
+from bench.containers.startup import StartupResult
 from bench.figures import Figures
 from bench.figures.containers import add_attach, add_ipam, add_startup
-from bench.figures.datapath import add_ciphers, add_system, add_underlays
-from bench.figures.kubernetes import add_cluster
+from bench.figures.datapath import add_ciphers, add_system
 from bench.figures.nodes import add_commands, add_host_restart, add_mesh
 from bench.figures.stages import Benchmark, BenchmarkFile, add_stages, stage_table
-from bench.host_restart.run import HostRestartResult, Restart
 from bench.ipam.core import Merging
 from bench.ipam.disk import DiskRates
 from bench.ipam.full_range import FullRange
@@ -30,11 +27,10 @@ from bench.mesh.result import (
     Stable,
     ThinCost,
 )
-from bench.startup.run import StartupResult
+from bench.node.commands import CommandResult
+from bench.node.host_restart import HostRestartResult, Restart
 from bench.targets import GOALS
 from bench.targets.goal import Goal
-from bench.underlays.measure import KernelResult
-from bench.underlays.run import UnderlayResult
 from tests.bench.samples import attach_result, cipher_result, system_result
 
 
@@ -223,13 +219,6 @@ def test_startup_figures() -> None:
     assert figures.verdict(goal("add_over_bridge")) == "reach"
 
 
-def test_cluster_figures() -> None:
-    figures = Figures()
-    add_cluster(figures, ClusterResult(60.0, 0.5, 85.0, 1.5))
-    assert figures.values["nodes_1000_rss_mb"] == pytest.approx(25)
-    assert figures.values["nodes_1000_cpu_percent"] == pytest.approx(1)
-
-
 def test_verdicts() -> None:
     figures = Figures()
     add_system(figures, system_result())
@@ -290,21 +279,6 @@ def test_stage_table_keeps_the_stages_and_leaves_the_rest() -> None:
         "encap": [(64, 16)],
         "pipeline egress": [(64, 16)],
     }
-
-
-def test_each_kernel_has_its_own_figures_of_underlays() -> None:
-    own = KernelResult("7.0", {"vpn": [3.0, 4.0, 5.0]}, {"vpn": [5.0, 5.0, 5.0]})
-    debian = KernelResult(
-        "6.1", {"vpn": [1.0]}, {"vpn": [2.0]}, {}, [1.0, 0.99, 1.0], {"weft": [0.0, 0.5, 0.002]}
-    )
-    figures = Figures()
-    add_underlays(figures, UnderlayResult(own))
-    assert figures.values["tcp_vpn_over_host"] == pytest.approx(0.8)
-    assert figures.verdict(goal("debian_tcp_vpn_over_host")) == "not measured"
-    add_underlays(figures, UnderlayResult(own, debian))
-    assert figures.verdict(goal("debian_tcp_vpn_over_host")) == "missed"
-    assert figures.verdict(goal("debian_udp_bursts_arrived")) == "missed"
-    assert figures.verdict(goal("debian_udp_50m_lost")) == "reach"
 
 
 def test_the_worse_direction_counts_for_a_second_worker() -> None:

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from bench.cluster.run import ClusterResult
 from bench.environment import ROOT, Run
+from bench.node.commands import CommandResult
 from bench.parts import PARTS
 from bench.policy.export import ExportResult
 from bench.policy.size import SizeResult
@@ -24,7 +24,7 @@ from bench.wan.run import WanResult
 from tests.bench.samples import attach_result, cipher_result, system_result
 
 RUN = Run(datetime(2001, 2, 3, 4, 5, tzinfo=UTC), 1.0, "9.8.7", "abc123", "Z80", "6.1", 2, "3.11")
-CLUSTER = ClusterResult(60.0, 0.5, 85.0, 1.5)
+CLUSTER = CommandResult([0.01], {"ps": [0.25]})
 MARKS = "".join(
     f"<!-- {name} -->\nold rows\n<!-- /{name} -->\n" for name in ("encrypted", "unencrypted")
 )
@@ -158,11 +158,11 @@ def test_the_charts_are_linked_and_their_bars_are_to_scale(tree: PagesAndResults
 
 
 def test_another_part_of_the_same_commit_is_published_with_its_date(tree: PagesAndResults) -> None:
-    tree.keep("cluster", CLUSTER, replace(RUN, began=RUN.began.replace(day=1)))
+    tree.keep("commands", CLUSTER, replace(RUN, began=RUN.began.replace(day=1)))
     tree.publish()
     text = tree.files()[PAGE]
-    assert "| 25.00 MB |  | `nodes_1000_rss_mb` |" in text
-    assert "`python -m bench cluster` on 2001-02-01" in text
+    assert "| 25.0 | 25.0 to 25.0 | `commands_over_python` |" in text
+    assert "`python -m bench commands` on 2001-02-01" in text
 
 
 def test_large_policies_and_exports_are_published(tree: PagesAndResults) -> None:
@@ -179,33 +179,33 @@ def test_large_policies_and_exports_are_published(tree: PagesAndResults) -> None
 def test_a_part_of_other_code_or_another_machine_names_its_own_run(
     tree: PagesAndResults, other: str
 ) -> None:
-    tree.keep("cluster", CLUSTER, replace(RUN, **{other: "elsewhere"}))
+    tree.keep("commands", CLUSTER, replace(RUN, **{other: "elsewhere"}))
     tree.publish()
-    assert "elsewhere" in tree.region("cluster")
+    assert "elsewhere" in tree.region("commands")
     assert "elsewhere" not in tree.region("system")
 
 
 def test_a_machine_is_named_once_and_a_section_that_stays_keeps_its_own(
     tree: PagesAndResults,
 ) -> None:
-    tree.keep("cluster", CLUSTER)
+    tree.keep("commands", CLUSTER)
     tree.publish()
     assert tree.files()[PAGE].count("Z80") == 1
-    PARTS["cluster"].forget(tree.results)
+    PARTS["commands"].forget(tree.results)
     newer = replace(RUN, cpu="6502", kernel="6.12.3-local")
     tree.keep("system", system_result(), newer)
     tree.keep("ciphers", cipher_result(), newer)
     tree.publish()
     assert tree.files()[PAGE].count("6502") == 1
     assert "6502, 2 cores, Linux 6.12.3, Python 3.11." in tree.region("machine")
-    assert tree.region("cluster").count("Machine: Z80") == 1
+    assert tree.region("commands").count("Machine: Z80") == 1
 
 
 def test_a_part_without_a_result_keeps_what_was_published(tree: PagesAndResults) -> None:
-    tree.keep("cluster", CLUSTER)
+    tree.keep("commands", CLUSTER)
     tree.publish()
     before = tree.files()
-    PARTS["cluster"].forget(tree.results)
+    PARTS["commands"].forget(tree.results)
     tree.publish()
     assert tree.files() == before
 
@@ -245,10 +245,10 @@ def test_the_page_has_a_region_for_every_part(tree: PagesAndResults) -> None:
 
 def test_a_result_without_the_record_of_its_run_is_left_out(tree: PagesAndResults) -> None:
     tree.publish()
-    before = tree.region("cluster")
-    (tree.results / "cluster.json").write_bytes(msgspec.json.encode(CLUSTER))
-    assert tree.publish()[0] == "left out cluster: its run was not recorded"
-    assert tree.region("cluster") == before
+    before = tree.region("commands")
+    (tree.results / "commands.json").write_bytes(msgspec.json.encode(CLUSTER))
+    assert tree.publish()[0] == "left out commands: its run was not recorded"
+    assert tree.region("commands") == before
 
 
 def test_a_busy_machine_and_uncommitted_changes_are_named(tree: PagesAndResults) -> None:

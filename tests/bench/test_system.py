@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from bench.ciphers import keys, limit, tunnels
 from bench.figures import Figures
 from bench.figures.datapath import add_families, add_keys, add_system
-from bench.system import ciphers, families, keys, limit, paths, redis
+from bench.system import families, paths, redis
 from bench.system.paths import CACHE_VARIANTS, CONTAINER_MTU, MESHES, VARIANTS
 from bench.system.run import Settings, SystemBench
 from weftnet.lab.lab import Lab
@@ -74,11 +75,11 @@ async def test_every_path_is_measured(tmp_path: Path) -> None:
 @pytest.mark.anyio
 @pytest.mark.daily
 async def test_every_cipher_is_measured(tmp_path: Path) -> None:
-    result = await ciphers.measure(tmp_path, SHORT, rivals=())
+    result = await tunnels.measure(tmp_path, SHORT, rivals=())
     assert result.ciphers == {"plain": "none", "secretbox": "secretbox", "gcm": "aes-256-gcm"}
     requests = (result.rr_per_s, result.crr_per_s, result.redis_per_s)
     for measured in (result.tcp1_gbps, result.udp64_pps, *requests):
-        assert all(measured[variant][0] > 0 for variant in (*ciphers.VARIANTS, limit.VARIANT))
+        assert all(measured[variant][0] > 0 for variant in (*tunnels.VARIANTS, limit.VARIANT))
 
 
 @pytest.mark.netns

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.netns.support import BENCH_TOOLS, CIPHERS, PASSWORD, TIMER_SCALE, TOOLS
+from tests.netns.support import CIPHERS, PASSWORD, TIMER_SCALE, TOOLS
 from weftnet.base import timer_scale
 from weftnet.lab.lab import Lab
 
@@ -25,9 +25,9 @@ def stream_tool(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def hostile_tool(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Compile bench/tools/hostile_blast.c, which sends malformed and forged datagrams."""
+    """Compile tools/hostile_blast.c, which sends malformed and forged datagrams."""
     binary = tmp_path_factory.mktemp("tools") / "hostile_blast"
-    subprocess.run([*_CC, "-o", str(binary), str(BENCH_TOOLS / "hostile_blast.c")], check=True)
+    subprocess.run([*_CC, "-o", str(binary), str(TOOLS / "hostile_blast.c")], check=True)
     return binary
 
 

@@ -30,7 +30,6 @@ from weftnet.lab.node import Node
 from weftnet.lab.process import Process
 
 TOOLS = Path(__file__).resolve().parent / "tools"
-BENCH_TOOLS = Path(__file__).resolve().parents[2] / "bench" / "tools"
 #: Ten milliseconds and more are rounded up to clock ticks by ping, to 16 ms on many kernels.
 PING_INTERVAL_S = 0.009
 PASSWORD = "correct horse battery"

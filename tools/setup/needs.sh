@@ -105,10 +105,9 @@ add_needs() {
         need_tree dev bench
         need_docker
         need_newer_programs
-        add_needs package # the part host-restart boots hosts with the package
-        required+=("${servers[@]}" debootstrap:debootstrap valgrind:valgrind)
+        add_needs package # the measurement host-restart boots hosts with the package
+        required+=("${servers[@]}" debootstrap:debootstrap)
         unpacked+=(systemd-container:systemd-nspawn 'libsystemd-shared?')
-        optional+=('user-mode-linux?')
         ;;
     reference) need_tree ;;
     lint)
@@ -145,7 +144,6 @@ add_needs() {
         ;;
     test-daily)
         add_needs test
-        optional+=(valgrind:valgrind)
         ((EUID != 0)) || prefixes[build/nomad]="nomad=1.11.3"
         ;;
     test-vm)

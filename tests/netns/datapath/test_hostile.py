@@ -1,7 +1,6 @@
 """Tests of malformed, truncated and forged datagrams, from a stranger or a neighbour's address.
 
 No process may crash, each datagram is counted under its reason, and real traffic goes on.
-bench/system/hostile.py measures how fast real traffic remains, with the same program.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tests that a node loads a library or a subsystem only when it uses it.
 
-bench/node_start has the measurements.
+bench/node/start.py has the measurements.
 """
 
 from __future__ import annotations

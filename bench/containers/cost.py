@@ -18,8 +18,8 @@ from typing import Final
 import anyio
 import msgspec
 
-from bench.attach.runtime import CniCaller, start_node
-from bench.startup.plugins import PodNamespaces
+from bench.containers.plugins import PodNamespaces
+from bench.containers.runtime import CniCaller, start_node
 from bench.system import load, usage
 from weftnet.base.errors import WeftError
 from weftnet.lab.host import Host, Role

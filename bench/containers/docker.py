@@ -1,6 +1,6 @@
 """The benchmark that runs a real dockerd and a node on one host of the lab.
 
-Ref: docs/benchmarks/method.md#docker-benchdocker.
+Ref: docs/benchmarks/method.md#docker-benchcontainersdockerpy.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A benchmark of encryption: Weftnet with each cipher and with none, compared with other tunnels.
 
-The other tunnels are wireguard-go, Nebula and the minimal tunnel of :mod:`bench.system.limit`.
+The other tunnels are wireguard-go, Nebula and the minimal tunnel of :mod:`bench.ciphers.limit`.
 
 Each variant has its own two hosts in one lab, and only one variant has traffic at a time. All have
 the same container MTU. Every round measures each variant once, in an order that rotates.
@@ -14,9 +14,10 @@ from pathlib import Path
 import anyio
 import msgspec
 
+from bench.ciphers import limit
 from bench.rivals import offloads, programs
 from bench.rivals.overlays import RIVALS, Rival
-from bench.system import limit, load
+from bench.system import load
 from bench.system.load import LoadedRtt, LoadError, Pair
 from bench.system.paths import CONTAINER_MTU
 from bench.system.redis import Redis

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from anyio import to_thread
 
-from bench.startup.plugins import Burst, Caller, CniNetwork, PodNamespaces
+from bench.containers.plugins import Burst, Caller, CniNetwork, PodNamespaces
 from weftnet.cni.stub.build import TARGET as STUB
 from weftnet.lab.host import Host
 

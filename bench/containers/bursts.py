@@ -9,8 +9,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from bench.attach.runtime import start_node
-from bench.startup.plugins import Burst, PodNamespaces
+from bench.containers.plugins import Burst, PodNamespaces
+from bench.containers.runtime import start_node
 from bench.system import load
 from tests.lab.cgroups import confine
 from weftnet.base.errors import WeftError

@@ -1,6 +1,6 @@
 """A program that simulates all nodes of a large cluster except the one that is measured.
 
-    python -m bench.cluster_size.others NODE_NAME NODE_IP NODES PASSWORD_FILE
+    python -m bench.kubernetes.others NODE_NAME NODE_IP NODES PASSWORD_FILE
 
 It simulates their mesh, the changes of their pods, and the reports of their kubelets. It runs in
 the real node's network namespace until it is killed.
@@ -16,8 +16,8 @@ from typing import Final
 
 import anyio
 
-from bench.cluster_size.control_plane import write
-from bench.cluster_size.objects import PODS_PER_NODE, Objects
+from bench.kubernetes.control_plane import write
+from bench.kubernetes.objects import PODS_PER_NODE, Objects
 from bench.mesh import crowd
 from bench.mesh.prepared import PreparedMesh
 from weftnet.base.names import PeerName

@@ -7,8 +7,8 @@ from pathlib import Path
 import anyio
 import msgspec
 
-from bench.attach import bursts, cost, latency
-from bench.startup.plugins import Burst
+from bench.containers import bursts, cost, latency
+from bench.containers.plugins import Burst
 
 
 class AttachResult(msgspec.Struct):

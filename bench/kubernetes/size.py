@@ -20,8 +20,8 @@ import anyio
 import httpx
 import msgspec
 
-from bench.cluster_size import control_plane
-from bench.cluster_size.objects import PODS_PER_NODE, Objects
+from bench.kubernetes import control_plane
+from bench.kubernetes.objects import PODS_PER_NODE, Objects
 from bench.mesh.prepared import PreparedMesh
 from bench.system import usage
 from tests.lab.kubernetes import programs
@@ -104,7 +104,7 @@ class _RealClusterNode:
         await until(responds, "the node runs", timeout_s=_PATIENCE_S, poll_s=0.5)
         if nodes > 1:
             words = (host.peer_name, host.address, str(nodes), password)
-            self._others = host.spawn(sys.executable, "-m", "bench.cluster_size.others", *words)
+            self._others = host.spawn(sys.executable, "-m", "bench.kubernetes.others", *words)
         network = host.run_path / "net.d" / CONFLIST
         await until(network.exists, "the node serves pods", timeout_s=_PATIENCE_S)
         self.add(0)

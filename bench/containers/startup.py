@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from bench.startup.plugins import Caller, CniNetwork, PodNamespaces
+from bench.containers.plugins import Caller, CniNetwork, PodNamespaces
 from weftnet.base.errors import WeftError
 from weftnet.cni.stub.build import TARGET as STUB
 from weftnet.lab.lab import Lab

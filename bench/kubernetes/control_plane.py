@@ -16,7 +16,7 @@ from typing import Final
 import anyio
 import msgspec
 
-from bench.cluster_size.objects import Entry
+from bench.kubernetes.objects import Entry
 from tests.lab.kubernetes import programs
 from tests.lab.kubernetes.settings import ADMINISTRATOR, API_PORT, Accounts
 from tests.waiting import until

@@ -1,1 +1,0 @@
-"""Benchmarks of attaching containers to the overlay."""

@@ -1,0 +1,1 @@
+"""Benchmarks of encrypted traffic: the ciphers next to other tunnels, and host keys."""

@@ -1,1 +1,0 @@
-"""The benchmark of Weftnet with the containers of a real Docker daemon."""

@@ -1,1 +1,0 @@
-"""Benchmarks of the data path on underlays that refuse offloads, on this kernel and Debian's."""
