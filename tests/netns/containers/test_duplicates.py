@@ -15,7 +15,7 @@ from tests.netns.addresses import seeds, status, until_one_ring
 from tests.netns.containers.cni_calls import call
 from tests.netns.containers.names import names_of
 from tests.netns.support import netns
-from tests.releases import RELEASES, built
+from tests.releases import PREVIOUS, built
 from tests.waiting import until
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
@@ -202,7 +202,7 @@ async def test_a_running_container_keeps_an_address_outside_the_range():
 async def test_release_0_6_takes_no_address_from_a_running_container():
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
-        first.code = await built(RELEASES["0.6.0"])
+        first.code = await built(PREVIOUS)
         await lab.start_weft(*seeds(lab.hosts), mesh=True)
         await lab.converged()
         ours, theirs, late = map(

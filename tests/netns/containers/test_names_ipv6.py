@@ -15,8 +15,8 @@ from tests.netns.containers.names import (
     start_upstream,
 )
 from tests.netns.support import http_get, netns
-from tests.releases import OLD_ROUTER, built
 from tests.waiting import until
+from tests.weave_net import WEAVE_NET
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
@@ -37,7 +37,7 @@ async def until_resolved(host: Host, name: str, *addresses: str) -> None:
 async def test_names_of_both_families_and_of_ipv6_alone() -> None:
     async with Lab(3, containers=0) as lab:
         both, relay, only = lab.hosts
-        relay.code = await built(OLD_ROUTER)
+        relay.code = WEAVE_NET
         await relay.start_weft(*OLD, peers=[], attach=False)
         await both.start_weft(*COMMON, peers=[relay.address], attach=False)
         gate, gate6 = await both.expose("-h", "gate")
@@ -77,8 +77,3 @@ async def test_names_of_both_families_and_of_ipv6_alone() -> None:
         await until_resolved(only, "printer", "192.0.2.7")
         db.end()
         await until_resolved(both, "db")
-
-        await both.stop_weft()
-        both.code = relay.code  # a rollback: the state file has names with IPv6 addresses
-        await both.start_weft(*OLD, peers=[relay.address], attach=False)
-        await until_resolved(both, "more", web.ipv4)

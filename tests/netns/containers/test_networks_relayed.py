@@ -6,17 +6,17 @@ from ipaddress import ip_interface
 
 from tests.netns.addresses import seeds, until_all_reach
 from tests.netns.support import netns
-from tests.releases import OLD_ROUTER, built
 from tests.waiting import until
+from tests.weave_net import WEAVE_NET
 from weftnet.lab.lab import Lab
 
 pytestmark = netns()
 
 
-async def test_an_old_node_relays_records_and_donates_the_subnet() -> None:
+async def test_weave_net_relays_records_and_donates_the_subnet() -> None:
     async with Lab(3, containers=0) as lab:
         first, old, last = lab.hosts
-        old.code = await built(OLD_ROUTER)
+        old.code = WEAVE_NET
         options = ("--no-discovery", *seeds([old]))
         await old.start_weft(*options, peers=[])
         await first.start_weft(*options, peers=[old.address])
@@ -39,7 +39,7 @@ async def test_an_old_node_relays_records_and_donates_the_subnet() -> None:
             is_named = texts.get("isolation-old-nodes", "").endswith(f" {old.peer_name}(h2)")
             return is_named and db.ipv4 in listed
 
-        await until(knows_all, "the first host lists the other's container, and the old node")
+        await until(knows_all, "the first host lists the other's container, and Weave Net")
 
         await first.kill_weft()
         await old.kill_weft()

@@ -18,8 +18,8 @@ import pytest
 
 from tests.netns.addresses import STOP_PROBING
 from tests.netns.support import counters, http_get, netns
-from tests.releases import OLD_ROUTER, built
 from tests.waiting import until
+from tests.weave_net import WEAVE_NET
 from weftnet.base.names import Mac
 from weftnet.lab import plan
 from weftnet.lab.frames import describe
@@ -403,9 +403,9 @@ async def test_three_hosts_limit_their_floods() -> None:
         assert [each for each in seen if f"tell {client.ipv4}" in each or "239.1.2.3" in each] == []
 
 
-async def test_an_earlier_release_relays_requests_and_gets_every_group() -> None:
+async def test_weave_net_relays_requests_and_gets_every_group() -> None:
     async with Lab(3, "line", containers=0) as lab:
-        lab.hosts[1].code = await built(OLD_ROUTER)
+        lab.hosts[1].code = WEAVE_NET
         seeds = "--ipalloc-init=seed=" + ",".join(host.peer_name for host in lab.hosts)
         for host in lab.hosts:
             limit = () if host.code else ("--flood-limit=2",)

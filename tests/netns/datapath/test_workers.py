@@ -24,7 +24,7 @@ from tests.netns.support import (
     received_bytes,
     send,
 )
-from tests.releases import WITHOUT_RENEWAL, built
+from tests.releases import PREVIOUS, built
 from tests.waiting import until
 from weftnet.lab.container import IPERF_PORT, Container
 from weftnet.lab.host import Host
@@ -62,7 +62,7 @@ def open_queues(host: Host, one: Container, other: Container) -> None:
 async def test_a_busy_router_reads_several_queues_and_leaves_the_port_as_it_was(
     stream_tool: Path,
 ) -> None:
-    old_code = await built(WITHOUT_RENEWAL)
+    old_code = await built(PREVIOUS)
     async with Lab(2) as lab:
         await lab.start_weft(*EIGHT, mesh=True, password=PASSWORD)
         host, (one, other) = lab.hosts[0], lab.containers
@@ -92,8 +92,7 @@ async def test_a_busy_router_reads_several_queues_and_leaves_the_port_as_it_was(
         async with Pinging(one, other) as ping:
             await host.hand_over(standby)
             await ping.back()
-        # that release loses a frame when its control connects, long before its router takes over
-        assert [number for number in ping.missing if number > ping.sent * 0.8] == []
+        assert not ping.missing
         await until(lambda: not has_interface(host, TAP_QUEUES), "the queues are gone")
 
 

@@ -12,7 +12,7 @@ import pytest
 from tests.netns.encryption.test_host_keys import until_warned, weft
 from tests.netns.encryption.test_second_day import launch
 from tests.netns.support import netns
-from tests.releases import RELEASES, built
+from tests.releases import PREVIOUS, built
 from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -99,9 +99,9 @@ async def test_a_host_that_is_down_is_known_by_its_last_nickname():
 
 
 @pytest.mark.daily
-@pytest.mark.parametrize("release", [None, "0.4.0", "0.5.0"])
+@pytest.mark.parametrize("release", [None, PREVIOUS])
 async def test_every_member_keeps_the_shared_options_that_a_launch_leaves_out(release):
-    code = release and await built(RELEASES[release])
+    code = release and await built(release)
     async with Lab(3, containers=0) as lab:
         first, typing, running = lab.hosts
         for host in lab.hosts:

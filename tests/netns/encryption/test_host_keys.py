@@ -20,8 +20,8 @@ from tests.netns.encryption.test_renewal import until_counted
 from tests.netns.mesh.routes import drop, until_route
 from tests.netns.stopping import stopped
 from tests.netns.support import PASSWORD, Pinging, counters, http_get, netns, proc_file
-from tests.releases import WITHOUT_RENEWAL, built
 from tests.waiting import until
+from tests.weave_net import WEAVE_NET
 from weftnet.base import timer_scale
 from weftnet.control.paths.keeper import LOCKED
 from weftnet.lab.container import Container
@@ -261,11 +261,10 @@ async def until_keyed(*hosts: Host) -> None:
 @pytest.mark.alone
 async def test_from_a_password_to_host_keys_under_traffic_and_back(monkeypatch):
     monkeypatch.setenv(timer_scale.VARIABLE, "0.1")  # keys are renewed every three seconds
-    old_code = await built(WITHOUT_RENEWAL)
     async with Lab(4) as lab:
         admin, one, other, old = lab.hosts
         await drop(one, f"ip saddr {other.address} meta l4proto tcp")
-        old.code = old_code
+        old.code = WEAVE_NET
         await lab.start_weft(password=PASSWORD)
         hub, near, far, _ = lab.containers
         async with Pinging(hub, near) as by_connection, Pinging(near, far) as by_path:
@@ -310,7 +309,7 @@ async def test_from_a_password_to_host_keys_under_traffic_and_back(monkeypatch):
         assert not has_tls_library(one)
 
         await other.stop_weft()
-        other.code = old_code
+        other.code = WEAVE_NET
         await other.start_weft(peers=[admin.address], password=PASSWORD)
         await lab.wait_connected()
 

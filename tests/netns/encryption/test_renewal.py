@@ -15,8 +15,8 @@ import pytest
 from tests.netns.mesh.routes import drop, until_route
 from tests.netns.node.successors import ENDED_S, stand_by
 from tests.netns.support import PASSWORD, Pinging, counters, grown, http_get, netns
-from tests.releases import WITHOUT_RENEWAL, built
 from tests.waiting import until
+from tests.weave_net import WEAVE_NET
 from weftnet.base import timer_scale
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -103,18 +103,14 @@ async def test_no_frame_is_lost_and_renewals_go_on_after_a_handover() -> None:
         await check_renewals(lab, 3)
 
 
-async def test_a_released_node_keeps_its_keys_until_it_is_upgraded() -> None:
+async def test_a_connection_with_weave_net_keeps_its_keys() -> None:
     async with Lab(3) as lab:
-        hub, one, other = lab.hosts
-        one.code = await built(WITHOUT_RENEWAL)
-        await start(lab)
-        async with Pinging(one.containers[0], other.containers[0]):
-            await until_counted(hub, "keys_renewed", 2)
-            for host in (hub, other):
-                assert (await one.containers[0].ping(host.containers[0], count=1)).ok
-                lines = (await http_get(host, "/status/connections")).splitlines()
-                (unrenewed,) = (line for line in lines if "key-renewal=false key-age=" in line)
-                assert one.peer_name in unrenewed
-            one.code = None
-            await replace(lab, one)
-        await check_renewals(lab, 3)
+        hub, weave, other = lab.hosts
+        weave.code = WEAVE_NET
+        await lab.start_weft(mesh=True, password=PASSWORD)
+        await until_counted(hub, "keys_renewed", 2)
+        for host in (hub, other):
+            assert (await weave.containers[0].ping(host.containers[0], count=1)).ok
+            lines = (await http_get(host, "/status/connections")).splitlines()
+            (unrenewed,) = (line for line in lines if "key-renewal=false key-age=" in line)
+            assert weave.peer_name in unrenewed

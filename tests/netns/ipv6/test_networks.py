@@ -14,8 +14,8 @@ import pytest
 from tests.netns.containers.names import dig, new_container, resolv_conf, start_upstream
 from tests.netns.ipv6.traffic import check_group, check_pairs, outside_server, transfer
 from tests.netns.support import PASSWORD, netns
-from tests.releases import OLD_ROUTER, built
 from tests.waiting import until
+from tests.weave_net import WEAVE_NET
 from weftnet.base.ip import Family
 from weftnet.lab import plan
 from weftnet.lab.guest import Guest
@@ -85,9 +85,9 @@ async def test_both_families(topology, password):
         assert "IPFamilies: both" in await lab.hosts[0].weft_status()
 
 
-async def test_an_earlier_release_relays_both_families():
+async def test_weave_net_relays_both_families():
     async with Lab(3, "line", containers=0, underlay="both") as lab:
-        lab.hosts[1].code = await built(OLD_ROUTER)
+        lab.hosts[1].code = WEAVE_NET
         await check_traffic(lab, await start(lab, "both", None))
 
 

@@ -25,7 +25,7 @@ from tests.netns.kube import Cluster
 from tests.netns.stopping import stopped
 from tests.netns.support import http_get, netns
 from tests.policy.domains.packets import framed, response
-from tests.releases import WITHOUT_RENEWAL, built
+from tests.releases import PREVIOUS, built
 from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -237,7 +237,7 @@ async def test_pods_reach_what_they_have_resolved(tmp_path: Path) -> None:
 
 @pytest.mark.alone
 async def test_no_response_passes_unread_in_an_update_and_its_rollback(tmp_path: Path) -> None:
-    released = await built(WITHOUT_RENEWAL)
+    released = await built(PREVIOUS)
     async with _scene(tmp_path, released) as scene:
         host, web = scene.host, scene.start("shop", "web")
         names, held = (f"{number}.a.example" for number in range(2, 255)), ["1.a.example"]
@@ -245,17 +245,12 @@ async def test_no_response_passes_unread_in_an_update_and_its_rollback(tmp_path:
         for step, host.code in enumerate((None, released)):
             old, ready = host.weft, Path(host.state_prefix).parent / f"standby{step}"
             assert old is not None
-            (control,) = (Path(f"/proc/{pid}") for pid in host.pids("control"))
             scene.cluster.start(host, "--standby", f"--ready-file={ready}")
             await until((host.run_path / ready.name).exists, "a standby waits", timeout_s=60)
             os.kill(old.pid, signal.SIGTERM)
             after_end = 0
             while after_end < 10:
-                # The release queues a Service's response too, and drops its queue when it ends.
-                is_release_reading = host.code is None and control.exists()
-                if not scene.resolves(web, "1.shop.svc.cluster.local", 5):
-                    assert is_release_reading
-                    assert not control.exists()
+                assert scene.resolves(web, "1.shop.svc.cluster.local", 5)
                 if scene.resolves(web, name := next(names), 0.2):
                     held.append(name)
                     after_end += old.returncode is not None

@@ -12,8 +12,8 @@ from tests.cni.calls.runtime import Pod
 from tests.netns.kubernetes.workloads import open_shop, reaches
 from tests.netns.support import http_get, netns
 from tests.policy.domains.packets import resolved
-from tests.releases import OLD_ROUTER, built
 from tests.waiting import until
+from tests.weave_net import WEAVE_NET
 from weftnet.linux.netns import Netns
 
 pytestmark = netns()
@@ -51,10 +51,9 @@ def resolve(pod: Pod, resolver: Pod, address: str) -> None:
 
 
 async def test_policies_hold_for_ipv6_from_the_first_packet(tmp_path: Path) -> None:
-    code = await built(OLD_ROUTER)
     async with open_shop(tmp_path, spare=1, **SETTINGS) as (cluster, shop, first, second):
         old = cluster.lab.hosts[2]
-        old.code = code
+        old.code = WEAVE_NET
         cluster.join(old)
         cluster.start(old)
         await cluster.serving(old)
@@ -106,4 +105,4 @@ async def test_policies_hold_for_ipv6_from_the_first_packet(tmp_path: Path) -> N
             lines = (await http_get(second, "/status")).splitlines()
             return any("can evade network policy" in each and old.name in each for each in lines)
 
-        await until(is_warned, "the old node is named", poll_s=0.5)
+        await until(is_warned, "the Node with Weave Net is named", poll_s=0.5)

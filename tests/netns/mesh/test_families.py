@@ -8,7 +8,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.releases import OLD_ROUTER, built
+from tests.weave_net import WEAVE_NET
 from weftnet.base.ip import Family
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -30,12 +30,11 @@ async def _warnings(host: Host, code: str) -> list[str]:
                 return found
 
 
-async def test_an_earlier_release_never_dials_what_an_ipv6_connection_shows() -> None:
+async def test_weave_net_never_dials_what_an_ipv6_connection_shows() -> None:
     """The legacy peer's host has IPv6 too, so it would get as far as to dial."""
-    code = await built(OLD_ROUTER)
     async with Lab(4, underlay=("both", "both", "ipv6", "ipv6")) as lab:
         hub, old, six, other_six = lab.hosts
-        old.code = code
+        old.code = WEAVE_NET
         await hub.start_weft(peers=[])
         async with anyio.create_task_group() as tasks:
             for host, peer in (
@@ -49,7 +48,6 @@ async def test_an_earlier_release_never_dials_what_an_ipv6_connection_shows() ->
         await lab.wait_connected()
 
         report = (await old.report())["Router"]
-        assert (await old.weft_command("version")).split()[1].startswith("0.1.0")
         links = [link for peer in report["Peers"] for link in peer["Connections"]]
         hidden = [link for link in links if "/" in link["Address"]]
         assert len(hidden) == 6

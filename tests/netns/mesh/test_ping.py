@@ -18,8 +18,8 @@ from tests.netns.containers.names import new_container
 from tests.netns.mesh.routes import drop, until_route
 from tests.netns.stopping import stopped
 from tests.netns.support import PASSWORD, http_get, netns
-from tests.releases import OLD_ROUTER, built
 from tests.waiting import until
+from tests.weave_net import WEAVE_NET
 from weftnet.lab.host import Host, weft_argv
 from weftnet.lab.lab import Lab
 
@@ -139,10 +139,10 @@ async def test_a_router_that_hangs(shared):
         assert (await cause_of(h2, "h1"))["Code"] == "router-down"
 
 
-async def test_an_old_relay_with_a_narrow_return_path_and_a_wrong_password():
+async def test_a_relay_of_weave_net_with_a_narrow_return_path_and_a_wrong_password():
     async with Lab(4, containers=0) as lab:
         h1, relay, h3, stranger = lab.hosts
-        relay.code = await built(OLD_ROUTER)
+        relay.code = WEAVE_NET
         relay.ip(f"route add {h1.address}/32 dev eth0 mtu 1300")
         await relay.start_weft("--no-discovery", peers=[], password=PASSWORD)
         for host in (h1, h3):

@@ -1,4 +1,4 @@
-"""Tests that nodes of every release and a node of the current code form one network.
+"""Tests that nodes of the preceding release, Weave Net and the current code form one network.
 
 Ref: docs/reference/compatibility.md#releases.
 """
@@ -11,16 +11,14 @@ import anyio
 
 from tests.netns.addresses import ask, attach_all, until_all_reach, until_one_ring
 from tests.netns.support import PASSWORD, netns
-from tests.releases import RELEASES, built
+from tests.releases import PREVIOUS, built
 from tests.waiting import until
+from tests.weave_net import WEAVE_NET
 from weftnet.base.version import VERSION
 from weftnet.lab.guest import Guest
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(600)  # the first run builds the releases
-
-#: What the builds of the releases call themselves.
-VERSIONS = ["0.1.0", "0.1.0", "0.3.0.dev0", "0.4.0.dev0", "0.5.0.dev0", "0.6.0"]
+pytestmark = netns(600)  # the first run builds the release
 
 
 async def resolves(client: Guest, server: str, named: Guest) -> bool:
@@ -28,8 +26,8 @@ async def resolves(client: Guest, server: str, named: Guest) -> bool:
     return (await client.run("dig", *query, check=False)).stdout.split() == [named.ipv4]
 
 
-async def test_all_releases_form_one_network() -> None:
-    trees = [await built(commit) for commit in RELEASES.values()]
+async def test_the_preceding_release_and_weave_net_form_one_network_with_this_one() -> None:
+    trees = [await built(PREVIOUS), WEAVE_NET]
     async with Lab(len(trees) + 1, containers=0) as lab:
         hosts = lab.hosts
         async with anyio.create_task_group() as tasks:
@@ -37,7 +35,7 @@ async def test_all_releases_form_one_network() -> None:
                 host.code = code
                 peers = [each.address for each in hosts if each is not host]
                 tasks.start_soon(partial(host.start_weft, peers=peers, password=PASSWORD))
-        for host, version in zip(hosts, [*VERSIONS, VERSION], strict=True):
+        for host, version in zip(hosts, ["0.6.0", VERSION, VERSION], strict=True):
             await host.wait_established(len(trees))
             report = await host.report()
             assert report["Version"].partition("+")[0] == version
@@ -58,9 +56,11 @@ async def test_all_releases_form_one_network() -> None:
                 if other is not one:
                     await one.run("ping", "-c1", "-w30", "-Mdo", f"-s{size}", other.ipv4)
 
-        with_dns = guests[1:]  # 0.1.0 has none
-        for client in with_dns:
+        for client in guests:
             (server,) = await client.host.expose()
-            for named in with_dns:
+            for named in guests:
                 what = f"{client.name} resolves {named.name}"
                 await until(partial(resolves, client, server, named), what)
+
+        for host in hosts:
+            assert "release-too-old" not in await host.weft_status()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Final
 
 import anyio
@@ -18,8 +19,8 @@ from tests.netns.mesh.routes import drop, until_route
 from tests.netns.mesh.uplinks import Uplinks
 from tests.netns.stopping import stopped
 from tests.netns.support import PASSWORD, Pinging, netns
-from tests.releases import RELEASES, built
 from tests.waiting import until
+from tests.weave_net import WEAVE_NET
 from weftnet.base.ip import Family, split_host_port
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -41,11 +42,10 @@ PATHS: Final = {
 
 @asynccontextmanager
 async def pair(
-    path: str, family: Family, role: str, *options: str, release: str = ""
+    path: str, family: Family, role: str, *options: str, code: Path | None = None
 ) -> AsyncIterator[tuple[Host, Host, Uplinks]]:
     """Start a host with several uplinks, which has ``role``, and its peer."""
     _, password, more = PATHS[path]
-    code = await built(release) if release else None
     async with Lab(2, underlay="both") as lab:
         peer, mover = lab.hosts
         peer.code = code
@@ -174,10 +174,10 @@ async def test_the_router_follows_without_control() -> None:
 
 
 @pytest.mark.usefixtures("short_timers")
-async def test_frames_follow_a_new_default_route_to_a_released_node() -> None:
-    """It probes the old connection before it adds the new one."""
+async def test_frames_follow_a_new_default_route_to_weave_net() -> None:
+    """The stand-in probes the old connection before it adds the new one."""
     async with (
-        pair("encrypted", V4, "dialer", release=RELEASES["0.4.0"]) as (mover, peer, uplinks),
+        pair("encrypted", V4, "dialer", code=WEAVE_NET) as (mover, peer, uplinks),
         short_gap(mover, peer, GAP_S + PROBE_TIMEOUT_S),
     ):
         uplinks.add_route("eth1")

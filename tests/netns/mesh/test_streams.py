@@ -23,8 +23,8 @@ from tests.netns.support import (
     proc_file,
     send,
 )
-from tests.releases import WITHOUT_RENEWAL, built
 from tests.waiting import until
+from tests.weave_net import WEAVE_NET
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.mesh.targets import SILENT_S
@@ -117,13 +117,12 @@ async def test_udp_is_lost_one_way_and_comes_back(stream_tool: Path) -> None:
 
 
 @pytest.mark.usefixtures("short_timers")
-async def test_the_pipeline_behind_nat_reaches_an_earlier_release_with_renewed_keys(
+async def test_the_pipeline_behind_nat_reaches_weave_net_with_renewed_keys(
     stream_tool: Path,
 ) -> None:
-    code = await built(WITHOUT_RENEWAL)
     async with Lab(3) as lab:
         old, relay, guest = lab.hosts
-        old.code = code
+        old.code = WEAVE_NET
         await put_behind_nat(lab, [guest], random_ports=True)
         await block_udp(guest, "input", "output")
         await old.start_weft(peers=[], password=PASSWORD)

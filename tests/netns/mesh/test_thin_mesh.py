@@ -19,8 +19,8 @@ import anyio
 import pytest
 
 from tests.netns.support import PASSWORD, netns
-from tests.releases import OLD_ROUTER, built
 from tests.waiting import until
+from tests.weave_net import WEAVE_NET
 from weftnet.lab.container import Container
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -94,7 +94,7 @@ async def test_two_nodes_without_a_connection_take_a_direct_path():
 async def test_all_reach_each_other_also_after_a_third_has_died():
     async with Lab(NODES) as lab:
         for host in lab.hosts[1:7:2]:
-            host.code = await built(OLD_ROUTER)
+            host.code = WEAVE_NET
         for first in range(0, NODES, 3):
             async with anyio.create_task_group() as group:
                 for host in lab.hosts[first : first + 3]:
@@ -123,7 +123,7 @@ async def test_all_reach_each_other_also_after_a_third_has_died():
 
             await until(is_direct, "no frame of the last node is relayed", timeout_s=PATIENCE_S)
             print(await last.weft_status(), await last.weft_status("connections"))
-            for host in lab.hosts[:-1:3]:  # with the one that all were given, and an old one
+            for host in lab.hosts[:-1:3]:  # with the one that all were given, and a legacy peer
                 await host.kill_weft()
                 del sockets.of[host.containers[0].ipv4]
             killed_at = time.monotonic()

@@ -13,9 +13,9 @@ from typing import Final
 import pytest
 
 from tests.netns.support import PASSWORD, Pinging, netns
-from tests.releases import RELEASES, built
 from tests.tree import ROOT
 from tests.waiting import until
+from tests.weave_net import WEAVE_NET
 from weftnet.base.ip import split_host_port
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -115,11 +115,10 @@ async def test_hosts_that_met_on_the_lan_restart_without_it() -> None:
 
 
 @pytest.mark.daily
-async def test_both_addresses_of_an_earlier_release_count_as_one_peer() -> None:
-    code = await built(RELEASES["0.5.0"])
+async def test_both_addresses_of_weave_net_count_as_one_peer() -> None:
     async with two_hosts() as (one, other):
         add_lan(one, other)
-        one.code = code
+        one.code = WEAVE_NET
         await one.start_weft(*OPTIONS, peers=[], password=PASSWORD)
         await other.start_weft(*OPTIONS, peers=[one.address, private(one)], password=PASSWORD)
         for host in (one, other):

@@ -20,7 +20,7 @@ from tests.netns.node.test_changes import (
     weft,
 )
 from tests.netns.support import PASSWORD, Pinging, netns
-from tests.releases import RELEASES, built
+from tests.releases import PREVIOUS, built
 from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -181,7 +181,7 @@ async def test_a_network_of_0_6_0_is_upgraded_host_by_host(kind: str) -> None:
     async with hosts_of_their_own(2) as lab:
         first = lab.hosts[0]
         for host in lab.hosts:
-            host.code = await built(RELEASES["0.6.0"])
+            host.code = await built(PREVIOUS)
             how = {
                 "open": first.address,
                 "keys": "",

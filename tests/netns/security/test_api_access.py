@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.netns.node.test_changes import hosts_of_their_own, weft
 from tests.netns.support import PASSWORD, netns
-from tests.releases import RELEASES, built
+from tests.releases import PREVIOUS, built
 from weftnet.lab.host import Host
 from weftnet.options.common import DEFAULT_HTTP_ADDR
 
@@ -27,7 +27,7 @@ async def takes_changes(host: Host) -> bool:
 async def test_the_default_address_only_reads_also_after_an_upgrade() -> None:
     async with hosts_of_their_own(1) as lab:
         (host,) = lab.hosts
-        host.code = await built(RELEASES["0.6.0"])
+        host.code = await built(PREVIOUS)
         await weft(host, f"launch -d --password-file {host.write_password(PASSWORD)}")
         assert await status_of(host, "POST", "/forget") == "200"
         host.code = None
