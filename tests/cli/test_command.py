@@ -31,8 +31,6 @@ from weftnet.router.settings import parse
             ["control", "--static", "/nonexistent/peers.toml"],
             "--static: /nonexistent/peers.toml: no",
         ),
-        (["launch", "--min-protocol-version", "3"], "--min-protocol-version: "),
-        (["control", "--min-protocol-version", "0"], "--min-protocol-version: "),
         (["launch", "--print-peer-name", "--adopt", "--host-root", "/none"], "--host-root: "),
         (["launch", "--weave-bridge", "x" * 16], "--weave-bridge: interface name: "),
         (["attach-bridge", "--weave-bridge", "a/b"], "--weave-bridge: interface name: "),

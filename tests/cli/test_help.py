@@ -27,7 +27,6 @@ INTERNAL_COMMANDS = {
 INTERNAL_OPTIONS = {
     *("--kubernetes", "--ready-file", "--control-socket", "--proc-path", "--host-root", "--loops"),
     *("--print-peer-name", "--capture", "--password", "--legacy-veth-names"),
-    "--min-protocol-version",
 }
 
 

@@ -20,6 +20,7 @@ from weftnet.cli.legacy import IGNORED, REJECTED, strip_legacy
         (["--docker-api", "--resume"], ["--resume"], 1),
         (["--profile"], [], 1),
         (["--name", "a", "--", "--no-restart"], ["--name", "a", "--", "--no-restart"], 0),
+        (["--min-protocol-version", "1", "host2"], ["host2"], 1),
         (["--no-restart", "--docker-api=x", "--no-bridged-fastdp"], [], 3),
     ],
 )

@@ -151,7 +151,7 @@ def _features(source: Source) -> Features:
     """Make the features of a neighbour: name and UID may be ours, overlays may be missing."""
     name = NAMES[source.byte() % len(NAMES)]
     kind = source.byte()
-    overlays = (("sleeve",), ("fastdp", "sleeve"), None, ("fastdp",))[kind & 3]
+    overlays = (("sleeve",), ("fastdp", "sleeve"), (), ("fastdp",))[kind & 3]
     return Features(
         name, "host", 1 + (kind >> 2 & 3), source.byte(), kind, bool(kind & 64), overlays
     )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from itertools import product
 from typing import Any
@@ -17,6 +16,7 @@ from weftnet.base.errors import CryptoError, PasswordMismatchError, RemoteProtoc
 from weftnet.base.go import gob
 from weftnet.contract.features import Feature
 from weftnet.mesh.connection.features import Features
+from weftnet.mesh.connection.framing import frame
 from weftnet.mesh.connection.intro import (
     FEATURES_LEN_MAX,
     Intro,
@@ -63,13 +63,21 @@ PLAYED = [
     pytest.param(session, side, id=f"{session['name']}-{side}")
     for session in SESSIONS
     for side in SIDES
+    if session[f"{side}_side"]["max_version"] == 2
+    and session[f"{side}_side"]["negotiated_version"] != 1
 ]
 
 
-def test_both_versions_are_played() -> None:
-    versions = Counter(s[f"{side}_side"]["negotiated_version"] for s in SESSIONS for side in SIDES)
-    assert versions[1] >= 6
-    assert versions[2] >= 6
+def test_enough_sessions_are_played() -> None:
+    assert len(PLAYED) >= 12
+
+
+@pytest.mark.parametrize("password", [None, b"secret"])
+def test_version_1_is_refused(password: bytes | None) -> None:
+    intro = Intro(Features.from_map(GOOD), outbound=False, password=password)
+    _, sent, error = _run(intro, encode_header(1, 1), 7)
+    assert sent == encode_header(2, 2)
+    assert error == "remote version range [1,1] is incompatible with ours [2,2]"
 
 
 @pytest.mark.parametrize("step", [1, 7, 100_000])
@@ -103,11 +111,7 @@ def _compare_sent(session: dict[str, Any], side: str, sent: bytes) -> None:
     """Byte for byte where Weave Net's are not random; feature maps by what they say."""
     header, *more = [bytes.fromhex(write) for write in session["intro_writes"][side]]
     assert sent.startswith(header)
-    if session[f"{side}_side"]["negotiated_version"] == 1:
-        ours, theirs = gob.Decoder(sent[len(header) :]), gob.Decoder(b"".join(more))
-        assert ours.next() == theirs.next()
-        assert ours.position == len(sent) - len(header)
-    elif more:
+    if more:
         assert sent[len(header) :].startswith(more[0])
 
 
@@ -116,7 +120,7 @@ def _read_messages(session: dict[str, Any], side: str, done: IntroDone) -> None:
     for message in session["messages_after_intro"]:
         plain = bytes([message["tag"]]) + bytes.fromhex(message["payload"])
         if message["from"] == side:
-            assert done.frame(done.sealer.seal(plain)).hex() == message["wire"]
+            assert frame(done.sealer.seal(plain)).hex() == message["wire"]
         else:
             done.frames.feed(bytes.fromhex(message["wire"]))
             body = done.frames.next_body()
@@ -129,7 +133,7 @@ def test_errors_are_all_recorded() -> None:
     assert len(errors) >= 7
 
 
-def _ends(password: bytes | None, version: int = 2) -> dict[str, Intro]:
+def _ends(password: bytes | None) -> dict[str, Intro]:
     """Two introductions that are to meet, each with an offer of ours among its features."""
     session = SESSIONS[0]
     return {
@@ -139,16 +143,14 @@ def _ends(password: bytes | None, version: int = 2) -> dict[str, Intro]:
             ),
             outbound=side == "outbound",
             password=password,
-            versions=(version, version),
         )
         for side in SIDES
     }
 
 
-@pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("encrypted", [False, True])
-def test_our_two_ends_agree(encrypted: bool, version: int) -> None:
-    ends = _ends(b"p" if encrypted else None, version)
+def test_our_two_ends_agree(encrypted: bool) -> None:
+    ends = _ends(b"p" if encrypted else None)
     results: dict[str, IntroDone] = {}
     while len(results) < 2:
         for side in SIDES:
@@ -159,10 +161,10 @@ def test_our_two_ends_agree(encrypted: bool, version: int) -> None:
     assert (out.key is not None) == encrypted
     assert inward.opener.open(out.sealer.seal(b"x")) == b"x"
     assert out.opener.open(inward.sealer.seal(b"y")) == b"y"
-    assert inward.features.extra == ({Feature.CIPHERS: "aes-256-gcm"} if version > 1 else {})
-    assert bool(out.transcript) == (encrypted and version > 1)
+    assert inward.features.extra == {Feature.CIPHERS: "aes-256-gcm"}
+    assert bool(out.transcript) == encrypted
     assert out.transcript == inward.transcript
-    inward.frames.feed(out.frame(b"z" * 1_000_000))
+    inward.frames.feed(frame(b"z" * 1_000_000))
     assert inward.frames.next_body() == b"z" * 1_000_000
     assert ends["outbound"].state is IntroState.DONE
 
@@ -249,34 +251,6 @@ def test_buffering_before_authentication_is_bounded() -> None:
         intro.receive(encode_header(2, 2) + b"\0" + (FEATURES_LEN_MAX + 1).to_bytes(4, "big"))
 
 
-@pytest.mark.parametrize(
-    ("key", "error"),
-    [
-        ("", "PublicKey is not a valid key"),
-        ("00" * 31, "PublicKey is not a valid key"),
-        (" " + "00" * 31 + " ", "PublicKey is not a valid key"),
-        ("00" * 32, "low order"),
-    ],
-)
-def test_keys_of_version_1(key: str, error: str) -> None:
-    intro = _intro(next(s for s in SESSIONS if s["name"] == "v1_encrypted"), "inbound")
-    stream = gob.string_map_stream(GOOD | {"PublicKey": key})
-    with pytest.raises(RemoteProtocolError, match=error):
-        intro.receive(encode_header(1, 2) + stream)
-
-
-def test_buffering_before_authentication_is_bounded_in_version_1() -> None:
-    for stream in (
-        gob.encode_uint(FEATURES_LEN_MAX + 100),
-        b"".join(gob.define_slice(65 + n, gob.INT, "x" * 30_000) for n in range(3)),
-        b"\xf0",
-        gob.bytes_value(b"no map"),
-    ):
-        intro = _intro(SESSIONS[0], "inbound")
-        with pytest.raises(RemoteProtocolError):
-            intro.receive(encode_header(1, 1) + stream)
-
-
 def test_our_own_key_sent_back_is_refused() -> None:
     intro = _intro(next(s for s in SESSIONS if s["name"] == "v2_encrypted"), "outbound")
     intro.receive(encode_header(2, 2))
@@ -312,7 +286,7 @@ def test_bad_features(change: dict[str, str | None], error: str) -> None:
 def test_optional_and_unknown_features() -> None:
     pairs = {key: GOOD[key] for key in ("PeerNameFlavour", "Name", "NickName", "UID", "ConnID")}
     plain = Features.from_map(pairs)
-    assert (plain.short_id, plain.trusted, plain.overlays) == (None, False, None)
+    assert (plain.short_id, plain.trusted, plain.overlays) == (None, False, ())
     more = Features.from_map(pairs | {"Trusted": "T", "Later": "x", "Overlays": "fastdp sleeve"})
     assert more.trusted
     assert more.overlays == ("fastdp", "sleeve")

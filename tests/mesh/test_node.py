@@ -82,8 +82,8 @@ async def test_a_refused_peer_receives_our_introduction() -> None:
         async with stream:
             await stream.send(intro.bytes_to_send())
             received = await _read_to_the_end(stream)
-        assert received.startswith(encode_header(1, 2) + b"\0")
-        done = intro.receive(received[len(encode_header(1, 2)) + 1 :])
+        assert received.startswith(encode_header(2, 2) + b"\0")
+        done = intro.receive(received[len(encode_header(2, 2)) + 1 :])
         assert done is not None
         assert done.features.uid == victim.node.options.uid
         collisions = [event for event in victim.seen if isinstance(event, events.NameCollision)]

@@ -26,7 +26,6 @@ from weftnet.mesh.connection.framing import FrameReader, frame
 from weftnet.mesh.connection.intro import Intro, IntroDone
 from weftnet.mesh.connection.protocol import (
     GOSSIP_TAGS,
-    OVERLAY_TAGS,
     Tag,
     decode_envelope,
     encode_envelope,
@@ -102,7 +101,7 @@ def test_every_message_is_understood(
     for message in _messages(connection, side)[1:]:
         plain = bytes.fromhex(message["plaintext"])
         tag, payload = plain[0], plain[1:]
-        assert tag in GOSSIP_TAGS | OVERLAY_TAGS
+        assert tag in {*GOSSIP_TAGS, Tag.OVERLAY_CONTROL}
         if tag in GOSSIP_TAGS:
             envelope = decode_envelope(tag, payload)
             assert encode_envelope(envelope) == payload

@@ -41,6 +41,7 @@ IGNORED: Final[dict[str, _Ignored]] = {
     "--datapath": _Ignored(_OVS),
     "--no-bridged-fastdp": _Ignored(_OVS, takes_value=False),
     "--docker-api": _Ignored(_DOCKER),
+    "--min-protocol-version": _Ignored("the node always refuses version 1 of the mesh protocol"),
     "--no-restart": _Ignored("the service manager restarts the node", takes_value=False),
 }
 

@@ -55,7 +55,6 @@ class WarningCode(StrEnum):
     PASSWORD_MISMATCH = "password-mismatch", _ERROR
     OLD_PASSWORD = "old-password", _INFO
     SECRET_NOT_APPLIED = "secret-not-applied", _WARNING
-    OLD_PROTOCOL = "old-protocol", _INFO
 
     # Peers
     PEER_UNREACHABLE = "peer-unreachable", _WARNING

@@ -47,7 +47,7 @@ from weftnet.mesh.connection.factory import ConnectionFactory
 from weftnet.mesh.connection.features import SHORT_ID_BITS, Features
 from weftnet.mesh.connection.intro import IntroDone
 from weftnet.mesh.connection.key_handshake import Hello, Roster
-from weftnet.mesh.connection.protocol import GOSSIP_TAGS, OVERLAY_TAGS, Tag
+from weftnet.mesh.connection.protocol import GOSSIP_TAGS, Tag
 from weftnet.mesh.dialer import Attempt, ConfiguredPeer, Dialer
 from weftnet.mesh.duplicate_names import DuplicateNames
 from weftnet.mesh.endpoints import host_of
@@ -489,10 +489,9 @@ class MeshCore:
                 connection.encrypted,
                 connection.transcript,
                 connection.overlays,
-                connection.compatible,
                 tuple(features.extra.items()),
                 connection.source,
-                features.overlays or (),
+                features.overlays,
                 connection.renews_keys,
                 connection.offered,
             )
@@ -518,7 +517,7 @@ class MeshCore:
             self._after_gossip(now)
             if (received := self._close_notices.take()) is not None:
                 self._close_notice(connection, *received, now)
-        elif message.tag in OVERLAY_TAGS:
+        elif message.tag == Tag.OVERLAY_CONTROL:
             self._overlay_control(connection, message)
         elif message.tag != Tag.HEARTBEAT:
             self.messages_ignored += 1

@@ -65,8 +65,7 @@ class ConnectionAdded:
     ``renews_keys`` is True if both ends renew their keys.
 
     ``offered`` are the neighbour's overlays, and ``ours`` are those that this node offered.
-    ``overlays`` are those that both ends have, in order of preference. ``compatible`` is True if
-    overlay control messages have the older format.
+    ``overlays`` are those that both ends have, in order of preference.
 
     ``features`` are the keys in the neighbour's introduction that Weave Net does not have.
     ``source`` is the local IP address of the connection.
@@ -82,7 +81,6 @@ class ConnectionAdded:
     encrypted: bool = False
     transcript: bytes = b""
     overlays: tuple[str, ...] = ()
-    compatible: bool = False
     features: tuple[tuple[str, str], ...] = ()
     source: str = ""
     offered: tuple[str, ...] = ()

@@ -27,7 +27,7 @@ from typing import Final
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.close_reason import CloseReason, Closure, Redial
 from weftnet.mesh.connection.connection import Connection, ConnectionState
-from weftnet.mesh.connection.intro import VERSION_KEYS
+from weftnet.mesh.connection.intro import VERSION_KEYLESS, VERSION_KEYS
 from weftnet.mesh.connection.key_handshake import Keyless, Roster
 from weftnet.mesh.dialer import Attempt
 from weftnet.mesh.options import MeshOptions
@@ -73,9 +73,9 @@ class HostKeys:
         """Return the lowest and highest version to speak, in general or on a given ``attempt``."""
         if not self.accepts_keyless or (attempt is not None and attempt.is_upgrade):
             return VERSION_KEYS, VERSION_KEYS
-        lowest, highest = self.options.versions
         falls_back = attempt is not None and attempt.addr in self._fallbacks
-        return lowest, VERSION_KEYS if self.is_member and not falls_back else highest
+        highest = VERSION_KEYS if self.is_member and not falls_back else VERSION_KEYLESS
+        return VERSION_KEYLESS, highest
 
     def refusal(self, connection: Connection, name: PeerName) -> Closure | None:
         """Return why a connection to the peer ``name`` must end; None if it may stay."""

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from weftnet.base.names import PeerName
-from weftnet.mesh.connection.intro import VERSION_MIN, VERSION_SEALED
 from weftnet.mesh.endpoints import split_addr
 from weftnet.options.common import DEFAULT_PORT
 from weftnet.options.node import MeshSettings
@@ -23,9 +22,7 @@ class MeshOptions(MeshSettings):
     """The identity and the settings of this router. ``uid`` is random for each run, and not 0.
 
     A ``password`` of None means that there is no password. ``old_password`` is accepted too, while
-    peers still have it. ``version_min`` is the lowest protocol version to speak. If it is None, a
-    node with a password requires a version that encrypts the introduction, and a node without a
-    password speaks any version.
+    peers still have it.
 
     ``overlays`` are this node's data paths in order of preference. ``features`` are further keys
     for its introduction. Connections are numbered from ``first_conn`` on. ``short_id`` is the first
@@ -42,7 +39,6 @@ class MeshOptions(MeshSettings):
     port: int = DEFAULT_PORT
     password: bytes | None = field(default=None, repr=False)
     old_password: bytes | None = field(default=None, repr=False)
-    version_min: int | None = None
     handshakes_max: int = HANDSHAKES_MAX
     dials_max: int = DIALS_MAX
     discovery: bool = True
@@ -61,12 +57,6 @@ class MeshOptions(MeshSettings):
     def passwords(self) -> tuple[bytes, ...]:
         """The accepted passwords, the new one first."""
         return tuple(each for each in (self.password, self.old_password) if each)
-
-    @property
-    def versions(self) -> tuple[int, int]:
-        """The lowest and the highest version to speak without host keys."""
-        lowest = VERSION_SEALED if self.password else VERSION_MIN
-        return (self.version_min or lowest, VERSION_SEALED)
 
     def trusts(self, addr: str) -> bool:
         """Return whether ``IP:port`` lies in a trusted subnet."""

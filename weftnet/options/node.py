@@ -366,16 +366,6 @@ class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
         "Do not encrypt data traffic to peers in these subnets, if they also trust this node.",
         metavar="CIDR,...",
     )
-    min_protocol_version: int | None = _internal(
-        "--min-protocol-version",
-        None,
-        "Lowest mesh protocol version to accept. Weave Net has used 2 since release 1.2. The "
-        "handshake of version 1 is neither encrypted nor authenticated.",
-        metavar="1|2",
-        show_default="1, or 2 with a password",
-        min=1,
-        max=2,
-    )
     no_fastdp: bool = _data_path(
         "--no-fastdp",
         False,

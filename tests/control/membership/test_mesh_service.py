@@ -529,26 +529,8 @@ def test_subnets_may_have_host_bits() -> None:
     ]
 
 
-@pytest.mark.parametrize(
-    ("password", "version_min", "versions", "warned"),
-    [
-        (None, None, (1, 2), False),
-        (b"correct horse", None, (2, 2), False),
-        (b"correct horse", 1, (1, 2), True),
-        (None, 2, (2, 2), False),
-    ],
-)
-async def test_versions_of_the_protocol_in_status(
-    tmp_path: Path,
-    password: bytes | None,
-    version_min: int | None,
-    versions: tuple[int, int],
-    warned: bool,
-) -> None:
-    member = MeshServiceWithFakeRouter(
-        1, 0, tmp_path, password, OFFER, min_protocol_version=version_min
-    )
-    view = member.service.membership()
-    assert view.protocol == versions
-    assert any("--min-protocol-version" in each.text for each in view.warnings) == warned
+@pytest.mark.parametrize("password", [None, b"correct horse"])
+async def test_versions_of_the_protocol_in_status(tmp_path: Path, password: bytes | None) -> None:
+    member = MeshServiceWithFakeRouter(1, 0, tmp_path, password, OFFER)
+    assert member.service.membership().protocol == (2, 2)
     member.store.close()

@@ -48,7 +48,6 @@ def mesh_options(
         port=settings.port,
         password=password.value,
         old_password=password.old,
-        version_min=settings.min_protocol_version,
         handshakes_max=budget.handshakes,
         dials_max=budget.dials,
         discovery=not settings.no_discovery,

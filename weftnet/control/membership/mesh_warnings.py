@@ -24,7 +24,6 @@ from weftnet.control.streams.planner import Link
 from weftnet.linux import open_files
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason, DialError
-from weftnet.mesh.connection.intro import VERSION_SEALED
 from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.interface import Mesh
 from weftnet.options.node import MembershipOptions
@@ -54,13 +53,6 @@ _REFUSALS: Final = (
 
 _PREFIX_OPTION: Final = "--ipalloc-range6"
 
-
-_UNSEALED: Final = NodeWarning(
-    WarningCode.OLD_PROTOCOL,
-    "--min-protocol-version 1: a router without the password can introduce itself under any name",
-    "leave the option out unless a router older than Weave 1.2 has to be reached",
-)
-
 log = logging.getLogger(__name__)
 
 
@@ -75,11 +67,8 @@ class MeshWarnings:
         self._of_password = of_password
         #: Warnings about what the user has chosen; shown for the whole run.
         self._fixed: tuple[NodeWarning, ...] = ()
-        options = mesh.options
-        if options.password and (options.version_min or VERSION_SEALED) < VERSION_SEALED:
-            self._fixed += (_UNSEALED,)
-        if options.conn_limit < settings.conn_limit:
-            self._fixed += (_too_few_files(options.conn_limit),)
+        if (limit := mesh.options.conn_limit) < settings.conn_limit:
+            self._fixed = (_too_few_files(limit),)
         self._recent = RecentWarnings()
         self._silent = SilentNeighbours(settings.port)
         #: The error that ends the start, once a dialled peer has shown that our name is taken.

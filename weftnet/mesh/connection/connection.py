@@ -22,12 +22,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from weftnet.base.errors import (
-    CryptoError,
-    DecryptError,
-    PasswordMismatchError,
-    RemoteProtocolError,
-)
+from weftnet.base.errors import CryptoError, PasswordMismatchError, RemoteProtocolError
 from weftnet.base.ip import Family
 from weftnet.base.names import PeerName
 from weftnet.base.timers import last_tick
@@ -36,14 +31,8 @@ from weftnet.crypto.renewal import Renewal
 from weftnet.crypto.tcp import TAG_LEN, TcpOpener, TcpSealer
 from weftnet.mesh.connection.close_reason import CloseNotice, CloseReason, Closure
 from weftnet.mesh.connection.features import Features
-from weftnet.mesh.connection.framing import BODY_LEN_MAX
-from weftnet.mesh.connection.intro import (
-    OTHER_PASSWORD,
-    VERSION_KEYS,
-    Intro,
-    IntroDone,
-    IntroState,
-)
+from weftnet.mesh.connection.framing import BODY_LEN_MAX, frame
+from weftnet.mesh.connection.intro import VERSION_KEYS, Intro, IntroDone, IntroState
 from weftnet.mesh.connection.key_handshake import Hello
 from weftnet.mesh.connection.protocol import Tag
 from weftnet.mesh.endpoints import family_of
@@ -134,7 +123,6 @@ class Connection:
         #: The keys that encrypt the messages, and their renewal; None without encryption.
         self.renewal: Renewal | None = None
         self.overlays: tuple[str, ...] = ()
-        self.compatible = False
         self.restarted_peer = False
         self.registered = False
         #: The address of our end, "" if it is not known.
@@ -183,7 +171,7 @@ class Connection:
     @property
     def offered(self) -> tuple[str, ...]:
         """The overlays (data paths, such as ``sleeve``) that we offer to the other end."""
-        return self._intro.features.overlays or ()
+        return self._intro.features.overlays
 
     @property
     def speaks_keys(self) -> bool:
@@ -256,9 +244,7 @@ class Connection:
         """Set the peer, and agree on the overlays, after its introduction."""
         self.peer = peer
         self.restarted_peer = peer.uid != features.uid
-        self.compatible = features.overlays is None
-        theirs = ("sleeve",) if features.overlays is None else features.overlays
-        self.overlays = tuple(name for name in self.offered if name in theirs)
+        self.overlays = tuple(name for name in self.offered if name in features.overlays)
 
     # --- keys ------------------------------------------------------------------------------------
 
@@ -323,16 +309,12 @@ class Connection:
 
         ``kind`` is the type of the message within the overlay, its *sub-tag*.
         """
-        if self.compatible:
-            return self.queue.add_message(kind, data)
         index = self.overlays.index(overlay)
         return self.queue.add_message(Tag.OVERLAY_CONTROL, bytes((index, kind)) + data)
 
     def read_overlay_control(self, message: Message) -> tuple[str, int, bytes] | None:
         """Return overlay, sub-tag and data of a control message; None if it is malformed."""
         payload = message.payload
-        if self.compatible:
-            return self.overlays[0], message.tag, payload
         if len(payload) < 2 or payload[0] >= len(self.overlays):
             return None
         return self.overlays[payload[0]], payload[1], payload[2:]
@@ -376,7 +358,7 @@ class Connection:
             if body is None:
                 return
             self._read_deadline = now + READ_TIMEOUT_S
-            message = self._open(self._done, body)
+            message = self._done.opener.open(body)
             self.received_at = self.alive_at = now
             if not message:
                 continue
@@ -386,15 +368,6 @@ class Connection:
                 self._proofs = (self._proofs[-1], message[1 : 1 + _PROOF_LEN])
             else:
                 yield Message(message[0], message[1:])
-
-    def _open(self, done: IntroDone, body: bytes) -> bytes:
-        try:
-            return done.opener.open(body)
-        except DecryptError as err:
-            # In version 1, a wrong password shows only in the first message.
-            if self.received_at is None and not self.peer_key:
-                raise PasswordMismatchError(OTHER_PASSWORD) from err
-            raise
 
     def end_of_stream(self) -> Closure:
         """Return what an end of the stream means in the present state."""
@@ -479,7 +452,7 @@ class Connection:
         data = b""
         with suppress(CryptoError):
             data = self.bytes_to_send()
-            data += self._done.frame(self._done.sealer.seal(notice))
+            data += frame(self._done.sealer.seal(notice))
         return data
 
     def bytes_to_send(self) -> bytes:
@@ -495,7 +468,7 @@ class Connection:
             limit = BODY_LEN_MAX - (TAG_LEN if self.encrypted else 0)
             # Drop an oversized message before sealing it, since the peer expects no gap in nonces.
             out.extend(
-                self._done.frame(self._done.sealer.seal(message))
+                frame(self._done.sealer.seal(message))
                 for message in self.queue.next_messages()
                 if len(message) <= limit
             )

@@ -29,8 +29,7 @@ class Features(msgspec.Struct, frozen=True):
     """The introduction of one end.
 
     ``short_id`` is None for a peer without one. ``overlays`` are the data paths in order of
-    preference. It is None if the peer named none; such a peer uses the older control messages.
-    ``extra`` holds the keys that Weave Net does not have (:mod:`weftnet.contract.features`).
+    preference. ``extra`` holds the keys that Weave Net lacks (:mod:`weftnet.contract.features`).
     """
 
     name: PeerName
@@ -39,7 +38,7 @@ class Features(msgspec.Struct, frozen=True):
     conn_id: int
     short_id: int | None = None
     trusted: bool = False
-    overlays: tuple[str, ...] | None = None
+    overlays: tuple[str, ...] = ()
     extra: Mapping[str, str] = msgspec.field(default_factory=dict)
 
     def to_map(self) -> dict[str, str]:
@@ -48,12 +47,11 @@ class Features(msgspec.Struct, frozen=True):
             "ConnID": str(self.conn_id),
             "Name": str(self.name),
             "NickName": self.nick,
+            "Overlays": " ".join(self.overlays),
             "PeerNameFlavour": FLAVOUR,
             "Trusted": "true" if self.trusted else "false",
             "UID": str(self.uid),
         }
-        if self.overlays is not None:
-            pairs["Overlays"] = " ".join(self.overlays)
         if self.short_id is not None:
             pairs["ShortID"] = str(self.short_id)
         return pairs | dict(self.extra)
@@ -81,8 +79,8 @@ class Features(msgspec.Struct, frozen=True):
         trusted = _boolean(pairs.get("Trusted", "false"))
         uid = _unsigned(pairs["UID"], 64)
         conn_id = _unsigned(pairs["ConnID"], 64)
-        overlays = tuple(pairs["Overlays"].split()) if "Overlays" in pairs else None
-        known = {*REQUIRED, "ShortID", "Trusted", "Overlays", "PublicKey"}
+        overlays = tuple(pairs.get("Overlays", "").split())
+        known = {*REQUIRED, "ShortID", "Trusted", "Overlays"}
         extra = {key: value for key, value in pairs.items() if key not in known}
         return cls(name, pairs["NickName"], uid, conn_id, short_id, trusted, overlays, extra)
 

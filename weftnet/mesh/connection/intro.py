@@ -8,13 +8,8 @@
     or, version 3          TLS between host keys (:mod:`weftnet.mesh.connection.key_handshake`)
     then, framed           feature map (gob), sealed as message 0 with the exporter's key
 
-    or, version 1          feature map (gob), unencrypted, with the public key among the features;
-                           the messages are further values of the same gob stream
-
-Both ends write each part before they read the other end's part, or they would deadlock. Version 1
-has fewer features and does not authenticate them. So a router without the password can introduce
-itself under any name, and is detected only by its first message. An option sets the lowest version
-to accept (:class:`weftnet.mesh.options.MeshOptions`).
+Both ends write each part before they read the other end's part, or they would deadlock. Version 1,
+whose introduction is not authenticated, is refused.
 
 During a password rotation, a router has both a new and an old password. It waits for the peer's
 features, and continues with the password that decrypts them. Two such routers would wait for each
@@ -30,8 +25,6 @@ Ref: docs/protocol/mesh.md#handshake, vectors ``handshake.json`` (the error text
 from __future__ import annotations
 
 import enum
-import re
-from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
@@ -45,11 +38,10 @@ from weftnet.base.go import gob
 from weftnet.crypto.ciphers import transcript
 from weftnet.crypto.handshake import KEY_LEN, KeyPair, session_key
 from weftnet.crypto.tcp import TcpOpener, TcpSealer
-from weftnet.mesh.connection.features import REQUIRED, Features
+from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.framing import (
     BODY_LEN_MAX,
     FrameReader,
-    GobFrameReader,
     PlainOpener,
     PlainSealer,
     frame,
@@ -58,14 +50,11 @@ from weftnet.mesh.connection.key_handshake import Hello, KeyHandshake, Roster
 
 MAGIC: Final = b"weave"
 HEADER_LEN: Final = 7
-VERSION_MIN: Final = 1
-#: The first version that seals the introduction, and the highest without host keys.
-VERSION_SEALED: Final = 2
+#: The version of Weave Net, and of Weftnet without host keys.
+VERSION_KEYLESS: Final = 2
 VERSION_KEYS: Final = 3
 FEATURES_LEN_MAX: Final = 64 * 1024
 OTHER_PASSWORD: Final = "Unable to decrypt TCP msg (other password?)"
-_PUBLIC_KEY: Final = "PublicKey"
-_KEY_TEXT: Final = re.compile(f"[0-9a-fA-F]{{{2 * KEY_LEN}}}")
 
 
 class Sealer(Protocol):
@@ -90,11 +79,9 @@ class IntroDone:
 
     ``key`` is the session key, or None without encryption. ``transcript`` is the digest of both
     ends' keys and features (:func:`weftnet.crypto.ciphers.transcript`); it is empty without
-    encryption, and in version 1. With host keys, ``key`` and ``transcript`` come from TLS, and
-    ``peer_key`` is the peer's public key. ``old_password`` is True if the peer has only the old
-    one of this node's two passwords.
-
-    ``frames`` continues reading where the introduction ended. ``frame`` frames a body for sending.
+    encryption. With host keys, ``key`` and ``transcript`` come from TLS, and ``peer_key`` is the
+    peer's public key. ``old_password`` is True if the peer has only the old one of this node's two
+    passwords. ``frames`` continues reading where the introduction ended.
     """
 
     features: Features
@@ -103,7 +90,6 @@ class IntroDone:
     sealer: Sealer
     opener: Opener
     frames: FrameReader
-    frame: Callable[[bytes], bytes] = frame
     old_password: bool = False
     peer_key: bytes = b""
 
@@ -151,13 +137,10 @@ def choose_version(ours: tuple[int, int], header: bytes) -> int:
             raise NotAMemberError("the peer has no host key")
         if theirs[0] == theirs[1] == VERSION_KEYS > ours[1]:
             raise NotAMemberError("the peer requires a host key", by_peer=True)
-        text = (
+        raise RemoteProtocolError(
             f"remote version range [{theirs[0]},{theirs[1]}] is incompatible with ours "
             f"[{ours[0]},{ours[1]}]"
         )
-        if VERSION_MIN <= theirs[1] < ours[0]:
-            text += f" (--min-protocol-version {theirs[1]} accepts that peer)"
-        raise RemoteProtocolError(text)
     return version
 
 
@@ -184,7 +167,7 @@ class Intro:
         password: bytes | None = None,
         old_password: bytes | None = None,
         keys: KeyPair | None = None,
-        versions: tuple[int, int] = (VERSION_MIN, VERSION_SEALED),
+        versions: tuple[int, int] = (VERSION_KEYLESS, VERSION_KEYLESS),
         required: str = "",
         key_terms: KeyTerms | None = None,
     ) -> None:
@@ -208,7 +191,6 @@ class Intro:
         self._keys = keys
         self._buffer = bytearray()
         self._frames = FrameReader(FEATURES_LEN_MAX)
-        self._stream: GobFrameReader | None = None  # Version 1 uses this instead of the frames.
         self._sealer: Sealer = PlainSealer()
         self._opener: Opener = PlainOpener()
         self._key: bytes | None = None
@@ -249,11 +231,7 @@ class Intro:
         self._advance()
         if self.state is not IntroState.FEATURES:
             return None
-        rest = self._take(len(self._buffer))
-        if self._stream is not None:
-            self._stream.feed(rest)
-            return self._read_clear_features(self._stream)
-        self._frames.feed(rest)
+        self._frames.feed(self._take(len(self._buffer)))
         return self._read_features()
 
     def _advance(self) -> None:
@@ -262,10 +240,8 @@ class Intro:
             self.version = choose_version(self._versions, self._take(HEADER_LEN))
             if self.version == VERSION_KEYS:
                 self._begin_tls()
-            elif self.version == VERSION_SEALED:
-                self._send_flag()
             else:
-                self._send_clear_features()
+                self._send_flag()
         if self.state is IntroState.TLS:
             self._continue_tls()
         if self.state is IntroState.JOINING and self._buffer:
@@ -349,23 +325,20 @@ class Intro:
     def _check_flag(self, flag: int) -> None:
         if flag > 1:
             raise RemoteProtocolError(f"Bad encryption flag {flag}")
-        self._check_encryption(encrypted=bool(flag))
+        if flag and self._password is None:
+            raise PasswordMismatchError(
+                "no password specificed, but peer requested an encrypted connection"
+            )
+        if not flag and self._password is not None:
+            raise PasswordMismatchError(
+                "password specified, but peer requested an unencrypted connection"
+            )
         if flag:
             self.state = IntroState.KEY
         elif self._required:
             self.state = IntroState.FEATURES
         else:
             self._send_features()
-
-    def _check_encryption(self, *, encrypted: bool) -> None:
-        if encrypted and self._password is None:
-            raise PasswordMismatchError(
-                "no password specificed, but peer requested an encrypted connection"
-            )
-        if not encrypted and self._password is not None:
-            raise PasswordMismatchError(
-                "password specified, but peer requested an unencrypted connection"
-            )
 
     def _agree(self, their_public: bytes) -> None:
         self._derive(their_public, self._password)
@@ -434,33 +407,6 @@ class Intro:
         except CryptoError as err:
             raise PasswordMismatchError(OTHER_PASSWORD) from err
 
-    def _send_clear_features(self) -> None:
-        """Send the features of version 1, which are unencrypted."""
-        pairs = _version_1(self._features.to_map())
-        if (public := self._public()) is not None:
-            pairs[_PUBLIC_KEY] = public.hex()
-        self._out += gob.string_map_stream(pairs)
-        self._stream = GobFrameReader(FEATURES_LEN_MAX)
-        self.state = IntroState.FEATURES
-
-    def _read_clear_features(self, stream: GobFrameReader) -> IntroDone | None:
-        value = stream.opening()
-        if value is None:
-            return None
-        pairs = gob.string_map(value)
-        their_key = pairs.get(_PUBLIC_KEY)
-        self._check_encryption(encrypted=their_key is not None)
-        if their_key is not None:
-            if not _KEY_TEXT.fullmatch(their_key):
-                raise RemoteProtocolError("PublicKey is not a valid key")
-            self._derive(bytes.fromhex(their_key), self._password)
-        features = Features.from_map(_version_1(pairs))
-        stream.limit = BODY_LEN_MAX
-        self.state = IntroState.DONE
-        return IntroDone(
-            features, self._take_key(), b"", self._sealer, self._opener, stream, gob.bytes_value
-        )
-
     def _take_key(self) -> bytes | None:
         """Return the session key, and forget both it and the private key it was derived from."""
         key, self._key, self._keys = self._key, None, None
@@ -473,11 +419,6 @@ class Intro:
         if self._outbound:
             return transcript(ours, theirs, self._feature_message, their_message)
         return transcript(theirs, ours, their_message, self._feature_message)
-
-
-def _version_1(pairs: Mapping[str, str]) -> dict[str, str]:
-    """Return the features that version 1 has."""
-    return {key: value for key, value in pairs.items() if key in REQUIRED}
 
 
 def _marked(public: bytes) -> bytes:

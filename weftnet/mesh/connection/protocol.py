@@ -31,9 +31,6 @@ class Tag(enum.IntEnum):
     """The first byte of a message, which gives its type."""
 
     HEARTBEAT = 0
-    CONNECTION_ESTABLISHED = 1
-    FRAGMENTATION_RECEIVED = 2
-    PMTU_VERIFIED = 3
     GOSSIP = 4
     GOSSIP_UNICAST = 5
     GOSSIP_BROADCAST = 6
@@ -42,14 +39,6 @@ class Tag(enum.IntEnum):
     PASSWORD_PROOF = 65
 
 
-OVERLAY_TAGS: Final = frozenset(
-    {
-        Tag.CONNECTION_ESTABLISHED,
-        Tag.FRAGMENTATION_RECEIVED,
-        Tag.PMTU_VERIFIED,
-        Tag.OVERLAY_CONTROL,
-    }
-)
 GOSSIP_TAGS: Final = frozenset({Tag.GOSSIP, Tag.GOSSIP_UNICAST, Tag.GOSSIP_BROADCAST})
 
 
