@@ -191,16 +191,7 @@ class ControlLink:
         self._events.clear()  # These events were meant for the previous connection.
         self._connected = True
         try:
-            hello = RouterHello(
-                SCHEMA_VERSION,
-                os.getpid(),
-                self.instance,
-                paths=True,
-                floods=True,
-                verdicts=True,
-                streams=True,
-                echoes=True,
-            )
+            hello = RouterHello(SCHEMA_VERSION, os.getpid(), self.instance)
             await stream.send(encode(hello))
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self._write, stream)

@@ -375,7 +375,7 @@ class Router:
         successor = await wait_for_successor(self._settings, converged)
         # Drain first, so that relayed frames take a detour instead of waiting for the handover.
         # That is safe only if all neighbours keep their old routes to us for a while after a
-        # change (``overlaps``). Earlier releases do not.
+        # change (``overlaps``). Weave Net does not.
         if all(each.overlaps for each in self._table.applied.connections.values()):
             await self.drain()
         self._successor = successor

@@ -14,10 +14,6 @@ path need the predecessor's BPF programs.
 
 A successor with another data format, address, port, bridge or kind of capture gets no state. The
 predecessor then exits, and the successor starts as after a normal restart.
-
-The handover also works with releases that lack IPv6. As a successor, such a release gets neither
-the IPv6 sockets nor the connections that use them. If such a release is the predecessor, the
-successor opens the IPv6 sockets itself.
 """
 
 from __future__ import annotations
@@ -40,7 +36,7 @@ from anyio.abc import UNIXSocketStream
 
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
-from weftnet.contract.ipc import SCHEMA_VERSION, BroadcastRoute, ConnectionSpec, Snapshot
+from weftnet.contract.ipc import SCHEMA_VERSION, ConnectionSpec, Snapshot
 from weftnet.crypto.sealed import Progress, progress
 from weftnet.native.datapath import Datapath
 from weftnet.native.floods import FloodTable, Membership
@@ -75,17 +71,17 @@ class HandoverRequest(msgspec.Struct, frozen=True):
     capture: str
     version: int = VERSION
     schema: int = SCHEMA_VERSION
-    #: The successor supports IPv6 sockets and connections. This field is not compared.
-    ipv6: bool = False
+    #: Always set. A predecessor of 0.6.0 would otherwise keep its IPv6 sockets and connections.
+    ipv6: bool = True
 
     @classmethod
     def of(cls, settings: RouterOptions) -> Self:
         """Return the request of a router with these settings."""
-        return cls(settings.host, settings.port, settings.bridge, settings.capture, ipv6=True)
+        return cls(settings.host, settings.port, settings.bridge, settings.capture)
 
     def matches(self, settings: RouterOptions) -> bool:
         """Return whether a router with these settings can hand over to the requesting router."""
-        return msgspec.structs.replace(self, ipv6=True) == self.of(settings)
+        return self == self.of(settings)
 
 
 class HandoverData(msgspec.Struct, frozen=True):
@@ -93,8 +89,7 @@ class HandoverData(msgspec.Struct, frozen=True):
 
     #: The number by which control identifies the router.
     instance: int
-    #: The peers, connections and routes in use. They include the current key of each connection,
-    #: which is all that a release without key renewal needs.
+    #: The peers, connections and routes in use. They include the current key of each connection.
     state: Snapshot
     #: The sequence numbers that each key has used, by connection number.
     used: dict[int, Progress]
@@ -236,18 +231,14 @@ async def _receive(stream: UNIXSocketStream, length: int) -> bytes:
 class Successor:
     """A router that has asked to replace this router. It gets our state only if ``compatible``."""
 
-    def __init__(self, stream: UNIXSocketStream, *, compatible: bool, ipv6: bool) -> None:
+    def __init__(self, stream: UNIXSocketStream, *, compatible: bool) -> None:
         self._stream = stream
-        self._ipv6 = ipv6
         self.compatible = compatible
 
     async def hand_over(
         self, data: HandoverData, sockets: Mapping[Family, SocketPair], taps: Sequence[int]
     ) -> None:
         """Hand over state and descriptors, and wait until the successor forwards."""
-        if not self._ipv6:
-            sockets = {Family.IPV4: sockets[Family.IPV4]}
-            data = msgspec.structs.replace(data, state=_without_ipv6(data.state))
         descriptors = [*(fd for pair in sockets.values() for fd in pair), *taps]
         body = msgspec.msgpack.encode(data)
         with anyio.move_on_after(_TIMEOUT_S), suppress(anyio.BrokenResourceError):
@@ -260,20 +251,6 @@ class Successor:
     async def close(self) -> None:
         """Close the connection. If nothing was handed over, the successor then starts normally."""
         await self._stream.aclose()
-
-
-def _without_ipv6(state: Snapshot) -> Snapshot:
-    """Return the state without the connections over IPv6, and without the routes through them."""
-    kept = {each.peer: each for each in state.connections if each.family is Family.IPV4}
-    return msgspec.structs.replace(
-        state,
-        connections=tuple(kept.values()),
-        unicast=tuple(route for route in state.unicast if route.via in kept),
-        broadcast=tuple(
-            BroadcastRoute(route.src, tuple(hop for hop in route.via if hop in kept))
-            for route in state.broadcast
-        ),
-    )
 
 
 async def wait_for_successor(
@@ -295,7 +272,7 @@ async def wait_for_successor(
             request = await _request(stream)
             if request is not None:
                 await converged()
-                return Successor(stream, compatible=request.matches(settings), ipv6=request.ipv6)
+                return Successor(stream, compatible=request.matches(settings))
             await stream.aclose()
     finally:
         with anyio.CancelScope(shield=True):

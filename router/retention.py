@@ -172,10 +172,6 @@ class Retention:
                 retained.replaced_at = now
                 if retained.may_persist:  # Allow time for the new connection to get its routes.
                     retained.may_persist, retained.until = False, now + RETENTION_S
-            if connection.overlaps and not retained.connection.overlaps:
-                # During an upgrade, the neighbour's new control process runs for a while with its
-                # previous router, which cannot use old and new routes at once (``overlaps``).
-                connections[name] = msgspec.structs.replace(connection, overlaps=False)
         return msgspec.structs.replace(desired, known=known, connections=connections)
 
 

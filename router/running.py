@@ -299,9 +299,7 @@ class Running:
         """Notify control and systemd that the router forwards."""
         layout = self.bridge.layout
         caches = not self._settings.no_flow_cache
-        self._emit(
-            RouterReady(layout.bridge, layout.port, self._udp.port, layout.mtu, caches, pings=True)
-        )
+        self._emit(RouterReady(layout.bridge, layout.port, self._udp.port, layout.mtu, caches))
         log.info(
             "forwarding",
             extra=kv(

@@ -97,7 +97,7 @@ class IdleNeighbour:
             ConnectionError: the node has closed the connection.
         """
         own, peer = self._address, self._record
-        extra: dict[str, str] = dict.fromkeys((Feature.ECHO, Feature.OVERLAP), "true")
+        extra: dict[str, str] = {Feature.CIPHERS: "secretbox", Feature.ECHO: "true"}
         features = Features(
             peer.name, peer.nick, peer.uid, 7, peer.short_id, False, ("sleeve",), extra
         )

@@ -455,7 +455,7 @@ spec:
           "kind", "mutual", "code", "clock-skew|ipv6-prefix-mismatch"),
           "kind", "refused", "code", "password-mismatch|key-refused|ring-rejected|name-collision|peer-not-allowed|mesh-client-limited"),
           "kind", "lost", "code", "peer-unreachable|owner-unreachable"),
-          "kind", "shared", "code", "container-name-twice|network-conflict|networks-share-subnet|isolation-.*|subnet-old-nodes|lan-loop"),
+          "kind", "shared", "code", "container-name-twice|network-conflict|networks-share-subnet|isolation-.*|lan-loop"),
           "kind", "shared", "code", "address-conflict|addresses-low|ring-large|rival-root-key|records-lapsed|member-replaced|.*old-routers"),
           "kind", "shared", "code", "api-unreachable|host-keys-unconfined|release-too-old|secret-not-applied|policy-(stale|not-installed|version-unknown)"),
           "kind", "effect", "code", "task-failing|allocation-blocked|pods-not-served|reattach-failed|docker-container")

@@ -42,7 +42,7 @@ from weftnet.contract.ipc import (
     RemoteAddress,
     ToControl,
 )
-from weftnet.contract.overlays import ECHO, FAST, HEARTBEAT_ACK, MTU_ACK, LinkState
+from weftnet.contract.overlays import ECHO, HEARTBEAT_ACK, LinkState
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.renewal import EXPIRED, Renewal
 from weftnet.crypto.sealed import put_records
@@ -79,9 +79,6 @@ _UNREACHED_S: Final = 600.0
 #: If a router has at most this many neighbours and uses any of them as a relay, it probes all
 #: neighbours continuously, not only the relays.
 _FEW_NEIGHBOURS: Final = 16
-#: A router without support for echoes mistakes an echo request for an MTU test. It then sends this
-#: acknowledgement (kind and data) over TCP.
-_ECHO_MISTAKEN: Final = MTU_ACK, (lib.WN_ECHO_LEN - lib.WN_ETH_LEN).to_bytes(2, "big")
 
 log = logging.getLogger(__name__)
 
@@ -209,15 +206,6 @@ class SleeveConnections:
             elif is_snapshot:
                 self._repeat_state(name, sleeve, neighbour.connection)
             sleeve.forwarder.set_standby(now, on=neighbour.connection.standby)
-            renewal = None if sleeve.keys is None else sleeve.keys.renewal
-            # Check at every update, not only for a new connection. After a handover from an earlier
-            # release, ``renews_keys`` is missing at first and arrives later from control.
-            if renewal is not None and neighbour.connection.renews_keys and not renewal.agreed:
-                renewal.agreed, renewal.initiates = True, neighbour.connection.outbound
-                self._run_actions(name, sleeve, now)
-            if neighbour.connection.echoes and not sleeve.echoes:
-                sleeve.echoes = True
-                self._watch(sleeve)
             if neighbour.connection.heard_us and sleeve.forwarder.state is State.PENDING:
                 sleeve.forwarder.control(HEARTBEAT_ACK, b"", now)
                 self._run_actions(name, sleeve, now)
@@ -247,10 +235,6 @@ class SleeveConnections:
         if message.overlay == ECHO:
             self.liveness.suspect(sleeve.index)
             return
-        if (message.kind, message.data) == _ECHO_MISTAKEN:
-            self.liveness.reset(sleeve.index)
-            self.liveness.reset(sleeve.index, FAST)
-            self._liveness_changed(sleeve.index)
         now = time.monotonic()
         self.streams.control(message.peer, message.kind, now)
         sleeve.forwarder.control(message.kind, message.data, now)
@@ -311,6 +295,7 @@ class SleeveConnections:
             forwarder,
             connection.bridge_mtu,
             self._host or connection.source,
+            echoes=connection.echoes,
         )
         if connection.outbound and connection.addr and connection.source:
             chosen = self._chosen_source(connection, connection.addr)
@@ -318,10 +303,13 @@ class SleeveConnections:
         if name in self._table.keys_refused:
             forwarder.fail("the session key was used before")
         elif connection.key:
-            renewal = Renewal.begin(connection.key, now, initiates=False, agreed=False)
+            agreed = connection.renews_keys
+            initiates = agreed and connection.outbound
+            renewal = Renewal.begin(connection.key, now, initiates=initiates, agreed=agreed)
             sleeve.keys = ForwarderKeys(self._datapath, sleeve.index, connection.uid, renewal)
         forwarder.timeout(now)
         self._run_actions(name, sleeve, now)
+        self._watch(sleeve)
         return sleeve
 
     def _repeat_state(

@@ -228,8 +228,6 @@ class DirectPaths:
             return
         keys = None
         if terms.key:
-            # Renewal requests are sent even to an earlier release, which ignores them. The path
-            # survives an upgrade of that peer, and its key is renewed from then on.
             renewal = Renewal.begin(
                 terms.key, now, initiates=terms.outbound, agreed=terms.renews_keys
             )
@@ -448,7 +446,7 @@ class DirectPaths:
     def _flush(self, entry: OpenedPath, now: float) -> None:
         """Apply a path's state to the data path, and then send the messages that announce it."""
         path, name = entry.path, entry.terms.peer
-        if path.has_echoes:  # Every release that supports echoes also suppresses duplicates.
+        if path.has_echoes:  # A peer that sends echoes also suppresses duplicates.
             self._table.deduplicating.add(name)
         self._follow_echoes(entry, now)
         self._apply(entry)

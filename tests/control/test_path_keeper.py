@@ -78,9 +78,10 @@ def test_another_password_ends_a_path_even_to_a_member(grant, password):
     )
 
 
-def test_a_path_of_unknown_password_is_left_to_the_routers_timer():
-    assert KeeperOnSimulatedMesh(None).without_hub() == NOTHING
-    assert KeeperOnSimulatedMesh(None, password=None).without_hub() == KEPT
+@pytest.mark.parametrize("password", [b"old", None])
+def test_a_path_without_a_grant_ends(password):
+    site = KeeperOnSimulatedMesh(None, password=password)
+    assert site.without_hub() == ended(path_keeper.PASSWORD_CHANGED)
 
 
 @pytest.mark.parametrize("is_drained", [False, True])

@@ -25,9 +25,9 @@ from weftnet.contract.status import LinkRecord, PeerRecord
 from weftnet.control.ping import mtu
 from weftnet.control.ping.frames import PASSIVE, SIZE_MIN, Hop, Reply
 from weftnet.control.ping.network import Network
-from weftnet.control.ping.queries import CHANNEL, PeerState
+from weftnet.control.ping.queries import PeerState
 from weftnet.control.ping.results import PingError, Result
-from weftnet.control.ping.session import OLD_DISTANT_MAX, Session
+from weftnet.control.ping.session import LEGACY_DISTANT_MAX, Session
 from weftnet.control.ping.targets import Container, Stranger, resolve
 from weftnet.mesh.gossip.dns_wire import Name
 from weftnet.mesh.gossip.peer_info import PeerInfo
@@ -47,7 +47,7 @@ class Star:
     """Hosts h1 (this one) to hN, each connected only to h2. It is also the prober."""
 
     size: int = 3
-    old: bool = False
+    legacy: bool = False
     silent: set[PeerName] = field(default_factory=set)
     #: The state of the other hosts; None: they do not respond over TCP.
     has_router: bool | None = True
@@ -78,14 +78,15 @@ class Star:
                     peer=HUB.octets,
                     rx_datagrams=received,
                     loss=self.loss,
+                    echoes=not self.legacy,
                     lossy=self.loss > 0.5,
                     heard_ago_s=time.monotonic() - self.heard_at,
                 ),
             ),
             snapshot=Snapshot(1, US.octets, "h1", (), (ConnectionSpec(HUB.octets, "", 0),), routes),
         )
-        features = () if self.old else (CHANNEL,)
-        return Network(view, {each: PeerInfo(each.octets, 1, 1, features) for each in names})
+        with_record = () if self.legacy else names
+        return Network(view, {each: PeerInfo(each.octets, 1, 1) for each in with_record})
 
     async def look(self, macs_max: int) -> Network:
         self.looks += 1
@@ -163,20 +164,20 @@ async def test_loss_is_reported_although_the_probes_arrive():
     assert lossy.notes[0].startswith("the link to h2 loses 60% of its packets; look for")
 
 
-async def test_old_peers_do_not_fail_all_and_few_get_arp():
-    star = Star(100, old=True)
+async def test_legacy_peers_do_not_fail_all_and_few_get_arp():
+    star = Star(100, legacy=True)
     results = await star.run(None)
     assert not any(each.cause or each.path or each.mtu for each in results)
     tested = sum(each.verdict == "ok" for each in results)
-    assert (tested, len(star.solicited), star.flags) == (1 + OLD_DISTANT_MAX, tested, [])
+    assert (tested, len(star.solicited), star.flags) == (1 + LEGACY_DISTANT_MAX, tested, [])
 
 
 @pytest.mark.fake_clock
-async def test_an_old_peer_without_any_response_is_not_called_ok():
-    (result,) = await Star(old=True, silent={HUB}).run("h2")
+async def test_a_legacy_peer_without_any_response_is_not_called_ok():
+    (result,) = await Star(legacy=True, silent={HUB}).run("h2")
     assert result.verdict == "untested"
     assert "acknowledged MTU 1438" in result.notes[-1]
-    (result,) = await Star(old=True, silent={HUB}, heard_at=time.monotonic() - 11.9).run("h2")
+    (result,) = await Star(legacy=True, silent={HUB}, heard_at=time.monotonic() - 11.9).run("h2")
     assert result.verdict == "failed"
 
 

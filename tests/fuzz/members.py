@@ -69,7 +69,9 @@ def seeds() -> dict[str, dict[str, bytes]]:
     admin.merge(admin.with_admin(ROOT, host_of(2)))
     entry = Admit(name_of(4).octets, "host4", key_of(4).public, key_of(1).public, 1)
     messages = {
-        "digest": replication.Digest(name_of(1).octets, ROOT.public, admin.list.digest),
+        "digest": replication.Digest(
+            name_of(1).octets, ROOT.public, admin.list.digest, admin.list.extra_digest
+        ),
         "have": replication.Have(ROOT.public, b"".join(admin.list.ids())),
         "update": replication.Update(*admin.list.without()),
         "check": replication.Check(2, admin.list.ids()[0]),

@@ -63,7 +63,7 @@ def test_the_secret_is_in_no_repr():
     assert repr(TOKEN.secret) not in repr(TOKEN) + repr(Hello(bytes(6), secret=TOKEN.secret))
 
 
-def test_release_0_4_reads_the_first_block_alone():
+def test_a_token_may_have_the_first_block_alone():
     first = Token(TOKEN.inviter, TOKEN.secret, TOKEN.addresses)
     assert Token.parse(first.encode()) == first
     # the same but for one flag, and so the check

@@ -15,7 +15,6 @@ from weftnet.ipam.address import Cidr
 from weftnet.ipam.store import Allocation
 from weftnet.networks import status
 from weftnet.networks.subnets import Space
-from weftnet.networks.wire import CHANNEL
 
 SUBNET = "10.40.0.0/24"
 #: Both hosts own a half of SUBNET.
@@ -313,20 +312,6 @@ def test_what_another_name_has_borrowed_is_foreign():
     join(first, second)
     assert first.is_member("a", "10.40.0.36")
     assert not first.is_member("a", "10.40.0.239")
-
-
-def test_nodes_without_custom_subnets_are_named():
-    net = SimulatedMesh()
-    first, second, _ = start(net, 3, RING)
-    second.host.mesh.describe(features=(CHANNEL,))
-    first.acquire("plain")
-    net.run(5)
-    known = first.core.catalogue, first.host.mesh, first.core.replication.capable
-    assert not [*status.without_custom_subnets(*known)]
-    custom(first, "dns", "172.20.0.0/24")
-    (warning,) = status.without_custom_subnets(*known)
-    assert "that of dns: " in warning.line
-    assert warning.line.count("(host") == warning.line.count("(host2)") == 1
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,7 @@ from weftnet.router.handover import (
     SOCKET_NAME,
     Handover,
     HandoverData,
+    HandoverRequest,
     Successor,
     handover_data,
     take_over,
@@ -141,22 +142,9 @@ async def test_sockets_of_one_family_arrive_as_such(tmp_path: Path, family: Fami
     assert await hand_over(settings, settings, data(SNAPSHOT), [family]) is not None
 
 
-async def test_a_release_without_ipv6_gets_only_what_it_can_use(tmp_path: Path) -> None:
-    by_ipv6 = msgspec.structs.replace(SNAPSHOT.connections[0], addr="2001:db8::1")
-    others = SNAPSHOT.connections[1:]
-    state = msgspec.structs.replace(SNAPSHOT, connections=(by_ipv6, *others))
-    request = {"host": "", "port": 6783, "bridge": "weave", "capture": "tap"}
-    async with (
-        old_router(settings_in(tmp_path), data(state), tuple(Family)) as given,
-        await anyio.connect_unix(tmp_path / SOCKET_NAME) as stream,
-    ):
-        await stream.send(msgspec.msgpack.encode({**request, "version": 1, "schema": 5}))
-        _, descriptors = await stream.receive_fds(1, 4)
-        assert inodes(descriptors) == [*given[:2], given[-1]]
-        got = msgspec.msgpack.decode((await stream.receive())[4:], type=HandoverData)
-    table = new_table(Datapath())
-    apply(table, got.state, 0.0)  # fails on a route that has lost its next hop
-    assert tuple(table.applied.connections.values()) == others
+def test_the_request_tells_the_preceding_release_to_hand_over_ipv6(tmp_path: Path) -> None:
+    request = msgspec.msgpack.encode(HandoverRequest.of(settings_in(tmp_path)))
+    assert msgspec.msgpack.decode(request)["ipv6"] is True
 
 
 async def test_state_and_descriptors_arrive(tmp_path: Path) -> None:

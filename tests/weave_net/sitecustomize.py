@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from weftnet.control.membership import opening
+from weftnet.control.membership import mesh_view, opening
 from weftnet.mesh.connection.connection import Connection
 from weftnet.mesh.connection.features import Features
 from weftnet.mesh.gossip.directory import Directory
@@ -37,6 +37,9 @@ for name in ("register", "send_unicast", "broadcast", "gossip"):
 final_bytes = Connection.final_bytes
 Connection.final_bytes = lambda self, _notice=b"": final_bytes(self)
 Connection.supersedes = lambda *_: False
+
+# It shows the addresses of IPv6 connections as the topology has them.
+mesh_view.from_topology = str
 
 # It has no host key.
 opening.open_members = lambda *_: None

@@ -101,19 +101,12 @@ def _note_successors(http_addr: str, typed: list[str]) -> None:
             )
 
 
-def explain_tokens(outcome: dict[str, Any]) -> None:
+def explain_tokens() -> None:
     """Print which tokens a revocation has invalidated."""
-    # A node of release 0.4 does not send "OldAdmins", and is such an old admin itself.
-    if old := list_some(outcome.get("OldAdmins", ["this host"]), SHOWN_MAX):
-        notify(
-            "all tokens from before the revocation have ended, except on admins of release 0.4; "
-            f"run 'weft invite --cancel' on {old}"
-        )
-    else:
-        notify(
-            "all tokens from before the revocation have ended, on every admin; make new ones with "
-            "'weft invite'"
-        )
+    notify(
+        "all tokens from before the revocation have ended, on every admin; make new ones with "
+        "'weft invite'"
+    )
 
 
 def require_confirmed(http_addr: str, outcome: dict[str, Any], risk: str) -> None:

@@ -88,8 +88,7 @@ class ConnectionSpec(msgspec.Struct, frozen=True, tag=False):
     - ``source``: our own address that the neighbour dialled, or that we dialled from; "" for any.
       Datagrams leave from this address, since firewalls and NAT on the path may let nothing else
       through. The router stops using the address when the host's routes change.
-    - ``remote``: the neighbour's address on the TCP connection. A control process of an earlier
-      release sends "".
+    - ``remote``: the neighbour's address on the TCP connection.
 
     Identity and progress:
 
@@ -128,8 +127,8 @@ class ConnectionSpec(msgspec.Struct, frozen=True, tag=False):
     - ``renews_keys``: the neighbour renews keys.
     - ``trusted``: the trusted subnets, if they are the reason why a network with a password leaves
       these datagrams unencrypted. The connection must not use any address outside these subnets.
-    - ``grant``: see :class:`PathGrant`. A control process of an earlier release sends None. If that
-      process then goes down, the router keeps using the connection only briefly.
+    - ``grant``: see :class:`PathGrant`. Without it, the router keeps using the connection only
+      briefly if control goes down.
 
     Other capabilities:
 
@@ -365,20 +364,18 @@ class ReportRequest(msgspec.Struct, frozen=True, tag="report?"):
 class RouterHello(msgspec.Struct, frozen=True, tag="hello"):
     """The router's first message. ``instance`` is a random number for each start of the process.
 
-    The flags say what the router's release supports: ``paths`` stands for direct paths, ``floods``
-    for :class:`FloodUpdate`, and ``streams`` for :class:`OpenStream`.
+    The flags are always set. Control of 0.6.0, which runs next to this router in a rollback, would
+    otherwise not use direct paths, flood limits, verdicts, streams and echoes.
     """
 
     schema: int
     pid: int
     instance: int
-    paths: bool = False
-    floods: bool = False
-    #: The router knows :class:`PathVerdicts`.
-    verdicts: bool = False
-    streams: bool = False
-    #: The router reports when a neighbour stops answering echo requests, and when it answers again.
-    echoes: bool = False
+    paths: bool = True
+    floods: bool = True
+    verdicts: bool = True
+    streams: bool = True
+    echoes: bool = True
 
 
 class NeedSnapshot(msgspec.Struct, frozen=True, tag="snapshot?"):
@@ -429,8 +426,7 @@ class OverlayEstablished(msgspec.Struct, frozen=True, tag="established"):
     """An event: the neighbour has acknowledged our heartbeat, so frames may use this connection.
 
     The router repeats the event with ``key_renewed`` set when the key from the handshake is no
-    longer needed. This is a flag rather than a new message, because an older control process would
-    close the link on a message that it does not know.
+    longer needed.
     """
 
     peer: NameBytes
@@ -533,8 +529,8 @@ class RouterReady(msgspec.Struct, frozen=True, tag="ready"):
     udp_port: int
     mtu: int
     flow_cache: bool = True
-    #: The router's release sends and answers the frames of ``weft ping``.
-    pings: bool = False
+    #: Always set, for control of 0.6.0; see :class:`RouterHello`.
+    pings: bool = True
 
 
 class ForwarderReport(msgspec.Struct, frozen=True, tag=False):

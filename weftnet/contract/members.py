@@ -156,16 +156,16 @@ class ChangeOutcome(msgspec.Struct, frozen=True, rename="pascal"):
     - ``hosts``: the hosts that the change is about.
     - ``unconfirmed``: the hosts that did not confirm the change.
     - ``owners``: the peer names of revoked hosts that still own parts of the IPAM ring.
-    - ``old_admins``: the admins of release 0.4, whose join tokens stay valid after a revocation.
     - ``write_error``: why this host could not store the change. The host enforces it nevertheless.
     - ``unchanged``: the ``hosts`` that were already revoked, or were already no longer admins.
     - ``connected``: the ``owners`` that were reachable until the change.
+    - ``old_admins``: always empty. The command of 0.6.0 reports a fault if the key is missing.
     """
 
     hosts: tuple[str, ...] = ()
     unconfirmed: tuple[str, ...] = ()
     owners: tuple[str, ...] = ()
-    old_admins: tuple[str, ...] = ()
     write_error: str = ""
     unchanged: tuple[str, ...] = ()
     connected: tuple[str, ...] = ()
+    old_admins: tuple[str, ...] = ()

@@ -88,7 +88,6 @@ class WarningCode(StrEnum):
     NETWORKS_SHARE_SUBNET = "networks-share-subnet", _WARNING
     ISOLATION_UNFILTERED = "isolation-unfiltered", _WARNING
     CONTAINER_NAME_TWICE = "container-name-twice", _WARNING
-    SUBNET_OLD_NODES = "subnet-old-nodes", _WARNING
     ISOLATION_OLD_NODES = "isolation-old-nodes", _WARNING
 
     # The host

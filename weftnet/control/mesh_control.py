@@ -188,7 +188,7 @@ class MeshControl(Control):
 
         def router_changed(ready: bool) -> None:
             if plane.streams is not None:
-                plane.streams.set_router(takes_streams=link.core.stream_session is not None)
+                plane.streams.set_router(is_ready=link.core.ready is not None)
             if ready:
                 mesh.node.describe(mtu=self.bridge_mtu())
                 mesh.node.end_drain()
@@ -396,7 +396,6 @@ class MeshControl(Control):
 
     def _add_peer_queries(self) -> PeerQueries:
         queries = PeerQueries(self.mesh.node, self.link)
-        self._router_ready.connect(queries.announce)
         self._add_task(Stage.HOST, ControlPart(queries.run))
         return queries
 

@@ -7,9 +7,6 @@ Ref: docs/protocol/docker.md#networks.
 
 from __future__ import annotations
 
-import shlex
-from typing import Final
-
 from msgspec.structs import replace
 
 from weftnet.base.ip import Family
@@ -20,8 +17,6 @@ from weftnet.docker.messages import DRIVERS
 from weftnet.docker.settings import MULTICAST, Network
 from weftnet.docker.subnets import contains_clients, is_custom, is_placeholder, is_served
 from weftnet.ipam.service import IpamService
-
-_COMPOSE_PROJECT: Final = "com.docker.compose.project"
 
 
 def default_spec(addresses: IpamService, *, needs_ipv4: bool) -> NetworkSpec:
@@ -94,21 +89,8 @@ def wide_placeholder(found: NetworkInfo) -> NodeWarning | None:
         f'Docker shows the subnet of its network "{found.name}" as {shown}, so a firewall or proxy '
         "that trusts Docker's subnets trusts every client"
     )
-    if project := (found.labels or {}).get(_COMPOSE_PROJECT):
-        compose = shlex.join(("docker", "compose", "-p", project))
-        steps = f"in the project's directory, run: {compose} down && {compose} up -d"
-    else:
-        remove = shlex.join(("docker", "network", "rm", found.name))
-        steps = f"remove or disconnect its containers, and run: {remove} && {_creation(found)}"
-    return NodeWarning(WarningCode.DOCKER_NETWORK, text, steps, found.name)
-
-
-def _creation(found: NetworkInfo) -> str:
-    """Return the command that creates a network like this one."""
-    flags = {"--internal": found.internal, "--attachable": found.attachable, "--ipv6": found.ipv6}
-    words = ["docker", "network", "create", "-d", found.driver, "--ipam-driver", found.ipam.driver]
-    words += filter(flags.get, flags)
-    words += (f"--subnet={each}" for each in found.subnets() if not is_placeholder(each))
-    for option, values in (("--opt", found.options), ("--label", found.labels)):
-        words += (f"{option}={key}={value}" for key, value in (values or {}).items())
-    return shlex.join((*words, found.name))
+    remedy = (
+        "remove its containers and the network, and create both again; in a Compose project, run "
+        "'docker compose down' and 'docker compose up -d'"
+    )
+    return NodeWarning(WarningCode.DOCKER_NETWORK, text, remedy, found.name)

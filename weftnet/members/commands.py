@@ -36,7 +36,6 @@ from weftnet.members.host_names import HostNames
 from weftnet.members.invitations import TTL_MAX_S, Invitation, Invitations
 from weftnet.members.member_list import Change
 from weftnet.members.records import SIGNED_MAX, Admins, Admit, Host, Revoke
-from weftnet.members.relay import is_of_release_0_4
 from weftnet.members.replication import Check
 from weftnet.members.roster import SignedRoster, found_network
 from weftnet.members.service import MemberService
@@ -69,8 +68,8 @@ log = logging.getLogger(__name__)
 class MemberCommands:
     """The member commands of one node.
 
-    ``shared`` are the node's options that a joining host of release 0.4 must be given, since it
-    does not receive them from its inviter.
+    ``shared`` are the node's options that all hosts must share. The response to an invitation lists
+    them.
     """
 
     def __init__(self, service: MemberService, shared: Sequence[str] = ()) -> None:
@@ -203,7 +202,7 @@ class MemberCommands:
                 f"{NAMES_LEN_MAX} characters in all"
             )
         shown = (*names, *(join_host_port(*each) for each in found))
-        found += resolved  # Release 0.4 does not read a token's host names.
+        found += resolved  # The joining host may be unable to resolve the names.
         if not found:
             relays = self._relays()
             own = [(ip, port) for ip in await self._service.node.addresses()]
@@ -460,13 +459,12 @@ class MemberCommands:
                 "the root key has made another change at the same time, which has replaced this "
                 "one; see 'weft members', and repeat the command"
             )
-        admins, describe = members.active_admins(), self._names.describe
+        describe = self._names.describe
         owners = members.revoked_names.intersection(self._service.node.owners())
         return ChangeOutcome(
             tuple(map(describe, hosts)),
             tuple(unconfirmed),
             tuple(str(each.peer) for each in hosts if each.peer in owners),
-            tuple(describe(one) for one in admins if is_of_release_0_4(self._mesh, one.peer)),
             self._service.write_error,
             tuple(map(describe, unchanged)),
             tuple(str(each.peer) for each in connected if each.peer in owners),

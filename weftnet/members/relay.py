@@ -21,7 +21,6 @@ import msgspec
 
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.names import PeerName
-from weftnet.contract.features import Feature
 from weftnet.members.roster import SignedRoster
 from weftnet.mesh import events
 from weftnet.mesh.connection.key_handshake import Hello, new_session
@@ -62,11 +61,6 @@ class Request(NamedTuple):
     via: PeerName | None = None
 
 
-def is_of_release_0_4(mesh: Mesh, member: PeerName) -> bool:
-    """Return whether a member is known to lack this channel."""
-    return (info := mesh.peer_info(member)) is not None and Feature.JOIN not in info.features
-
-
 class Relay(UnicastOnly):
     """The owner of the channel ``WeftJoin``.
 
@@ -83,8 +77,6 @@ class Relay(UnicastOnly):
         self._roster = roster
         self._submit = submit
         self._channel = mesh.channel(CHANNEL, self)
-        if mesh.own_info() is not None:
-            mesh.offer(Feature.JOIN)
         self._waiting: OrderedDict[tuple[PeerName, int], Callable[[bytes], None]] = OrderedDict()
         self._sessions: OrderedDict[tuple[PeerName, int], TlsSession] = OrderedDict()
 
@@ -98,9 +90,6 @@ class Relay(UnicastOnly):
             return
         if roster is None or (inviter := roster.list.owner(hello.relay_to)) is None:
             respond(Hello(own, refusal="the node there is not the inviter, and does not know it"))
-            return
-        if is_of_release_0_4(self._mesh, inviter.peer):
-            respond(Hello(own, refusal="the inviter is of release 0.4, and takes no relayed join"))
             return
         flight = Flight(event.conn, hello.records, event.addr)
         if not self.send(inviter.peer, flight, lambda data: respond(Hello(own, records=data))):

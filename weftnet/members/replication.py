@@ -53,14 +53,13 @@ log = logging.getLogger(__name__)
 class Digest(msgspec.Struct, frozen=True, tag="digest"):
     """The digests of the list that the peer ``source`` has; also the channel's periodic gossip.
 
-    ``extra`` is the digest of the *extra* records, which release 0.4 does not know (see
-    :mod:`weftnet.members.member_list`). That release does not send this field.
+    ``extra`` is the digest of the *extra* records (see :mod:`weftnet.members.member_list`).
     """
 
     source: Name
     network: Key
     digest: Annotated[bytes, msgspec.Meta(max_length=32)]
-    extra: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    extra: Annotated[bytes, msgspec.Meta(max_length=32)]
 
     def encode(self) -> list[bytes]:
         """Encode the digest as a single gossip payload."""
@@ -74,14 +73,14 @@ class Digest(msgspec.Struct, frozen=True, tag="digest"):
 class Have(msgspec.Struct, frozen=True, tag="have"):
     """A request for the records whose IDs are not in ``ids``.
 
-    ``extra`` has the IDs of the sender's extra records; None requests no extra records. Unless
-    ``last`` is set, the receiver may in turn request the records that it lacks.
+    ``extra`` has the IDs of the sender's extra records. Unless ``last`` is set, the receiver may in
+    turn request the records that it lacks.
     """
 
     network: Key
     ids: _Ids = b""
     last: bool = False
-    extra: _Ids | None = None
+    extra: _Ids = b""
 
 
 class Update(msgspec.Struct, frozen=True, tag="update"):
@@ -171,8 +170,8 @@ class Replication(UnicastOnly):
     def propose(self, change: Change) -> None:
         """Send records that this node has not merged to its neighbours, and to the admins.
 
-        The admins are sent the records directly, since a neighbour of release 0.4 would not forward
-        extra records.
+        The admins are sent the records directly, since a neighbour that runs Weave Net would not
+        flood them.
         """
         assert self.roster is not None
         admins = (each.peer for each in self.roster.list.active_admins())
@@ -266,7 +265,7 @@ class Replication(UnicastOnly):
             differs = self._mesh.options.password is not None
         else:
             ours = self.roster.list
-            is_same = digest.digest == ours.digest and digest.extra in (b"", ours.extra_digest)
+            is_same = digest.digest == ours.digest and digest.extra == ours.extra_digest
             differs = digest.network == ours.network and not is_same
         if differs and PeerName(digest.source) in self._mesh.peers:
             self._ask(PeerName(digest.source), digest.network, now)
@@ -283,10 +282,10 @@ class Replication(UnicastOnly):
             return
         if not self._limits.allow(str(peer), now):
             return
-        known = _split(have.ids) | _split(have.extra or b"")
+        known = _split(have.ids) | _split(have.extra)
         admins, records, extra = ours.without(known)
         records = records[:RECORDS_MAX]
-        extra = () if have.extra is None else extra[: RECORDS_MAX - len(records)]
+        extra = extra[: RECORDS_MAX - len(records)]
         if records or extra or admins.id not in known:
             self._send(peer, Update(admins, records, extra))
         if not have.last and not all(map(ours.has_record, known - {admins.id})):

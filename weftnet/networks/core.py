@@ -285,7 +285,6 @@ class NetworkCore:
             has_path=has_path,
             wake=wake,
         )
-        mesh.offer(Feature.CUSTOM_SUBNETS)
         valid = (each for each in stored.own_claims if self.catalogue.is_valid(each.claim))
         self._set_claims({each.claim.key: each for each in valid})
 

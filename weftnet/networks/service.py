@@ -238,11 +238,9 @@ class NetworkService:
         """Return the warnings about conflicts, duplicate names, and nodes that lack a feature."""
         core, mesh = self._core, self._mesh
         core.refresh()
-        peers = (*core.replication.capable, *core.replication.unaware)
         return [
             *status.warnings(core.catalogue, core.earlier),
             *status.unfiltered(core.catalogue, mesh),
-            *status.without_custom_subnets(core.catalogue, mesh, peers),
             *status.duplicate_names(core.endpoints, mesh),
         ]
 

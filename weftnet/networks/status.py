@@ -60,28 +60,6 @@ def unfiltered(catalogue: Catalogue, mesh: Mesh) -> Iterator[NodeWarning]:
         )
 
 
-def without_custom_subnets(
-    catalogue: Catalogue, mesh: Mesh, peers: Iterable[PeerName]
-) -> Iterator[NodeWarning]:
-    """Yield a warning if a network has a custom subnet, and some of ``peers`` cannot serve it."""
-    if not (names := sorted({one.name for one in catalogue.claims if one.slot or one.subnet6})):
-        return
-    infos = mesh.peer_infos()
-    lacking = (
-        one
-        for one in peers
-        if one not in infos or Feature.CUSTOM_SUBNETS not in infos[one].features
-    )
-    known = filter(None, map(mesh.peers.get, lacking))
-    if nodes := sorted(format_peer(each.name, each.nick) for each in known):
-        yield NodeWarning(
-            WarningCode.SUBNET_OLD_NODES,
-            "these nodes can neither serve nor isolate a subnet outside the address range, as "
-            f"that of {list_some(names)}: {list_some(nodes, _SHOWN_MAX)}",
-            "update them",
-        )
-
-
 def duplicate_names(
     endpoints: Mapping[PeerName, Iterable[NetworkEndpoint]], mesh: Mesh
 ) -> Iterator[NodeWarning]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.sim.mesh.net import SimulatedMesh, SimulatedMeshHost, name_of
+from tests.sim.mesh.net import SimulatedMesh, SimulatedMeshHost
 from weftnet.contract.ipc import OverlayMessage
 from weftnet.contract.overlays import ECHO, LinkState
 from weftnet.control.membership.mesh_links import MeshLinks
@@ -29,10 +29,3 @@ def with_silent_neighbour() -> tuple[SimulatedMeshHost, MeshLinks]:
 def test_the_node_stays_ready() -> None:
     host, _ = with_silent_neighbour()
     assert cni_problem(True, None, host.mesh) is None
-
-
-def test_the_connection_is_restored_for_a_router_without_echoes() -> None:
-    host, links = with_silent_neighbour()
-    links.restore_silent()
-    host.net.run(2)
-    assert host.mesh.routes.frame_hop(name_of(2)) == name_of(2)

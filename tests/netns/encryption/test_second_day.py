@@ -15,7 +15,7 @@ import pytest
 from tests.lab.nat import put_behind_nat
 from tests.netns.encryption.test_host_keys import refusal, roles, until_warned, weft
 from tests.netns.support import PASSWORD, netns
-from tests.releases import RELEASES, built
+from tests.releases import PREVIOUS, built
 from tests.waiting import SLOW_STOP
 from weftnet.cli.removal import Membership
 from weftnet.lab.host import Host, weft_argv, weft_environment
@@ -177,8 +177,8 @@ async def test_an_invitation_names_the_password_while_the_network_needs_it():
         await until_warned(host, "give it the network's password")
 
 
-async def test_tokens_and_lists_mix_with_release_0_4():
-    code = await built(RELEASES["0.4.0"])
+async def test_tokens_and_lists_mix_with_the_preceding_release():
+    code = await built(PREVIOUS)
     async with Lab(4, containers=0) as lab:
         old, new, leaving, late = lab.hosts
         old.code = late.code = code
@@ -191,19 +191,12 @@ async def test_tokens_and_lists_mix_with_release_0_4():
         await late.start_weft("--join", late_token, peers=[])
         await late.wait_established(3)
 
-        await reset(leaving)
-        assert (await roles(old))["h3"] == "member"
         revoked = await weft(new, "revoke", "h3")
         assert revoked.returncode == 0
-        assert f"'weft invite --cancel' on {old.peer_name}(h1)" in revoked.stderr
+        assert "have ended, on every admin" in revoked.stderr
         assert (await roles(old))["h3"] == (await roles(late))["h3"] == "revoked"
 
-        # the manual of 0.4 on an old inviter, which only a dial can tell from a rerun
-        await old.weft_command("admin", "new-root", "--yes", "--http-addr", old.http_socket)
-        assert (await launch(new, "--join", await old.invite())).returncode == 0
-        assert await roles(new) == {"h1": "admin", "h2": "member"}
-
-        # an upgraded host has no record of its token, and a rollback reads what it then writes
+        # an upgraded host ignores its used token, and a rollback reads what it then writes
         for release, options in ((None, ("--join", late_token)), (code, ())):
             await late.stop_weft()
             late.code = release

@@ -14,12 +14,10 @@ from weftnet.contract.ipc import (
     ConnectionSpec,
     OpenPath,
     OverlayFailed,
-    OverlayMessage,
     PeerSpec,
     Snapshot,
     ToControl,
 )
-from weftnet.contract.overlays import MTU_ACK
 from weftnet.crypto.renewal import EXPIRED, LIFETIME_S
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
@@ -145,17 +143,3 @@ def test_after_a_handover_renewal_waits_until_the_neighbour_has_left_esp(esp: bo
     keys.renewal.due_at = now = time.monotonic()
     assert bool(keys.timeout(now + SILENT_S)) != esp
     assert keys.timeout(keys.deadline)
-
-
-@pytest.mark.parametrize("rolled_back", [False, True])
-def test_an_earlier_release_stays_while_it_acknowledges_echoes_as_mtu_tests(
-    rolled_back: bool,
-) -> None:
-    node = RouterWithFakeSocket(msgspec.structs.replace(OUTBOUND, echoes=True, heard_us=True))
-    liveness = node.connections.liveness
-    size = lib.WN_ECHO_LEN - lib.WN_ETH_LEN if rolled_back else 1400
-    for tick in range(1, 40):
-        lib.wn_echoes_set_clock(node.datapath.c, tick * 250_000)
-        liveness.tick()
-        node.connections.control(OverlayMessage(P1, OUTBOUND.conn, MTU_ACK, size.to_bytes(2)))
-    assert liveness.status(0).silences == (0 if rolled_back else 1)

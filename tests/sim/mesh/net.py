@@ -28,11 +28,13 @@ from weftnet.mesh.connection.connection import ConnectionState
 from weftnet.mesh.core import MeshCore
 from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import family_of
-from weftnet.mesh.gossip.detours import CHANNEL as DETOURS
 from weftnet.mesh.gossip.gossip import GossipData
 from weftnet.mesh.interface import Mesh
 from weftnet.mesh.options import MeshOptions
 from weftnet.mesh.thin.surplus import CHANNEL as THIN
+
+#: The features by which a neighbour counts as a Weftnet node.
+WEFTNET = ((Feature.CIPHERS, "secretbox"), (Feature.ECHO, "true"))
 
 PORT = 6783
 LATENCY_S = 0.001
@@ -303,7 +305,7 @@ class SimulatedMesh:
         options.setdefault("name", name_of(number))
         options.setdefault("nick", f"host{number}")
         options.setdefault("uid", self.rng.getrandbits(63) + 1)
-        options.setdefault("features", ((Feature.UPDATES, "true"),) if families else ())
+        options.setdefault("features", WEFTNET if families else ())
         short_id = options.pop("short_id", None)
         rng = random.Random(self.rng.getrandbits(64))
         core = MeshCore(MeshOptions(**options), self.now, rng)
@@ -315,7 +317,7 @@ class SimulatedMesh:
         if families:
             host.ips = {family: ip_of(number, family) for family in families}
             addresses = tuple(map(pack, host.ips.values()))
-            features = (DETOURS, THIN) if core.options.may_be_thin else (DETOURS,)
+            features = (THIN,) if core.options.may_be_thin else ()
             host.mesh.describe(addresses=addresses, port=PORT, features=features)
         self.hosts[number] = host
         self.by_ip |= dict.fromkeys(host.ips.values(), host)

@@ -107,7 +107,7 @@ def test_a_record_goes_with_its_run() -> None:
     again.connect(2)
     assert net.run_until(net.agree, 60) < 60
     assert net.run_until(lambda: _agree([one, again]), 30) < 1
-    net.add(3, discovery=False).connect(2)  # back to an old release
+    net.add(3, discovery=False).connect(2)  # back to Weave Net
     net.run(60)
     assert one.mesh.peer_infos() == {}
     assert name_of(3) in one.mesh.legacy_peers()
@@ -129,13 +129,13 @@ def test_features_are_listed_in_the_order_of_their_offers() -> None:
     net = SimulatedMesh()
     one, two = (host.mesh for host in _line(net, "nn"))
     one.describe(features=())
-    for feature in (Feature.PING, Feature.FLOODS, Feature.PING, Feature.JOIN):
+    for feature in (Feature.PATHS, Feature.FLOODS, Feature.PATHS, Feature.THIN):
         one.offer(feature)
     one.offer(Feature.FLOODS, when=False)
     one.offer(Feature.LEASES, when=False)
     one.offer(Feature.FLOODS)
     net.run(SETTLED_S)
-    assert two.peer_infos()[one.options.name].features == ("WeftPing", "WeftJoin", "WeftFloods")
+    assert two.peer_infos()[one.options.name].features == ("WeftPaths", "WeftThin", "WeftFloods")
 
 
 def _lose_change(net: SimulatedMesh, host: SimulatedMeshHost, **fields: Any) -> None:
@@ -170,17 +170,6 @@ def test_a_change_that_a_dead_relay_swallows_arrives_with_the_new_routes(kinds: 
     net.heal()
     net.stop(hosts[1])
     assert net.run_until(lambda: _agree(net.alive()), 90) < 4
-
-
-def test_a_release_without_digests_gets_a_lost_change_and_no_digest(received: Counter[str]) -> None:
-    net = SimulatedMesh()
-    hosts = _line(net, "nnn")
-    for host in hosts[1:]:
-        host.mesh.describe(digests=False)
-    net.run(2 * SETTLED_S)
-    _lose_change(net, hosts[0], node="renamed")
-    assert net.run_until(lambda: _agree(hosts), 90) <= GOSSIP_INTERVAL_S
-    assert not received["digest"]
 
 
 @pytest.mark.slow

@@ -20,7 +20,6 @@ from tests.native.world import BROADCAST, frame_of
 from tests.router.fakes import apply, new_table
 from tests.sim.mesh.net import PORT, SimulatedMesh, ip_of
 from tests.sim.mesh.thin import start
-from weftnet.contract.features import Feature
 from weftnet.contract.ipc import PathAddress, PathVerdicts, Snapshot
 from weftnet.control.membership.mesh_links import MeshLinks
 from weftnet.control.paths.keeper import CHECK_S, PathKeeper
@@ -99,10 +98,7 @@ class RoutersOnSimulatedMesh:
         router = self.routers[number] = self.routers.get(number) or RouterOfSimulatedHost(
             net, self._responds
         )
-        options = {
-            "features": ((Feature.OVERLAP, "true"), (Feature.ECHO, "true")),
-            "first_conn": next(self._numbers) << 16,
-        }
+        options = {"first_conn": next(self._numbers) << 16}
         host = start(net, number, *peers, **options, **self._options)
         links = MeshLinks(host.mesh, "")
         router.update(links.take_snapshot())

@@ -342,7 +342,7 @@ def revoke(
     if not as_json:
         sys.stdout.writelines(f"{printable(each)} is revoked\n" for each in outcome["Hosts"])
     if has_changed(outcome):
-        explain_tokens(outcome)
+        explain_tokens()
     conclude(http_addr, outcome, hosts, gone=gone, as_json=as_json)
     require_confirmed(http_addr, outcome, "accept a revoked host")
 
@@ -430,7 +430,7 @@ def remove(
         for each in map(printable, invited):
             print(f"{each} is revoked" if each in dropped else f"{each} stays a member")
     if (revoke or dropped) and has_changed(outcome):
-        explain_tokens(outcome)
+        explain_tokens()
     conclude(http_addr, outcome, [host], gone=gone, as_json=as_json)
     require_confirmed(http_addr, outcome, "accept the removed admin's records")
 

@@ -152,8 +152,6 @@ class DataPlane:
                 self._links.router_restarted()
                 if self.paths is not None:
                     self.paths.router_restarted()
-            if not message.echoes:
-                self._links.restore_silent()
             self._router_seen = True
             self._links.young = False  # The router has been sent its first snapshot.
             self._dirty.set()

@@ -325,8 +325,8 @@ class MeshLinks:
             link.fast_heard_us = event.kind == FAST_ACK
         if link is not None and event.overlay == FAST and event.kind == FAST_OFFER:
             link.fast_offer = event.data
-            # Use the fast datapath with ESP if the neighbour has sent an IPsec offer, as earlier
-            # releases always do. Otherwise the neighbour would wait in vain for our offer.
+            # Use the fast datapath with ESP if the neighbour has sent an IPsec offer, as it does if
+            # its user has set the ciphers. Otherwise it would wait in vain for our offer.
             link.fast |= link.cipher is Cipher.SECRETBOX
         if event.overlay != SLEEVE or link is None:
             return None
@@ -338,13 +338,13 @@ class MeshLinks:
     def _make(self, event: events.ConnectionAdded) -> Link:
         host, port = split_addr(event.addr) or ("", 0)
         link = Link(event.conn, event.peer, event.nick, event.outbound, event.uid)
-        link.echoes = Feature.ECHO in dict(event.features)
+        theirs = dict(event.features).get(Feature.CIPHERS)
+        link.echoes = link.overlaps = theirs is not None
+        link.bridge_loses = theirs is None
         link.source, link.remote = event.source, host
         link.streams = all(
             Feature.STREAMS in dict(end.features) for end in (event, self._mesh.options)
         )
-        link.bridge_loses = Feature.CIPHERS not in dict(event.features)
-        link.overlaps = Feature.OVERLAP in dict(event.features)
         if link.bridge_loses and FAST in event.offered:
             link.bridge_mtu = WEAVE_NET_MTU  # Assumed until a VXLAN heartbeat shows the real MTU.
         if event.key is None and event.encrypted:
@@ -354,7 +354,6 @@ class MeshLinks:
             # its address stays unknown until it sends the first datagram.
             link.addr, link.port = host, port
         if event.key is not None:
-            theirs = dict(event.features).get(Feature.CIPHERS)
             offers = (self._offer, theirs) if event.outbound else (theirs, self._offer)
             link.cipher = choose(*offers)
             link.key = datagram_key(link.cipher, event.key, event.transcript)
@@ -403,14 +402,6 @@ class MeshLinks:
         if state is not before and (state.is_given_up or before.is_given_up):
             held_down = state is LinkState.HELD
             self._mesh.overlay_silent(link.conn, silent=state.is_given_up, held_down=held_down)
-
-    def restore_silent(self) -> None:
-        """Put silent connections back into use after a rollback to a router without echoes.
-
-        Such a router would never report that a connection responds again.
-        """
-        for link in list(self._links.values()):
-            self._set_state(link, LinkState.UNKNOWN)
 
     def router_restarted(self) -> None:
         """Close the connections that a restarted router cannot continue with."""

@@ -8,7 +8,7 @@ import zlib
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
-from weftnet.contract.features import Feature
+from weftnet.contract.features import FIXED_IN_MAP, Feature
 from weftnet.control.password import Password
 from weftnet.ipam.wire import NICK_LEN_MAX
 from weftnet.linux import open_files
@@ -28,8 +28,8 @@ def mesh_options(
     """
     check_names(settings)
     budget = open_files.budget()
-    offered = {Feature.CIPHERS: ciphers, Feature.KEY_RENEWAL: "true" if password.value else ""}
-    offered[Feature.OVERLAP] = offered[Feature.UPDATES] = offered[Feature.ECHO] = "true"
+    offered = {Feature.CIPHERS: ciphers, **dict.fromkeys((Feature.ECHO, *FIXED_IN_MAP), "true")}
+    offered[Feature.KEY_RENEWAL] = "true" if password.value else ""
     offered[Feature.STREAMS] = "" if settings.no_tcp_fallback else "true"
     trusted_subnets = parse_subnets(settings.trusted_subnets)
     offered[Feature.TRUSTED] = "true" if trusted_subnets else ""

@@ -35,7 +35,7 @@ from weftnet.base.reconciler import Reconciler
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
 from weftnet.base.version import VERSION
-from weftnet.contract.features import Feature
+from weftnet.contract.features import FIXED_IN_RECORD, Feature
 from weftnet.contract.ipc import (
     OpenPath,
     PathRefused,
@@ -142,10 +142,8 @@ class MeshService:
         self.node.channel(NAMES, DnsRelay(self.node.peers, time.time))
         sealed = bool(password.value) or keys
         self.data_plane = DataPlane(self.node, settings, to_router, ciphers, sealed=sealed, esp=esp)
-        self.node.describe(prefix=str(prefix or ""), release=VERSION)
-        self.node.offer(Feature.IPV6)
+        self.node.describe(prefix=str(prefix or ""), release=VERSION, features=FIXED_IN_RECORD)
         self.node.offer(Feature.PATHS, when=self.data_plane.paths is not None)
-        self.node.offer(Feature.DETOURS)
         self.node.offer(Feature.THIN, when=options.may_be_thin)
         self.node.offer(Feature.TRUSTED, when=bool(options.trusted_subnets))
 

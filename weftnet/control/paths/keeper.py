@@ -75,11 +75,10 @@ class _Path:
     """A path as the router has reported it.
 
     ``has_password`` says whether the path's grant matches a current password or key of this node.
-    It is None if that cannot be determined.
     """
 
     report: PathAddress
-    has_password: bool | None
+    has_password: bool
     was_owner: bool
     absent_since: float = math.inf
     rerouted_since: float = math.inf
@@ -232,12 +231,12 @@ class PathKeeper:
             return "" if is_listed and path.has_password else KEY_CHANGED
         if not self._mesh.accepts_keyless:
             return LOCKED
-        return PASSWORD_CHANGED if path.has_password is False else ""
+        return "" if path.has_password else PASSWORD_CHANGED
 
-    def _has_password(self, grant: PathGrant | None) -> bool | None:
+    def _has_password(self, grant: PathGrant | None) -> bool:
         options, roster = self._mesh.options, self._mesh.roster
-        if grant is None:  # An earlier release has opened the path.
-            return None if options.password else True
+        if grant is None:
+            return False
         passwords = options.passwords or (b"",)
         if grant.peer_key:
             passwords = () if roster is None else (roster.key.public,)

@@ -64,7 +64,7 @@ _PROOF_LEN: Final = 8
 #: that a peer makes while a relay hangs.
 _RECEIVED_MAX: Final = 32
 
-NOT_SUPPORTED: Final = "it runs Weave Net or a release without direct paths"
+NOT_SUPPORTED: Final = "it runs Weave Net"
 TURNED_OFF: Final = "direct paths are turned off there"
 NO_ANSWER: Final = "it does not answer offers of a direct path"
 OTHER_PASSWORD: Final = "the two nodes have no password in common"

@@ -15,7 +15,6 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Address, split_host_port
 from weftnet.base.names import PeerName, format_peer
 from weftnet.containers.records import Attachment
-from weftnet.contract.features import Feature
 from weftnet.contract.ipc import ForwarderReport
 from weftnet.contract.members import MemberRecord, MemberRole
 from weftnet.contract.status import PeerPath, RouteKind
@@ -159,11 +158,10 @@ class Network:
 
     def answers(self, peer: PeerName) -> bool:
         """Return whether a peer's router answers pings, or may do so."""
-        if peer in self.infos:
-            return Feature.PING in self.infos[peer].features
-        # A link may exist before the peer's record arrives, and after it is gone. A peer that
-        # answers echoes then counts as answering pings, since the same release added both.
-        return self.is_static or (peer in self.links and self.links[peer].echoes)
+        # Every Weftnet node does. It is known by its record, or by the echoes of a link, since a
+        # link may exist before the peer's record arrives, and after it is gone.
+        has_echoes = peer in self.links and self.links[peer].echoes
+        return peer in self.infos or has_echoes or self.is_static
 
     def owner(self, address: Address) -> PeerName | None:
         """Return the peer that owns an address according to the IPAM ring, or None."""

@@ -18,7 +18,6 @@ from typing import Final, NamedTuple
 
 from weftnet.base.names import PeerName
 from weftnet.base.reconciler import Reconciler
-from weftnet.contract.features import Feature
 from weftnet.contract.ipc import RouterReport
 from weftnet.control.router_link.link import LinkServer, RouterUnavailableError
 from weftnet.mesh.gossip.gossip import UnicastOnly
@@ -62,12 +61,6 @@ class PeerQueries(UnicastOnly):
         self._responses = Reconciler("respond to 'weft ping'", self._respond, pause_s=_PAUSE_S)
         self.run = self._responses.run
         self._pending = Pending[PeerState](self._channel, TIMEOUT_S)
-        self.announce()
-
-    def announce(self) -> None:
-        """Publish the ping feature, or withdraw it if this node's router is too old for pings."""
-        ready = self._link.core.ready
-        self._mesh.offer(Feature.PING, when=ready is None or ready.pings)
 
     async def ask(self, peer: PeerName) -> PeerState | None:
         """Return a peer's state; None if its control does not respond."""

@@ -57,7 +57,7 @@ class Link(msgspec.Struct, frozen=True, rename="pascal"):
     """One hop of a route.
 
     If ``overlay`` is None, it stands for a part of the route that was not recorded, because the
-    relays at its ends run an earlier release.
+    relays at its ends run Weave Net.
     """
 
     source: str = field(name="From")

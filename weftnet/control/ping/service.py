@@ -59,9 +59,6 @@ class PingService:
         ready = network.view.ready
         if ready is None or network.view.report is None:
             raise PingError(Code.ROUTER_DOWN, "this node's router is down or hangs", SEE_LOG)
-        if not ready.pings:
-            text = "this node's router is of an older release, which sends no pings"
-            raise PingError(Code.ROUTER_DOWN, text, "finish the upgrade: restart the router")
         target = resolve(network, request.target, request.version) if request.target else None
         if isinstance(target, Container) and is_local(str(target.address)):
             target = network.ourself

@@ -1,8 +1,8 @@
 """Runs one ``weft ping``: chooses the probes to send, and draws conclusions from the responses.
 
 The fields of a result hold only what a probe has shown. Anything that comes from the node's own
-tables goes into the result's notes. An *old* peer is one whose router cannot answer pings, because
-it runs Weave Net or an earlier release. Such a peer is probed by ARP instead.
+tables goes into the result's notes. A *legacy* peer runs Weave Net, whose router cannot answer
+pings. Such a peer is probed by ARP instead.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ from weftnet.control.ping.targets import Container, Stranger, Target, strangers
 COUNT: Final = 3
 #: Default number of probes while frames are relayed, so that a direct path has time to open.
 COUNT_RELAYED: Final = 10
-#: Maximum number of old peers with a link to this node that ``weft ping --all`` probes. The limit
-#: is needed because their ARP probes are flooded.
-OLD_LINKED_MAX: Final = 200
-#: The same limit for old peers without a link. It is lower, since each ARP probe of such a peer
+#: Maximum number of legacy peers with a link to this node that ``weft ping --all`` probes. The
+#: limit is needed because their ARP probes are flooded.
+LEGACY_LINKED_MAX: Final = 200
+#: The same limit for legacy peers without a link. It is lower, since each ARP probe of such a peer
 #: makes the router open a direct path to it.
-OLD_DISTANT_MAX: Final = 8
+LEGACY_DISTANT_MAX: Final = 8
 _MACS_MAX: Final = 100_000
-#: Age at which the last heartbeat counts as overdue. An old neighbour sends one every 10 s.
+#: Age at which the last heartbeat counts as overdue. Weave Net sends one every 10 s.
 HEARTBEAT_LATE_S: Final = 12.0
 #: Time for which a view of the network is reused, since a view of many peers is costly to build.
 _FRESH_S: Final = 0.5
@@ -73,7 +73,7 @@ class Session:
         self._flags = PASSIVE if self._is_all else 0
         self._bridge_mtu = 0 if network.view.ready is None else network.view.ready.mtu
         self._looking, self._looked_at = anyio.Lock(), anyio.current_time()
-        self._old_left = {True: OLD_LINKED_MAX, False: OLD_DISTANT_MAX}
+        self._legacy_left = {True: LEGACY_LINKED_MAX, False: LEGACY_DISTANT_MAX}
         self._relay_locks: dict[PeerName, anyio.Lock] = {}
         self._relay_replies: dict[PeerName, bool] = {}
 
@@ -142,7 +142,7 @@ class Session:
         elif peer not in network.routes:
             result.fail(await self._diagnose(peer))
         elif not network.answers(peer):
-            await self._ping_old_peer(peer, result)
+            await self._ping_legacy_peer(peer, result)
         else:
             await self._repeat(result, partial(self._trace, peer))
             if result.received:
@@ -212,10 +212,10 @@ class Session:
 
     # --- peers that cannot answer pings ----------------------------------------------------------
 
-    async def _ping_old_peer(self, peer: PeerName, result: Result) -> None:
+    async def _ping_legacy_peer(self, peer: PeerName, result: Result) -> None:
         is_linked = peer in self._network.links
-        self._old_left[is_linked] -= 1
-        is_probed = self._old_left[is_linked] >= 0
+        self._legacy_left[is_linked] -= 1
+        is_probed = self._legacy_left[is_linked] >= 0
         if is_probed and (found := await self._find_responder(peer)):
             await self._ping_responder(peer, result, *found)
             return
@@ -238,7 +238,7 @@ class Session:
             result.notes += [f"its router cannot answer pings, and {tried}", *self._expected(peer)]
 
     async def _find_responder(self, peer: PeerName) -> tuple[Address, bytes] | None:
-        """Find an address on an old peer that responds to ARP, and return it with its MAC address.
+        """Find an address on a legacy peer that responds to ARP; return it with its MAC address.
 
         The address is that of the host or of one of its containers. The host's address works
         because Linux answers an ARP probe on the bridge for any address of the host.

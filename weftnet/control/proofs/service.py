@@ -107,9 +107,6 @@ class _Run:
         ready, ask = network.view.ready, None if self._parts is None else self._parts.ask
         assert ready is not None
         try:
-            if not ready.pings:
-                detail = "this node's router is of an earlier release, which sends no pings"
-                return [Check(peers.NAME, WARN, detail, "finish the upgrade: restart the router")]
             if network.routes:
                 async with open_prober(network.ourself, ready.interface, ready.bridge) as prober:
                     self._outcomes = await peers.probe_peers(network, prober, ask, ready.mtu)

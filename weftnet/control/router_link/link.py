@@ -147,23 +147,23 @@ class LinkServer:
 
     def send_verdicts(self, message: PathVerdicts) -> None:
         """Send the router the decisions about which direct paths stay open."""
-        self._run_actions(self._core.send_verdicts(message))
+        self._run_actions(self._core.send_reliably(message))
 
     def send_floods(self, message: FloodUpdate) -> None:
         """Send the router an update of the flood limits."""
-        self._run_actions(self._core.send_floods(message))
+        self._run_actions(self._core.send_reliably(message))
 
     def send_drain(self, wait_s: float) -> None:
         """Notify a router that is leaving that it may stop after ``wait_s`` seconds."""
         self._run_actions(self._core.send_drain(Drain(wait_s)))
 
     def send_stream(self, peer: bytes, conn: int, raw: socket.socket) -> None:
-        """Pass a duplicate of a stream's socket to the router, if the router supports streams.
+        """Pass a duplicate of a stream's socket to the router, if the router is ready.
 
         Raises:
             OSError: the process has no free descriptor.
         """
-        if (connection := self._connections.get(self._core.stream_session or 0)) is not None:
+        if (connection := self._connections.get(self._core.ready_session or 0)) is not None:
             if peer in connection.streams:
                 connection.streams.pop(peer)[1].close()
             connection.streams[peer] = conn, raw.dup()
@@ -282,7 +282,7 @@ class LinkServer:
         elif self._on_event is not None:
             self._on_event(event)
         if isinstance(event, RouterJoined):
-            self.router_linked.emit(self._core.limits_floods)
+            self.router_linked.emit(True)
 
     def _send(self, message: Send) -> None:
         connection = self._connections.get(message.session)

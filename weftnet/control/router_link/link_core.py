@@ -89,7 +89,6 @@ class RouterJoined(msgspec.Struct, frozen=True):
 
     pid: int
     fresh: bool
-    echoes: bool = False
 
 
 class RouterEvent(msgspec.Struct, frozen=True):
@@ -184,17 +183,9 @@ class LinkCore:
         return dict(session.path_mtus) if session else {}
 
     @property
-    def limits_floods(self) -> bool:
-        """True if a router is connected that knows :class:`FloodUpdate`."""
-        session = self._current()
-        return session is not None and session.hello is not None and session.hello.floods
-
-    @property
-    def stream_session(self) -> int | None:
-        """The router's session if the router is ready and supports streams, and otherwise None."""
-        session = self._current()
-        takes = session and session.ready and session.hello and session.hello.streams
-        return self._router if takes else None
+    def ready_session(self) -> int | None:
+        """The router's session if the router is ready, and otherwise None."""
+        return None if self.ready is None else self._router
 
     def _current(self) -> _Session | None:
         return None if self._router is None else self._sessions[self._router]
@@ -279,8 +270,7 @@ class LinkCore:
             self.snapshot = without_keys(self.snapshot)
         self._instance = hello.instance
         self._paused = False
-        joined = RouterJoined(hello.pid, fresh, hello.echoes)
-        return [*actions, self._send_snapshot(session), joined]
+        return [*actions, self._send_snapshot(session), RouterJoined(hello.pid, fresh)]
 
     # Commands ------------------------------------------------------------------------------------
 
@@ -339,23 +329,12 @@ class LinkCore:
         return self._to_router(encode(message))
 
     def send_path(self, message: OpenPath | PathRefused) -> list[Action]:
-        """Send the router a message about a direct path, if the router supports direct paths."""
-        session = self._current()
-        knows_paths = session is not None and session.hello is not None and session.hello.paths
-        return self._to_router(encode(message)) if knows_paths else []
+        """Send the router a message about a direct path. It is dropped like a neighbour's."""
+        return self._to_router(encode(message))
 
-    def send_verdicts(self, message: PathVerdicts) -> list[Action]:
-        """Send the router decisions about paths, if it supports them. They are never dropped."""
-        session = self._current()
-        if self._router is None or not (session and session.hello and session.hello.verdicts):
-            return []
-        return [Send(self._router, encode(message))]
-
-    def send_floods(self, message: FloodUpdate) -> list[Action]:
-        """Send the router an update, if it can limit floods. The update is never dropped."""
-        if self._router is None or not self.limits_floods:
-            return []
-        return [Send(self._router, encode(message))]
+    def send_reliably(self, message: PathVerdicts | FloodUpdate) -> list[Action]:
+        """Send a connected router a message that is never dropped."""
+        return [] if self._router is None else [Send(self._router, encode(message))]
 
     def send_drain(self, message: Drain) -> list[Action]:
         """Respond to a router that is leaving."""

@@ -62,9 +62,9 @@ class StreamService:
         elif (message.overlay, message.kind) == (SLEEVE, HEARTBEAT_ACK):
             self.planner.handle_heartbeat(message.conn)
 
-    def set_router(self, *, takes_streams: bool) -> None:
-        """Record whether a router that supports streams is connected."""
-        self.planner.has_router = takes_streams
+    def set_router(self, *, is_ready: bool) -> None:
+        """Record whether a router is connected and ready."""
+        self.planner.has_router = is_ready
         self._plan_in(0)
 
     async def run(self) -> None:

@@ -1,6 +1,6 @@
 """Detours that take gossip around a neighbour that has stopped forwarding it. Sans-IO.
 
-All routers must compute the same gossip routes, and older routers use every open connection. So the
+All routers must compute the same gossip routes, and Weave Net uses every open connection. So the
 routes cannot avoid a faulty peer. Instead, the node before the fault repairs it locally, as in fast
 reroute (RFC 5714).
 
@@ -24,7 +24,6 @@ from weakref import WeakKeyDictionary
 
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.names import PeerName
-from weftnet.contract.features import Feature
 from weftnet.mesh.connection.connection import Connection
 from weftnet.mesh.connection.protocol import Envelope, Tag, decode_envelope, encode_envelope
 from weftnet.mesh.gossip.gossip import GossipData, UnicastOnly
@@ -171,9 +170,8 @@ class Detours(UnicastOnly):
     # --- inside ----------------------------------------------------------------------------------
 
     def _takes_part(self, name: PeerName) -> bool:
-        return (
-            record := self._records.get(name)
-        ) is not None and Feature.DETOURS in record.info.features
+        """Return whether a peer is known to run Weftnet, since Weave Net makes no detours."""
+        return name in self._records
 
     def _neighbours(self, name: PeerName) -> frozenset[PeerName]:
         return frozenset() if (peer := self._peers.get(name)) is None else peer.neighbours

@@ -163,17 +163,14 @@ class Digests:
         if (connection := self._local.get(name)) is not None:
             self._compared.add(connection.ident)
 
-    def _takes_part(self, name: PeerName) -> bool:
-        return (record := self._records.get(name)) is not None and record.info.digests
-
     def _partners(self) -> list[PeerName]:
         """List the peers to compare digests with.
 
-        These are the neighbours that support the comparison. Neighbours that do not support it only
+        These are the neighbours that have a record. The other neighbours only
         relay. For each connected group of such relays, two peers behind that group are added.
         """
         ourself = self._peers.ourself
-        found = set(filter(self._takes_part, ourself.neighbours))
+        found = {name for name in ourself.neighbours if name in self._records}
         crossed = {ourself.name}
         for relay in sorted(ourself.neighbours - found, key=NAME_ORDER):
             if relay not in crossed and (behind := self._behind(relay, crossed)):
@@ -194,7 +191,7 @@ class Digests:
         while relays:
             peer = self._peers.get(relays.pop())
             for name in () if peer is None else peer.neighbours - crossed - found:
-                if self._takes_part(name):
+                if name in self._records:
                     found.add(name)
                 else:
                     crossed.add(name)

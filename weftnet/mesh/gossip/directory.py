@@ -1,8 +1,8 @@
 """The directory of peer information, which owns the channel ``WeftPeers``. Sans-IO.
 
-The directory has one record for each peer. A *legacy peer* runs Weave Net or a release before
-0.3.0. It forwards the channel's messages but stores none, so the channel uses only broadcasts and
-unicasts, and no gossip between neighbours:
+The directory has one record for each peer. A *legacy peer* runs Weave Net. It forwards the
+channel's messages but stores none, so the channel uses only broadcasts and unicasts, and no gossip
+between neighbours:
 
 - A node broadcasts its record when the record changes.
 - Broadcasts are lost while routes change. So afterwards, and periodically, nodes compare digests of
@@ -47,9 +47,6 @@ JOINED_S: Final = 2.0
 COMPARE_S: Final = 1.0
 #: Delay between a repair of this node's records and the next comparison, which spreads the repair.
 SPREAD_S: Final = 0.1
-#: Time for which a changed record is broadcast again, for releases that compare no digests. It
-#: covers the read time-out of a connection that may have lost the broadcast, plus a gossip round.
-REPEAT_S: Final = 95.0
 #: Delays before each request to a peer without a record. After the last delay, the peer counts as a
 #: legacy peer. The first delay leaves time for the peer's own broadcasts to arrive.
 PATIENCE_S: Final = (3.0, 3.0, 6.0, 3.0)
@@ -76,7 +73,7 @@ class _Missing(msgspec.Struct):
     steps: int = 0
 
     @property
-    def is_old(self) -> bool:
+    def is_legacy(self) -> bool:
         return self.steps >= len(PATIENCE_S)
 
 
@@ -116,7 +113,6 @@ class Directory(WithoutGossip):
         self._peer_count = 1
         self._identities = -1
         self._broadcast_at = self._joined_at = self._compare_at = math.inf
-        self._repeat_until = -math.inf
         self._was_repaired = False
 
     def describe(self, now: float, **fields: Any) -> None:
@@ -151,7 +147,7 @@ class Directory(WithoutGossip):
 
     def legacy_peers(self) -> list[PeerName]:
         """List the peers that have not responded to several requests for their record."""
-        return sorted(name for name, each in self._missing.items() if each.is_old)
+        return sorted(name for name, each in self._missing.items() if each.is_legacy)
 
     def topology_changed(self, now: float) -> None:
         """Match the records with the peers of the topology, after routes were calculated."""
@@ -161,7 +157,7 @@ class Directory(WithoutGossip):
         any_gone = before != self._identities and self._match_peers(now)
         self._follow_routes(now)
         self._schedule(now)
-        if self._note_old_neighbours() or any_gone:
+        if self._note_legacy_neighbours() or any_gone:
             self._on_change(now)
 
     def _match_peers(self, now: float) -> bool:
@@ -184,7 +180,7 @@ class Directory(WithoutGossip):
         if fresh >= _MANY or (fresh and not self.records):
             self._width = 1
         return bool(stale) or any(
-            each.is_old and self._missing.get(name) is not each for name, each in before.items()
+            each.is_legacy and self._missing.get(name) is not each for name, each in before.items()
         )
 
     def _follow_routes(self, now: float) -> None:
@@ -202,20 +198,15 @@ class Directory(WithoutGossip):
         """Compare digests with other nodes; the core calls this in each round of gossip."""
         if self.own is None:
             return
-        if self.own.info.digests:
-            self._digests.compare(now, with_all=self._was_repaired)
+        self._digests.compare(now, with_all=self._was_repaired)
         self._was_repaired = False
-        if now < self._repeat_until and not all(
-            each.info.digests for each in self.records.values()
-        ):
-            self._gossip.broadcast(CHANNEL, Blobs((self.own.encoded,)))
 
-    def _note_old_neighbours(self) -> bool:
+    def _note_legacy_neighbours(self) -> bool:
         """Update whether a legacy peer is our neighbour; return True if that has changed."""
         peers, missing = self._peers, self._missing
         before = peers.next_to_legacy_peer
         peers.next_to_legacy_peer = any(
-            missing[name].is_old for name in peers.ourself.neighbours if name in missing
+            missing[name].is_legacy for name in peers.ourself.neighbours if name in missing
         )
         return peers.next_to_legacy_peer != before
 
@@ -286,7 +277,7 @@ class Directory(WithoutGossip):
         if table is self.records:
             self._digests.hashed.set(name, record)
             if self._missing.pop(name, None) is not None and self._peers.next_to_legacy_peer:
-                self._note_old_neighbours()
+                self._note_legacy_neighbours()
             self._on_change(now)
         elif len(table) > EARLY_MAX:
             del table[next(iter(table))]
@@ -297,7 +288,7 @@ class Directory(WithoutGossip):
     def _announce(self, now: float) -> None:
         """Schedule the broadcast of a record that no peer has had yet."""
         if self._peer_count > 1:
-            self._broadcast_at, self._repeat_until = now, now + REPEAT_S
+            self._broadcast_at = now
             self._timers.set_by(Due.DIRECTORY, now)
 
     def _schedule(self, now: float) -> None:
@@ -332,10 +323,10 @@ class Directory(WithoutGossip):
             each.steps += 1
             if each.steps == len(PATIENCE_S):
                 each.due = now + LAST_CALL_S
-                self._note_old_neighbours()
+                self._note_legacy_neighbours()
                 self._on_change(now)
                 continue
-            each.due = None if each.is_old else now + PATIENCE_S[each.steps]
+            each.due = None if each.is_legacy else now + PATIENCE_S[each.steps]
             self._gossip.send_unicast(CHANNEL, name, request, now)
         if self._width >= _REQUESTS_FOR_ALL_MAX:
             self._width = 0  # None of these peers responded. Ask each peer for its own record.

@@ -277,10 +277,10 @@ class GossipRouter:
             self._queue(CHANNEL, data, [name])
 
     def _updates_all(self, peer: PeerName) -> bool:
-        """Return whether a peer is known to send its record to all its neighbours."""
+        """Return whether a neighbour runs Weftnet, and so sends its record to all neighbours."""
         connection = self._local.get(peer)
         features = None if connection is None else connection.features
-        return features is not None and Feature.UPDATES in features.extra
+        return features is not None and Feature.CIPHERS in features.extra
 
     def _is_leaf(self, neighbour: PeerName) -> bool:
         """Return whether a neighbour has so few connections that random gossip may miss it."""

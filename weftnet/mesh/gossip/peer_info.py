@@ -51,7 +51,7 @@ class PeerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     #: For ``groups`` and ``lan``, see docs/protocol/floods.md#messages.
     groups: bytes | None = None
     lan: bool = False
-    #: True if the peer repairs these records by comparing digests.
+    #: Always set, since a node of 0.6.0 compares digests only with peers that have this flag.
     digests: bool = False
     #: The names of the neighbours with which the peer exchanges frames over TCP.
     streams: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=STREAMS_MAX)] = ()
@@ -64,7 +64,7 @@ class PeerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     #: The concatenated names of peers that have left the topology, but to which this peer's router
     #: still forwards frames after the TCP connection ended. The list is cut to fit the record.
     retained: bytes = b""
-    #: The peer's release, from 0.6.0 on. It is only displayed, since nodes decide by features.
+    #: The peer's release. It is only displayed, since nodes decide by features.
     release: str = ""
 
     @property
