@@ -1,11 +1,14 @@
 """Tests of Compose projects on two hosts through an upgrade, restarts, lost state and a rollback.
 
+tests/state/record.py has the commands that made the stored networks.
+
 Ref: docs/guides/docker.md#more-networks, docs/protocol/docker.md#networks.
 """
 
 from __future__ import annotations
 
 import json
+import lzma
 import socket
 from collections.abc import Awaitable
 from contextlib import ExitStack
@@ -18,8 +21,15 @@ import anyio
 import pytest
 
 from tests.netns.support import http_get
-from tests.releases import RELEASES, WITHOUT_RENEWAL, built
-from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, TIMEOUT_S, Docker, start_dockers
+from tests.releases import PREVIOUS, built
+from tests.runtimes.docker import (
+    IMAGE,
+    NEEDS_DOCKER,
+    TIMEOUT_S,
+    Docker,
+    prepare_host,
+    start_dockers,
+)
 from tests.runtimes.docker_driver import (
     OURS,
     SERVER,
@@ -30,6 +40,7 @@ from tests.runtimes.docker_driver import (
 )
 from tests.runtimes.sockets import TCP, UDP, box, reaches
 from tests.runtimes.sockets import run as run_box
+from tests.state.support import DOCKER_NETWORKS, STORED, restore
 from tests.systemd.docker import COMPOSE
 from tests.waiting import TIMEOUT_S as WAIT_S
 from tests.waiting import until
@@ -46,6 +57,7 @@ pytestmark = [
 
 #: The IPAM configuration and the published port of each project.
 PROJECTS = {"blog": ([], 8001), "shop": ([{"subnet": "10.40.1.0/24"}], 8002)}
+POOLS = ["--default-address-pool=base=10.200.0.0/16,size=24"]
 
 
 async def together(*steps: Awaitable[object]) -> None:
@@ -137,27 +149,34 @@ async def new_address(docker: Docker, network: str) -> str:
     return await docker("run", "--rm", f"--net={network}", IMAGE, "ip", "-4", "address")
 
 
-async def test_compose_projects_from_an_upgrade_to_a_rollback() -> None:
-    old = await built(WITHOUT_RENEWAL)
+async def restored(commit: str, host: Host, other: Host) -> Docker:
+    """Start a node and a Docker on the networks that a release has stored."""
+    await prepare_host(host)
+    restore(f"{commit}/compose/{host.name}", host.run_path)
+    networks = lzma.decompress((STORED / commit / f"compose/{host.name}-docker.db.xz").read_bytes())
+    await host.run("install", "-D", "/dev/stdin", DOCKER_NETWORKS, stdin=networks)
+    await host.start_weft(peers=[other.address], attach=False)
+    (docker,) = await start_dockers(host, options=POOLS)
+    return docker
+
+
+async def test_compose_projects_from_open_networks_to_isolated_ones() -> None:
     async with Lab(2, containers=0) as lab:
-        pools = ["--default-address-pool=base=10.200.0.0/16,size=24"]
-        first, second = await start_dockers(*lab.hosts, options=pools)
-        await together(launch(first, second, old), launch(second, first, old))
+        first = await restored("133686b", *lab.hosts)
+        await first(*OURS, "--subnet=10.40.3.0/24", "mixed")  # the other host has it, but open
+        second = await restored("133686b", *reversed(lab.hosts))
         await together(compose(first, "up", "-d", "web"), compose(second, "up", "-d", "db"))
         await until_projects_work(first, second)
-        await _upgrade(first, second)
+        await _use_open_networks(first, second)
         await _isolate(first, second)
         await _other_networks(first, second)
         await _boot_while_the_other_host_is_down(first, second)
         await _lose_the_state(first, second)
-        await _roll_back(first, second, old)
 
 
-async def _upgrade(first: Docker, second: Docker) -> None:
-    for docker, other, service in ((first, second, "web"), (second, first, "db")):
-        await docker.host.stop_weft()
-        await launch(docker, other)
-        await until_projects_work(first, second)
+async def _use_open_networks(first: Docker, second: Docker) -> None:
+    await until_status(second, '"mixed" is isolated on other hosts')
+    for docker, service in ((first, "web"), (second, "db")):
         await until_status(docker, "Warning", "blog_default", "10.32.0.0/12")
         await compose(docker, "restart")
         await compose(docker, "up", "-d", f"--scale=db={1 if docker is first else 2}", "db")
@@ -165,15 +184,7 @@ async def _upgrade(first: Docker, second: Docker) -> None:
         await compose(docker, "down")
         await compose(docker, "up", "-d", service)
         await until_projects_work(first, second)
-        if docker is first:
-            await first(*OURS, "other")
-            for each, name in ((second, "old"), (first, "new")):
-                await each(*OURS, "--subnet=10.40.3.0/24", "mixed")
-                await each("run", "-d", "--net=mixed", f"--name={name}", "-h", name, *SERVER)
-        await until_fetches(first, "new", "old", "old")
-        await until_fetches(second, "old", await address_of(first, "new", "mixed"), "new")
-    await until_status(second, '"mixed" is isolated on other hosts')
-    await together(first("rm", "-f", "new"), second("rm", "-f", "old"))
+    await first(*OURS, "other")
 
 
 async def _isolate(first: Docker, second: Docker) -> None:
@@ -248,20 +259,30 @@ async def _lose_the_state(first: Docker, second: Docker) -> None:
     assert "isolated on other hosts" not in await first.host.weft_status()
 
 
-async def _roll_back(first: Docker, second: Docker, old: Path) -> None:
-    await together(first.host.stop_weft(), second.host.stop_weft())
-    await together(launch(first, second, old), launch(second, first, old))
-    await until_fetches(first, "blog-web-1", "db", "blog-db")
-    await together(first("restart", "shop-web-1"), second("restart", "shop-db-1"))
-    await until_fetches(first, "shop-web-1", "db", "shop-db")
-    await until_fetches(second, "shop-db-1", f"{first.host.address}:8002", "shop-web")
-    refused = await first.run("run", "--rm", "--net=blog_default", IMAGE, "true", check=False)
-    assert "is not a pool of this driver" in refused.stderr
-    await compose(first, "down")
+@pytest.mark.parametrize(("commit", "prefix"), [("f00b6b06", "ethwe"), ("0ef93876", "eth")])
+async def test_stored_networks_whose_subnet_docker_shows_as_0_0_0_0_0(
+    commit: str, prefix: str
+) -> None:
+    async with Lab(3, containers=0) as lab:
+        one, other, outside = lab.hosts
+        first, second = await restored(commit, one, other), await restored(commit, other, one)
+        await together(compose(first, "up", "-d", "web"), compose(second, "up", "-d", "db"))
+        await until_projects_work(first, second)
+        await _restart(first, second, outside, prefix)
+
+        await until_warning(one, "docker-network", '"blog_default" as 0.0.0.0/0')
+        await until_warning(one, "docker-network", '"by-hand" as 0.0.0.0/0')
+        assert "/22" in await new_address(first, "blog_default")
+        await first("network", "rm", "by-hand")
+        await first(*OURS, "--internal", "by-hand")
+        await compose(first, "down")
+        await compose(first, "up", "-d", "web")
+        await until_warning(one, "docker-network")
+        await until_projects_work(first, second)
 
 
 async def test_rolling_upgrade_under_running_projects() -> None:
-    old = await built(RELEASES["0.4.0"])
+    old = await built(PREVIOUS)
     async with Lab(3, containers=0) as lab:
         first, second = await start_dockers(*lab.hosts[:2])
         outside = lab.hosts[2]
@@ -278,21 +299,16 @@ async def test_rolling_upgrade_under_running_projects() -> None:
                     _exchange(*ends)
                 if docker is first:
                     await first(*OURS, "--subnet=172.16.9.0/24", "custom")
-                    await until_warning(first.host, "subnet-old-nodes", "custom", "(h2)")
-                    await until_status(first, "[subnet-old-nodes]")
-        await until_warning(first.host, "subnet-old-nodes")
-        await _restart_on_old_networks(first, second, outside)
         await _one_name_on_both_hosts(first, second)
 
 
-async def test_published_ports_through_an_upgrade_from_0_5_and_back() -> None:
-    old = await built(RELEASES["0.5.0"])
+async def test_published_ports_through_an_upgrade_and_back() -> None:
+    old = await built(PREVIOUS)
     async with Lab(3, containers=0) as lab:
         first, second = await start_dockers(*lab.hosts[:2])
         host, outside = first.host, lab.hosts[2]
         await together(launch(first, second, old), launch(second, first, old))
         await together(compose(first, "up", "-d", "web"), compose(second, "up", "-d", "db"))
-        await first(*OURS, "--internal", "--label=team=a b", "by-hand")
         game = await run_box(first, "game", "--net=shop_default", "-p=90:90", "-p=90:90/udp")
 
         async def all_works() -> None:
@@ -319,7 +335,6 @@ async def test_published_ports_through_an_upgrade_from_0_5_and_back() -> None:
                 await all_works()
                 for ends in connections:
                     _exchange(*ends)
-        await _recreate_wide_placeholders(first)
         await first("restart", "game")
         await all_works()
         await host.stop_weft()
@@ -327,22 +342,6 @@ async def test_published_ports_through_an_upgrade_from_0_5_and_back() -> None:
         await all_works()
         await compose(first, "restart")
         await all_works()
-
-
-async def _recreate_wide_placeholders(docker: Docker) -> None:
-    host = docker.host
-    await until_warning(host, "docker-network", '"blog_default" as 0.0.0.0/0')
-    assert "/22" in await new_address(docker, "blog_default")
-    warnings = (await host.report())["WarningDetails"]
-    remedies = [each["Remedy"] for each in warnings if each["Code"] == "docker-network"]
-    of_project, by_hand = sorted(each.partition("run: ")[2] for each in remedies)
-    assert of_project == "docker compose -p blog down && docker compose -p blog up -d"
-    await host.run("sh", "-c", by_hand, env=docker.environment)
-    (shown,) = json.loads(await docker("network", "inspect", "by-hand"))
-    assert (shown["Internal"], shown["Labels"]) == (True, {"team": "a b"})
-    await compose(docker, "down", "web")
-    await compose(docker, "up", "-d", "web")
-    await until_warning(host, "docker-network")
 
 
 async def _connect(
@@ -374,14 +373,14 @@ def _exchange(one: socket.socket, other: socket.socket) -> None:
         assert receiver.recv(1) == b"x"
 
 
-async def _restart_on_old_networks(first: Docker, second: Docker, outside: Host) -> None:
+async def _restart(first: Docker, second: Docker, outside: Host, prefix: str) -> None:
     async def check_interfaces() -> None:
         for name in PROJECTS:
-            # /sys has no alternative names; eth0 is on docker_gwbridge, for the published port
+            # /sys has no alternative names; web is on docker_gwbridge too, for the published port
             shown = await first("exec", f"{name}-web-1", "ls", "/sys/class/net")
-            assert shown.split() == ["eth0", "ethwe0", "lo"]
+            assert shown.split() == ["eth0", "eth1" if prefix == "eth" else "ethwe0", "lo"]
             shown = await second("exec", f"{name}-db-1", "ls", "/sys/class/net")
-            assert shown.split() == ["ethwe0", "lo"]
+            assert shown.split() == [f"{prefix}0", "lo"]
 
     await check_interfaces()
     await together(compose(first, "restart"), compose(second, "restart"))

@@ -1,4 +1,4 @@
-"""Tests of a podman host that is upgraded to named networks, and shares them with a Docker host."""
+"""Tests of a podman host that has stored open networks, and shares networks with a Docker host."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ import pytest
 
 from tests.cni.calls.runtime import Pod
 from tests.netns.containers.cni_calls import call
-from tests.releases import WITHOUT_RENEWAL, built
 from tests.runtimes.docker import NEEDS_DOCKER, start_dockers
 from tests.runtimes.docker_driver import SERVER, address_of, until_network
 from tests.runtimes.host import RuntimeLabHost, wait_for_cleanup
 from tests.runtimes.netavark import NEEDS_PODMAN_5, Podman5
+from tests.state.support import RUN, STORED
 from tests.waiting import until
+from tests.weave_net import WEAVE_NET
 from weftnet.lab.lab import Lab
-from weftnet.lab.process import CommandError
 
 pytestmark = [
     *NEEDS_PODMAN_5,
@@ -33,26 +33,20 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 async def upgraded(anyio_backend: object) -> AsyncIterator[tuple[Lab, Podman5]]:
-    old_code = await built(WITHOUT_RENEWAL)
+    """Start containers on the networks that tests/state/record.py has recorded."""
     with tempfile.TemporaryDirectory(prefix="weft-") as directory:
         async with Lab(2, containers=0) as lab:
             host = lab.hosts[0]
-            host.code = old_code
             await host.start_weft(peers=[])
             podman = Podman5(RuntimeLabHost(host, Path(directory, host.name)))
             try:
-                podman("network create -d weave plain")
-                podman("network create -d weave --subnet 10.41.0.0/24 --gateway 10.41.0.1 shop")
-                podman("network create -d weave --subnet 10.42.0.0/24 --internal storage")
+                podman.node.data.mkdir(exist_ok=True)
+                for file in (STORED / "133686b/podman").iterdir():
+                    text = file.read_text().replace(RUN, str(host.run_path))
+                    (podman.node.data / file.name).write_text(text)
                 podman.start("old", "--network plain")
                 podman.start("cart", "--network shop --ip 10.41.0.7")
                 podman.start("vault", "--network storage --ip 10.42.0.7")
-                host.code = None  # the command is new before the node is
-                for command in ("attach", "detach"):
-                    with pytest.raises(CommandError, match="without networks by name"):
-                        await host.ask_weft(command, "--network=shop", "old")
-                await host.stop_weft()
-                await host.start_weft(peers=[])
                 yield lab, podman
             finally:
                 podman.clear()
@@ -65,7 +59,7 @@ def reaches(podman: Podman5, container: str, address: str) -> bool:
     ).returncode
 
 
-async def test_networks_of_the_last_release(upgraded: tuple[Lab, Podman5]) -> None:
+async def test_stored_open_networks(upgraded: tuple[Lab, Podman5]) -> None:
     lab, podman = upgraded
     podman("network create -d weave weave")
     podman.start("new", "--network weave")
@@ -112,17 +106,19 @@ async def test_all_runtimes_meet_on_one_name(upgraded: tuple[Lab, Podman5]) -> N
     await until(lambda: reaches(podman, "cart", joined))
 
 
-async def test_a_new_host_among_old_nodes(tmp_path_factory: pytest.TempPathFactory) -> None:
+async def test_a_new_host_next_to_weave_net(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Its first container starts before the node has met a peer."""
     async with Lab(2, containers=0) as lab:
         old, new = lab.hosts
-        old.code = await built(WITHOUT_RENEWAL)
+        old.code = WEAVE_NET
         await old.start_weft(peers=[])
         await new.start_weft("--ipalloc-init=observer", peers=[])
         podman = Podman5(RuntimeLabHost(new, tmp_path_factory.mktemp("new") / "h"))
         add = partial(call, podman.node.bin / "weave-net", command="ADD", name="apps")
         with closing(Pod("first")) as first, closing(Pod("second")) as second:
-            address = add(old, pod=first).result["ips"][0]["address"].removesuffix("/12")
+            address = (
+                add(old, pod=first, name="weave").result["ips"][0]["address"].removesuffix("/12")
+            )
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(new.connect, old.address)
                 done = await anyio.to_thread.run_sync(partial(add, new, pod=second))

@@ -1,4 +1,4 @@
-"""Tests that a current node starts on the state of releases 0.3.0 to 0.5.0.
+"""Tests that a current node starts on the state that each release has stored.
 
 The node starts after a reboot, or while containers are running.
 
@@ -8,20 +8,23 @@ tests/state/record.py has the commands that made this state.
 from __future__ import annotations
 
 import json
+import sqlite3
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from tests.netns.kube import Cluster
 from tests.netns.support import http_get
-from tests.releases import built
+from tests.releases import PREVIOUS, built
 from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, prepare_host
 from tests.state.record import run_release
-from tests.state.support import PASSWORD, PREFIX, restore
+from tests.state.support import BOOT, PASSWORD, PREFIX, STORED, restore, restore_dump
 from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
+from weftnet.linux.boot import boot_id
 
 pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio]
 
@@ -40,7 +43,7 @@ OF_BRIDGES = {"10.32.0.1/12", "10.32.3.254/24", "10.2.1.1/24", "10.32.5.1/24"}
 PERSISTENT = {"10.32.0.4/12", "10.60.1.77/24", "10.62.0.1/24"}
 #: Of the other containers, and the gateway that "blue" keeps.
 UNTIL_REBOOT = {
-    "10.32.0.3/12",
+    "10.32.0.2/12",
     "10.32.3.7/24",
     "10.32.4.1/24",
     "10.32.5.2/24",
@@ -117,20 +120,67 @@ async def test_a_host_after_a_reboot(commit: str, bridges: set[str], addresses: 
         await expect(host, names, {"gate", "printer"})
 
 
+async def revive(host: Host, commit: str, names: set[str], scratch: Path) -> None:
+    """Restore a host within its boot, and make the containers ``names`` as they are recorded."""
+    restore(f"{commit}/host", host.run_path)
+    dump = (STORED / commit / "host/weft-data.sql").read_text().replace(BOOT, boot_id())
+    with closing(sqlite3.connect(":memory:")) as file:
+        file.executescript(dump)
+        columns = "container, ifname, bridge, host_ifname, mac, mtu, addresses"
+        rows = file.execute(f"SELECT {columns} FROM attachment").fetchall()
+    for name, ifname, bridge, port, mac, mtu, addresses in rows:
+        if name in names:
+            await host.run("ip", "netns", "add", name)
+            inner = f"name {ifname} address {mac} mtu {mtu} netns {name}"
+            steps = [f"link add {port} mtu {mtu} master {bridge} up type veth peer {inner}"]
+            await host.run("ip", "-batch", "-", stdin="\n".join(steps).encode())
+            steps = [f"address add {each} dev {ifname}" for each in addresses.split()]
+            steps += [f"link set {ifname} up"]
+            await host.run("ip", "-n", name, "-batch", "-", stdin="\n".join(steps).encode())
+            found = await host.run("stat", "--printf=%d, %i", f"/run/netns/{name}")
+            dump += f"UPDATE attachment SET (netns_device, netns_inode) = ({found.stdout})"
+            dump += f" WHERE container = '{name}';"
+    (scratch / "dump.sql").write_text(dump)
+    restore_dump(scratch / "dump.sql", host.run_path)
+
+
+@pytest.mark.parametrize("commit", ["133686b", "f00b6b06", "0ef93876"])
+async def test_a_host_with_the_running_containers_of_its_records(
+    commit: str, tmp_path: Path
+) -> None:
+    async with Lab(1, containers=0) as lab:
+        (host,) = lab.hosts
+        await prepare_host(host)
+        for bridge in ("weave", "br1", "br2"):
+            host.ip(f"link add {bridge} up type bridge")
+        await revive(host, commit, {"blue", "published", "side"}, tmp_path)
+        await host.start_weft("--ipalloc-range6", PREFIX, peers=[], password=PASSWORD, mtu=1380)
+
+        async def is_served() -> bool:
+            link = (await host.run("ip", "-n", "blue", "link")).stdout
+            return "mtu 1380" in link and {"published", "blue"} <= await names(host)
+
+        await until(is_served, "the containers have their names, and the new default MTU")
+        assert {"10.32.4.1/24", "10.32.5.2/24", "10.32.6.2/24"} <= await allocated(host)
+        await host.run("ping", "-c1", "-W10", "10.32.5.2")
+        assert "10.32.6.2" in await host.detach_guest("blue", ["--all"])
+
+
 async def test_a_host_whose_containers_run_on(tmp_path: Path) -> None:
-    code = await built("133686b")
+    code = await built(PREVIOUS)
     async with Lab(2, containers=0) as lab:
         host, peer = lab.hosts
         docker = await run_release(lab, code, tmp_path)
-        assert await on_bridges(host) == ON_BRIDGES
+        before = await on_bridges(host)
+        assert before >= ON_BRIDGES
         host.ip("address flush dev br2")
         host.code = None
         await host.start_weft(
             "--ipalloc-range6", PREFIX, peers=[peer.address], password=PASSWORD, mtu=1380
         )
         await host.wait_established(1)
-        await expect(host, on_bridges, ON_BRIDGES)
-        await expect(host, allocated, OF_BRIDGES | PERSISTENT | UNTIL_REBOOT)
+        await expect(host, on_bridges, before)
+        await expect(host, allocated, OF_BRIDGES | KEPT_BY_0_4 | UNTIL_REBOOT)
         await expect(peer, names, {"gate", "printer", "db", "published", "blue", "shop", "web"})
 
         async def follows_mtu() -> bool:

@@ -5,7 +5,10 @@
 ``host/`` is of a node with Docker, CNI networks and a peer, ``pod/`` of one in Kubernetes.
 ``admin/``, ``member/`` and ``revoked/`` are of one network with host keys and networks by name, and
 ``tokens.json`` has that admin's tokens. All nodes are dual-stack; the members take the prefix and
-the DNS domain from their admin. The steps are those for the latest release.
+the DNS domain from their admin. ``compose/`` has the nodes and Docker's database of networks of two
+hosts with Compose projects, and ``podman/`` has podman's files of three networks.
+
+The steps are those for the latest release. Further arguments select some of these directories.
 
 The state file becomes an SQL dump, the machine's boot id becomes ``BOOT``, the installation's path
 becomes the package's, and private keys are left out; nothing else is changed. Ids and times differ
@@ -15,6 +18,7 @@ in each run, so a release is recorded once.
 from __future__ import annotations
 
 import json
+import lzma
 import socket
 import sqlite3
 import sys
@@ -33,8 +37,21 @@ from tests.netns.kube import Cluster
 from tests.policy.domains.packets import response
 from tests.releases import built
 from tests.runtimes.docker import Docker, start_dockers
-from tests.runtimes.docker_driver import SERVER, until_network
-from tests.state.support import BOOT, DOMAIN, PASSWORD, PREFIX, ROLES, STORED, write_host_key
+from tests.runtimes.docker_driver import OURS, SERVER, until_network
+from tests.runtimes.host import RuntimeLabHost
+from tests.runtimes.netavark import Podman5
+from tests.runtimes.test_docker_networks import POOLS, compose, launch, together
+from tests.state.support import (
+    BOOT,
+    DOCKER_NETWORKS,
+    DOMAIN,
+    PASSWORD,
+    PREFIX,
+    ROLES,
+    RUN,
+    STORED,
+    write_host_key,
+)
 from tests.waiting import until
 from weftnet.base.names import PeerName
 from weftnet.kube_pod.addressing.annotations import IPS, STATEFUL_LABEL, SUBNET
@@ -306,6 +323,40 @@ async def use_custom_subnet(host: Host, plugin: Path, netns: str) -> None:
     await host.run(str(plugin), "setup", netns, stdin=json.dumps(request).encode())
 
 
+async def record_compose(code: Path, _scratch: Path, target: Path) -> None:
+    """Record the networks of two projects, and one more on each host; no container is left."""
+    async with Lab(2, containers=0) as lab:
+        first, second = dockers = await start_dockers(*lab.hosts, options=POOLS)
+        await together(launch(first, second, code), launch(second, first, code))
+        await together(compose(first, "up", "-d", "web"), compose(second, "up", "-d", "db"))
+        await first(*OURS, "--internal", "by-hand")
+        await second(*OURS, "--subnet=10.40.3.0/24", "mixed")
+        for docker in dockers:
+            await compose(docker, "rm", "--stop", "--force")
+        for docker in dockers:
+            host = docker.host
+            await docker.stop()
+            await host.stop_weft()
+            copy(host, target / host.name)
+            await host.run("cp", DOCKER_NETWORKS, "/run/networks.db")
+            content = lzma.compress((host.run_path / "networks.db").read_bytes())
+            (target / f"{host.name}-docker.db.xz").write_bytes(content)
+
+
+async def record_podman(code: Path, scratch: Path, target: Path) -> None:
+    async with Lab(1, containers=0) as lab:
+        (host,) = lab.hosts
+        host.code = code
+        await host.start_weft(peers=[])
+        podman = Podman5(RuntimeLabHost(host, scratch / host.name))
+        podman("network create -d weave plain")
+        podman("network create -d weave --subnet 10.41.0.0/24 --gateway 10.41.0.1 shop")
+        podman("network create -d weave --subnet 10.42.0.0/24 --internal storage")
+        await anyio.Path(target).mkdir(parents=True)
+        for file in podman.node.data.glob("*.json"):
+            (target / file.name).write_text(file.read_text().replace(str(host.run_path), RUN))
+
+
 def resolve(host: Host, pod: Pod) -> None:
     """Let a pod resolve a name that the cluster policy allows."""
     host.ip(f"address add {RESOLVER}/32 dev lo")
@@ -345,16 +396,19 @@ def copy(host: Host, target: Path) -> None:
         (target / name).write_bytes(packaged.replace(boot_id().encode(), BOOT.encode()))
 
 
-async def main(commit: str) -> None:
+async def main(commit: str, *names: str) -> None:
     code = await built(commit)
-    for name, record in (("host", record_host), ("pod", record_pod)):
-        if not (STORED / commit / name).exists():
+    for name, record in (
+        ("host", record_host),
+        ("pod", record_pod),
+        ("compose", record_compose),
+        ("podman", record_podman),
+        ("admin", lambda code, scratch, target: record_members(code, scratch, target.parent)),
+    ):
+        if (name in names or not names) and not (STORED / commit / name).exists():
             with TemporaryDirectory() as scratch:
                 await record(code, Path(scratch), STORED / commit / name)
-    if not (STORED / commit / "tokens.json").exists():
-        with TemporaryDirectory() as scratch:
-            await record_members(code, Path(scratch), STORED / commit)
 
 
 if __name__ == "__main__":
-    anyio.run(main, sys.argv[1])
+    anyio.run(main, *sys.argv[1:])

@@ -20,6 +20,9 @@ from weftnet.state.database import supports_strict
 
 STORED = Path(__file__).parent / "stored"
 BOOT = "00000000-0000-4000-8000-000000000000"
+#: What stands for the run directory of the lab's host in podman's files.
+RUN = "/run/weave"
+DOCKER_NETWORKS = "/var/lib/docker/network/files/local-kv.db"
 PREFIX = "fd00:32::/56"
 DOMAIN = "lab.internal"
 PASSWORD = "only for the nodes of this lab"

@@ -16,14 +16,14 @@ import anyio
 from tests.netns.addresses import owned, until_all_reach
 from tests.netns.encryption.test_host_keys import roles, until_warned
 from tests.netns.support import http_get, netns
-from tests.releases import RELEASES, built
+from tests.releases import PREVIOUS, built
 from tests.state.support import DOMAIN, PREFIX, ROLES, STORED, restore
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
 pytestmark = netns()
 
-COMMIT = RELEASES["0.4.0"]
+COMMIT = "f00b6b06"
 MEMBERS = {"h1": "admin", "h2": "member", "h3": "revoked"}
 ADMIN, MEMBER = "ce:01:00:00:00:01", "ce:02:00:00:00:02"
 NETWORKS = {
@@ -52,7 +52,7 @@ async def isolated_networks(host: Host) -> dict[str, tuple[list[str], list[str]]
 
 async def test_members_tokens_and_networks_outlast_an_upgrade() -> None:
     token = json.loads((STORED / COMMIT / "tokens.json").read_text())["unused"]
-    code = await built(COMMIT)
+    code = await built(PREVIOUS)
     async with Lab(4, containers=0) as lab:
         admin, member, revoked, newcomer = lab.hosts
         for host, role in zip((admin, member, revoked), ROLES, strict=True):
@@ -85,7 +85,7 @@ async def test_members_tokens_and_networks_outlast_an_upgrade() -> None:
 async def test_shared_options_and_custom_subnets_outlast_an_upgrade() -> None:
     async with Lab(2, containers=0) as lab:
         member = lab.hosts[1]
-        restore(f"{RELEASES['0.5.0']}/member", member.run_path)
+        restore("0ef93876/member", member.run_path)
         await member.start_weft(peers=[])  # alone, and without the options that it has taken
         assert await roles(member) == MEMBERS
         assert (await member.report())["DNS"]["Domain"] == f"{DOMAIN}."
