@@ -228,7 +228,7 @@ class CniNetworks:
                     one.name
                 ):
                     await self.references.drop(one.name, CNI)
-        is_uncertain = mode is Mode.PREFERRED and await self._service.may_be_of_earlier_nodes(
+        is_uncertain = mode is Mode.PREFERRED and await self._service.may_be_of_unaware_peers(
             name, allocation_timeout(ipam.timeout_s), needs_ring=not ipam.static
         )
         return self._known(name)._replace(may_be_of_earlier_nodes=is_uncertain)

@@ -124,7 +124,7 @@ class PodmanNetworks:
         self._expect(network.name)
         service = self.references.service
         is_alone = named.isolated and network.subnet is None and named.hosts == {service.name}
-        if is_alone and not network.isolate and service.earlier_peers():
+        if is_alone and not network.isolate and service.unaware_peers():
             return named, (
                 f'if nodes of earlier releases have "{named.name}", this is another network; to '
                 f"join theirs, create it with --subnet {self.references.mapping.default_subnet}"

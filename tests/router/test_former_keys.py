@@ -77,7 +77,7 @@ def test_frames_pass_at_each_step_and_the_former_key_ends(
     assert late.opens(early.frame()), "the heartbeat has shown that it has the new key"
 
 
-def test_with_an_earlier_release_the_key_changes_at_once(
+def test_with_weave_net_the_key_changes_at_once(
     ends: tuple[RouterWithFormerKey, RouterWithFormerKey],
 ) -> None:
     early, late = ends

@@ -37,7 +37,7 @@ class NetworkRequest(msgspec.Struct, frozen=True):
     """The settings with which a container runtime asks for a network.
 
     A setting of None accepts the value that the network already has. ``isolated`` is false for a
-    network that an earlier release or Weave Net has created. ``subnet6`` is a custom IPv6 subnet.
+    network that Weave Net or a runtime has stored as open. ``subnet6`` is a custom IPv6 subnet.
 
     A ``subnet`` outside the allocation range creates a network only if ``allows_custom`` is true.
     CNI configurations with such subnets have never been isolated, and creating a network for them

@@ -49,8 +49,8 @@ WEAVE_NET_MTU: Final = 1376
 
 #: This name takes the place of an overlay name in messages about *echoes*, the probes that detect a
 #: dead link (docs/protocol/echoes.md). These messages pass only between a router and its own
-#: control process, and earlier releases ignore them. In a message to control, the kind is a
-#: :class:`LinkState`. In a message to the router, the kind is :data:`SUSPECT`.
+#: control process. In a message to control, the kind is a :class:`LinkState`. In a message to the
+#: router, the kind is :data:`SUSPECT`.
 ECHO: Final = "WeftEcho"
 #: Another router has found the neighbour silent.
 SUSPECT: Final = 16

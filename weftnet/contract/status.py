@@ -2,7 +2,7 @@
 
 Each record is encoded directly as JSON. The keys, their order and their null values are a released
 interface, so a new field must go last. A new field also needs a default, since the CLI decodes the
-records of older nodes too. None stands for a value that is unknown or does not apply.
+records of the preceding release too. None stands for a value that is unknown or does not apply.
 
 Ref: docs/reference/scripting.md#status-texts.
 """

@@ -55,7 +55,7 @@ _STRONG_LEN: Final = 20
 _TRIPLES_MIN: Final = 12
 _SEQUENCES: Final = "abcdefghijklmnopqrstuvwxyz 01234567890 qwertyuiopasdfghjklzxcvbnm"
 GENERATOR: Final = "openssl rand -base64 32"
-#: Passwords that anyone can read: two examples from the manuals of earlier releases, a well-known
+#: Passwords that anyone can read: two examples that the manual once had, a well-known
 #: example, and the generator command itself, pasted in place of its output.
 _PUBLISHED: Final = (
     "choose a long random password",

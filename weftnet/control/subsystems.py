@@ -166,7 +166,7 @@ class Subsystems:
         def view(node: NodeView) -> NetworksView:
             from weftnet.api.views.network_records import NetworksView
 
-            return NetworksView(node, known.networks(), known.endpoints(), known.earlier_peers())
+            return NetworksView(node, known.networks(), known.endpoints(), known.unaware_peers())
 
         return NetworkHost(view, remove, known.forget)
 

@@ -382,8 +382,8 @@ class MemberCommands:
         if names and not force and roster.keyless is not Keyless.NONE:
             raise ConfigError(
                 f"these peers or owners of addresses have no key: {list_some(names, _SHOWN_MAX)}; "
-                "update them and run 'weft admin approve', or join them with tokens; --force locks "
-                "them out; " + if_gone("run 'weft rmpeer' for it")
+                "migrate them and run 'weft admin approve', or join them with tokens; --force "
+                "locks them out; " + if_gone("run 'weft rmpeer' for it")
             )
         outcome = await self._set_keyless(root, Keyless.NONE)
         return ChangeOutcome(tuple(names), outcome.unconfirmed)

@@ -50,8 +50,7 @@ class Invitation(msgspec.Struct, frozen=True):
     ``uses`` is the number of remaining uses. ``since`` is the *epoch* (the version of the list of
     admins) in which the inviter was appointed an admin. ``invited`` and ``revoked_digest`` are the
     member list's time and its digest of the revoked keys when the token was made. ``end`` says why
-    the token is no longer valid. ``is_cancelled`` is set whenever ``end`` is, because release 0.4
-    does not read ``end``.
+    the token is no longer valid. ``is_cancelled`` is only read, from files that have no ``end``.
     """
 
     hash: bytes
@@ -85,7 +84,7 @@ class Invitation(msgspec.Struct, frozen=True):
             (End.CLOCK, now < self.made_at - _CLOCK_STEP_S),
         )
         end = next((each for each, holds in ends if holds), None)
-        return replace(self, uses=uses, used=used, is_cancelled=end is not None, end=end)
+        return replace(self, uses=uses, used=used, end=end)
 
     def refusal(self, now: float) -> str:
         """Return the text that explains why the token has ended; "" if it is valid."""
@@ -177,8 +176,7 @@ class Invitations:
     def cancelled(self, ids: Container[bytes]) -> Invitations:
         """Return the table in which these tokens are cancelled."""
         return Invitations(
-            replace(each, is_cancelled=True, end=End.CANCELLED) if each.id in ids else each
-            for each in self.all
+            replace(each, end=End.CANCELLED) if each.id in ids else each for each in self.all
         )
 
 

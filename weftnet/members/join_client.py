@@ -289,7 +289,6 @@ class JoinClient:
         scope = self._tasks.cancel_scope
         scope.deadline = max(scope.deadline, anyio.current_time() + _RESPONSE_S)
         request = partial(Hello, self._host.name.octets, secret=self._token.secret)
-        # An inviter of release 0.4 knows no dry run: it admits the host and sends no settings.
         response = await session.ask(request(nick=self._host.nick, is_dry_run=True))
         if response.is_dry_run:
             await run_in_thread(self._check, response.settings)

@@ -55,8 +55,8 @@ class Verdict(enum.Enum):
 
     #: Ignore the token: the host has seen it before, or is a member of the token's network.
     IGNORE = enum.auto()
-    #: Ignore the token with a warning. It is for another network, but the host may have used it
-    #: under release 0.4, which kept no history.
+    #: Ignore the token with a warning. It is for another network, but the host may have used it,
+    #: since its stored history is partial.
     DISTRUST = enum.auto()
     #: Ask the inviter, if it is reachable. The host is a member by its own list, but that list may
     #: be older than the inviter's.
@@ -95,7 +95,7 @@ def _judge_member(token: Token, known: Stored, *, is_of_peer: bool) -> Verdict:
     # may then change from one member list to the other.
     is_rival = is_of_peer and members.admins.keyless is not Keyless.NONE
     if not token.network:
-        # A token of release 0.4 names no network. Only its inviter knows if the root key is new.
+        # A token with one block names no network. Only its inviter knows if the root key is new.
         if is_of_member:
             return Verdict.ASK
         if members.has_ended(token.inviter):

@@ -13,9 +13,9 @@ The same records give the same members, in whatever order they are merged.
 - Every admin is a member, and so is every host whose key is admitted and not revoked. A host stops
   being a member when it leaves.
 
-Release 0.4 knows only the root key's latest record, and the admissions and revocations by present
-admins. It refuses a message that has an unknown kind of record, and drops the records of former
-admins. Messages and digests therefore keep all other records apart, as *extra* records.
+The main records are the root key's latest record, and the admissions and revocations by present
+admins. Messages, digests and files keep all other records apart, as *extra* records. A former
+admin's key can sign some of these, so a node accepts them only from a member.
 
 Ref: docs/protocol/members.md#records.
 """

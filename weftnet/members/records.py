@@ -37,7 +37,7 @@ Key = Annotated[bytes, msgspec.Meta(min_length=KEY_LEN, max_length=KEY_LEN)]
 Name = Annotated[bytes, msgspec.Meta(min_length=NAME_LEN, max_length=NAME_LEN)]
 Epoch = Annotated[int, msgspec.Meta(ge=1, le=1 << 62)]
 #: Unix time in milliseconds, raised if necessary above the time of every record that the signer
-#: knows. Records of release 0.4 have the time 0.
+#: knows. A stored record may have the time 0.
 Time = Annotated[int, msgspec.Meta(ge=0, le=TIME_MAX)]
 TokenId = Annotated[bytes, msgspec.Meta(max_length=TOKEN_ID_LEN)]
 

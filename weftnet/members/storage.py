@@ -30,7 +30,7 @@ _REJOIN: Final = "move it away, and launch with --join and a new token"
 class History(msgspec.Struct, frozen=True):
     """The IDs of the tokens that a host was given, and the root keys of the networks it has left.
 
-    ``is_partial`` is True if the host got its list under release 0.4, which recorded neither.
+    ``is_partial`` is True if the stored list came without a history, so that neither is complete.
     ``is_default`` is True if the host's first invitation has made the list, on a node that was
     locked by default.
     """
@@ -82,7 +82,7 @@ class _Users(msgspec.Struct):
 
 
 class _OldFile(msgspec.Struct):
-    """The part of the file that only release 0.4 wrote: the keys that have used each token."""
+    """The part that only the first format of the file has: the keys that have used each token."""
 
     invitations: tuple[_Users, ...]
 
@@ -143,9 +143,9 @@ def load(files: KeyFiles) -> Stored | None:
 
 
 def _converted(found: Invitation, keys: tuple[bytes, ...], members: MemberList) -> Invitation:
-    """Convert a token that release 0.4 has stored; return any other token unchanged.
+    """Convert a stored token that has no ``revoked_digest``; return any other token unchanged.
 
-    In that release, a revocation ended a token only if the revoked host had used the token.
+    A revocation has ended such a token only if the revoked host had used the token.
     """
     if found.revoked_digest:
         return found
@@ -158,7 +158,6 @@ def _converted(found: Invitation, keys: tuple[bytes, ...], members: MemberList) 
         made_at=found.expires_at - TTL_MAX_S,
         invited=members.time(0),
         revoked_digest=members.revoked_digest,
-        is_cancelled=end is not None,
         end=end,
     )
 

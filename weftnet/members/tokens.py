@@ -3,8 +3,8 @@
     "weft1" base32( block( flags (1) | inviter's key (32) | secret (16) | addresses ) )
             base32( block( network (8) | stamp (4) | inviter's name (6) | host names ) )
 
-A block consists of its length (1 byte), its content and a checksum (4 bytes). Release 0.4 writes
-and reads only the first block. Base32 has no character that a shell or a chat program treats
+A block consists of its length (1 byte), its content and a checksum (4 bytes). Tokens that users
+have kept may lack the second block. Base32 has no character that a shell or a chat program treats
 specially, and the lengths show where a token ends within other text.
 
 A token contains a secret, so no error message of this module quotes a token.
@@ -58,7 +58,7 @@ class Token(msgspec.Struct, frozen=True):
 
     ``addresses`` are IP addresses and ports of the inviter or of other members.
 
-    A token of release 0.4 lacks the following fields. ``network`` has the first bytes of the public
+    The following fields are in the second block. ``network`` has the first bytes of the public
     root key. ``stamp`` is a digest of all that has ended a membership in the inviter's list
     (:attr:`MemberList.stamp`). ``peer`` is the inviter's peer name. ``names`` are further places to
     dial, as ``HOST:PORT``.

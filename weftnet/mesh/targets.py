@@ -12,11 +12,11 @@ which all nodes recalculate their routes. So a full peer is not dialled again wh
 through other peers.
 
 A peer may have both IPv4 and IPv6. Its addresses of the two families are *rivals*, and one family
-*leads*. The leader is normally IPv4, since Weave Net and releases before 0.3.0 see only IPv4
-connections. IPv6 leads if datagrams did not reach the peer over IPv4. The other family *follows*:
-it is dialled after an attempt of the leader has failed, or has had no response for 0.3 s (as in
-RFC 8305). The follower is never dialled by its own timer alone. Otherwise chance would decide by
-which family a returning peer is reached.
+*leads*. The leader is normally IPv4, since Weave Net sees only IPv4 connections. IPv6 leads if
+datagrams did not reach the peer over IPv4. The other family *follows*: it is dialled after an
+attempt of the leader has failed, or has had no response for 0.3 s (as in RFC 8305). The follower is
+never dialled by its own timer alone. Otherwise chance would decide by which family a returning peer
+is reached.
 
 Ref: docs/protocol/mesh.md#dialling, docs/protocol/mesh.md#choice-of-targets,
 docs/protocol/mesh.md#connection-limit, docs/protocol/mesh.md#choice-of-the-family.

@@ -47,7 +47,7 @@ class Catalogue:
     def __init__(self, space: Space) -> None:
         self.space = space
         self.claims: dict[Settings, dict[PeerName, Claim]] = {}
-        #: Open networks that hosts have removed, but that earlier nodes may still have.
+        #: Open networks that hosts have removed, but that unaware peers may still have.
         self.remembered: dict[Settings, dict[PeerName, Claim]] = {}
         self.usages: dict[Cidr, dict[PeerName, Usage]] = {}
         # :meth:`rank` computes the following three attributes.
@@ -101,8 +101,8 @@ class Catalogue:
 
         An open network wins over an isolated one, and otherwise the older network wins.
         """
-        # A node of an earlier release that joins a network copies its creation time, but drops its
-        # IPv6 subnet. That makes two networks of equal age. The one with the IPv6 subnet must win.
+        # Stored networks of equal age may differ only in their IPv6 subnet. The one that has it
+        # wins. All nodes must rank alike, so this order is part of the protocol.
         ranked = sorted(
             self.claims, key=lambda one: (one.isolated, self.created(one), not one.subnet6, one)
         )
@@ -169,10 +169,10 @@ class Catalogue:
         has, other = next(pair for pair in pairs if pair[0] != pair[1])
         return f'the network "{first.name}" has {has} on {self.hosts(first)}, not {other}'
 
-    def merged(self, network: Settings, ourself: PeerName, of_earlier: RangeSet) -> NamedNetwork:
+    def merged(self, network: Settings, ourself: PeerName, of_unaware: RangeSet) -> NamedNetwork:
         """Combine the records of all hosts about a network into its description for this host.
 
-        ``of_earlier`` are the ranges that earlier nodes own in the ring.
+        ``of_unaware`` are the ranges that unaware peers own in the ring.
         """
         usages = self.usages.get(network.subnet, {}) if network.isolated else {}
         members = {host: each for host, each in usages.items() if each.member == network.name}
@@ -180,8 +180,8 @@ class Catalogue:
         foreign = RangeSet()
         if ourself in members:
             foreign.add(*(network.window if network.slot else network.subnet).range)
-            # An earlier node cannot announce its networks, so assume that it has members.
-            known = list(of_earlier.clipped(network.subnet.range))
+            # An unaware peer cannot announce its networks, so assume that it has members.
+            known = list(of_unaware.clipped(network.subnet.range))
             known += [Range(a, b + 1) for each in members.values() for a, b in each.ranges]
             if network.gateway and not is_held:
                 known.append(Range(network.gateway, network.gateway + 1))

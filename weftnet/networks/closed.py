@@ -1,6 +1,6 @@
 """The addresses of containers on *open* internal networks, which must get no outbound access.
 
-Earlier releases created internal networks that are open, that is, not isolated. Containers of the
+A runtime may have stored an internal network that is open, that is, not isolated. Containers of the
 default network ``weave`` may have addresses in the subnet of such a network, and must keep their
 outbound access. So the packet filter cannot block the whole subnet, and blocks single addresses.
 """

@@ -12,11 +12,12 @@ container sends its first packet. :meth:`NetworkCore.poll` applies received reco
 This package uses these terms:
 
 - An *isolated* network is separated from the other networks by the packet filter. An *open* network
-  is not; earlier releases created only open networks.
+  is not. Weave Net's networks are open, and a runtime may have stored open ones too.
 - A *user* is a runtime or command that holds a reference to a network on this host.
 - If networks conflict in name or subnet, one is the *winner*. A *loser* takes no new containers.
-- An *earlier* node knows no networks: it runs an earlier release or Weave Net. While there is such
-  a node, a host *remembers* each open network that it removes, since that node may still have it.
+- An *unaware* peer knows no networks: it runs Weave Net, is on Kubernetes, or has no address range.
+  While there is one, a host *remembers* each open network that it removes, since that peer may
+  still have it.
 - The *ring* is IPAM's table of which peer owns which part of the address range. A *custom subnet*
   lies outside that range. A block of the range, its *slot*, represents the subnet's *window* in the
   ring (:mod:`weftnet.base.custom_subnets`).
@@ -80,11 +81,11 @@ Changes = dict[str, OwnClaim | None]
 
 
 class Stored(msgspec.Struct, frozen=True):
-    """The state that a node keeps across a restart. ``earlier`` has earlier nodes' nicknames."""
+    """The state that a node keeps across a restart. ``unaware`` has unaware peers' nicknames."""
 
     own_claims: list[OwnClaim] = []
     records: list[Record[Value]] = []
-    earlier: dict[PeerName, str] = {}
+    unaware: dict[PeerName, str] = {}
 
 
 class _Role(enum.Enum):
@@ -257,8 +258,8 @@ class NetworkCore:
         self.endpoints = self._endpoints.of_hosts
         #: The networks of this host, each with its users.
         self.own: dict[Settings, frozenset[str]] = {}
-        #: The earlier nodes with their nicknames. One that is down stays while it owns addresses.
-        self.earlier = dict(stored.earlier)
+        #: The unaware peers with their nicknames. One that is down stays while it owns addresses.
+        self.unaware = dict(stored.unaware)
         self._mesh = mesh
         self._clock = clock
         self._wake = wake
@@ -267,7 +268,7 @@ class NetworkCore:
         self._usages: dict[str, Usage] = {}
         self._ring = Ring(space.universe.range, int(self.name))
         self._owners: set[int] = set()
-        self._of_earlier = RangeSet()
+        self._of_unaware = RangeSet()
         #: Peers that have lost all their ranges in the ring, and whose records are not deleted yet.
         self._dispossessed: set[PeerName] = set()
         self._is_leaving = False
@@ -308,7 +309,7 @@ class NetworkCore:
     def drop(self, name: str, user: str) -> Changes:
         """Return the changes that drop a user's reference to the networks with this name.
 
-        After its last user, an open network is remembered if an earlier node may still have it.
+        After its last user, an open network is remembered if an unaware peer may still have it.
         """
         changes: Changes = {}
         self.replication.survey()
@@ -319,7 +320,7 @@ class NetworkCore:
                 continue
             if users := own.users - {user}:
                 changes[key] = OwnClaim(claim, users)
-            elif not claim.settings.isolated and self._may_have_earlier_peers():
+            elif not claim.settings.isolated and self._may_have_unaware_peers():
                 changes[key] = OwnClaim(replace(claim, released=True))
             else:
                 changes[key] = None
@@ -336,12 +337,12 @@ class NetworkCore:
     def obsolete(self) -> Changes:
         """Return the changes that delete the claims which this host no longer needs.
 
-        These are remembered networks once no earlier node is left, and losers whose containers have
+        These are remembered networks once no unaware peer is left, and losers whose containers have
         all moved to the winner.
         """
         self.refresh()
         changes = self.remembered()
-        if changes and self._may_have_earlier_peers():
+        if changes and self._may_have_unaware_peers():
             changes = {}
         for loser in filter(self.own.__contains__, self.catalogue.lost_to):
             winner = self.catalogue.by_name[loser.name][0]
@@ -384,7 +385,7 @@ class NetworkCore:
         peers.survey()
         inside = filter(self.catalogue.space.is_own, usages)
         unnamed = [one for one in inside if any(each.unnamed for each in usages[one].values())]
-        earlier = set(map(int, (*peers.unaware, *peers.unknown)))
+        unaware = set(map(int, (*peers.unaware, *peers.unknown)))
         # Use the routes of frames: a host that has failed stays in the topology for a minute.
         reachable = set(map(int, (self.name, *self._mesh.routes.frame_routes())))
         if is_slot:
@@ -392,7 +393,7 @@ class NetworkCore:
             # then prevents the two sides from allocating the same address.
             reachable = self._ring.peers()
         return choose(
-            key, length, self.catalogue.space, taken, unnamed, self._ring, reachable, earlier
+            key, length, self.catalogue.space, taken, unnamed, self._ring, reachable, unaware
         )
 
     # --- this host's addresses and endpoints -----------------------------------------------------
@@ -405,7 +406,7 @@ class NetworkCore:
         if (owned := owned_by(self._ring, {self._ring.peer})) != self._usage.owned:
             self._usage.owned = owned
             self._needs_ranking = True
-        self._earlier_ranges_changed()
+        self._unaware_ranges_changed()
         self._wake()
 
     def allocated(self, gone: Collection[int], new: Collection[Allocation]) -> None:
@@ -481,27 +482,27 @@ class NetworkCore:
         self.refresh()
         return deadline
 
-    def _may_have_earlier_peers(self) -> bool:
-        """Return whether there is an earlier node, or a peer or ring owner that may be one."""
+    def _may_have_unaware_peers(self) -> bool:
+        """Return whether there is an unaware peer, or a peer or ring owner that may be one."""
         peers = self.replication
         known = (self.name, *peers.capable, *self.table.origins(durable=True))
-        return bool(self.earlier or peers.unknown or self._owners.difference(map(int, known)))
+        return bool(self.unaware or peers.unknown or self._owners.difference(map(int, known)))
 
     def _follow_peers(self) -> None:
         peers = self.replication
-        earlier = {
+        unaware = {
             peer: nick
-            for peer, nick in self.earlier.items()
+            for peer, nick in self.unaware.items()
             if peer not in peers.capable and int(peer) in self._owners
         }
-        earlier |= {
+        unaware |= {
             each.name: each.nick for each in map(self._mesh.peers.get, peers.unaware) if each
         }
-        if earlier != self.earlier:
-            self.earlier = earlier
-            self._earlier_ranges_changed()
+        if unaware != self.unaware:
+            self.unaware = unaware
+            self._unaware_ranges_changed()
         if self._dispossessed:
-            # If 'weft rmpeer' ran on an earlier node, it has removed the peer only from the ring.
+            # If 'weft rmpeer' ran on an unaware peer, it has removed the peer only from the ring.
             # So this node deletes that peer's records.
             self._dispossessed = {
                 peer
@@ -510,9 +511,9 @@ class NetworkCore:
             }
             self._delete_hosts(self._dispossessed & self._unreachable())
 
-    def _earlier_ranges_changed(self) -> None:
-        if (of_earlier := owned_by(self._ring, set(map(int, self.earlier)))) != self._of_earlier:
-            self._of_earlier = of_earlier
+    def _unaware_ranges_changed(self) -> None:
+        if (of_unaware := owned_by(self._ring, set(map(int, self.unaware)))) != self._of_unaware:
+            self._of_unaware = of_unaware
             self._stale_subnets.update(self.catalogue.enforced)
 
     # --- from records to networks ----------------------------------------------------------------
@@ -538,7 +539,7 @@ class NetworkCore:
                 stale.update(one.subnet for one in pair)
             known, self._stale_subnets = self.networks, set()
             self.networks = {
-                one: catalogue.merged(one, self.name, self._of_earlier)
+                one: catalogue.merged(one, self.name, self._of_unaware)
                 if one.subnet in stale
                 else known[one]
                 for named in catalogue.by_name.values()

@@ -94,7 +94,7 @@ class NetworkService:
         self._work = Trigger()
         self._saver = Reconciler("store the networks", self._save, pause_s=SAVE_S)
         self._names, self._writing = KeyedLocks(), anyio.Lock()
-        self._saved_earlier = stored.earlier
+        self._saved_unaware = stored.unaware
         self._saved = Notification()
         self._has_mesh_started = False
         #: The owner of each range of the ring, by its first address, to detect when a range moves.
@@ -143,7 +143,7 @@ class NetworkService:
                 await self._catch_up(self._node)
             network = await self._acquire(request, user)
             if is_new and network in core.catalogue.lost_to:
-                # Another host created a conflicting network a moment earlier. Decide again.
+                # Another host created a conflicting network a moment ago. Decide again.
                 await self._change(lambda: core.drop(name, user))
                 network = await self._acquire(request, user)
             return core.networks[network]
@@ -201,17 +201,17 @@ class NetworkService:
         found = None if subnet is None else self._core.catalogue.enforced.get(cidr_of(subnet))
         return None if found is None else self._core.networks[found]
 
-    def earlier_peers(self) -> frozenset[PeerName]:
-        """Return the peers that know no networks: earlier releases and Weave Net routers."""
+    def unaware_peers(self) -> frozenset[PeerName]:
+        """Return the peers that know no networks, such as Weave Net routers."""
         self._core.replication.survey()
-        return frozenset((*self._core.replication.unaware, *self._core.earlier))
+        return frozenset((*self._core.replication.unaware, *self._core.unaware))
 
-    async def may_be_of_earlier_nodes(
+    async def may_be_of_unaware_peers(
         self, name: str, timeout_s: float, *, needs_ring: bool
     ) -> bool:
-        """Catch up with the peers; return whether an earlier node may have a network of this name.
+        """Catch up with the peers; return whether an unaware peer may have a network of this name.
 
-        The result is False if this node knows the name, or if there is no earlier node.
+        The result is False if this node knows the name, or if there is no unaware peer.
 
         Raises:
             AllocationError: ``needs_ring`` is set, and the ring did not arrive within the time-out.
@@ -223,7 +223,7 @@ class NetworkService:
             await node.ipam.prime(timeout_s)
         await self._catch_up(node)
         while self.get(name) is None:
-            if self.earlier_peers():
+            if self.unaware_peers():
                 return True
             # Wait while a reachable peer has not announced its features. A Weave Net router never
             # does, and is recognised only after a long silence.
@@ -239,7 +239,7 @@ class NetworkService:
         core, mesh = self._core, self._mesh
         core.refresh()
         return [
-            *status.warnings(core.catalogue, core.earlier),
+            *status.warnings(core.catalogue, core.unaware),
             *status.unfiltered(core.catalogue, mesh),
             *status.duplicate_names(core.endpoints, mesh),
         ]
@@ -398,20 +398,20 @@ class NetworkService:
     def _is_unsaved(self) -> bool:
         core = self._core
         return self._store is not None and (
-            bool(core.table.unsaved) or core.earlier != self._saved_earlier
+            bool(core.table.unsaved) or core.unaware != self._saved_unaware
         )
 
     async def _commit(self, changes: Changes) -> None:
         """Store changes together with all received records, and then apply them."""
-        table, earlier = self._core.table, self._core.earlier
+        table, unaware = self._core.table, self._core.unaware
         if self._store is not None and (changes or self._is_unsaved()):
             records, table.unsaved = table.unsaved, {}
             try:
-                await run_in_thread(self._store.save, changes, records, earlier)
+                await run_in_thread(self._store.save, changes, records, unaware)
             except BaseException:
                 table.unsaved = records | table.unsaved
                 raise
-            self._saved_earlier = earlier
+            self._saved_unaware = unaware
         if changes:
             self._core.apply(changes)
 

@@ -20,8 +20,8 @@ from weftnet.networks.catalogue import Catalogue
 _SHOWN_MAX: Final = 10
 
 
-def warnings(catalogue: Catalogue, earlier: Mapping[PeerName, str]) -> Iterator[NodeWarning]:
-    """Yield the warnings about all hosts' networks; ``earlier`` has earlier nodes' nicknames."""
+def warnings(catalogue: Catalogue, unaware: Mapping[PeerName, str]) -> Iterator[NodeWarning]:
+    """Yield the warnings about all hosts' networks; ``unaware`` has unaware peers' nicknames."""
     for loser in itertools.islice(catalogue.lost_to, _SHOWN_MAX):
         text = f'"{loser.name}" takes no new containers: {catalogue.conflict(loser)}'
         yield NodeWarning(WarningCode.NETWORK_CONFLICT, text, remedy(catalogue, loser), loser.name)
@@ -29,16 +29,16 @@ def warnings(catalogue: Catalogue, earlier: Mapping[PeerName, str]) -> Iterator[
         yield NodeWarning(
             WarningCode.NETWORKS_SHARE_SUBNET,
             f"the networks {list_some(names, _SHOWN_MAX)} share {subnet}, and are not isolated",
-            "once all nodes are updated, remove such a network on all hosts, and create it again "
+            "once no node runs Weave Net, remove such a network on all hosts, and create it again "
             "without a subnet",
             str(subnet),
         )
-    if earlier and any(one.isolated for one in catalogue.claims):
-        nodes = sorted(itertools.starmap(format_peer, earlier.items()))
+    if unaware and any(one.isolated for one in catalogue.claims):
+        nodes = sorted(itertools.starmap(format_peer, unaware.items()))
         yield NodeWarning(
             WarningCode.ISOLATION_OLD_NODES,
             f"these nodes cannot enforce the isolation of networks: {list_some(nodes, _SHOWN_MAX)}",
-            "update them",
+            "migrate them from Weave Net, or give them an address range",
         )
 
 

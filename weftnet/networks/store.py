@@ -1,8 +1,8 @@
 """The storage of networks in the state file, as rows of its table of settings.
 
-Earlier releases ignore these rows. The host's own networks also have a copy in the run directory,
-which lasts until a reboot, as containers do. The copy keeps running containers isolated if the
-state file is lost or replaced by an older one.
+The host's own networks also have a copy in the run directory, which lasts until a reboot, as
+containers do. The copy keeps running containers isolated if the state file is lost or replaced by
+an older one.
 
 Ref: docs/protocol/networks.md#stored-state.
 """
@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 _OWN: Final = "networks:own:"
 _RECORD: Final = "networks:record:"
-_EARLIER: Final = "networks:old"
+_UNAWARE: Final = "networks:old"
 
 
 class NetworkStore:
@@ -80,26 +80,26 @@ class NetworkStore:
         stored = Stored(self.own_claims())
         stored.records.extend(filter(CODEC.is_durable, self._records.load().values()))
         with suppress(ValueError, msgspec.DecodeError):
-            nicks = msgspec.json.decode(self._state.setting(_EARLIER) or "{}", type=dict[str, str])
-            stored.earlier.update((PeerName.parse(name), nick) for name, nick in nicks.items())
+            nicks = msgspec.json.decode(self._state.setting(_UNAWARE) or "{}", type=dict[str, str])
+            stored.unaware.update((PeerName.parse(name), nick) for name, nick in nicks.items())
         return stored
 
     def save(
         self,
         changes: Changes,
         records: Mapping[bytes, Record[Value] | None],
-        earlier: Mapping[PeerName, str],
+        unaware: Mapping[PeerName, str],
     ) -> None:
-        """Write changed claims and records, and the earlier nodes, in one transaction."""
-        nicks = {str(name): nick for name, nick in earlier.items()}
+        """Write changed claims and records, and the unaware peers, in one transaction."""
+        nicks = {str(name): nick for name, nick in unaware.items()}
 
         def write(connection: sqlite3.Connection) -> None:
             self._own.write(connection, changes)
             self._records.write(connection, {key.hex(): each for key, each in records.items()})
             if nicks:
-                connection.execute(SET_SETTING, (_EARLIER, msgspec.json.encode(nicks).decode()))
+                connection.execute(SET_SETTING, (_UNAWARE, msgspec.json.encode(nicks).decode()))
             else:
-                connection.execute("DELETE FROM setting WHERE key = ?", (_EARLIER,))
+                connection.execute("DELETE FROM setting WHERE key = ?", (_UNAWARE,))
 
         self._state.commits.write(write)
         self._recovered = {}

@@ -82,17 +82,17 @@ def choose(
     unnamed: Collection[Cidr],
     ring: Ring,
     reachable: Collection[int],
-    earlier: Collection[int],
+    unaware: Collection[int],
 ) -> Cidr | None:
     """Return the free subnet of this prefix length with the fewest drawbacks; None if none is free.
 
     The search begins at the hash of ``name``, and the first of equally good subnets wins. ``taken``
     are the addresses of other networks. ``unnamed`` are the subnets that are in use without a
-    network. ``reachable`` and ``earlier`` are the reachable peers and those that know no networks.
+    network. ``reachable`` and ``unaware`` are the reachable peers and those that know no networks.
     """
     size, usual, default = 1 << 32 - length, 1 << 32 - space.prefix_len(), space.default.range
     small = RangeSet(each.range for each in unnamed if each.size <= usual)
-    available, of_earlier = owned_by(ring, reachable), owned_by(ring, earlier)
+    available, of_unaware = owned_by(ring, reachable), owned_by(ring, unaware)
     busy = RangeSet((*(each.range for each in unnamed), *_first_allocations(ring, default, usual)))
     has_spare = space.spare(taken) >= size
 
@@ -110,7 +110,7 @@ def choose(
             # A node that knows no networks allocates addresses of the default network from its
             # ranges, and does not report them. So other nodes could not tell these addresses from
             # those of the new network's containers.
-            of_earlier.count_in(where) > 0,
+            of_unaware.count_in(where) > 0,
             busy.count_in(where) > 0,
         )
 

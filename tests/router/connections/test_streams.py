@@ -162,6 +162,6 @@ def test_a_connection_between_other_addresses_ends_the_stream(
     node: RouterWithRealStream, source: str, remote: str, continues: bool
 ) -> None:
     node.connect(replace(NEXT, source="192.0.2.1", remote="192.0.2.2"))
-    assert P1 in node.streams, "an earlier release has named no addresses"
+    assert P1 in node.streams, "the first connection has named no addresses"
     node.connect(replace(NEXT, conn=3, key=bytes(range(1, 33)), source=source, remote=remote))
     assert (P1 in node.streams) == continues

@@ -137,7 +137,7 @@ def test_acknowledgement_over_tcp_is_enough_for_the_sleeve_alone() -> None:
 
 def test_vxlan_leaves_from_and_goes_to_the_sleeves_addresses() -> None:
     node = RouterOnFakeKernel(with_connection(source="192.0.2.9"))
-    node.heartbeat(addr="198.51.100.1")  # as from release 0.2.0 on a host with two links
+    node.heartbeat(addr="198.51.100.1")  # as from a host with two links
     assert node.kernel.forwarded == {1: (ADDR, 0x123, 0x456, 1438)}
     assert node.kernel.source == "192.0.2.9"
 

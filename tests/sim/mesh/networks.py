@@ -49,7 +49,7 @@ class SimulatedNetworksNode:
         stored = Stored(
             list(filter(None, self.own_claims.values())),
             list(filter(None, self.records.values())),
-            before.core.earlier if before else {},
+            before.core.unaware if before else {},
         )
         self.core = NetworkCore(
             self.host.mesh,
@@ -83,7 +83,7 @@ class SimulatedNetworksNode:
 
     def warnings(self) -> str:
         return "\n".join(
-            each.line for each in status.warnings(self.core.catalogue, self.core.earlier)
+            each.line for each in status.warnings(self.core.catalogue, self.core.unaware)
         )
 
     def _commit(self, changes) -> None:

@@ -63,7 +63,7 @@ def test_records_cross_legacy_peers_and_come_from_a_host_that_is_down():
     assert f"{name_of(3)}(host3), {name_of(4)}(host4);" in first.warnings()
 
 
-def test_a_newcomer_catches_up_and_waits_only_once_for_an_earlier_release():
+def test_a_newcomer_catches_up_and_waits_only_once_for_weave_net():
     net = SimulatedMesh()
     start(net, 2)[1].acquire("front", "10.40.0.0/24")
     net.run(5)

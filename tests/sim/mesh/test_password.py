@@ -36,7 +36,7 @@ def test_nodes_reconnect_soon_after_a_password_mismatch_is_fixed() -> None:
     assert net.run_until(lambda: net.hosts[2].neighbours() == [1], 60) < 10
 
 
-@pytest.mark.parametrize("proves", [True, False], ids=["today's", "an earlier release"])
+@pytest.mark.parametrize("proves", [True, False], ids=["Weftnet", "Weave Net"])
 def test_running_nodes_change_the_password_and_evict_the_one_without_it(proves: bool) -> None:
     net, features = SimulatedMesh(3), ((Feature.KEY_RENEWAL, "true"),)
     for number in (1, 2, 3):

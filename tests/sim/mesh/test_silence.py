@@ -96,7 +96,7 @@ def test_all_gossip_arrives_once_while_a_relay_hangs(hung: tuple[int, ...]) -> N
 
 
 @pytest.mark.parametrize(("old", "arrived"), [(3, 1), (5, 0)])
-def test_a_detour_may_end_at_an_earlier_release_and_never_loops(old: int, arrived: int) -> None:
+def test_a_detour_may_end_at_weave_net_and_never_loops(old: int, arrived: int) -> None:
     net = ring(6, (old,))
     net.hosts[2].alive = False
     channels, before = listen(net), net.messages

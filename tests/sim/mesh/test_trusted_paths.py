@@ -38,11 +38,11 @@ def _start(
     number: int,
     subnets: str = SUBNET,
     *,
-    is_earlier: bool = False,
+    lacks_feature: bool = False,
     **options: Any,
 ) -> SimulatedMeshHost:
-    """Start a node as control does; ``is_earlier``: one of a release without the feature."""
-    features = (Feature.TRUSTED,) if subnets and not is_earlier else ()
+    """Start a node as control does; ``lacks_feature``: one of a release without the feature."""
+    features = (Feature.TRUSTED,) if subnets and not lacks_feature else ()
     options.setdefault("password", b"secret")
     host = net.add(
         number,
@@ -156,9 +156,11 @@ def test_a_configured_address_is_taken_that_the_peer_does_not_offer() -> None:
 
 @seeds
 @pytest.mark.parametrize("given", [(), (private(1),)])
-def test_an_earlier_release_keeps_its_rule_for_duplicates(seed: int, given: tuple[str]) -> None:
+def test_a_peer_without_the_feature_keeps_its_rule_for_duplicates(
+    seed: int, given: tuple[str]
+) -> None:
     net = _net(seed, (1, 2))
-    one, two = _start(net, 1, is_earlier=True), _start(net, 2)
+    one, two = _start(net, 1, lacks_feature=True), _start(net, 2)
     _give(two, one.ip, *given)
     one.connect(2)
     net.run(1)

@@ -71,7 +71,7 @@ def test_a_record_spreads_although_half_the_connections_are_dead() -> None:
     assert net.spread_change() < 5 * BACKUP_DELAY_S
 
 
-def test_the_record_of_an_earlier_release_is_forwarded_at_once() -> None:
+def test_the_record_of_weave_net_is_forwarded_at_once() -> None:
     net = StallingNet(features=())
     net.stalled = set(range(2, SIZE // 2 + 2))  # as if it had chosen the others
     assert net.spread_change() < 0.5

@@ -15,7 +15,7 @@ LIMIT = 8
 
 
 def start(net: SimulatedMesh, number: int, *peers: int, **options: Any) -> SimulatedMeshHost:
-    """Start a router of this release, and give it ``peers``."""
+    """Start a Weftnet router, and give it ``peers``."""
     host = net.add(number, **{"families": [Family.IPV4], "full_mesh_limit": LIMIT, **options})
     host.connect(*peers)
     return host

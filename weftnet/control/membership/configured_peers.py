@@ -101,7 +101,7 @@ class ConfiguredPeers:
         taken = {each.text for each in peers}.union(*(each.ips for each in peers))
         peers += (one for one in inviter if taken.isdisjoint((one.text, one.ip)))
         if (former := self._former) is not None:
-            # Release 0.4 stored only its neighbours' addresses, so use these as a fallback.
+            # A state file may have only the neighbours' addresses, so use these as a fallback.
             known = self._store.neighbours().items()
             self._met = {addr: name for name, addr in known if name not in former} | self._met
         self._mesh.restore_met(self._met)

@@ -370,11 +370,11 @@ def legacy_peers(mesh: Mesh) -> Iterator[NodeWarning]:
     """Yield a warning if the network is too large for the legacy peers in it."""
     if len(mesh.peers) <= LEGACY_PEERS_MAX:
         return
-    if old := [str(peer) for peer in map(mesh.peers.get, mesh.legacy_peers()) if peer is not None]:
+    if names := [str(peer) for peer in map(mesh.peers.get, mesh.legacy_peers()) if peer]:
         yield NodeWarning(
             WarningCode.OLD_ROUTERS,
             f"the network has {len(mesh.peers)} peers, but Weave Net can handle only "
-            f"{LEGACY_PEERS_MAX}; these peers run it: {list_some(sorted(old))}",
+            f"{LEGACY_PEERS_MAX}; these peers run it: {list_some(sorted(names))}",
             "migrate those hosts to Weftnet",
         )
 
@@ -450,5 +450,5 @@ def no_relay(mesh: Mesh) -> Iterator[NodeWarning]:
         yield NodeWarning(
             WarningCode.NO_IPV4_RELAY,
             f"this host has only IPv6, and no host with both families relays to {list_some(hosts)}",
-            "run 'weft connect' with the IPv6 address of an updated host that has IPv4, too",
+            "run 'weft connect' with the IPv6 address of a Weftnet host that has IPv4, too",
         )

@@ -1,9 +1,9 @@
 """Learns the *reflexive* addresses under which neighbours see this node if it is behind a NAT.
 
 The offer of a direct path includes these addresses. Each neighbour acts like a STUN server (RFC
-8489), and reports the address from which our datagrams arrive. Weave Net and releases before 0.3.0
-send no such report. For these neighbours, the node takes the address of our TCP connection from the
-topology instead. That usually works, because most NATs preserve a source port that is free.
+8489), and reports the address from which our datagrams arrive. Weave Net sends no such report. For
+such a neighbour, the node takes the address of our TCP connection from the topology instead. That
+usually works, because most NATs preserve a source port that is free.
 
 Sans-IO. Ref: docs/protocol/paths.md#candidates.
 """

@@ -72,8 +72,8 @@ class PingService:
 
     def _lacks_record(self, network: Network, target: object) -> bool:
         """Return whether a target's gossiped record is missing; it would then seem to lack ping."""
-        old = set(self._mesh.legacy_peers() if self._mesh else ())
-        unknown = network.routes.keys() - network.infos.keys() - old
+        legacy = set(self._mesh.legacy_peers() if self._mesh else ())
+        unknown = network.routes.keys() - network.infos.keys() - legacy
         return any(target in (None, peer) and not network.answers(peer) for peer in unknown)
 
     async def look(self, macs_max: int = 0) -> Network:

@@ -50,7 +50,7 @@ class CloseReason(enum.StrEnum):
     UNKNOWN_PEER = "unknown peer"
     TOO_OLD = "the node there runs a release before 0.4.0: upgrade that host to 0.6.0 first"
     NO_OVERLAY = "no overlays in common"
-    NO_IPV6 = "the router there forwards only over IPv4: connect to its IPv4 address, or update it"
+    NO_IPV6 = "the router there forwards only over IPv4: connect to its IPv4 address"
     RECURSIVE = RECURSIVE_ROUTE
     OVERLAY_FAILED = "overlay failed"
     SILENT = "datagrams do not get through; trying the other family of IP"

@@ -20,7 +20,7 @@ from weftnet.base.ip import Family
 CHANNEL: Final = "nameserver"
 #: Time for which deleted entries are still sent, in seconds.
 TOMBSTONE_LIFE_S: Final = 1800
-#: Largest difference of clocks that Weave Net and releases before 0.6.0 accept, in seconds.
+#: Largest difference of clocks that Weave Net accepts, in seconds.
 CLOCK_SKEW_MAX_S: Final = 900
 VERSION_MAX: Final = 1 << 40
 #: Maximum length of a fully qualified name, including its final dot.

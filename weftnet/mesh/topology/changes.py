@@ -171,7 +171,7 @@ class TopologyChanges:
     def check_short_id(self, now: float) -> None:
         """Choose a new short ID (see :mod:`.peers`) if ours is lost and a neighbour needs one.
 
-        Only a neighbour that runs Weave Net or a release before 0.3.0 does.
+        Only a neighbour that runs Weave Net does.
         """
         if self._peers.next_to_legacy_peer and self._peers.replace_lost_short_id():
             self.update_soon(now)

@@ -2,8 +2,8 @@
 
 If two peers have two connections, both ends must keep the same one, in whatever order the
 connections arrive. They prefer a connection with host keys, then one that both ends trust, then one
-over IPv4, since Weave Net and releases before 0.3.0 see only IPv4 connections. The last criterion
-is the lower connection UID, which both ends compute alike.
+over IPv4, since Weave Net sees only IPv4 connections. The last criterion is the lower connection
+UID, which both ends compute alike.
 
 Ref: docs/protocol/mesh.md#duplicate-connections.
 """

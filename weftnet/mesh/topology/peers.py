@@ -14,9 +14,9 @@ The table keeps these rules:
 A *short ID* is a random 12-bit number that identifies a peer in VXLAN datagrams. Only the kernel's
 fast path uses short IDs; sleeve does not. If several peers claim the same number, the one with the
 lowest name owns it, and the others choose a new one. In a large mesh, a node chooses a new one only
-if a neighbour is a *legacy peer*, which runs Weave Net or a release before 0.3.0. To peers that are
-not legacy peers, the kernel can forward without a short ID, on *direct paths*. These are UDP paths
-between two routers that need no connection of the mesh.
+if a neighbour is a *legacy peer*, which runs Weave Net. To other peers, the kernel can forward
+without a short ID, on *direct paths*. These are UDP paths between two routers that need no
+connection of the mesh.
 
 Ref: docs/protocol/mesh.md#short-ids, vectors ``peer_names.json``,
 docs/protocol/mesh.md#peer-registration, docs/protocol/mesh.md#topology; vectors
