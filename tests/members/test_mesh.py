@@ -253,6 +253,34 @@ def test_a_long_absent_host_accepts_newer_members_and_drops_no_kept_one():
     assert not list(status.warnings(absent.roster, absent.mesh))
 
 
+def test_a_long_absent_host_gets_a_former_admins_revocations_with_the_list(monkeypatch):
+    net, hosts = network(3)
+    absent, first, second = hosts[3], hosts[1].roster, hosts[2].roster
+    net.part({1, 2}, {3})
+    net.run(120)
+    first.merge(first.with_admin(ROOT, host_of(2)))
+    net.run(1)
+    admit(second, 6)
+    net.run(1)
+    revoke(first, 6)
+    net.run(1)
+    second.merge(second.without_admin(ROOT, host_of(1), (), NOW, revoke=True))
+    KeyedHost(net, 5, joined(second, 5)).host.connect(2)
+    net.run(5)
+    net.part({1, 2}, {3, 5})
+    seen, on_unicast = set(), absent.replication.on_unicast
+
+    def note_members(*message):
+        on_unicast(*message)
+        seen.update(members_of(absent.roster))
+
+    monkeypatch.setattr(absent.replication, "on_unicast", note_members)
+    absent.host.connect(5)
+    net.run(5)
+    assert members_of(absent.roster) == [2, 3, 5]
+    assert 6 not in seen
+
+
 @pytest.mark.slow
 def test_a_removed_admins_admissions_lapse_with_a_warning_and_its_revocations_stay():
     net, hosts = network(4)

@@ -39,7 +39,7 @@ from weftnet.mesh.timers import RateLimits
 
 CHANNEL: Final = "WeftMembers"
 #: Maximum number of records in one message. It suffices for all the admissions and revocations that
-#: are signed again when an admin is removed.
+#: are signed when an admin is removed.
 RECORDS_MAX: Final = 2 * SIGNED_MAX
 CHECKED_MAX: Final = 64
 _PEERS_MAX: Final = 16_384
@@ -305,13 +305,16 @@ class Replication(UnicastOnly):
             self._ask(source, ours.network, now)
             return
         before = ours.digest, ours.extra_digest
-        if not ours.has_name(source):  # In an unlocked network, the sender need not be a member.
-            change = change._replace(extra=())
-        elif not update.base and update.admins != ours.signed_admins:
-            # The sender may not know yet that the signer of a revocation is no longer an admin.
-            # Such a revocation still counts, but only as an extra record.
-            change = change._replace(extra=(*update.extra, *update.records))
-        roster.merge(change)
+        if not ours.has_name(source):
+            # In an unlocked network, the sender need not be a member. Or its admission is in this
+            # update, so check again before taking its extra records.
+            roster.merge(change._replace(extra=()))
+        if ours.has_name(source):
+            if not update.base and update.admins != ours.signed_admins:
+                # The sender may not know yet that the signer of a revocation is no longer an admin.
+                # Such a revocation still counts, but only as an extra record.
+                change = change._replace(extra=(*update.extra, *update.records))
+            roster.merge(change)
         is_full = len(update.records) + len(update.extra) == RECORDS_MAX
         if is_full and (ours.digest, ours.extra_digest) != before:
             self._ask(source, ours.network, now)

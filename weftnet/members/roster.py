@@ -287,10 +287,11 @@ class SignedRoster:
     def without_admin(
         self, root: PrivateKey, admin: Host, dropped: Collection[bytes], now: float, *, revoke: bool
     ) -> Change:
-        """Return the change that removes another admin. This host signs that admin's records again.
+        """Return the change that removes another admin. This host signs its admissions again.
 
         The hosts that the removed admin invited stay members, except those with the ``dropped``
-        keys. The admin itself stays a member too, unless ``revoke`` is set.
+        keys. The admin itself stays a member too, unless ``revoke`` is set. Its revocations keep
+        counting as they are.
 
         Raises:
             ConfigError: this host is not an admin, is the admin to remove, or is at SIGNED_MAX.
@@ -303,16 +304,10 @@ class SignedRoster:
         members, invited = self.list, self.invited_by(admin)
         kept = [each for each in invited if each.key not in dropped]
         kept += [] if revoke or admin.key in members.left else [admin]
-        # Sign the admin's revocations again, since release 0.4 drops those of a former admin.
-        gone = [e for _, e in members.entries(Revoke) if e.signer == admin.key]
-        # Leave out the revocations that do not count because they are against a present admin.
-        gone = [each for each in gone if each.key in members.revocations]
-        # A key that no other admin has admitted loses its membership anyway. Its revocation only
-        # documents that, and may be left out.
-        admitted = {e.key for _, e in members.entries(Admit) if e.signer != admin.key}
-        revoked = ([admin] if revoke else []) + [each for each in gone if each.key in admitted]
+        revoked = [admin] if revoke else []
+        # A dropped host loses its membership with its admission. Its revocation only documents
+        # that, and may be left out.
         documented = [each for each in invited if each.key in dropped]
-        documented += [each for each in gone if each.key not in admitted]
         records = self.signed(Admit, kept, now).records + self.signed(Revoke, revoked, now).records
         # Someone who stole the admin's key may have signed SIGNED_MAX records, and revoking them
         # all would exhaust this host's own limit. So spend at most half of this host's remaining
