@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from tests.helm import CHART, HELM, needs_helm, render, template
-from tests.releases import RELEASES, require
+from tests.releases import PREVIOUS, require
 from tests.tree import GIT, ROOT
 from weftnet.cli.commands.kube import launch_arguments
 from weftnet.cni.install import parse_plugins
@@ -147,15 +147,12 @@ def test_an_empty_value_has_its_default_also_in_a_dependency(depth: int, tmp_pat
     assert render(values) == render(nested, chart=tmp_path) == render({})
 
 
-@pytest.mark.parametrize(("version", "values"), [("0.3.0", RESERVE), ("0.4.0", {}), ("0.5.0", {})])
-def test_the_values_of_a_release_can_be_reused(
-    version: str, values: dict[str, Any], tmp_path: Path
-) -> None:
+def test_the_values_of_the_preceding_release_can_be_reused(tmp_path: Path) -> None:
     """With --reuse-values, Helm puts them in the place of the chart's defaults."""
-    require(commit := RELEASES[version])
-    old = subprocess.check_output([*GIT, "show", f"{commit}:deploy/helm/weftnet/values.yaml"])
+    require(PREVIOUS)
+    old = subprocess.check_output([*GIT, "show", f"{PREVIOUS}:deploy/helm/weftnet/values.yaml"])
     (shutil.copytree(CHART, tmp_path / "chart") / "values.yaml").write_bytes(old)
-    assert render({}, chart=tmp_path / "chart") == render(values)
+    assert render({}, chart=tmp_path / "chart") == render({})
 
 
 def test_numbers_and_booleans_become_their_text() -> None:

@@ -33,6 +33,7 @@ def test_settings_that_cannot_change_node_by_node(
 ) -> None:
     connections = [{"State": "established"}] * peers or None
     shape = {
+        "Version": "2.8.1",
         "Router": {"Encryption": encrypted, "Port": 6783, "Connections": connections},
         "IPAM": {"Range": RANGE, "ActiveIPs": addresses},
     }
@@ -57,9 +58,23 @@ def test_settings_that_cannot_change_node_by_node(
 def test_changes_of_the_prefix(running: str, prefix: str, families: str, expected: str) -> None:
     ipv6 = {"Prefix6": "fd00:32::/56", "IPFamilies": running} if running else {}
     shape = {
+        "Version": "0.6.0",
         "Router": {"Encryption": False, "Port": 6783},
         "IPAM": {"Range": RANGE, "ActiveIPs": 2, **ipv6},
     }
     report = msgspec.json.decode(json.dumps(shape), type=Report)
     found = report.conflict(False, 6783, RANGE, parse_plan(prefix, families))
     assert found.partition(",")[0] == expected
+
+
+@pytest.mark.parametrize(
+    ("version", "is_refused"),
+    [
+        *((each, True) for each in ("0.1.0", "0.3.0.dev0", "0.5.0")),
+        *((each, False) for each in ("0.6.0", "0.7.0.dev0", "0.10.0", "2.8.1", "git-34de0b10a69c")),
+    ],
+)
+def test_the_releases_that_can_hand_over(version: str, is_refused: bool) -> None:
+    shape = {"Version": version, "Router": {"Encryption": False, "Port": 6783}}
+    report = msgspec.json.decode(json.dumps(shape), type=Report)
+    assert ("update to 0.6.0 first" in report.conflict(False, 6783, RANGE)) == is_refused

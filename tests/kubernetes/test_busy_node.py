@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import anyio
 import pytest
 
 from tests.kubernetes.checks import is_encrypted, until_placeholders_request
@@ -15,10 +13,7 @@ from tests.lab.kubernetes.cluster import DAEMON_SET, Cluster
 from tests.lab.kubernetes.node import KubeNode
 from tests.lab.kubernetes.traffic import tcp_mbps
 from tests.netns.support import netns
-from tests.releases import RELEASES, require
-from tests.tree import GIT
 from tests.waiting import until
-from weftnet.base.version import VERSION
 from weftnet.lab import cgroups
 
 pytestmark = [*netns(900), pytest.mark.daily, pytest.mark.alone]
@@ -41,22 +36,15 @@ def has_least_weight(node: KubeNode) -> bool:
     return Path(f"{cgroups.ROOT}/cpu{groups['cpu']}/../cpu.shares").read_text() == "2\n"
 
 
-async def test_updates_from_0_5_0_evict_nobody_where_both_requests_fit(weighted: Cluster) -> None:
-    """The node is full after the first update, so the second needs the placeholder's room."""
-    require(commit := RELEASES["0.5.0"])
-    shown = await anyio.run_process([*GIT, "show", f"{commit}:deploy/kubernetes/weave-net.yaml"])
-    old = shown.stdout.decode()
-    await weighted.apply(re.sub(r"(localhost/weftnet):\S+", rf"\1:{VERSION}", old))
-    await weighted.until_ready()
-    await until_placeholders_request(weighted, None)
-    full = weighted.nodes[1]
-    assert has_least_weight(full)
-    cpus = int((await weighted.get("node", full.name))["status"]["allocatable"]["cpu"])
-    await busy.start_pod(weighted, "user", full, f"{cpus * 1000 - 200}m")
-
+async def test_an_update_of_a_full_node_evicts_nobody(weighted: Cluster) -> None:
+    """The new pod needs the placeholder's room."""
     await weighted.install()
     await weighted.rolled_out()
     await until_placeholders_request(weighted, {"cpu": "100m"})
+    full = weighted.nodes[1]
+    cpus = int((await weighted.get("node", full.name))["status"]["allocatable"]["cpu"])
+    await busy.start_pod(weighted, "user", full, f"{cpus * 1000 - 200}m")
+
     await weighted.kubectl("rollout", "restart", *DAEMON_SET)
     await weighted.rolled_out()
     await until_placeholders_request(weighted, {"cpu": "100m"})

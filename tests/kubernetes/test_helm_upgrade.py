@@ -1,7 +1,6 @@
-"""Tests of ``helm upgrade`` under traffic, from the image and chart of release 0.3.0.
+"""Tests of ``helm upgrade`` from the image and chart of 0.6.0, and of the rollback, under traffic.
 
-WEFT_ROLL_BACK=1 adds ``helm rollback``. The file's name sorts early, so that these tests run before
-the shared cluster starts.
+The file's name sorts early, so that these tests run before the shared cluster starts.
 """
 
 from __future__ import annotations
@@ -20,16 +19,16 @@ from tests.lab.kubernetes.cluster import Cluster
 from tests.lab.kubernetes.node import KubeNode
 from tests.lab.kubernetes.traffic import flowing, pod_namespace
 from tests.netns.support import netns
-from tests.releases import WITHOUT_RENEWAL, shipped
+from tests.releases import PREVIOUS, shipped
 from tests.waiting import until
 from weftnet.base.version import VERSION
 
 pytestmark = [*netns(1200), needs_helm, pytest.mark.alone]
 
 SYSTEM, PODS = "--namespace=kube-system", "--selector=name=weave-net"
-FRIEND, STRANGER = "10.40.1.200", "10.40.1.201"
-#: A few pings are lost while routers change to a new connection's key; a restart loses hundreds.
-LOST_MAX = 50
+FRIEND, STRANGER, LATE = "10.40.1.200", "10.40.1.201", "10.40.1.202"
+#: As in an update within one release. A router that stops and starts loses hundreds of pings.
+LOST_MAX = 10
 POLICY = """
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -61,6 +60,14 @@ async def helm(cluster: Cluster, *words: str) -> None:
     await cluster.rolled_out()
 
 
+async def check_release(cluster: Cluster, version: str) -> None:
+    for node in cluster.nodes:
+        status = await node.host.weft_command("status")
+        assert f"Version: {version} " in status
+        assert "Encryption: enabled" in status
+        assert "not-applied" not in status
+
+
 async def start_pod(cluster: Cluster, name: str, node: KubeNode, address: str) -> None:
     place = json.dumps({"spec": {"nodeName": node.name}})
     words = (f"--image={settings.PAUSE_IMAGE}", f"--overrides={place}")
@@ -90,7 +97,7 @@ async def enforced(cluster: Cluster, servers: web.Web) -> AsyncIterator[None]:
 
 
 async def test_no_connection_breaks_and_no_denied_one_passes() -> None:
-    image, chart = await shipped(WITHOUT_RENEWAL)
+    image, chart = await shipped(PREVIOUS)
     async with Cluster(2, images=(programs.IMAGE, image)) as cluster:
         first, second = cluster.nodes
 
@@ -109,14 +116,12 @@ async def test_no_connection_breaks_and_no_denied_one_passes() -> None:
         await cluster.kubectl("wait", "--for=condition=Ready", "--timeout=55s", "pods", "--all")
 
         async with enforced(cluster, servers), flowing(cluster, servers) as silence:
-            # without the password, whose Secret the old chart has not marked to be kept
+            # Leave the password out. Its Secret must stay, even if it is not marked to be kept.
+            unmarked = ("secret/weave-passwd", "helm.sh/resource-policy-")
+            await cluster.kubectl("annotate", SYSTEM, *unmarked)
             own = "--set=encryption.existingSecret=weave-passwd"
             await helm(cluster, "upgrade", "weftnet", str(CHART), own)
-            for node in cluster.nodes:
-                status = await node.host.weft_command("status")
-                assert VERSION in status
-                assert "Encryption: enabled" in status
-                assert "not-applied" not in status
+            await check_release(cluster, VERSION)
             await start_pod(cluster, "rival", second, FRIEND)
             await cluster.kubectl("delete", SYSTEM, "secret/weave-passwd")
             changed = ("configmap", "weave-net-settings", "--from-literal=CONN_LIMIT=99")
@@ -127,8 +132,11 @@ async def test_no_connection_breaks_and_no_denied_one_passes() -> None:
         print(silence)
         assert silence.lost < LOST_MAX
         assert "podIP" not in (await cluster.get("pod/rival"))["status"]
-        if os.environ.get("WEFT_ROLL_BACK"):
-            async with enforced(cluster, servers), flowing(cluster, servers) as silence:
-                await helm(cluster, "rollback", "weftnet")
-            print(silence)
-            assert silence.lost < LOST_MAX
+
+        async with enforced(cluster, servers), flowing(cluster, servers) as silence:
+            await helm(cluster, "rollback", "weftnet")
+            await check_release(cluster, "0.6.0")
+        print(silence)
+        assert silence.lost < LOST_MAX
+        await start_pod(cluster, "late", second, LATE)
+        await cluster.kubectl("wait", "--for=condition=Ready", "--timeout=55s", "pod/late")

@@ -207,10 +207,10 @@ def test_a_purge_spares_a_state_that_was_used_after_the_removal(host: Machine) -
     assert network(host) == before
 
 
-def test_the_script_keeps_the_node_of_an_earlier_release(host: Machine) -> None:
+def test_the_script_keeps_the_node_of_0_6_0(host: Machine) -> None:
     """That release's ``weft host-uninstall`` would reset the node."""
     unpack_archive(host)
-    shutil.copy(releases.packaged(releases.RELEASES["0.6.0"]), host.path("/srv/old.deb"))
+    shutil.copy(releases.packaged(releases.PREVIOUS), host.path("/srv/old.deb"))
     host.shell("dpkg --force-unsafe-io --install /srv/old.deb; weft launch --detach")
     address = attach(host, "c1")
     host.shell("PREFIX=/usr /srv/weftnet-*/install.sh uninstall")

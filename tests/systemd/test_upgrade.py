@@ -1,4 +1,7 @@
-"""Tests that each package format upgrades an installation under traffic, and can be removed."""
+"""Tests that each package format upgrades an installation under traffic, and can be removed.
+
+The Debian package is also upgraded from that of the preceding release, and rolled back to it.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,11 @@ from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
 from tests.systemd.streams import no_ping_lost
 from tests.systemd.test_package import attach, check_neighbour_limits, traces
 from tests.waiting import until_sync
-from weftnet.base.version import VERSION, described
+from weftnet.base.version import described
 
 pytestmark = [*NEEDS_MACHINES, pytest.mark.xdist_group("bundle")]
 
-#: Also what the package of 0.4.0 depends on.
-PROGRAMS = "libsodium23 nftables python3 rpm socat '?name(^libipsec-mb1$)'"
+PROGRAMS = "nftables python3 rpm socat"
 
 
 @contextmanager
@@ -49,9 +51,12 @@ def add_pod(host: Machine, name: str) -> str:
 
 
 def check_upgrade(
-    hosts: tuple[Machine, Machine], install: str, upgrade: str, *, is_open: bool = False
+    hosts: tuple[Machine, Machine], install: str, *steps: tuple[str, str], is_open: bool = False
 ) -> None:
-    """Upgrade host by host, while their containers ping, and echo lines over one TCP connection."""
+    """Upgrade host by host, while their containers ping, and echo lines over one TCP connection.
+
+    Each step is a command that installs a release, and the version that this release prints.
+    """
     one, two = hosts
     options = [] if is_open else ["--password-file=/etc/weft/password"]
     for host in hosts:
@@ -75,21 +80,22 @@ def check_upgrade(
 
     main_pid = ("systemctl", "show", "-P", "MainPID", "weft")
     until_sync(echoed, "the stream")
-    for host in hosts:
-        before = host.run(*main_pid)
-        with no_ping_lost(one, "client", server):
-            host.shell(upgrade)
-        assert host.run(*main_pid) not in (before, "0\n")
-        assert host.run("weft", "version") == f"weft {described()}\n"
-        assert f"Version: {VERSION} " in host.run("weft", "status")
-        count = len(echoed())
-        until_sync(lambda count=count: len(echoed()) > count + 5, "the stream after the upgrade")
-    numbers = echoed()
-    assert numbers == list(range(1, len(numbers) + 1))
-    added = add_pod(two, "later")
-    assert added != server
-    one.run("ip", "netns", "exec", "client", "ping", "-c", "1", "-w", "30", added)
-    assert ("established encrypted" in one.run("weft", "status", "connections")) != is_open
+    for number, (command, version) in enumerate(steps):
+        for host in hosts:
+            before = host.run(*main_pid)
+            with no_ping_lost(one, "client", server):
+                host.shell(command)
+            assert host.run(*main_pid) not in (before, "0\n")
+            assert host.run("weft", "version") == f"weft {version}\n"
+            assert f"Version: {version.partition('+')[0]} " in host.run("weft", "status")
+            count = len(echoed())
+            until_sync(lambda count=count: len(echoed()) > count + 5, "the stream after the change")
+        numbers = echoed()
+        assert numbers == list(range(1, len(numbers) + 1))
+        added = add_pod(two, f"later{number}")
+        assert added != server
+        one.run("ip", "netns", "exec", "client", "ping", "-c", "1", "-w", "30", added)
+        assert ("established encrypted" in one.run("weft", "status", "connections")) != is_open
 
 
 def check_removal(host: Machine, remove: str, install: str) -> None:
@@ -108,53 +114,28 @@ def check_removal(host: Machine, remove: str, install: str) -> None:
     assert host.shell("find /usr /opt /etc -name '*weft*' -o -name '*weave*'") == "/etc/weft\n"
 
 
-def test_the_deb_replaces_that_of_0_4_0(tmp_path: Path) -> None:
-    old, new = releases.packaged(releases.RELEASES["0.4.0"]), roots.package()
-    with two_hosts(tmp_path, old, new) as hosts:
-        # the system's Python is not needed any more
-        upgrade = f"apt-get -y install /srv/{new.name}; dpkg --purge --force-all python3.11-minimal"
-        check_upgrade(hosts, f"dpkg --install /srv/{old.name}", upgrade)
-        assert len(hosts[0].shell("ls -d /usr/lib/weftnet/lib*/python3*").split()) == 1
-        assert hosts[0].run("dpkg", "--verify", "weftnet") == ""
-
-
-@pytest.mark.daily
-def test_the_deb_replaces_that_of_0_5_0(tmp_path: Path) -> None:
-    old, new = releases.packaged(releases.RELEASES["0.5.0"]), roots.package()
-    with two_hosts(tmp_path, old, new) as hosts:
-        check_upgrade(hosts, f"dpkg --install /srv/{old.name}", f"dpkg --install /srv/{new.name}")
-
-
 @pytest.mark.parametrize("is_open", [True, False], ids=["open", "encrypted"])
-def test_the_deb_replaces_that_of_0_6_0(tmp_path: Path, is_open: bool) -> None:
+def test_the_deb_replaces_that_of_0_6_0_and_is_rolled_back(tmp_path: Path, is_open: bool) -> None:
     """An open network of that release was launched without --no-password, and stays open."""
-    old, new = releases.packaged(releases.RELEASES["0.6.0"]), roots.package()
+    old, new = releases.packaged(releases.PREVIOUS), roots.package()
     with two_hosts(tmp_path, old, new) as hosts:
         install, upgrade = (f"dpkg --install /srv/{each.name}" for each in (old, new))
-        check_upgrade(hosts, install, upgrade, is_open=is_open)
+        check_upgrade(hosts, install, (upgrade, described()), (install, "0.6.0"), is_open=is_open)
         one, two = hosts
+        two.shell(upgrade)
+        assert len(two.shell("ls -d /usr/lib/weftnet/lib*/python3*").split()) == 1
+        assert two.run("dpkg", "--verify", "weftnet") == ""
         two.reboot()
         address = attach(two, "rebooted")
         one.run("ip", "netns", "exec", "client", "ping", "-c", "1", "-w", "60", address)
 
 
 @pytest.mark.daily
-def test_a_service_of_0_5_0_returns_after_a_failed_change(tmp_path: Path) -> None:
-    old, new = releases.packaged(releases.RELEASES["0.5.0"]), roots.package()
-    with two_hosts(tmp_path, old, new) as (host, _):
-        host.shell(f"dpkg --install /srv/{old.name}; weft launch --detach --dns-ttl=7")
-        host.shell(f"dpkg --unpack /srv/{new.name}; systemctl daemon-reload")
-        refused = host.ask("weft", "set", "--http-addr=0.0.0.0:6784")
-        assert (refused.returncode, "the previous node runs" in refused.stderr) == (1, True)
-        until_sync(lambda: host.is_active("weft"), "the service")
-        assert host.run("weft", "set") == "--dns-ttl=7\n"
-
-
-@pytest.mark.daily
 def test_the_rpm(tmp_path: Path) -> None:
     with two_hosts(tmp_path, roots.package("rpm")) as hosts:
         # Debian's glibc and nftables are not in rpm's database
-        check_upgrade(hosts, "rpm -i --nodeps /srv/*.rpm", "rpm --reinstall --nodeps /srv/*.rpm")
+        upgrade = "rpm --reinstall --nodeps /srv/*.rpm"
+        check_upgrade(hosts, "rpm -i --nodeps /srv/*.rpm", (upgrade, described()))
         check_removal(hosts[1], "rpm --erase weftnet", "rpm -i --nodeps /srv/*.rpm")
 
 
@@ -163,7 +144,7 @@ def test_the_archive(tmp_path: Path) -> None:
     with two_hosts(tmp_path, roots.package("archive")) as hosts:
         unpack = "mkdir '/srv/a b'; tar -C '/srv/a b' -xf /srv/*.tar.gz"
         install = "'/srv/a b'/weftnet-*/install.sh"
-        check_upgrade(hosts, f"{unpack}; {install}", install)
+        check_upgrade(hosts, f"{unpack}; {install}", (install, described()))
         _, host = hosts
         check_neighbour_limits(host, install)
         check_removal(host, f"{install} uninstall", install)

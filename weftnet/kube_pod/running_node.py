@@ -6,6 +6,7 @@ router serves the same report as ours, so the comparison also covers a migration
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from typing import Final
 
@@ -18,6 +19,8 @@ from weftnet.base.address_plan import FAMILIES, IPV4_ONLY, AddressPlan
 
 _TIMEOUT_S: Final = 3.0
 _AT_ONCE: Final = "'kubectl -n kube-system delete pods -l name=weave-net'"
+#: Matches the versions of Weftnet before the preceding release, and no version of Weave Net 2.
+_TOO_OLD: Final = re.compile(r"0\.[0-5]\.")
 
 
 class _Connection(msgspec.Struct, rename="pascal"):
@@ -55,12 +58,19 @@ class _Members(msgspec.Struct, rename="pascal"):
     locked: bool
 
 
-class Report(msgspec.Struct, rename={"router": "Router", "ipam": "IPAM", "members": "Members"}):
+class Report(msgspec.Struct, rename="pascal"):
     """The part of a router's ``GET /report`` that is compared."""
 
+    version: str
     router: _Router
-    ipam: _Ipam | None = None
+    ipam: _Ipam | None = msgspec.field(name="IPAM", default=None)
     members: _Members | None = None
+
+    def release_problem(self) -> str:
+        """Return why the router's release cannot hand over to this one; "" if it can."""
+        if _TOO_OLD.match(self.version):
+            return f"the running node has release {self.version}, which is too old to hand over"
+        return ""
 
     def conflict(
         self, encrypts: bool, port: int, range_: str, plan: AddressPlan = IPV4_ONLY
@@ -69,6 +79,8 @@ class Report(msgspec.Struct, rename={"router": "Router", "ipam": "IPAM", "member
 
         ``encrypts`` is true if the new node has a password. A node locked to host keys needs none.
         """
+        if problem := self.release_problem():
+            return f"{problem}; update to 0.6.0 first, or replace all pods at once with {_AT_ONCE}"
         is_locked = self.members is not None and self.members.locked
         if self.router.encryption and not encrypts and not is_locked:
             return (

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.launch.supervised import CONTROL, ROUTER, Supervised, python_argv
+from tests.cli.launch.supervised import Supervised, python_argv
 from tests.control.processes import Running
 from tests.waiting import until_sync
 
@@ -170,17 +170,6 @@ def test_a_stranger_cannot_end_a_child_by_filling_the_socket(tmp_path: Path) -> 
             time.sleep(HANG_S / 20)
         assert "child hangs" not in weft.stderr
         _until_started(weft, "control", 2)
-
-
-def test_children_of_a_release_without_keep_alives_are_left_alone(tmp_path: Path) -> None:
-    notes = tmp_path / "notes"
-    ready = "import os; del os.environ['WATCHDOG_USEC']\n"
-    ready += "from weftnet.base.sdnotify import Notifier; Notifier().ready('forwarding')\n"
-    control, router = python_argv(CONTROL, notes, 0), python_argv(ready + ROUTER, notes, 0)
-    with Supervised(tmp_path, control, router, HANG_S=str(HANG_S)) as weft:
-        _until_started(weft, "router")
-        time.sleep(2 * HANG_S)
-        assert "child hangs" not in weft.stderr
 
 
 def test_a_standby_whose_child_hangs_is_not_ready_and_ends(tmp_path: Path) -> None:

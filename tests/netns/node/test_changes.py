@@ -16,7 +16,6 @@ import anyio
 import pytest
 
 from tests.netns.support import PASSWORD, Pinging, has_interface, netns
-from tests.releases import RELEASES, built
 from tests.waiting import until
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
@@ -206,29 +205,11 @@ async def test_the_predecessor_goes_on_if_its_successor_is_killed() -> None:
 
 
 @pytest.mark.daily
-async def test_a_node_of_0_5_0_returns_after_a_failure_and_hands_over() -> None:
-    async with hosts_of_their_own(2) as lab:
-        _, host = lab.hosts
-        host.code = await built(RELEASES["0.5.0"])
-        await launch_pair(lab)
-        host.code = None
-        refused = await weft(host, "set --http-addr 0.0.0.0:6784", 1)
-        assert "the previous node runs" in refused.stderr
-        await until_reachable(lab)
-        async with Pinging(*lab.containers) as ping:
-            assert (await outcome(host, "launch -d"))["Node"] == "restarted"
-        assert ping.missing == []
-        assert not (await outcome(host, "launch -d"))["Changed"]
-
-
-@pytest.mark.daily
-async def test_a_first_host_of_0_5_0_keeps_its_networks_options() -> None:
+async def test_a_first_host_keeps_its_networks_options() -> None:
     async with hosts_of_their_own(1) as lab:
         (host,) = lab.hosts
-        host.code = await built(RELEASES["0.5.0"])
         for words in ("launch -d --dns-domain example.test", "invite", "stop"):
             await weft(host, words)
-        host.code = None
         assert "--dns-domain=example.test" in (await weft(host, "launch -d --dns-ttl 7", 1)).stderr
         await weft(host, "launch -d")
         unset = await weft(host, "set --unset dns-domain --dns-ttl 7")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import socket
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -22,6 +23,7 @@ from tests.netns.node.test_changes import (
 from tests.netns.support import PASSWORD, Pinging, netns
 from tests.releases import PREVIOUS, built
 from tests.waiting import until
+from weftnet.base.version import VERSION
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
@@ -177,7 +179,7 @@ def connect(lab: Lab) -> tuple[socket.socket, socket.socket]:
         *(pytest.param(each, marks=pytest.mark.daily) for each in ("password", "static")),
     ],
 )
-async def test_a_network_of_0_6_0_is_upgraded_host_by_host(kind: str) -> None:
+async def test_a_network_of_0_6_0_is_upgraded_and_rolled_back_host_by_host(kind: str) -> None:
     async with hosts_of_their_own(2) as lab:
         first = lab.hosts[0]
         for host in lab.hosts:
@@ -194,16 +196,25 @@ async def test_a_network_of_0_6_0_is_upgraded_host_by_host(kind: str) -> None:
             host.attach()
         await until_reachable(lab)
         near, far = connect(lab)
-        with closing(near), closing(far):
-            far.settimeout(30)
+
+        async def change_release(code: Path | None, version: str) -> None:
             for host in lab.hosts:
-                host.code = None
+                host.code = code
                 async with Pinging(*lab.containers) as ping:
                     assert (await outcome(host, "launch -d"))["Node"] == "restarted"
                 assert ping.missing == []
                 near.sendall(b"x")
                 assert far.recv(1) == b"x"
-        await weft(first, "stop")
-        await weft(first, "launch -d")
-        await until_reachable(lab)
-        assert (await report(first))["Router"]["Encryption"] == (kind in ("keys", "password"))
+                found = await report(host)
+                assert found["Version"] == version
+                assert found["Router"]["Encryption"] == (kind in ("keys", "password"))
+
+        with closing(near), closing(far):
+            far.settimeout(30)
+            previous = first.code
+            await change_release(None, VERSION)
+            await weft(first, "stop")
+            await weft(first, "launch -d")
+            await until_reachable(lab)
+            assert (await report(first))["Router"]["Encryption"] == (kind in ("keys", "password"))
+            await change_release(previous, "0.6.0")

@@ -40,7 +40,6 @@ class Child:
         self._process = process
         #: Whether the watchdog has ended the child.
         self.has_hung = False
-        self._is_watched: bool | None = None  # None until the first message
         self._keep_alives = Trigger()
         try:
             self._pidfd = pidfd_open(process.pid)
@@ -112,17 +111,8 @@ class Child:
                 return signum == signal.SIGTERM
         return False
 
-    def record_message(self, *, is_keep_alive: bool) -> None:
-        """Record a keep-alive, or READY.
-
-        Releases up to 0.5, which a downgrade may have installed, send READY and no keep-alives.
-        Such a child is not watched.
-        """
-        self._is_watched = is_keep_alive or bool(self._is_watched)
-        self._keep_alives.set()
-
     def restart_watchdog(self) -> None:
-        """Restart the watchdog's time-out, because a keep-alive may have been lost."""
+        """Restart the watchdog's time-out, because a keep-alive has come or may have been lost."""
         self._keep_alives.set()
 
     async def watch(self, name: str, timeout_s: float, on_hang: Callable[[], None]) -> int:
@@ -139,7 +129,7 @@ class Child:
         stall = Stall(self.pid)
         while stall.hung_s < half_s:
             stall, is_reported = Stall(self.pid), False
-            if await self._keep_alives.wait(half_s) or self._is_watched is False:
+            if await self._keep_alives.wait(half_s):
                 continue
             while stall.hung_s < half_s and not await self._keep_alives.wait(half_s / _SAMPLES):
                 stall.sample(half_s / _SAMPLES)

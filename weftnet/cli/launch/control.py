@@ -12,7 +12,6 @@ import os
 import time
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import anyio
@@ -92,10 +91,8 @@ def _run_control(options: ControlOptions) -> None:
         is_successor = is_standby()
         if options.kubernetes and is_successor:
             from weftnet.kube_pod.preflight import Preflight
-            from weftnet.policy.domains.predecessor import following_predecessor
 
-            with following_predecessor(Path(options.db_prefix).parent):
-                wait_for_activation(Preflight(options).wait_reason)
+            wait_for_activation(Preflight(options).wait_reason)
         else:
             if is_successor:
                 _check_standby(options)
@@ -159,19 +156,23 @@ def _import_kind(options: ControlOptions) -> MakeControl:
 
 
 def _check_standby(options: ControlOptions) -> None:
-    """Refuse a standby that lacks a password while the running node encrypts its traffic.
+    """Raise ConfigError if the predecessor is too old, or if this standby lacks its password.
 
-    The function asks the running node, because an older release leaves no record of its password.
+    The predecessor's report shows whether it encrypts, even if the password record is missing.
     """
     from weftnet.control.password import check_password, find_password, is_locked_by_default
     from weftnet.kube_pod.running_node import read_report
 
+    running = anyio.run(read_report, options.http_addr)
+    if running is not None and (problem := running.release_problem()):
+        raise ConfigError(
+            f"{problem}; upgrade to 0.6.0 first, or restart the node with 'systemctl restart "
+            "weft' (without systemd, run 'weft stop' and launch it again)"
+        )
     password = find_password(options.password_file, os.environ)
-    is_protected = password.value or is_locked_by_default(options, password, has_run=True)
-    running = None if is_protected else anyio.run(read_report, options.http_addr)
-    check_password(
-        options, password, was_encrypted=running is not None and running.router.encryption
-    )
+    is_locked = is_locked_by_default(options, password, has_run=True)
+    encrypts = running is not None and running.router.encryption
+    check_password(options, password, was_encrypted=encrypts and not is_locked)
 
 
 def _await_predecessor(options: ControlOptions) -> None:

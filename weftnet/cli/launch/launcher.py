@@ -9,8 +9,7 @@ The command that does this is called the launcher. A replacement has four steps:
 3. The successor's control starts, its router takes over, and it reports that it is ready.
 4. The launcher names the successor to systemd as the main process, and ends the predecessor.
 
-If the successor ends before step 4, the predecessor resumes. Releases up to 0.5 cannot step aside,
-so for them step 4 takes the place of step 2.
+If the successor ends before step 4, the predecessor resumes.
 
 Under systemd the launcher is the unit's ``ExecReload=``. The successor is therefore in the unit's
 cgroup, and has the unit's current sandbox and variables.
@@ -152,21 +151,13 @@ def replace(
         _Process(predecessor.pid) as old,
         _launched(["--standby", *arguments], environ, log, manager) as new,
     ):
-
-        def commit() -> None:
-            manager.send(MAINPID=new.process.pid, WATCHDOG=1)
-            old.signal(signal.SIGTERM)
-
         if outcome := new.reports(PREPARED, deadline_s):
-            if note is not None and note.installation is not None:
-                old.signal(STEP_ASIDE)
-            else:
-                commit()
+            old.signal(STEP_ASIDE)
             outcome = new.reports("READY", deadline_s)
         if outcome is None:
             raise ConfigError(f"the new node was not ready within {_REPLACE_S:g} s")
         if outcome:
-            commit()
+            manager.send(MAINPID=new.process.pid, WATCHDOG=1)
             old.end()
         return outcome
 

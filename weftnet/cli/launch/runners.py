@@ -28,8 +28,7 @@ _VOLATILE_LOG: Final = Path("/run/weft.log")
 class Services:
     """The node under its systemd ``units``, which take their options from the stored file.
 
-    ``node`` is None if the units are inactive, or if the node holds no lock. The latter is the case
-    for the separate control and router services of release 0.5.
+    ``node`` is None if the units are inactive, or if their node has another control socket.
     """
 
     summary = "the node is running, and starts at every boot; see weft status"
@@ -91,7 +90,7 @@ class Services:
         if self._restarted:
             service.restart(self._restarted)
         elif service.has_failed(self.units[0]):
-            # A node of release 0.5 cannot resume once its successor has become the main process.
+            # The predecessor has died in the handover, and systemd has not restarted the unit.
             service.restart(self.units)
         return True
 

@@ -56,17 +56,17 @@ class _Installation(NamedTuple):
 
 
 class Note(msgspec.Struct):
-    """A node's record of its launch. The note of release 0.5 has only the first three fields."""
+    """A node's record of its launch."""
 
     options: Words
     #: The field names of the options on the node's command line.
     typed: list[str]
     #: Whether a service manager or ``--detach`` has started the node.
     is_detached: bool
-    settings: Settings | None = None
+    settings: Settings | None
     #: The digests of the node's inputs besides its settings, such as the password, by name.
-    inputs: dict[str, str] = {}
-    installation: _Installation | None = None
+    inputs: dict[str, str]
+    installation: _Installation
 
     def value(self, field: str) -> str:
         """Return the value of an option; "" if it has none."""
@@ -74,14 +74,17 @@ class Note(msgspec.Struct):
 
 
 class Node(NamedTuple):
-    """A running ``weft launch``, or ``weft control`` as a service. Release 0.4 has no ``note``."""
+    """A running ``weft launch``, or ``weft control`` as a service.
+
+    ``note`` is None if the node has left no valid one, for example because its disk was full.
+    """
 
     pid: int
     note: Note | None
 
     @property
     def settings(self) -> Settings | None:
-        """The settings of the node's launch; None for a foreground node or an earlier release."""
+        """The settings of the node's launch; None for a foreground node or without a note."""
         return None if self.note is None else self.note.settings
 
     def arguments(self) -> list[str]:
@@ -113,8 +116,7 @@ class Node(NamedTuple):
 
     def runs_this_program(self) -> bool:
         """Return whether the node was started from the path at which this program is installed."""
-        found = self.note and self.note.installation
-        return bool(found and found.path == pinned_files.__file__)
+        return self.note is not None and self.note.installation.path == pinned_files.__file__
 
     def has_settings(self, settings: Settings) -> bool:
         """Return whether the node is known to run with these settings."""
@@ -129,7 +131,7 @@ class Node(NamedTuple):
             ConfigError: such a node would not start, because its password file is unusable.
         """
         find_password(options.password_file, environ)
-        if (note := self.note) is None or note.installation is None:
+        if (note := self.note) is None:
             return [RELEASE]
         wanted = _inputs(options, environ)
         found = [name for name, value in wanted.items() if note.inputs.get(name) != value]

@@ -46,9 +46,7 @@ def is_running(names: Sequence[str], pid: int | None) -> bool:
     """Return whether these units run a node; ``pid`` is the holder of a node's lock, if any."""
     if not names or pid == 0:  # 0 is a process of another pid namespace
         return False
-    # No process holds the lock if the node has another control socket, or if it runs as the two
-    # services of release 0.5.
-    if pid is None:
+    if pid is None:  # the units' node may have another control socket
         return _succeeds("is-active", names[0])
     return _property(names[0], "MainPID") == str(pid)
 
@@ -110,7 +108,7 @@ def restart(names: Sequence[str], *, cancels_stop: bool = False) -> None:
 
 
 def hands_over(names: Sequence[str]) -> bool:
-    """Return whether a reload of these units replaces the node. Units of earlier releases don't."""
+    """Return whether a reload of these units replaces the node. A user's own unit may not."""
     return "weft reload" in _property(names[0], "ExecReload")
 
 

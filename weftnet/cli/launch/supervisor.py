@@ -434,7 +434,7 @@ class Supervisor:
             if is_foreign:
                 child.restart_watchdog()
             elif child.pid == pid and ("WATCHDOG" in variables or "READY" in variables):
-                child.record_message(is_keep_alive="WATCHDOG" in variables)
+                child.restart_watchdog()
                 self._ready.responds(name)
 
     def _report_router_error(self, text: str) -> None:

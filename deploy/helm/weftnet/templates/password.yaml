@@ -13,7 +13,7 @@
 {{- end }}
 {{- end }}
 {{- if and (not $data) .Release.IsUpgrade }}
-{{- /* The chart 0.3 made the Secret without the policy below, so Helm would delete it now. */}}
+{{- /* If the stored Secret lacks the policy below, Helm would delete it now. */}}
 {{- $found := lookup "v1" "Secret" "kube-system" "weave-passwd" }}
 {{- $notes := ($found.metadata).annotations | default dict }}
 {{- if and (eq (get $notes "meta.helm.sh/release-name") .Release.Name) (not (hasKey $notes "helm.sh/resource-policy")) }}
