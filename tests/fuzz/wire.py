@@ -58,7 +58,6 @@ from weftnet.mesh.stream_handshake import TICKET_LEN, TicketReader
 from weftnet.mesh.topology.peer import Peer
 from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.topology import decode_update
-from weftnet.policy.knowledge.aliases import Aliases
 from weftnet.policy.knowledge.announcements import decode as decode_pods
 from weftnet.policy.knowledge.announcements import decode_confirmation
 from weftnet.policy.knowledge.announcements import encode as encode_pods
@@ -344,13 +343,11 @@ def pods(data: bytes) -> None:
         return
     if found is not None:
         again = [Attached("", tuple(pod.addresses), pod.key, pod.uid) for pod in found.pods]
-        claims, aliases = ClaimStore(), Aliases()
+        claims = ClaimStore()
         for address, ref, has in found.claims():
             claims.put(address, ref, 0.0, has=has)
         claims.expire(1.0)
-        aliases.set_host(found.node, found.hosts)
-        aliases.add_missing(found.others4 + found.others6)
-        for message in encode_pods(again, found.node, found.hosts, request=found.request):
+        for message in encode_pods(again):
             assert decode_pods(message) is not None
 
 

@@ -18,7 +18,7 @@ from weftnet.kube_api.api import Api, Server
 from weftnet.mesh.newcomers import never_recursive
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
-from weftnet.policy.knowledge.announcements import Kind, encode
+from weftnet.policy.knowledge.announcements import encode
 from weftnet.policy.knowledge.channel import PodChannel
 from weftnet.policy.knowledge.pod_addresses import Attached
 from weftnet.policy.knowledge.pod_lookup import PodLookup
@@ -54,8 +54,10 @@ class PolicyOnRealKernel:
         self.api.collections[POLICIES].put({"metadata": meta, "spec": spec})
 
     def announce(self, pod: Attached, *hosts: str) -> None:
-        """Receive an old node's announcement."""
-        self.receive(encode([pod], ("192.0.2.1",), hosts, kind=Kind.OLD))
+        """Receive another node's announcement, and the ``hosts`` addresses that its Node shows."""
+        self.receive(encode([pod]))
+        if hosts:
+            self.service.change_nodes({"other": (("192.0.2.1",), hosts)})
 
     def receive(self, messages: list[bytes]) -> None:
         """Receive another node's broadcasts."""
@@ -76,7 +78,7 @@ async def running(
     settings = PolicySettings(client, "own", "weave", state, state / "router.sock", lookup)
     service = PolicyService(
         settings,
-        lambda listener: PodChannel(mesh, frozenset, listener),
+        lambda listener: PodChannel(mesh, listener),
         lambda: own,
     )
     async with anyio.create_task_group() as tasks:

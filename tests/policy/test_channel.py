@@ -1,4 +1,4 @@
-"""Tests of pod announcements between two nodes of a real mesh, and of the wait for older nodes."""
+"""Tests of pod announcements between two nodes of a real mesh, and of confirmations."""
 
 from __future__ import annotations
 
@@ -14,11 +14,8 @@ import pytest
 
 from tests.mesh.loopback import HOST, running_nodes
 from tests.waiting import until
-from weftnet.kube_pod.pod_ranges import PeerKinds
 from weftnet.mesh.interface import Mesh
 from weftnet.policy.knowledge import confirmations
-from weftnet.policy.knowledge import old_nodes as module
-from weftnet.policy.knowledge.announcements import Kind, encode
 from weftnet.policy.knowledge.channel import PodChannel
 from weftnet.policy.knowledge.claims import ClaimStore
 from weftnet.policy.knowledge.pod_addresses import Attached, PodRef
@@ -36,7 +33,7 @@ def shown(name: str, *addresses: str) -> KnownPod:
 
 def _channel(mesh: Mesh) -> PodChannel:
     unused = dict.fromkeys(("on_knowledge", "on_claim", "holder"), lambda *_, **__: None)
-    return PodChannel(mesh, lambda: PeerKinds(mesh).old, SimpleNamespace(**unused))
+    return PodChannel(mesh, SimpleNamespace(**unused))
 
 
 @asynccontextmanager
@@ -48,43 +45,50 @@ async def _channels() -> AsyncIterator[list[PodChannel]]:
         yield channels
 
 
-async def _waits(channel: PodChannel) -> bool:
-    """Return whether a pod's start waits, and cancel it."""
+async def _request(channel: PodChannel, asked: PodChannel) -> None:
+    """Ask for a confirmation. A node sends the number in its record, which is left out here."""
+    source, target = (each._mesh.peers.ourself.name for each in (channel, asked))
+    owe = partial(asked.confirmations.owe, source)
+    await channel.confirmations.request(lambda: frozenset([target]), owe)
+
+
+async def _waits(channel: PodChannel, asked: PodChannel) -> bool:
+    """Return whether a container's start waits, and cancel it."""
     with anyio.move_on_after(0.1) as scope:
-        await channel.old_nodes.until_confirmed(PODS)
+        await _request(channel, asked)
     return scope.cancelled_caught
 
 
 @pytest.mark.fake_clock
 async def test_a_confirmation_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(confirmations, "CONFIRM_S", 60)
-    monkeypatch.setattr(module, "encode", partial(encode, kind=Kind.OLD))
-    applied = []
+    applied = anyio.Event()
 
-    async def apply(addresses: list[str]) -> None:
-        applied.extend(addresses)
+    async def apply() -> None:
+        await anyio.sleep(1)
+        applied.set()
 
     async with _channels() as (one, other), anyio.create_task_group() as tasks:
         tasks.start_soon(other.confirmations.confirm, apply)
         with anyio.fail_after(15):
-            await one.old_nodes.until_confirmed(PODS)
+            await _request(one, other)
+        assert applied.is_set()
         tasks.cancel_scope.cancel()
-    assert applied == ["10.32.0.1"]
 
 
 @pytest.mark.fake_clock
-async def test_the_pod_after_a_cancelled_one_waits_too() -> None:
-    async with _channels() as (one, _):
-        assert [await _waits(one), await _waits(one)] == [True, True]
+async def test_the_start_after_a_cancelled_one_waits_too() -> None:
+    async with _channels() as (one, other):
+        assert [await _waits(one, other), await _waits(one, other)] == [True, True]
 
 
 @pytest.mark.fake_clock
-async def test_a_node_that_does_not_confirm_delays_one_pod(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with _channels() as (one, _):
+async def test_a_silent_node_delays_one_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with _channels() as (one, other):
         with monkeypatch.context() as patch:
             patch.setattr(confirmations, "CONFIRM_S", 0.01)
-            await one.old_nodes.until_confirmed(PODS)
-        assert not await _waits(one)
+            await _request(one, other)
+        assert not await _waits(one, other)
 
 
 async def test_a_new_neighbour_gets_pods_and_withdrawals() -> None:

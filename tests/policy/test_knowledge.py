@@ -8,12 +8,17 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from tests.policy.chance import both
+from tests.policy.world import ClusterFromYaml, cluster_policy, policy
+from tests.state.support import STORED
 from weftnet.base.errors import RemoteProtocolError
+from weftnet.base.ip import Family
 from weftnet.policy.kernel.selection import LocalPod
 from weftnet.policy.knowledge import snapshot
 from weftnet.policy.knowledge.aliases import Aliases
 from weftnet.policy.knowledge.announcements import (
     Announcement,
+    Kind,
     decode,
     decode_confirmation,
     encode,
@@ -22,7 +27,7 @@ from weftnet.policy.knowledge.announcements import (
 from weftnet.policy.knowledge.claims import BRIEF_S, ClaimStore
 from weftnet.policy.knowledge.pod_addresses import Attached, Claims, PodAddresses, PodRef
 from weftnet.policy.knowledge.snapshot import ClusterSnapshot
-from weftnet.policy.rules.model import Pod
+from weftnet.policy.rules.model import Node, Pod
 from weftnet.policy.rules.objects import KnownPod, read_pod
 from weftnet.policy.saved_file import SavedFile
 
@@ -245,20 +250,11 @@ def test_the_latest_claims_of_a_pod_or_for_an_address_are_kept() -> None:
 
 def test_a_host_keeps_its_address_just_while_its_node_exists() -> None:
     aliases = Aliases()
-    aliases.add_missing([("10.32.0.1", "192.0.2.1"), ("10.32.0.3", "192.0.2.3")])
+    aliases.restore({"10.32.0.1": "192.0.2.1", "10.32.0.3": "192.0.2.3"})
     aliases.change_nodes({"old": (("192.0.2.1",), ()), "new": (("192.0.2.2",), ("10.32.0.2",))})
     assert aliases.current() == {"10.32.0.1": "192.0.2.1", "10.32.0.2": "192.0.2.2"}
     aliases.change_nodes({"old": None})
-    aliases.set_host(("192.0.2.1",), ["10.32.0.2"])
     assert aliases.current() == {"10.32.0.2": "192.0.2.2"}
-
-
-def test_a_host_replaces_its_addresses_and_other_nodes_do_not() -> None:
-    aliases, stale = Aliases(), [("10.32.0.9", "192.0.2.1")]
-    aliases.add_missing(stale)
-    aliases.set_host(("192.0.2.1",), ["10.32.0.8"])
-    aliases.add_missing(stale)
-    assert aliases.current() == {"10.32.0.8": "192.0.2.1"}
 
 
 @pytest.mark.parametrize("order", [("dead", "live"), ("live", "dead")])
@@ -301,9 +297,15 @@ def test_only_confirmations_count(shape: object) -> None:
 
 def test_many_pods_need_several_messages() -> None:
     pods = [Attached("v", (f"10.32.{at >> 8}.{at & 255}",), f"x/p{at}", "") for at in range(5000)]
-    messages = arrived(encode(pods, request=7))
-    assert [each.request for each in messages] == [0, 7]
+    messages = arrived(encode(pods))
+    assert len(messages) == 2
     assert len({claim for each in messages for claim in each.claims()}) == 5000
+
+
+def test_the_reserved_fields_keep_their_places_and_types() -> None:
+    (message,) = encode([POD], kind=Kind.EVENT)
+    pods = [["x/a", "uid", ["10.32.0.1"], []]]
+    assert msgspec.msgpack.decode(message) == [1, pods, "", [], 0, [], "", [], [], 2, []]
 
 
 def test_later_message_version_is_ignored() -> None:
@@ -312,7 +314,6 @@ def test_later_message_version_is_ignored() -> None:
         decode(msgspec.msgpack.encode([1, [], "", [], 0, [], "", [], [], 9, [], "more"]))
         is not None
     )
-    assert decode(msgspec.msgpack.encode([1, [], "", []])) is not None  # the form before requests
 
 
 @pytest.mark.parametrize(
@@ -323,14 +324,11 @@ def test_later_message_version_is_ignored() -> None:
         [1, [["x/a", "uid", ["10.32.0"]]]],
         [1, [["", "uid", []]]],
         [1, [["x" * 400, "uid", []]]],
-        [1, [], "host", ["10.32.0.1"]],
         [1, [["x/a", "u", ["10.32.0.1"] * 9000]]],
         [1, [["x/a", "u", ["fd00::1"]]]],
         *([1, [["x/a", "u", [], [each]]]] for each in ("10.32.0.1", "FD00::1", "fe80::1%a", "")),
         [1, [["x/a", "u", [], ["fd00::1"] * 9000]]],
-        [1, [], "", [], 0, [], "host"],
         [1, [], "", [], 0, [], "", [], [], 2, [["x/a", "u", ["10.32.0"]]]],
-        [1, [], "", [], 0, [], "", [], [["fd00::1", "\0"]]],
     ],
 )
 def test_malformed_announcements(shape: object) -> None:
@@ -340,7 +338,7 @@ def test_malformed_announcements(shape: object) -> None:
 
 def test_any_bytes() -> None:
     rng = random.Random(1)
-    (message,) = encode([POD], ("192.0.2.1",), ["10.32.0.9"])
+    (message,) = encode([POD])
     for _ in range(3000):
         changed = bytearray(message)
         for _ in range(rng.randint(1, 4)):
@@ -350,7 +348,7 @@ def test_any_bytes() -> None:
         except RemoteProtocolError:
             continue
         if found is not None:
-            Aliases().set_host(found.node, found.hosts)
+            assert all(Family.of(address) for address, _, _ in found.claims())
 
 
 # ---- memory ----
@@ -365,6 +363,39 @@ def test_last_state_is_persisted(tmp_path: Path) -> None:
     assert file.stat().st_mode & 0o777 == 0o600
     file.write_bytes(file.read_bytes()[:-3])
     assert snapshot.load(file) is None
+
+
+def with_ipv6_blocks(pod: tuple[str, ...], node: tuple[str, ...]) -> ClusterSnapshot:
+    block = "{cidr: '::/0', except: ['fd00::/8', '2001:db8:1:2:3:4:5:6/128']}"
+    allow, deny = ClusterFromYaml(
+        policy(f"podSelector: {{}}\ningress: [{{from: [{{ipBlock: {block}}}]}}, {{}}]")
+        + cluster_policy(
+            "subject: {namespaces: {}}\n"
+            "egress: [{action: Deny, to: [{networks: [0.0.0.0/0, '::/0']}, {nodes: {}}]}]"
+        )
+    ).read.policies
+    pods, nodes = {"x/a": KnownPod(Pod("x", "a", addresses=pod))}, {"one": Node({}, node)}
+    return ClusterSnapshot(pods, {"x": {}}, {"x/p": allow}, {"c": deny}, nodes=nodes)
+
+
+def test_both_families_are_persisted(tmp_path: Path) -> None:
+    pod, host, node = both("10.32.0.1"), both("10.32.0.9"), both("192.0.2.1")
+    state = msgspec.structs.replace(
+        with_ipv6_blocks(pod, node),
+        announced=dict.fromkeys(pod, PodRef("x/a", "a")),
+        hosts=dict(zip(host, node, strict=True)),
+        node_addresses=node,
+        withdrawn=((pod[1], PodRef("x/b", "b")),),
+        outside_peers=frozenset([7]),
+    )
+    (file := tmp_path / snapshot.FILE).write_bytes(snapshot.encode(state))
+    assert snapshot.load(file) == state
+
+
+def test_the_file_of_release_0_2_0_gains_the_ipv6_ranges_of_its_blocks() -> None:
+    """The ``memory.save`` of that release, which knew only IPv4, wrote the file."""
+    state = msgspec.structs.replace(with_ipv6_blocks(("10.32.0.1",), ("192.0.2.1",)), form=1)
+    assert snapshot.load(STORED / "3a27b9a" / snapshot.FILE) == state
 
 
 def test_a_file_that_cannot_be_updated_is_never_read_again(tmp_path: Path) -> None:

@@ -71,7 +71,6 @@ async def test_a_pod_that_the_api_still_shows_leaves_nothing() -> None:
         encode([], withdrawn=[WEB], kind=Kind.EVENT),
         encode([], withdrawn=[WEB], kind=Kind.STATE),
         encode([HEIR], kind=Kind.EVENT),
-        encode([HEIR], kind=Kind.OLD, request=1),
     ):
         async with connected() as node:
             node.receive(messages)
@@ -85,7 +84,6 @@ async def test_a_returning_node_takes_nothing_from_a_moved_pod() -> None:
     async with connected() as node:
         for messages in (
             encode([old]),
-            encode([old], kind=Kind.OLD),
             encode([], withdrawn=[old], kind=Kind.EVENT),
         ):
             node.receive(messages)

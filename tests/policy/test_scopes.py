@@ -11,7 +11,7 @@ import pytest
 from tests.cluster.server import NAMESPACES, PODS, POLICIES
 from tests.host.netns_host import in_netns, ruleset
 from tests.policy.served import LOCAL, running, serving
-from tests.policy.world import ClusterFromYaml, cluster_policy, policy
+from tests.policy.world import ClusterFromYaml, policy
 from tests.waiting import until
 from weftnet.kube_api.api import Api, Server
 from weftnet.policy import service
@@ -134,16 +134,6 @@ async def test_a_failed_list_of_peers_holds_up_no_pod() -> None:
     assert cache.awaits_list(PodRef("x/a", ""))
     cache._pods.stores[CLUSTER].problem = "too many requests"
     assert not cache.awaits_list(PodRef("x/a", ""))
-
-
-@pytest.mark.parametrize(("action", "form"), [("Accept", 1), ("Deny", 2)])
-@pytest.mark.anyio
-async def test_old_releases_get_no_state_that_lacks_denied_pods(action, form, tmp_path) -> None:
-    rule = f"{{action: {action}, from: [{{namespaces: {{}}}}]}}"
-    cache = restarted(cluster_policy(f"subject: {{namespaces: {{}}}}\ningress: [{rule}]"))
-    (file := tmp_path / snapshot.FILE).write_bytes(snapshot.encode(cache.snapshot()))
-    assert snapshot.load(file) == cache.snapshot()
-    assert cache.snapshot().form == form
 
 
 def test_a_pod_never_vanishes_between_two_watches() -> None:

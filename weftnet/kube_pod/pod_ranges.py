@@ -24,7 +24,6 @@ from weftnet.base.address_plan import AddressPlan
 from weftnet.base.names import PeerName
 from weftnet.base.reconciler import Reconciler
 from weftnet.containers.attachments import Attachments
-from weftnet.contract.features import Feature
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.host.service import HostService
 from weftnet.ipam.mapping import cidr_of
@@ -62,18 +61,6 @@ class PeerKinds:
         self._mesh = mesh
 
     @cached_property
-    def old(self) -> frozenset[PeerName]:
-        """The reachable Nodes that lack the feature WITHDRAWALS, and peers of unknown features.
-
-        A Node without that feature does not understand gossip that a pod has released its address.
-        """
-        peers, infos = self._mesh.peers, self._mesh.peer_infos().items()
-        others = (
-            name for name, each in infos if Feature.WITHDRAWALS in each.features or not each.node
-        )
-        return peers.reachable().difference(others, [peers.ourself.name])
-
-    @cached_property
     def with_records(self) -> frozenset[PeerName]:
         """The reachable peers that read the records of Nodes."""
         infos = self._mesh.peer_infos().items()
@@ -82,9 +69,8 @@ class PeerKinds:
     def outside(self, before: Iterable[int], nodes: Collection[str]) -> frozenset[int]:
         """Return the peers that are not Nodes. ``before`` is the previous result.
 
-        A peer whose gossiped description is missing stays as it was in ``before``. A legacy peer
-        (Weave Net, or a release before 0.3.0) never describes itself. It counts as a Node if its
-        nickname is a Node's name.
+        A peer whose gossiped description is missing stays as it was in ``before``. A Weave Net
+        peer never describes itself. It counts as a Node if its nickname is a Node's name.
         """
         infos = self._mesh.peer_infos()
         found = {name for name, each in infos.items() if not each.node}
@@ -185,9 +171,7 @@ class RangeTracker:
         others = set(own.other_ring_addresses())
         if not others <= self._confirmed and self._policy.own.is_range_used:
             self.update()
-            await self._policy.confirmations.request(
-                "new container", lambda: self.peers.with_records, self._publish
-            )
+            await self._policy.confirmations.request(lambda: self.peers.with_records, self._publish)
             with anyio.move_on_after(CONFIRM_S):
                 await self._policy.next_round(urgent=True)
         self._confirmed |= others
@@ -263,7 +247,7 @@ class RangeTracker:
                 continue
             known, records[int(name)] = before.get(int(name), found), found
             if found.request not in (0, known.request):
-                self._policy.confirmations.owe(name, found.request, [])
+                self._policy.confirmations.owe(name, found.request)
         if self._own is not None:
             records[self._peer] = self._own
         return records

@@ -88,7 +88,7 @@ class PolicyPart:
                 canonical_addresses(resolvers),
                 domain_minimum_s=options.policy_domain_min_ttl,
             ),
-            lambda listener: PodChannel(mesh.node, lambda: self._ranges.peers.old, listener),
+            partial(PodChannel, mesh.node),
             self._own_host,
         )
         host.flush_guard.restorers.append(self.service.wait_installed)
@@ -158,9 +158,6 @@ class PolicyPart:
     async def admit(self, request: CniRequest) -> None:
         """Let a new pod start once its rules are enforced.
 
-        Also wait, with a timeout, until nodes of earlier releases have confirmed that they know the
-        pod's address.
-
         Raises:
             CniError: the rules are not enforced on this node; the runtime retries.
         """
@@ -170,7 +167,6 @@ class PolicyPart:
             return
         try:
             await self.service.wait_enforced(new)
-            await self.service.wait_confirmed(new)
             await self._preparing.join(new)
         except (NftError, NotEnforcedError) as err:
             raise CniError(CniCode.TRY_AGAIN, str(err)) from err

@@ -346,11 +346,6 @@ class PolicyService:
             return True
         return False
 
-    async def wait_confirmed(self, pods: Iterable[Attached]) -> None:
-        """Wait, with a timeout, until nodes of earlier releases have confirmed these new pods."""
-        if self._cache.has_policies:
-            await self._channel.old_nodes.until_confirmed(each for each in pods if each.pod)
-
     async def delete_stale_flows(self, addresses: Iterable[str]) -> None:
         """Delete the conntrack entries of new pods' addresses, unless none can exist."""
         is_pending = self._stale_flows.is_pending
@@ -578,16 +573,10 @@ class PolicyService:
 
     # --- other tasks -----------------------------------------------------------------------------
 
-    async def _apply_request(self, addresses: list[str]) -> None:
-        """Apply what other nodes have announced, before this node confirms their requests.
-
-        A node may ask for the confirmation of its Node's record, and then names no address. Nodes
-        of earlier releases name the ``addresses`` of their new pods. They neither withdraw a freed
-        address nor delay its reuse, so the conntrack entries of these addresses are deleted now.
-        """
+    async def _apply_request(self) -> None:
+        """Apply the records of other Nodes, before this node confirms their requests."""
         if self._may_filter:
             await self.next_round()
-            await self._stale_flows.delete(addresses)
 
     async def _poll_bridge(self) -> None:
         """Check whether bridged packets traverse the packet filter, and what nftables lacks."""

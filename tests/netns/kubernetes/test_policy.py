@@ -8,7 +8,6 @@ import re
 import signal
 import socket
 import sys
-import threading
 from contextlib import ExitStack
 from functools import partial
 from itertools import product
@@ -25,13 +24,12 @@ from tests.netns.kube import Cluster
 from tests.netns.kubernetes.workloads import Shop, open_shop, reaches
 from tests.netns.stopping import killed, stopped
 from tests.netns.support import http_get, netns
-from tests.releases import WITHOUT_RENEWAL, built
+from tests.releases import PREVIOUS, built
 from tests.waiting import until
 from weftnet.base.ip import pack
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
 from weftnet.linux.packet_filter.conntrack import flow_addresses
-from weftnet.policy.knowledge.confirmations import CONFIRM_S
 from weftnet.policy.knowledge.snapshot import FILE
 from weftnet.policy.queries.cluster import decode_cluster
 from weftnet.policy.queries.matrix import Cell, find_matrix
@@ -84,13 +82,13 @@ async def test_a_reused_address_inherits_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(300)
-async def test_a_deny_rule_holds_on_slow_nodes_of_any_release_and_spares_other_hosts(
+async def test_a_deny_rule_holds_on_slow_nodes_of_both_releases_and_spares_other_hosts(
     tmp_path: Path,
 ) -> None:
     async with open_shop(tmp_path, spare=2, ALLOWED_PEERS="0.0.0.0/0") as opened:
         cluster, shop, first, second = opened
         old, outside = cluster.lab.hosts[2:]
-        old.code = await built(WITHOUT_RENEWAL)
+        old.code = await built(PREVIOUS)
         cluster.join(old)
         cluster.start(old, ALLOWED_PEERS="0.0.0.0/0")
         await cluster.serving(old)
@@ -114,14 +112,9 @@ async def test_a_deny_rule_holds_on_slow_nodes_of_any_release_and_spares_other_h
         shop.policy("open", podSelector={}, ingress=[{}])
         await until(partial(answers, second, old.name), "all but pods are allowed")
         with stopped(second, "control"), stopped(old, "control"):
-            late = threading.Timer(CONFIRM_S / 3, old.kill_control, (signal.SIGCONT,))
-            late.start()
-            try:
-                client = shop.start(first, "client", "web")
-                for each in (old, second):
-                    assert not reaches(client, shop.addresses[each.name])
-            finally:
-                late.join()
+            client = shop.start(first, "client", "web")
+            for each in (old, second):
+                assert not reaches(client, shop.addresses[each.name])
         assert not any("not confirmed" in each.weft.stderr() for each in (first, second, old))
 
         await outside.start_weft("--ipalloc-init", "observer", attach=False, peers=[first.address])

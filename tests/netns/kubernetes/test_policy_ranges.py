@@ -19,7 +19,7 @@ from tests.cni.calls.runtime import Pod
 from tests.netns.kube import add
 from tests.netns.kubernetes.workloads import Workload, open_shop, reaches
 from tests.netns.support import http_get, netns
-from tests.releases import RELEASES, built
+from tests.releases import PREVIOUS, built
 from tests.waiting import until
 from weftnet.kube_api.nodes import DENIALS_KEY, PATH
 from weftnet.lab.guest import Guest
@@ -76,13 +76,15 @@ async def test_all_pods_pass_and_nothing_else(tmp_path: Path) -> None:
         await until(partial(answers, guest, await bridge_address(second)), "it is connected")
         await until(partial(_is_denied, guest, address), "the donation has arrived")
 
-        old.code = await built(RELEASES["0.4.0"])
+        old.code = await built(PREVIOUS)
         cluster.join(old)
         cluster.start(old, ALLOWED_PEERS="0.0.0.0/0")
         await cluster.serving(old)
         Workload(cluster, old, sandboxes[2], "blog/old", {}).start()
         add(cluster, old, sandboxes[3])
-        await until(partial(reaches, sandboxes[2], address), "a pod of an old node passes")
+        await until(
+            partial(reaches, sandboxes[2], address), "a pod of 0.6.0 passes"
+        )
         assert not reaches(sandboxes[3], address)
 
         # the records outlast their nodes, and a restart without the API

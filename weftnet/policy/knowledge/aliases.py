@@ -1,8 +1,7 @@
 """Maps each host's address in the pod network, its *alias*, to the address of its Node. Sans-IO.
 
 Programs on a host reach pods from the host's alias, but policies identify a host by its Node's
-address. Each node publishes its aliases in an annotation on its Node. Nodes of earlier releases
-announce their aliases by gossip instead.
+address. Each node publishes its aliases in an annotation on its Node.
 
 Two Nodes can show the same alias, or the same Node address: a Node object may outlive its host, and
 a restore of etcd brings deleted Nodes back. This module therefore stores the addresses under the
@@ -12,14 +11,11 @@ other's entry.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
-from typing import Final
+from collections.abc import Collection, Mapping
 
 from weftnet.base.ip import Family
 from weftnet.policy.rules.addresses import preferred
 
-#: Maximum number of aliases that are kept although no Node shows them.
-_UNLISTED_MAX: Final = 1 << 18
 #: A Node's address in each family, and its host's aliases.
 Host = tuple[tuple[str, ...], tuple[str, ...]]
 
@@ -31,8 +27,8 @@ class Aliases:
         self._nodes: dict[str, Host] = {}
         #: Name of a Node that shows aliases → each of its aliases → the Node's address.
         self._listed: dict[str, dict[str, str]] = {}
-        #: Alias → Node's address, for Nodes that show no aliases. These entries come from gossip,
-        #: from the last run, or from an annotation that has since been removed.
+        #: Alias → Node's address, for Nodes that show no aliases. These entries come from the
+        #: last run, or from an annotation that has since been removed.
         self._unlisted: dict[str, str] = {}
         self._own: dict[str, str] = {}
         self._removed = frozenset[str]()
@@ -87,23 +83,9 @@ class Aliases:
         if (own := _paired(*host)) != self._own:
             self._own, self.has_changes = own, True
 
-    def set_host(self, node: tuple[str, ...], aliases: Collection[str]) -> None:
-        """Set the aliases that a node of an earlier release has announced. Ignore an empty list."""
-        if announced := _paired(node, aliases):
-            others = {at: each for at, each in self._unlisted.items() if each not in node}
-            self._set_unlisted(others | announced)
-
-    def add_missing(self, aliases: Iterable[tuple[str, str]]) -> None:
-        """Add (alias, Node address) pairs from the last run or a neighbour; keep known ones."""
-        if given := list(aliases):
-            known = set(self._unlisted.values())
-            self._set_unlisted(
-                {alias: node for alias, node in given if node not in known} | self._unlisted
-            )
-
-    def _set_unlisted(self, aliases: dict[str, str]) -> None:
-        if aliases != self._unlisted and len(aliases) <= _UNLISTED_MAX:
-            self._unlisted, self.has_changes = aliases, True
+    def restore(self, aliases: Mapping[str, str]) -> None:
+        """Start with the last run's map from alias to Node address."""
+        self._unlisted, self.has_changes = dict(aliases), bool(aliases)
 
     def discard(self, alias: str) -> None:
         """Forget an alias, since a pod has just got that address."""

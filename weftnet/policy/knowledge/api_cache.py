@@ -38,10 +38,9 @@ from weftnet.policy.knowledge.scopes import (
     is_by_records,
     peers_of,
 )
-from weftnet.policy.knowledge.snapshot import FORM, PARTIAL_FORM, ClusterSnapshot
+from weftnet.policy.knowledge.snapshot import ClusterSnapshot
 from weftnet.policy.knowledge.verification import CLUSTER_POLICIES, POLICIES, Verifier
 from weftnet.policy.rules import cluster_policy, network_policy, objects
-from weftnet.policy.rules.evaluator import denies_unattributed
 from weftnet.policy.rules.labels import Labels
 from weftnet.policy.rules.model import Node, Policy
 from weftnet.policy.rules.nodes import selects_nodes
@@ -478,15 +477,7 @@ class ApiCache:
 
     def snapshot(self) -> ClusterSnapshot:
         """Return a snapshot of the current content."""
-        has_all = CLUSTER in self._pods.stores and self._pods.stores[CLUSTER].synced
-        denies_pods = any(
-            denies_unattributed(rule, policy.tier, direction)
-            for policy in self.cluster_policies
-            for direction, rules in policy.rules.items()
-            for rule in rules
-        )
         return ClusterSnapshot(
-            form=PARTIAL_FORM if denies_pods and not has_all else FORM,
             pods=self._pods.all(),
             namespaces=dict(self._namespaces.items),
             policies=dict(self._policies.items),

@@ -3,8 +3,8 @@
 The API server shows a pod's address only seconds after the pod has got it, and keeps showing it
 after the pod has released it. Policies must follow faster, so each node broadcasts these changes.
 Such a statement about one pod and one address is a *claim*. This module sends the claims for local
-pods, and passes all claims to :mod:`weftnet.policy.knowledge.claims`. It also receives the hosts'
-addresses in the pod network, their *aliases*, from nodes of earlier releases.
+pods, and passes all claims to :mod:`weftnet.policy.knowledge.claims`. It also keeps the hosts'
+addresses in the pod network, their *aliases*, because a new pod's claim overrides an alias.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ from weftnet.policy.knowledge.announcements import (
 )
 from weftnet.policy.knowledge.claims import BRIEF_S, KEEP_S, ClaimStore
 from weftnet.policy.knowledge.confirmations import Confirmations
-from weftnet.policy.knowledge.old_nodes import OldNodes
 from weftnet.policy.knowledge.pod_addresses import Attached, PodRef
 from weftnet.policy.knowledge.snapshot import ClusterSnapshot
 from weftnet.policy.rules.objects import KnownPod
@@ -59,9 +58,7 @@ class Listener(Protocol):
 class PodChannel:
     """Sends and receives announcements, and keeps ``claims`` and ``aliases`` up to date."""
 
-    def __init__(
-        self, mesh: Mesh, old_peers: Callable[[], frozenset[PeerName]], listener: Listener
-    ) -> None:
+    def __init__(self, mesh: Mesh, listener: Listener) -> None:
         self._mesh = mesh
         self._listener = listener
         self.claims = ClaimStore()
@@ -73,10 +70,8 @@ class PodChannel:
         self._unnamed: set[str] = set()
         self._persistent: list[bytes] = []
         self._withdrawn: deque[tuple[float, Attached]] = deque(maxlen=_WITHDRAWN_MAX)
-        self._host: Host = ((), ())
         self._gossip = mesh.channel(CHANNEL, self)
         self.confirmations = Confirmations(self._gossip)
-        self.old_nodes = OldNodes(self._gossip, self.confirmations, old_peers)
 
     def set_pods(self, attached: Sequence[Attached], is_deleted: Callable[[PodRef], bool]) -> None:
         """Set the containers of this host, and announce which pods have come and gone.
@@ -103,9 +98,7 @@ class PodChannel:
             messages += encode(
                 (), withdrawn=[each], kind=Kind.STATE if is_deleted(each.ref) else kind
             )
-        if new := _without(self._own, before):
-            messages += encode(new, kind=kind)
-        self._publish(messages)
+        self._publish(messages + encode(_without(self._own, before), kind=kind))
 
     def correct(
         self, pods: Iterable[KnownPod], is_in_range: Callable[[str], bool], *, repeat: bool = False
@@ -153,13 +146,11 @@ class PodChannel:
         for claims, has in ((saved.withdrawn, False), (saved.announced.items(), True)):
             for address, pod in claims:
                 self.claims.put(address, pod, self._mesh.now() + BRIEF_S, has=has)
-        self.aliases.add_missing(saved.hosts.items())
+        self.aliases.restore(saved.hosts)
 
     def set_host(self, host: Host) -> None:
-        """Set this host's addresses; call it every few seconds."""
-        self._host = host
+        """Set this host's addresses."""
         self.aliases.set_own(host)
-        self.old_nodes.repeat_host(host, self._mesh.now())
         self._notify()
 
     def expire(self) -> None:
@@ -179,15 +170,8 @@ class PodChannel:
             return
         if found is None:
             return
-        is_event = found.kind == Kind.EVENT
-        if found.kind == Kind.OLD:
-            is_event = found.request > 0
-            self.aliases.set_host(found.node, found.hosts)
-            self.aliases.add_missing(found.others4 + found.others6)
-            self.old_nodes.receive(found, source, now)
-            self.old_nodes.repeat_host(self._host, now)
         for address, pod, has in found.claims():
-            self._claim(address, pod, now, has=has, is_event=is_event)
+            self._claim(address, pod, now, has=has, is_event=found.kind == Kind.EVENT)
         self._notify()
 
     def _claim(self, address: str, pod: PodRef, now: float, *, has: bool, is_event: bool) -> None:
@@ -231,10 +215,11 @@ class PodChannel:
         return None
 
     def complete(self) -> GossipData | None:
-        """Return this host's pods and addresses, for a new neighbour that may have missed some."""
+        """Return this host's pods, for a new neighbour that may have missed some."""
         own, now = self._own or (), self._mesh.now()
         gone = _without((each for until, each in self._withdrawn if now < until), own)
-        return Blobs((*self._persistent, *encode(own, *self._host, withdrawn=gone)))
+        messages = (*self._persistent, *encode(own, withdrawn=gone))
+        return Blobs(messages) if messages else None
 
     def next_part(self, _rng: random.Random) -> GossipData | None:
         """Return None: the API and :meth:`correct` repair losses without periodic gossip."""
@@ -246,7 +231,7 @@ def _encoded(facts: Collection[_Fact]) -> list[bytes]:
         [Attached("", (address,), ref.pod, ref.uid) for address, ref, has in facts if has is kind]
         for kind in (True, False)
     )
-    return encode(pods, withdrawn=withdrawn) if facts else []
+    return encode(pods, withdrawn=withdrawn)
 
 
 def _without(pods: Iterable[Attached], others: Iterable[Attached]) -> list[Attached]:

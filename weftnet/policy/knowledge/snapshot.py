@@ -2,10 +2,9 @@
 
 The file is only a cache: if it is missing or unreadable, the node waits for the API server.
 
-After a rollback, release 0.2 must be able to read the file, and it assumes that every address is
-IPv4. IPv6 addresses are therefore saved in a separate field, which that release skips. An address
-block of a policy is saved with its IPv4 ranges only. Its IPv6 ranges are restored by parsing the
-block's text, which release 0.2 saves too.
+The file has the IPv6 addresses in a separate field. An address block of a policy is saved with its
+IPv4 ranges only, because msgpack has no integers of 128 bits. Its IPv6 ranges are restored by
+parsing the block's text.
 """
 
 from __future__ import annotations
@@ -32,11 +31,8 @@ from weftnet.policy.rules.objects import KnownPod
 log = logging.getLogger(__name__)
 
 FILE: Final = "policy.state"
-FORM: Final = 1
-#: The format number of a file that lacks some pods which a Deny rule may select. With such a file,
-#: earlier releases would let those pods pass. They do not know this number, so they ignore the file
-#: and leave the kernel's rules alone until they have listed all pods.
-PARTIAL_FORM: Final = 2
+#: The format number of a new file. A stored file may have the number 1, with the same content.
+FORM: Final = 2
 
 
 class ClusterSnapshot(msgspec.Struct, frozen=True):
@@ -100,7 +96,7 @@ def load(path: Path) -> ClusterSnapshot | None:
     except (OSError, msgspec.DecodeError, ValueError, RecursionError) as err:
         log.warning("cannot read the saved policies", extra=kv(file=path, reason=str(err)))
         return None
-    return found if found.form in (FORM, PARTIAL_FORM) else None
+    return found if found.form in (1, FORM) else None
 
 
 def encode(state: ClusterSnapshot) -> bytes:
