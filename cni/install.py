@@ -17,7 +17,6 @@ Ref: docs/reference/cni.md#installed-files.
 from __future__ import annotations
 
 import errno
-import hashlib
 import json
 import os
 import shutil
@@ -57,15 +56,6 @@ _PENDING: Final = Path("/var/lib/weave/pending-del")
 OTHERS: Final = ("portmap", "loopback", "bandwidth")
 #: The suffix that tools/plugins.sh adds to the version of the reference plugins that it builds.
 _OTHERS_SIGNATURE: Final = b"+weftnet"
-#: SHA-256 of Debian 12's portmap and loopback (amd64 and arm64), which earlier images installed.
-_OTHERS_OF_DEBIAN: Final = frozenset(
-    {
-        "5e3e07155b27a33fb540faae871a9425676f701db3016baebf3072025c71c9de",
-        "c0024324e93d46ed7407c0256e63ef2ee9d7baaf10b608a69a8d01c63e103889",
-        "b6d8ec50676509eb5e79dc9f55c847edd57428a3be34d2e032e77f322fef6cd1",
-        "70417438373e364637afc8a8d9b25147f99c59daa4508eb7df7cedb3ecd3a689",
-    }
-)
 #: The directory of the reference plugins in our image.
 OTHERS_SOURCE: Final = Path("/usr/lib/cni")
 MARKER: Final = "weaveManaged"
@@ -206,18 +196,11 @@ def install_others(directory: Path, source: Path, into: Installed) -> None:
 
 
 def _is_our_copy(plugin: Path) -> bool:
-    """Return whether a reference plugin came from the image of this or an earlier release."""
-    if plugin.is_symlink():
-        return False
+    """Return whether a reference plugin came from one of our images."""
     try:
-        content = plugin.read_bytes()
+        return not plugin.is_symlink() and _OTHERS_SIGNATURE in plugin.read_bytes()
     except OSError:
         return False
-    if _OTHERS_SIGNATURE in content:
-        return True
-    # If Debian's other plugins, such as bridge, are there too, the operator installed this file.
-    is_alone = not os.path.lexists(plugin.with_name("bridge"))
-    return is_alone and hashlib.sha256(content).hexdigest() in _OTHERS_OF_DEBIAN
 
 
 def _plugins_in(directory: Path) -> Iterator[Path]:
@@ -371,7 +354,7 @@ def _merge(found: Mapping[str, Any], shape: Mapping[str, Any]) -> dict[str, Any]
     """
     plugins, wanted = list(shape["plugins"]), [one["type"] for one in shape["plugins"]]
     extra = next((one.get(_EXTRA) for one in found["plugins"] if one.get(MARKER)), None)
-    # An earlier release did not write the key _EXTRA, but may have added the same extra plugins.
+    # A stored list may lack the key _EXTRA, and yet have the same extra plugins from us.
     ours = ["weave-net", "portmap"]
     ours += extra if isinstance(extra, list) else plugins[0].get(_EXTRA, [])
     merged, insert_at = [], 0

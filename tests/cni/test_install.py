@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import platform
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -164,27 +162,15 @@ def test_links_to_the_hosts_reference_plugins_stay(tmp_path: Path, plugins: Path
     assert (plugins / "loopback").read_text() == "of the image"
 
 
-@pytest.mark.slow
-@needs_reference
-@pytest.mark.skipif(
-    platform.freedesktop_os_release().get("VERSION_CODENAME") != "bookworm",
-    reason="needs Debian 12's build of portmap",
-)
 def test_our_reference_plugins_are_upgraded_and_others_stay(tmp_path: Path, plugins: Path) -> None:
     for name in OTHERS:
         (tmp_path / name).write_text("v2+weftnet")
-    (plugins / "bandwidth").write_text("v1+weftnet")
+    for name in ("bandwidth", "portmap"):
+        (plugins / name).write_text("v1+weftnet")
     (plugins / "loopback").write_text("of the host")
-    shutil.copy("/usr/lib/cni/portmap", plugins)  # as earlier images did
-
-    def replaced() -> set[str]:
-        install_others(plugins, tmp_path, Installed())
-        return {name for name in OTHERS if (plugins / name).read_bytes() == b"v2+weftnet"}
-
-    shutil.copy("/usr/lib/cni/bridge", plugins)
-    assert replaced() == {"bandwidth"}, "the operator has copied Debian's package"
-    (plugins / "bridge").unlink()
-    assert replaced() == {"bandwidth", "portmap"}
+    install_others(plugins, tmp_path, Installed())
+    replaced = {name for name in OTHERS if (plugins / name).read_bytes() == b"v2+weftnet"}
+    assert replaced == {"bandwidth", "portmap"}
 
     (tmp_path / "10-next.conflist").touch()
     uninstall_others(plugins, tmp_path, Installed())

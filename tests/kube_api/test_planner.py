@@ -70,7 +70,7 @@ def test_a_seed_that_lost_its_state_waits_while_a_node_has_the_ring(
 
 
 @pytest.mark.parametrize("kind", ["weave", "seed", "down", "without a ring"])
-def test_seeding_next_to_an_earlier_release(model: Model, kind: str) -> None:
+def test_seeding_next_to_weave_net(model: Model, kind: str) -> None:
     if kind != "down":
         Peer(model, "n2", B, ring=False)
     model.add_legacy("n2", B, is_weave=kind == "weave")
@@ -162,7 +162,7 @@ def test_a_damaged_list_is_written_again(model: Model, text: str) -> None:
     assert set(model.listed.entries) == {A}
 
 
-def test_a_large_cluster_lists_only_what_earlier_releases_need() -> None:
+def test_a_large_cluster_lists_only_what_weave_net_needs() -> None:
     model = Model(large=True)
     updated = [Member(peer_name(at), f"n{at}", f"uid-n{at}", 1438) for at in range(10, 1500)]
     for each in updated:
@@ -197,7 +197,6 @@ def test_the_smallest_mtu(model: Model) -> None:
     ("reason", "message", "is_legacy"),
     [
         ("WeaveIsUp", "Weave pod has set this", True),
-        ("WeftIsUp", "Weftnet serves the pods of this node", True),
         ("WeftIsUp", MESSAGE, False),
         ("RouteCreated", "RouteController created a route", False),
     ],

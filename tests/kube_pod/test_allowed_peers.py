@@ -13,7 +13,6 @@ from weftnet.control.membership.mesh_warnings import WARNING_S
 from weftnet.kube_api.events import REPEAT_S
 from weftnet.kube_api.nodes import read_node
 from weftnet.kube_pod.allowed_peers import (
-    FORMER_S,
     KEPT_MAX,
     OPEN_S,
     AllowedPeers,
@@ -80,16 +79,13 @@ def test_a_new_node_admits_nobody_until_the_nodes_are_listed() -> None:
     assert admitted(rule) == admitted(AllowedPeers(None, rule.known)) == [NODE]
 
 
-def test_earlier_peers_are_kept_if_they_connect_and_were_not_nodes() -> None:
-    rule = AllowedPeers(None, Known(former=frozenset(ALL)))
+def test_no_peer_is_kept_before_the_nodes_are_listed() -> None:
+    rule = AllowedPeers(None, Known(was_open=True))
     rule.connected(ALL, 0)
     assert (admitted(rule), rule.kept) == (list(ALL), frozenset())
-    rule.set_nodes([NODE, DELETED])
     rule.set_nodes([NODE])
-    rule.connected([NODE, DELETED, OUTSIDE], 1)
-    restarted = AllowedPeers(None, rule.known)
-    assert admitted(restarted, FORMER_S - 1) == [NODE, OUTSIDE, STRANGER]
-    assert admitted(restarted, FORMER_S) == [NODE, OUTSIDE]
+    rule.connected([NODE, OUTSIDE], 1)
+    assert admitted(AllowedPeers(None, rule.known), OPEN_S) == [NODE, OUTSIDE]
 
 
 def test_after_weave_net_everybody_may_join_for_a_while() -> None:

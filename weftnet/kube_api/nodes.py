@@ -36,10 +36,10 @@ RING: Final = "weft/ring"
 REVISION: Final = "weft/revision"
 #: All annotations that a node writes on its Node.
 ANNOTATIONS: Final = (DENIALS_KEY, HOST_KEY, PEER, MTU, BRIDGE_ADDRESSES, HAS_RING, RING, REVISION)
-#: The message of our NetworkUnavailable condition. Weave Net and Weftnet 0.3 write another text at
-#: each start. If a Node has their text, it was rolled back, and our annotations on it are stale.
+#: The message of our NetworkUnavailable condition.
 MESSAGE: Final = "Weftnet provides the pod network of this node"
-_LEGACY_MESSAGE: Final = "Weftnet serves the pods of this node"
+#: The reason that Weave Net writes into that condition at each start. A Node with this reason runs
+#: Weave Net, and any annotations of ours on it are stale.
 _LEGACY_REASON: Final = "WeaveIsUp"
 #: The MTUs that a router's bridge can have.
 MTUS: Final = range(576, 1 << 16)
@@ -89,7 +89,7 @@ class ClusterNode(msgspec.Struct, frozen=True):
     revision: str = ""
     is_legacy: bool = False
     is_ready: bool = False
-    #: The annotation with the name of the router's ring, which releases up to 0.5 do not write.
+    #: The annotation with the name of the router's ring; "" without a ring, and with Weave Net.
     ring: str = ""
 
     def address_in(self, family: Family) -> str:
@@ -145,9 +145,7 @@ def read_node(raw: msgspec.Raw | bytes) -> ClusterNode:
     conditions = {one.type: one for one in found.status.conditions or ()}
     ready = conditions.get("Ready", _Condition()).status
     network = conditions.get(UNAVAILABLE, _Condition())
-    is_legacy = network.status == "False" and (
-        network.reason == _LEGACY_REASON or network.message == _LEGACY_MESSAGE
-    )
+    is_legacy = network.status == "False" and network.reason == _LEGACY_REASON
     annotations = found.metadata.annotations or {}
     current = {} if is_legacy else annotations
     peer = annotations.get(PEER, "")

@@ -1,12 +1,9 @@
 """This module decides which IP addresses may join a cluster's network without a password. Sans-IO.
 
-The addresses of the Nodes may join, and so may those in ``ALLOWED_PEERS``. Earlier releases
-admitted everybody, so the network may have *outside peers* (hosts that are not Nodes), which an
-update must not disconnect. Unless ``ALLOWED_PEERS`` is set, an updated node therefore admits
-further addresses for a limited time, and permanently *keeps* those that connect:
-
-- It admits the peers that the earlier release has stored, for a week.
-- If there is no such record, as in Weave Net's state, it admits everybody for ten minutes.
+The addresses of the Nodes may join, and so may those in ``ALLOWED_PEERS``. Weave Net admits
+everybody, so the network may have *outside peers* (hosts that are not Nodes), which a migration
+must not disconnect. Weave Net does not record them. Unless ``ALLOWED_PEERS`` is set, a migrated
+node therefore admits everybody for ten minutes, and permanently *keeps* the hosts that connect.
 """
 
 from __future__ import annotations
@@ -15,7 +12,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable
 from ipaddress import ip_address, ip_network
-from typing import Final, Self
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -28,7 +25,6 @@ VARIABLE: Final = ALLOWED_PEERS.pod
 #: Time for which everybody is admitted. It exceeds the longest pause between two dials of Weave
 #: Net, which is nine minutes.
 OPEN_S: Final = 600.0
-FORMER_S: Final = 7 * 24 * 3600.0
 #: Maximum number of kept peers. A limit is needed because other hosts decide how many connect.
 KEPT_MAX: Final = 1024
 _WORDS: Final = {"all": tuple(each.everywhere for each in Family), "none": ()}
@@ -58,19 +54,13 @@ def parse_allowed(text: str) -> tuple[Network, ...] | None:
 class Known(msgspec.Struct, frozen=True):
     """The addresses that a node stores, so that it needs no API server to start.
 
-    ``former`` has the peers that the earlier release stored. ``was_open`` is true if those peers
-    are unknown. ``since`` is the Unix time of the update.
+    ``was_open`` is true if the node has taken over from Weave Net, at the Unix time ``since``.
     """
 
     nodes: frozenset[str] = frozenset()
     kept: frozenset[str] = frozenset()
-    former: frozenset[str] = frozenset()
     was_open: bool = False
     since: float = 0.0
-
-    def without(self, addresses: frozenset[str]) -> Self:
-        """Return the record with none of ``addresses`` as an outside peer."""
-        return replace(self, kept=self.kept - addresses, former=self.former - addresses)
 
 
 class AllowedPeers:
@@ -96,7 +86,7 @@ class AllowedPeers:
 
     @property
     def kept(self) -> frozenset[str]:
-        """The outside peers that are admitted because they were there before the update."""
+        """The outside peers that are admitted because they were there before the migration."""
         return self._known.kept if self.networks is None else frozenset()
 
     def admits(self, ip: str, now: float) -> bool:
@@ -110,7 +100,7 @@ class AllowedPeers:
         return any(ip_address(ip) in each for each in self.networks or ())
 
     def is_open(self, now: float) -> bool:
-        """Return whether everybody is still admitted, since the earlier peers are unknown."""
+        """Return whether everybody is still admitted, since Weave Net's peers are unknown."""
         known = self._known
         return self.networks is None and known.was_open and 0 <= now - known.since < OPEN_S
 
@@ -130,11 +120,11 @@ class AllowedPeers:
         for ip in new:
             self.nodes[ip] += 1
             self._ever_nodes.add(ip)
-            if ip in self._known.kept or ip in self._known.former:
-                self._known = self._known.without(frozenset([ip]))
+            if ip in self._known.kept:
+                self._known = replace(self._known, kept=self._known.kept - {ip})
 
     def connected(self, addresses: Iterable[str], now: float) -> None:
-        """Keep the earlier outside peers among the neighbours at ``addresses``."""
+        """Keep Weave Net's outside peers among the neighbours at ``addresses``."""
         self.keep(ip for ip in addresses if self._is_on_trial(ip, now))
 
     def keep(self, addresses: Iterable[str]) -> None:
@@ -145,8 +135,4 @@ class AllowedPeers:
             self._known = replace(self._known, kept=kept.union(new))
 
     def _is_on_trial(self, ip: str, now: float) -> bool:
-        if self.networks is not None or ip in (self._ever_nodes or ()):
-            return False
-        return self.is_open(now) or (
-            ip in self._known.former and now - self._known.since < FORMER_S
-        )
+        return self.is_open(now) and ip not in (self._ever_nodes or ())

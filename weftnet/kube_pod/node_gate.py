@@ -9,10 +9,9 @@ Each new text of a warning becomes an Event, and a node may send only a few Even
 control how many refusals occur, and could use up that allowance. Therefore warnings name only a few
 refused addresses per hour, and one further warning covers the rest.
 
-*Kept* peers are hosts that are not Nodes, but stay admitted because they were peers before an
-update. They are shared in the ConfigMap, so that new Nodes admit them too. The annotation
-``weft/outside-peers`` has their addresses, separated by commas. Earlier releases ignore the IPv6
-addresses in it.
+*Kept* peers are hosts that are not Nodes, but stay admitted because they were peers of Weave
+Net. They are shared in the ConfigMap, so that new Nodes admit them too. The annotation
+``weft/outside-peers`` has their addresses, separated by commas.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ import msgspec
 from msgspec.structs import replace
 
 from weftnet.api.node_view import MembershipView
-from weftnet.base.ip import Family, split_host_port
+from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.base.reconciler import Reconciler
 from weftnet.base.text import list_some
@@ -189,7 +188,7 @@ class NodeGate:
         if kept := sorted(self._rule.kept):
             yield NodeWarning(
                 WarningCode.OUTSIDE_PEERS_KEPT,
-                "these peers are no Nodes, and may join since they did before the update: "
+                "these peers are no Nodes, and may join since they did before the migration: "
                 f"{list_some(kept, _SHOWN_MAX, ',')}",
                 f"list those that you need in {VARIABLE}, or set it to none",
             )
@@ -265,21 +264,15 @@ class NodeGate:
 
 
 def _load(store: StateStore) -> Known:
-    """Read the record. Without one, make it from what an earlier release has stored."""
+    """Read the record. Without one, make and store a new record."""
     if (text := store.setting(_SETTING)) is not None:
         try:
             return msgspec.json.decode(text, type=Known)
         except msgspec.DecodeError:
             return Known()
-    neighbours = store.neighbours().values()
-    hosts = (split_host_port(each)[0] for each in (*neighbours, *store.peers()))
-    known = Known(
-        former=frozenset(host_addresses(hosts)),
-        # Weave Net does not store the peers that dialled it, so its earlier peers are unknown.
-        was_open=has_taken_over(store) and not neighbours,
-        since=time.time(),
-    )
-    # Write at once, or the next start would mistake this run's peers for an earlier release's.
+    # A node with stored neighbours has run since it took over from Weave Net, so it stays closed.
+    known = Known(was_open=has_taken_over(store) and not store.neighbours(), since=time.time())
+    # Write at once, or the next start would admit everybody for another ten minutes.
     _write(store, known)
     return known
 

@@ -11,10 +11,11 @@ from starlette.responses import Response
 
 from tests.cluster.server import LEASES, NAMESPACES, PODS, Object, serve_lease
 from tests.cni.calls.runtime import Pod
+from tests.netns.addresses import ask
 from tests.netns.kube import Cluster
 from tests.netns.kubernetes.workloads import Workload
 from tests.netns.support import netns
-from tests.releases import built
+from tests.releases import PREVIOUS, built
 from tests.waiting import until
 from weftnet.base.names import PeerName
 from weftnet.cni.codes import CniCode
@@ -327,7 +328,7 @@ async def test_addresses_stay_unique_through_update_and_rollback(
 ) -> None:
     async with Lab(2) as lab:
         first, second = lab.hosts
-        current, released = first.code, await built("133686b")
+        current, released = first.code, await built(PREVIOUS)
 
         async def replace(host: Host, code: Path | None) -> None:
             await host.stop_weft()
@@ -347,35 +348,49 @@ async def test_addresses_stay_unique_through_update_and_rollback(
             pod(first, "default/rival", "10.33.0.1").refusal(CniCode.ADDRESS_IN_USE)
             pod(first, "default/new", "10.46.0.1").start()
             pod(second, "default/rival", "10.46.0.1").refusal(CniCode.ADDRESS_IN_USE)
-            await until(lambda: len(_load(second.run_path / FILE).leases) == 2, "both are kept")
             gone.delete()
 
-            await replace(second, current)
             wanted = {"10.33.0.1": second.name, "10.33.0.2": None, "10.46.0.1": first.name}
-            await until(lambda: holders(cluster) == wanted, "the addresses have Leases")
-            assert "db-1" in pod(first, "default/rival", "10.33.0.2").refusal(
-                CniCode.ADDRESS_IN_USE
-            )
-            leased = {
-                # This start waits until the restarted node's hold-down is over. Before that,
-                # other nodes would claim its addresses through the ring.
-                "10.45.0.9": second,
-                "10.34.0.9": second,
-                "10.45.0.1": first,
-                "10.34.0.1": first,
-            }
+            for code, address in ((current, "10.45.0.1"), (released, "10.34.0.1")):
+                await replace(second, code)
+                await until(lambda: holders(cluster) == wanted, "the addresses keep their Leases")
+                rival = pod(first, "default/rival", "10.33.0.2")
+                assert "db-1" in rival.refusal(CniCode.ADDRESS_IN_USE)
+                pod(second, f"default/at-{address}", address).start()
+                wanted[address] = second.name
+                pod(first, "default/rival", address).refusal(CniCode.ADDRESS_IN_USE)
+
+
+async def test_leased_addresses_are_claimed_in_the_ring_next_to_an_outside_host(
+    tmp_path: Path, pod: Workloads
+) -> None:
+    async with Lab(3, containers=0) as lab:
+        first, second, outside = lab.hosts
+        with Cluster(lab, tmp_path) as cluster:
+            pod.cluster = cluster
+            cluster.api.collections[NAMESPACES].put({"metadata": {"name": "default"}})
+            for host in (first, second):
+                cluster.join(host)
+                cluster.start(host, "--expect-npc", ALLOWED_PEERS=outside.address)
+            for host in (first, second):
+                await cluster.serving(host)
+                await host.wait_established(1)
+            leased = {"10.45.0.9": second, "10.34.0.9": second}
+            leased |= {"10.45.0.1": first, "10.34.0.1": first}
             for address, host in leased.items():
                 pod(host, f"default/at-{address}", address).start()
-
-            cluster.api.forbids_leases = True
             assert leased.keys().isdisjoint(await ring(first))
-            await replace(second, released)
+
+            observer = ("--ipalloc-init", "observer")
+            await outside.start_weft(*observer, attach=False, peers=[first.address])
 
             async def is_in_ring() -> bool:
-                return len(leased.keys() & await ring(second)) == 2
+                return len(leased.keys() & await ring(first)) == 2
 
             await until(is_in_ring, "each node has claimed its address in the other's half")
-            for address, host in leased.items():
-                other = second if host is first else first
-                pod(other, "default/rival", address).refusal(CniCode.ADDRESS_IN_USE)
-            assert pod(first, "default/late", "10.35.0.1").start() == "10.35.0.1"
+            for number, address in enumerate(leased):
+                refused = await ask(outside, "PUT", f"/ip/rival{number}/{address}/12")
+                assert refused.is_error, refused.text
+
+            cluster.api.forbids_leases = True
+            assert pod(first, "default/late", "10.35.0.1").call("ADD").code == CniCode.TRY_AGAIN

@@ -78,9 +78,8 @@ async def test_only_nodes_join(tmp_path: Path) -> None:
             assert not await is_greeted(second, first)
 
 
-@pytest.mark.parametrize("earlier", ["release", "Weave Net"])
-async def test_an_outside_peer_stays_through_an_update(tmp_path: Path, earlier: str) -> None:
-    """The earlier node is one without ``--kubernetes``, which stores the same and admits all."""
+async def test_an_outside_peer_stays_through_a_migration(tmp_path: Path) -> None:
+    """A node without ``--kubernetes``, which admits all, stands in for Weave Net."""
     async with Lab(3, containers=0) as lab:
         node, outside, new = lab.hosts
         with Cluster(lab, tmp_path) as cluster:
@@ -89,26 +88,19 @@ async def test_an_outside_peer_stays_through_an_update(tmp_path: Path, earlier: 
             await node.expose()
             await outside.start_weft(*RANGE, peers=[node.address], attach=False)
             await connected(node, outside)
-            if earlier == "release":
-                wal = node.run_path / f"{Path(node.state_prefix).name}data.db-wal"
-                await until(lambda: outside.address.encode() in wal.read_bytes(), "stored")
-                await node.stop_weft()
-                cluster.start(node)
-            else:
-                await weave_net.end(node)
-                cluster.start(node, HOST_ROOT=weave_net.root_of(node))
+            await weave_net.end(node)
+            cluster.start(node, HOST_ROOT=weave_net.root_of(node))
             await cluster.serving(node)
             await connected(node, outside)
             await until(lambda: ANNOTATION in cluster.api.annotations(), "it is shared")
             assert cluster.api.annotations()[ANNOTATION] == outside.address
             assert f"{outside.address}; list those" in await node.weft_status()
-            if earlier == "release":
-                assert not await is_greeted(new, node)
-                cluster.join(new)
-                cluster.start(new)
-                await cluster.serving(new)
-                await connected(new, node, outside)
-                await new.stop_weft()
-                cluster.api.is_silent = True
-                cluster.start(new)
-                assert await is_greeted(outside, new)
+
+            cluster.join(new)
+            cluster.start(new)
+            await cluster.serving(new)
+            await connected(new, node, outside)
+            await new.stop_weft()
+            cluster.api.is_silent = True
+            cluster.start(new)
+            assert await is_greeted(outside, new)

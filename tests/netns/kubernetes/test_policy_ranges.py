@@ -82,9 +82,7 @@ async def test_all_pods_pass_and_nothing_else(tmp_path: Path) -> None:
         await cluster.serving(old)
         Workload(cluster, old, sandboxes[2], "blog/old", {}).start()
         add(cluster, old, sandboxes[3])
-        await until(
-            partial(reaches, sandboxes[2], address), "a pod of 0.6.0 passes"
-        )
+        await until(partial(reaches, sandboxes[2], address), "a pod of 0.6.0 passes")
         assert not reaches(sandboxes[3], address)
 
         # the records outlast their nodes, and a restart without the API

@@ -11,19 +11,22 @@ import anyio
 import anyio.to_thread
 import pytest
 
-from tests.cluster.server import LEASES, NAMESPACES
+from tests.cluster.server import NAMESPACES
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster
 from tests.netns.kubernetes.nodes import NodePod, connected, event
 from tests.netns.kubernetes.workloads import Shop, Workload, reaches
 from tests.netns.support import netns
-from tests.releases import RELEASES, built
+from tests.state.support import restore
 from tests.waiting import until
 from weftnet.cni.codes import CniCode
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
 pytestmark = [*netns(400), pytest.mark.usefixtures("short_timers")]
+
+#: The UID of the namespace kube-system in the recorded states.
+RECORDED_CLUSTER = "17118a4c-7dcb-4c98-a446-238381ec8f22"
 
 
 async def start(cluster: Cluster, hosts: list[Host], day: str) -> None:
@@ -130,58 +133,32 @@ async def test_a_duplicate_address_gives_no_rights_and_takes_no_traffic(tmp_path
             await until(lambda: reaches(stranger, shop.addresses["open"]), "a grant", timeout_s=90)
 
 
-async def test_an_update_heals_the_two_rings_of_an_earlier_release(tmp_path: Path) -> None:
-    released = await built(RELEASES["0.5.0"])
+async def test_the_smaller_of_two_stored_rings_gives_way(tmp_path: Path) -> None:
+    """Release 0.5.0 stored these states, after a cluster had seeded one ring on each side."""
     async with Lab(5, containers=0) as lab:
         large, small = lab.hosts[:3], lab.hosts[3:]
         with Cluster(lab, tmp_path) as cluster, closing(Shop(cluster)) as shop:
+            system = {"name": "kube-system", "uid": RECORDED_CLUSTER}
+            cluster.api.collections[NAMESPACES].put({"metadata": system})
             for host in lab.hosts:
-                host.code = released
-            await start(cluster, large[:1], "monday")
-            await start(cluster, large[1:], "monday")
+                restore(f"0ef93876/two-rings/{host.name}", host.run_path)
+            await start(cluster, large, "monday")
             client = shop.start(large[0], "client", "web")
             shop.start(large[1], "server", "db")
             await stop(cluster, large)
-            await start(cluster, small[:1], "tuesday")
-            await start(cluster, small[1:], "tuesday")
+            await start(cluster, small, "tuesday")
             twice = shop.start(small[0], "twice", "web")
-            await start(cluster, large, "tuesday")
+            await until(
+                lambda: small[0].peer_name in cluster.api.annotations()["weft/ring"],
+                "the smaller side has recorded its ring",
+            )
 
-            for host in (small[0], *large, small[1]):  # the smaller side records its ring first
-                await host.stop_weft()
-                host.code = None
-                cluster.start(host)
-                await until(
-                    lambda host=host: cluster.api.annotation(host.name, "weft/ring"), "ring"
-                )
-                await until(lambda: "weft/ring" in cluster.api.annotations(), "a record")
+            await start(cluster, large, "tuesday")
             await have_one_ring(cluster, large[0].peer_name)
             await event(cluster, small[0], "have to be restarted", "shop/twice")
             assert not [each for each in cluster.api.events if "shop/client" in each["message"]]
             cluster.call(small[0], "DEL", twice).assert_empty()
             await until(lambda: reaches(client, shop.addresses["server"]), "its pods go on")
-
-
-async def test_a_node_that_takes_the_lease_and_one_that_does_not_seed_once(tmp_path: Path) -> None:
-    released = await built(RELEASES["0.5.0"])
-    async with Lab(2, containers=0) as lab:
-        old, new = lab.hosts
-        old.code = released
-        with Cluster(lab, tmp_path) as cluster:
-            cluster.api.is_silent = True
-            for host in lab.hosts:
-                cluster.join(host)
-                cluster.start(host)
-            await until(lambda: all(each.pids("router") for each in lab.hosts), "both wait")
-            cluster.api.is_silent = False
-            for host in lab.hosts:
-                await cluster.serving(host, 90)
-            await connected(new, old)
-            logs = "".join(host.weft.stderr() for host in lab.hosts)
-            assert logs.count("IPAM ring initialised") == 1
-            await until(lambda: "weft/ring" in cluster.api.annotations(), "a record")
-            assert cluster.api.annotation(new.name, "weft/ring") in str(cluster.api.annotations())
-            await until(lambda: not cluster.api.collections[LEASES].objects, "no Lease is left")
 
 
 async def test_a_pod_that_has_served_stays_ready_while_its_account_is_refused(

@@ -10,7 +10,6 @@ network thus stays one link, and routes, Services and masquerading need no chang
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 from ipaddress import IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Final
@@ -32,13 +31,13 @@ from weftnet.cni.plugin import Attach, Call
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.records import Attachment
 from weftnet.control.membership.mesh_service import MeshService
-from weftnet.host.address_spec import FixedAddress, FromSubnet
+from weftnet.host.address_spec import FixedAddress
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.service import IpamService
 from weftnet.kube_api.api import Api
-from weftnet.kube_api.errors import DENIED, ApiError
+from weftnet.kube_api.errors import ApiError
 from weftnet.kube_api.events import PodEvents
 from weftnet.kube_api.node_cache import NodeCache
 from weftnet.kube_api.nodes import ClusterNode
@@ -118,15 +117,9 @@ class AnnotatedPods:
             try:
                 claim = await self._keeper.get(addr)
             except ApiError as err:
-                if self._is_rolled_back(err):
-                    return
                 raise NoAddressError(f"the Lease of {address} cannot be read: {err}") from err
             if claim is not None and claim.node:
                 raise ClaimConflictError(f"address {address} belongs to the pod {claim.pod}")
-
-    def _is_rolled_back(self, err: ApiError) -> bool:
-        """Return whether a rollback has removed our right to Leases; the IPAM ring then decides."""
-        return err.status in DENIED and self._owners.is_mixed
 
     async def __call__(
         self, call: Call, network: IPv4Network | None, attach: Attach
@@ -236,13 +229,4 @@ class AnnotatedPods:
         try:
             return await Search(self._parts, key, pod, pool, attach_at).run(nested)
         except ApiError as err:
-            if not self._is_rolled_back(err):
-                raise CniError(CniCode.TRY_AGAIN, "no address can be leased", str(err)) from err
-        if isinstance(chosen, Cidr):
-            return await attach(FromSubnet(network, IPv4Network(str(chosen))))
-        for addr in chosen:
-            state = self._owners.state_of(addr)
-            if state.user is None and not state.is_held_down:
-                with suppress(ClaimConflictError):
-                    return await attach_at(addr)
-        raise ClaimConflictError(f"{spellings(addr, self._plan)[0]} is, or may be, in use")
+            raise CniError(CniCode.TRY_AGAIN, "no address can be leased", str(err)) from err
