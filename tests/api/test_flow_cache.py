@@ -1,7 +1,4 @@
-"""Tests of how status, report, metrics and the web UI show the flow cache.
-
-They include a router of an older release, which does not report the cache.
-"""
+"""Tests of how status, report, metrics and the web UI show the flow cache."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ from weftnet.api.views.overview import overview
 from weftnet.api.views.printable import json_bytes
 from weftnet.base.console import literal_console
 from weftnet.cli.render import print_report
-from weftnet.contract.ipc import FlowCacheReport, RouterReport
+from weftnet.contract.ipc import FlowCacheReport
 from weftnet.doctor.reported import _flow_cache as examine
 
 REFUSED = {f"veth{number}": f"veth{number} has the qdisc tbf" for number in range(5)}
@@ -100,14 +97,3 @@ def test_metrics() -> None:
         "weft_flow_cache_refused_ports": 5,
         "weft_peer_flow_cache": 1,
     }
-
-
-def test_an_older_router_says_nothing_of_it() -> None:
-    sent = msgspec.to_builtins(caching().report)
-    del sent["flow_cache"], sent["forwarders"][0]["not_cached"]
-    view = replace(node(), report=msgspec.convert(sent, RouterReport))
-    texts = status.summary(view), status.connections(view), exposition(view).decode(), tables(view)
-    assert "cache" not in "".join(texts).lower()
-    whole = decoded(view)
-    assert (whole["FlowCache"], whole["Forwarders"][0]["Cached"]) == (None, None)
-    assert examine(whole) == []

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
 from tests.api.served import Served
-from tests.api.test_released_status import RELEASED
 from tests.api.views import NOW_S, THEM, every_kind_of_peer, forwarder, live, member, node, target
 from weftnet.api.node_view import NodeView
 from weftnet.api.views.connections import own_connections, peer_paths
@@ -20,7 +17,7 @@ from weftnet.base.names import PeerName
 from weftnet.cli.commands import node as commands
 from weftnet.cli.connection_table import connection_table
 from weftnet.cli.terminal import display_width
-from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerPath, PeerRecord, RouteKind
+from weftnet.contract.status import LinkRecord, PeerPath, PeerRecord, RouteKind
 
 TABLE = r"""HOST                ADDRESS    STATE        PATH       ENCRYPTION   RTT       LOSS  MTU
 host2               10.95.0.2  established  UDP        aes-256-gcm  0.42 ms   -     1414
@@ -58,13 +55,6 @@ def shown(view: NodeView, width: int = 100) -> str:
 
 def test_every_state_has_a_row_and_only_faults_have_a_reason() -> None:
     assert shown(every_kind_of_peer()) == TABLE
-
-
-def test_the_records_of_an_earlier_release_give_the_same_table() -> None:
-    released = json.loads(RELEASED.read_text())["busy"]
-    connections = msgspec.convert(released["connections --json"], list[ConnectionRecord])
-    paths = msgspec.convert(released["paths --json"], list[PeerPath])
-    assert connection_table(connections, paths, 100, NOW_S) == TABLE
 
 
 def test_a_narrow_terminal_gets_labelled_values_in_place_of_columns() -> None:

@@ -70,10 +70,10 @@ def test_rm_reports_each_refusal(weft):
     ]
 
 
-def test_ps_escapes_the_names_of_other_hosts_and_names_old_nodes(weft):
+def test_ps_escapes_the_names_of_other_hosts_and_names_unlisted_hosts(weft):
     _, out, err = weft("ps", "--all-hosts")
     assert out.splitlines()[-1].split() == ["weave", "<b>job</b>\\x1b", "h2", "10.32.128.0/16"]
-    assert err == "weft: not listed: the containers of older nodes (h3)\n"
+    assert err == "weft: not listed: the containers of hosts without named networks (h3)\n"
 
 
 @pytest.mark.parametrize("text", ["App", "shop-app-1", b"shop-a".hex()])

@@ -17,13 +17,13 @@ from weftnet.host.addresses.kernel import add_gateway, list_gateways, remove_gat
 from weftnet.host.overlap import OverlapError, third_party_routes
 from weftnet.options.common import DEFAULT_RANGE
 from weftnet.state.own_bridge import save_bridge
-from weftnet.state.store import StateStore, state_path
+from weftnet.state.store import StateStore
 
 GATEWAY = IPv4Interface("10.41.0.1/16")
 
 
-def networks(db_prefix: str | None = None) -> set[str]:
-    return {str(route.network) for route in third_party_routes("weave", db_prefix)}
+def networks() -> set[str]:
+    return {str(route.network) for route in third_party_routes("weave")}
 
 
 def give(bridge: str, address: IPv4Interface = GATEWAY) -> bool:
@@ -62,31 +62,11 @@ def test_third_party_addresses_of_a_bridge_count(tmp_path: Path) -> None:
         resolve_range(None, "weave", [], str(tmp_path / "weft-"))
 
 
-@pytest.mark.slow
 @in_new_netns
-def test_a_gateway_that_an_earlier_release_gave(tmp_path: Path) -> None:
-    """It had no mark; the state file knows of it. The first start marks it."""
-    prefix = str(tmp_path / "weft-")
-    make_bridge("weave")
+def test_an_address_that_is_there_already_is_left_to_its_owner() -> None:
     make_bridge("storage", str(GATEWAY))
-    assert networks(prefix) == {str(GATEWAY.network)}
-    with StateStore.open(prefix) as state, state.change() as connection:
-        connection.execute(
-            "INSERT INTO ipam_owned VALUES (?, 16, 'weave:expose:storage', 0, 0)", (int(GATEWAY),)
-        )
-    assert networks(prefix) == set()
-    assert resolve_range(None, "weave", [], prefix) == DEFAULT_RANGE
-    # the start gets as far as the next mistake
-    done = weft("control", "--db-prefix", prefix, "--ipalloc-init", "nonsense")
-    assert (done.returncode, "overlaps" in done.stderr) == (1, False)
-    assert "--ipalloc-init" in done.stderr
-    assert give("storage")
-    assert networks() == set()
-    (shown,) = ip_json("-4", "addr", "show", "storage")
-    assert [each["local"] for each in shown["addr_info"]] == [str(GATEWAY.ip)]
-    # a file that is none of ours says nothing
-    state_path(prefix).write_bytes(b"\0" * 8192)
-    assert networks(prefix) == set()
+    assert not give("storage")
+    assert (list_gateways(), networks()) == ([], {str(GATEWAY.network)})
 
 
 @in_new_netns

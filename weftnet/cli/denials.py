@@ -55,20 +55,8 @@ def of_node(http_addr: str) -> Iterator[Denial]:
 
 
 def of_cluster(http_addr: str) -> Iterator[Denial]:
-    """Yield the denials of all nodes, and report on standard error if some are missing.
-
-    From a node of an older release, only that node's own denials are available.
-    """
-    try:
-        yield from _of_cluster(_Poller(http_addr, "/policy/denied/cluster"))
-    except client.ApiError as err:
-        if err.status != HTTPStatus.NOT_FOUND:
-            raise
-        notify(f"no denials from other nodes: {err}")
-    yield from of_node(http_addr)
-
-
-def _of_cluster(poller: _Poller) -> Iterator[Denial]:
+    """Yield the denials of all nodes, and report on standard error if some are missing."""
+    poller = _Poller(http_addr, "/policy/denied/cluster")
     cursor, omitted, noted_at = "", 0, -math.inf
     before = ClusterDenials([], "", 0, 0, {})
     while True:

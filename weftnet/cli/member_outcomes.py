@@ -35,11 +35,8 @@ class UnconfirmedError(WeftError):
 
 
 def has_changed(outcome: dict[str, Any]) -> bool:
-    """Return whether a command has changed the member list.
-
-    A node of an earlier release does not report that, and the result is then True.
-    """
-    return len(outcome.get("Unchanged", ())) < len(outcome["Hosts"])
+    """Return whether a command has changed the member list."""
+    return len(outcome["Unchanged"]) < len(outcome["Hosts"])
 
 
 def conclude(

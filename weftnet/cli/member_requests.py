@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import sys
-from http import HTTPStatus
 from typing import Any, Final
 
 import msgspec
 
 from weftnet.api.views.printable import printable
-from weftnet.base.errors import ConfigError
 from weftnet.base.text import list_some
 from weftnet.cli import client
 from weftnet.contract.members import KEY_SHOWN_LEN, MemberRecord, MemberRole
@@ -19,32 +17,12 @@ SHOWN_MAX: Final = 20
 
 def member_list(http_addr: str) -> Any:
     """Return the node's member list."""
-    return _call(http_addr, "GET", "/members")
+    return client.call_json(http_addr, "GET", "/members")
 
 
 def post(http_addr: str, path: str, **body: object) -> Any:
     """Send a command to the node; return its response."""
-    return _call(client.sockets_of(http_addr), "POST", f"/members/{path}", body)
-
-
-def _call(http_addr: str, method: str, path: str, body: object = None) -> Any:
-    try:
-        return client.call_json(http_addr, method, path, body)
-    except client.ApiError as err:
-        if not _is_from_earlier_release(err):
-            raise
-        raise ConfigError(
-            "the running node is of a release without this command or option; restart it"
-        ) from err
-
-
-def _is_from_earlier_release(err: client.ApiError) -> bool:
-    """Return whether the node lacks the endpoint, or a field of the request.
-
-    Released nodes refuse an unknown field like any other bad request, so only the error's text
-    identifies this case.
-    """
-    return err.status == HTTPStatus.NOT_FOUND or "unknown field" in str(err)
+    return client.call_json(client.sockets_of(http_addr), "POST", f"/members/{path}", body)
 
 
 def rows_of(listed: dict[str, Any]) -> list[MemberRecord]:

@@ -98,7 +98,7 @@ class Membership:
         """Have the node remove its key from the member list. Return "", or else a warning."""
         if (stored := self._stored) is None or not self._others():
             return ""
-        with contextlib.suppress(WeftError):  # the node is down, or of release 0.4
+        with contextlib.suppress(WeftError):  # the node is down
             if client.call_json(client.sockets_of(http_addr), "POST", "/members/leave", {}):
                 return ""
         return (

@@ -32,11 +32,10 @@ def print_report(report: dict[str, Any], console: Console | None = None) -> None
             f"loops {report['Loops']}, MTU {report['MTU']}, "
             f"bridge repairs {report['BridgeRepairs']}",
         )
-    # A node of an earlier release reports neither of these counters.
-    ignored, lost = router.get("MessagesIgnored", 0), router.get("UnicastsLost", 0)
+    ignored, lost = router["MessagesIgnored"], router["UnicastsLost"]
     if ignored or lost:
         _print_line(out, f"mesh messages ignored {ignored}, gossip unicasts lost {lost}")
-    if cache := report.get("FlowCache"):  # a node of an older release has none
+    if cache := report["FlowCache"]:
         _print_line(out, f"flow cache {flow_cache.summary(cache | {'RefusedPorts': ()})}")
         for port in cache["RefusedPorts"]:
             _print_line(out, f"Not cached: {port['Reason']}")

@@ -16,7 +16,7 @@ Ref: docs/reference/host.md#overlap-check.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from ipaddress import IPv4Address, IPv4Interface, ip_network
+from ipaddress import ip_network
 from typing import Final
 
 import msgspec
@@ -25,13 +25,11 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Address, Family, Interface, Network
 from weftnet.base.threads import run_in_thread
 from weftnet.host.addresses.kernel import list_gateways
-from weftnet.ipam.idents import EXPOSE_IDENT, exposed_bridge
 from weftnet.linux import uapi
 from weftnet.linux.interface_names import GATEWAY_BRIDGE
 from weftnet.linux.links import find_link_of
 from weftnet.linux.routes import KernelRoute, list_routes
 from weftnet.linux.rtnetlink import RouteSocket
-from weftnet.state.store import StateStore, state_path
 
 _ROUTE_TYPES: Final = (
     uapi.RTN_UNICAST,
@@ -260,39 +258,18 @@ def _counts(route: KernelRoute) -> bool:
     return Family.of(to) is Family.IPV4 or not to.is_link_local
 
 
-def third_party_routes(bridge: str, db_prefix: str | None = None) -> list[HostRoute]:
+def third_party_routes(bridge: str) -> list[HostRoute]:
     """List the host's third-party routes; ``bridge`` is the node's own bridge.
 
-    ``db_prefix`` is the location of the state file of a node that is not running. Earlier releases
-    recorded only there which addresses they had added to bridges. The call blocks, so do not make
-    it on an event loop's thread.
+    The call blocks, so do not make it on an event loop's thread.
 
     Raises:
         NetlinkError: netlink failed.
     """
-    return without_gateways(host_routes((bridge,)), db_prefix)
+    return without_gateways(host_routes((bridge,)))
 
 
-def without_gateways(routes: Iterable[HostRoute], db_prefix: str | None = None) -> list[HostRoute]:
+def without_gateways(routes: Iterable[HostRoute]) -> list[HostRoute]:
     """Leave out the routes of the node's gateways on other bridges. Raises NetlinkError."""
     ours = {(name, address.network) for name, address in list_gateways()}
-    if db_prefix is not None:
-        ours |= {(name, address.network) for name, address in _recorded_gateways(db_prefix)}
     return [each for each in routes if (each.device, each.network) not in ours]
-
-
-def _recorded_gateways(db_prefix: str) -> list[tuple[str, IPv4Interface]]:
-    """Read bridge and address of each gateway from the node's state file."""
-    if not state_path(db_prefix).exists():
-        return []
-    query = "SELECT ident, address, prefix_len FROM ipam_owned WHERE ident LIKE ?"
-    try:
-        with StateStore.open(db_prefix) as state:
-            rows = state.rows(query, (f"{EXPOSE_IDENT}:%",))
-    except ConfigError:
-        # The file is in use or belongs to another program. The next step to open it reports that.
-        return []
-    return [
-        (exposed_bridge(ident) or "", IPv4Interface((IPv4Address(address), prefix_len)))
-        for ident, address, prefix_len in rows
-    ]

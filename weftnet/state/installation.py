@@ -28,7 +28,7 @@ def save_installation(state: StateStore, *, in_container: bool) -> None:
 
 
 def stored_installation(state: StateStore) -> str | None:
-    """Return the installation of the last run, or None if that was release 0.5 or earlier.
+    """Return the installation of the last run, or None if the state file does not name it.
 
     Raises ConfigError if the state cannot be read.
     """

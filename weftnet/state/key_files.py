@@ -54,8 +54,7 @@ class KeyFiles:
 
         Root keys are kept, because the network's other hosts may still need them.
         """
-        # Release 0.4 may have left an invite token in the file "join".
-        for path in (Path(f"{self.db_prefix}join"), self.next_key, self.members, self.key):
+        for path in (self.next_key, self.members, self.key):
             remove(path)
 
 

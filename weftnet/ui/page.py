@@ -330,7 +330,8 @@ def _add_endpoints(main: Element, found: NetworkList, query: Query) -> None:
     share = _share(shown, range(found.containers_total))
     section = _section(main, "endpoints", f"Containers on all hosts ({share})")
     if found.unlisted:
-        text = f"Not listed: the containers of older nodes ({_host_list(found.unlisted)})."
+        hosts = _host_list(found.unlisted)
+        text = f"Not listed: the containers of hosts without named networks ({hosts})."
         add(section, "p", text, class_="quiet")
     if not found.endpoints:
         add(section, "p", "None matches." if found.endpoints_total else "None yet.", class_="quiet")

@@ -6,7 +6,7 @@ import json
 import socket
 from ipaddress import ip_interface
 
-from tests.host.netns_host import in_netns, ruleset, sh
+from tests.host.netns_host import in_netns, sh
 from tests.waiting import until
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ports import Port
@@ -25,15 +25,6 @@ RULES = HostRules(
 )
 #: The lowest priority that br_netfilter has in any kernel.
 BR_NETFILTER = -1
-#: What releases up to 0.3.0 leave. The kernel changes neither a priority nor a set's type in place.
-RELEASED = """nft '
-table bridge weave {
-    set multicast-senders { type iface_index . iface_index; flags timeout; timeout 1m; }
-    chain forward { type filter hook forward priority 0; }
-    chain output { type filter hook output priority 0; }
-    chain echoes { type filter hook forward priority 0; iif . oif @multicast-senders drop; }
-}'
-"""
 CONTAINER = """
 ip link add weave up type bridge mcast_snooping 0
 ip link add vethwepl1 up master weave type veth peer name c1
@@ -50,15 +41,6 @@ async def test_all_bridge_chains_run_before_br_netfilter() -> None:
     hooked = [each["chain"] for each in listing if "prio" in each.get("chain", ())]
     assert {"forward", "output", "echoes"} < {each["name"] for each in hooked}
     assert [each["name"] for each in hooked if each["prio"] >= BR_NETFILTER] == []
-
-
-@in_netns
-async def test_the_chains_of_a_released_node_are_replaced() -> None:
-    await Firewall(RULES).reconcile()
-    fresh = ruleset()
-    sh(f"nft delete table bridge weave; {RELEASED}")
-    await Firewall(RULES).reconcile()
-    assert ruleset() == fresh
 
 
 @in_netns

@@ -123,7 +123,8 @@ def test_a_node_starts_on_its_saved_rules(by_nft: bool) -> None:
 
 
 @in_netns
-async def test_chains_with_the_priorities_of_earlier_releases_are_replaced() -> None:
+async def test_chains_with_other_priorities_are_replaced() -> None:
+    """The kernel cannot change a chain's priority in place."""
     for table in ("ip weave", "bridge weave", "bridge weave_npc"):
         sh(f"nft 'table {table} {{ chain forward {{ type filter hook forward priority 0; }}; }}'")
     await Firewall(EVERYTHING).reconcile()

@@ -18,7 +18,6 @@ from tests.cni.calls.runtime import STUB, Outcome, Pod
 from tests.netns.addresses import ask, clean, owned, seeds, status
 from tests.netns.containers.cni_calls import call
 from tests.netns.support import netns
-from tests.releases import OLD_ROUTER, built
 from tests.waiting import until
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.ip import Family
@@ -154,8 +153,7 @@ async def test_a_node_with_ipv6_refuses_a_small_mtu(lab: Lab) -> None:
     assert done.returncode != 0
 
 
-async def test_the_last_release_reads_the_state_file(tmp_path: Path) -> None:
-    old_code = await built(OLD_ROUTER)
+async def test_addresses_of_both_families_are_restored(tmp_path: Path) -> None:
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts
         subnet = ("--ipalloc-default-subnet", "10.32.0.0/16")
@@ -178,8 +176,7 @@ async def test_the_last_release_reads_the_state_file(tmp_path: Path) -> None:
             await until(is_restored, "the IPv6 gateway is restored")
             before = (await ask(host, "GET", "/attach")).json()["Attachments"]
             await host.stop_weft()
-            host.code = old_code
-            await host.start_weft(*subnet, peers=[])
+            await host.start_weft("--ipalloc-range6", PREFIX, *subnet, peers=[])
             after = (await ask(host, "GET", "/attach")).json()["Attachments"]
             assert [one["Addresses"] for one in after] == [one["Addresses"] for one in before]
             assert [len(one["Addresses"]) for one in after] == [3, 2]

@@ -36,7 +36,7 @@ async def test_options_and_password_last() -> None:
         assert FORGOTTEN in await weft("launch --no-stored-options", 78)
 
         records = ("/var/lib/weave/weft-encrypted", "/var/lib/weave/weft-locked")
-        await host.run("rm", *records)  # as after an older release
+        await host.run("rm", *records)  # the stored options may be older than the records
         assert "leaves out" in await weft("launch --no-dns", 1)
         assert FORGOTTEN in await weft("launch -d --no-stored-options --no-dns", 1)
         await weft("launch -d")

@@ -217,7 +217,6 @@ def attach(
     if no_default_route:
         body["default_route"] = False
     if networks:
-        _require_networks(http_addr)
         body["networks"] = networks
     options = AttachOptions(
         http_addr=http_addr,
@@ -258,11 +257,8 @@ def detach(
 ) -> None:
     """Detach containers from the network."""
     addresses, containers = _split(words, "detach", netns, pid)
-    query = [("ifname", name)]
+    query = [("ifname", name), *(("network", each) for each in networks or ())]
     is_chosen = everything or addresses or networks
-    if networks:
-        _require_networks(http_addr)
-        query += [("network", each) for each in networks]
     if everything:
         query.append(("all", "true"))
     if netns is not None or pid is not None:
@@ -357,18 +353,6 @@ def _split(
         raise ConfigError(f"{command}: --pid and --netns describe one container; give one name")
     parse_specs(addresses)
     return addresses, list(dict.fromkeys(names))
-
-
-def _require_networks(http_addr: str) -> None:
-    """Raise ConfigError if the node's release is too old to have networks by name.
-
-    Such a node would silently ignore the networks in a detach request.
-    """
-    if "NamedNetworks" not in client.call_json(http_addr, "GET", "/attach"):
-        raise ConfigError(
-            "--network: the running node is of a release without networks by name; restart it "
-            "to finish the upgrade"
-        )
 
 
 def _for_each(containers: list[str], act: Callable[[str], None]) -> None:

@@ -176,7 +176,7 @@ def _with_stored(options: LaunchOptions, planned: Launch, *, has_token: bool) ->
 
     for message in planned.describe(is_stored=False):
         notify(*message)
-    # The unit of an early release does not set WEFT_ENV_FILE, so record the settings here.
+    # A user's own unit may not set WEFT_ENV_FILE, so record the settings here.
     if "NOTIFY_SOCKET" in os.environ:
         os.environ.update(planned.settings.to_environ())
     planned.check_state_stays(is_running=options.standby)

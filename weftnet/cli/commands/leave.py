@@ -203,8 +203,7 @@ def reset(
     try:
         client.call(http_addr, "DELETE", "/docker/networks", timeout_s=_DOCKER_TIMEOUT_S)
     except WeftError as err:
-        # Warn only if the node refused. A node that is down, or of an older release, cannot remove
-        # Docker's networks at all.
+        # Warn only if the node refused. A node that is down cannot remove Docker's networks.
         if isinstance(err, client.ApiError) and err.exit_code == client.EXIT_REFUSED:
             node.warn(f"{err}; remove those with the driver weave by 'docker network rm'")
     if kubernetes:  # remove the plugins before the node stops, so that no new pods are added

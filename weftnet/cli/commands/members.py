@@ -222,21 +222,18 @@ def invite(
         raise OptionError("--ttl", f'"{ttl}" is not a duration; write it as 90s, 15m, 48h or 7d')
     made = post(http_addr, "invite", Uses=uses, TtlSeconds=ttl_s, Addresses=address or [])
     how = ["--join", made["Token"]] if uses == 1 else ["--join-file", "FILE"]
-    is_old = "Id" not in made  # a node of release 0.4 sends no settings
-    command = shlex.join(["weft", "launch", "--detach", *(made["Options"] if is_old else ()), *how])
+    command = shlex.join(["weft", "launch", "--detach", *how])
     if made["RootKeyFile"]:
         notify(
             "this host is now the network's admin. To replace it if it is lost, you need the root "
             f"key: move {made['RootKeyFile']} to a safe place"
         )
         _explain_migration(http_addr, asks=not as_json)
-    if made.get("NeedsPassword"):
+    if made["NeedsPassword"]:
         notify(
             "the network is unlocked: to connect to its hosts without a key, the new host needs "
             "the password too; add --password-file FILE"
         )
-    if made["Options"] and not is_old:
-        notify(f"a host of release 0.4 also needs: {shlex.join(made['Options'])}")
     where = list_some(made["Addresses"], separator=" or ")
     if as_json:
         print(json.dumps({**made, "Command": command}, indent=4))
@@ -338,21 +335,13 @@ def revoke(
     http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Revoke members."""
-    outcome = post(http_addr, "revoke", Hosts=hosts, **_if_gone(gone))
+    outcome = post(http_addr, "revoke", Hosts=hosts, Gone=gone)
     if not as_json:
         sys.stdout.writelines(f"{printable(each)} is revoked\n" for each in outcome["Hosts"])
     if has_changed(outcome):
         explain_tokens()
     conclude(http_addr, outcome, hosts, gone=gone, as_json=as_json)
     require_confirmed(http_addr, outcome, "accept a revoked host")
-
-
-def _if_gone(gone: bool) -> dict[str, bool]:
-    """Return the request field for ``--gone``, if it is given.
-
-    The field is omitted otherwise, because a node of an earlier release refuses it.
-    """
-    return {"Gone": True} if gone else {}
 
 
 @admin.command(help=_APPROVE)
@@ -411,7 +400,7 @@ def remove(
     if gone and not revoke:
         raise OptionError("--gone", "the host would stay a member; add --revoke")
     root = _read_root(root_key, http_addr)
-    invited = post(http_addr, "admin/invited", Host=host, **_if_gone(gone))["Hosts"]
+    invited = post(http_addr, "admin/invited", Host=host, Gone=gone)["Hosts"]
     if keep is None and revoke:
         keep = _ask_which(invited)
     kept = None if keep in (None, ["all"]) else [] if keep == ["none"] else keep
@@ -422,7 +411,7 @@ def remove(
         Host=host,
         Revoke=revoke,
         Keep=kept,
-        **_if_gone(gone),
+        Gone=gone,
     )
     removed, *dropped = map(printable, outcome["Hosts"])
     if not as_json:

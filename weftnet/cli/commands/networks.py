@@ -125,11 +125,12 @@ def ps(
         found = _call(http_addr, "GET", "/endpoints")
         rows, matching, formatted = found["Endpoints"], _matching_endpoints, _format_endpoints
         if hosts := found["UnlistedHosts"]:
-            notify(f"not listed: the containers of older nodes ({_hosts(hosts, _HOSTS_SHOWN)})")
+            named = _hosts(hosts, _HOSTS_SHOWN)
+            notify(f"not listed: the containers of hosts without named networks ({named})")
     else:
         attached = client.call_json(http_addr, "GET", "/attach")
         rows, matching, formatted = rows_of(attached), matching_ids, format_rows
-        if is_terminal() and not as_json and attached.get("NamedNetworks"):
+        if is_terminal() and not as_json and attached["NamedNetworks"]:
             formatted = partial(format_rows, networks=_networks_by_address(http_addr, rows))
     unknown: list[str] = []
     if containers:
@@ -304,18 +305,13 @@ def _path(name: str) -> str:
 
 
 def _call(http_addr: str, method: str, path: str, query: client.Fields = ()) -> Any:
-    """Send a request, and return the decoded response.
-
-    For status 404, the error says whether the network is unknown or the node lacks the endpoint.
-    """
+    """Send a request, and return the decoded response. Status 404 means an unknown network."""
     try:
         return client.call_json(http_addr, method, path, query=query)
     except client.ApiError as err:
         if err.status != HTTPStatus.NOT_FOUND:
             raise
-        text = "the running node is of a release without networks; restart it"
-        if client.get(http_addr, "/networks").is_success:
-            text = f"{str(err).partition(': ')[2]}; see 'weft network ls'"
+        text = f"{str(err).partition(': ')[2]}; see 'weft network ls'"
         raise client.ApiError(text, err.status) from err
 
 

@@ -132,7 +132,7 @@ def _connections_table(http_addr: str) -> str:
     from weftnet.cli.connection_table import connection_table
     from weftnet.contract.status import ConnectionRecord, PeerPath
 
-    # The response has the connections even if its status is 503. Early releases have no paths.
+    # The response has the connections even if its status is 503. Weave Net has no paths.
     own = client.get(http_addr, "/status/connections", client.JSON)
     others = client.get(http_addr, "/status/paths", client.JSON)
     try:

@@ -102,12 +102,7 @@ def ping(
     query = [(name, str(value)) for name, value in fields.items() if value]
     # The time-out is long, because with --all the first line comes only after all probes of a peer.
     quiet_s = 120 + (20 + (count or 0)) * max(10, timeout_s, interval_s)
-    try:
-        client.stream_json(http_addr, "/ping", query, handle, quiet_s)
-    except client.ApiError as err:
-        if err.exit_code != client.EXIT_NOT_FOUND:
-            raise
-        raise ConfigError("ping: the running node is of an older release; restart it") from err
+    client.stream_json(http_addr, "/ping", query, handle, quiet_s)
     results = sorted(records["result"], key=_natural_order)
     if target and not results:
         raise ConfigError("ping: the response has no result; is this a weft node?")
@@ -168,7 +163,7 @@ def _print_result(result: Record) -> None:
         parts = [f"{result['Sent']} sent, {result['Received']} received"]
         parts += [f"median {_rtt(result)}"] if result["Received"] else []
         parts += [f"MTU {result['MTU']}"] if result["MTU"] else []
-        if loss := result.get("LinkLoss"):  # older nodes have no such key
+        if loss := result["LinkLoss"]:
             parts.append(f"the link has lately lost {loss:.0%}")
         print(", ".join(parts))
     if result["Verdict"] == "untested":

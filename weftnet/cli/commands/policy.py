@@ -193,11 +193,10 @@ def explain(
         _print_json(result)
     else:
         _print(result.lines())
-    outcome = result.outcome or (Outcome.ALLOWED if result.allowed else Outcome.DENIED)
     if expect is None:
         if not result.allowed:
-            raise typer.Exit(EXIT_DEPENDS if outcome is Outcome.DEPENDS else EXIT_DENIED)
-    elif outcome.value != expect.value:
+            raise typer.Exit(EXIT_DEPENDS if result.outcome is Outcome.DEPENDS else EXIT_DENIED)
+    elif result.outcome.value != expect.value:
         sys.stdout.flush()
         notify(f"--expect {expect}: the result is '{result.result}'")
         raise typer.Exit(EXIT_UNEXPECTED)

@@ -82,7 +82,7 @@ def resolve_range(
     if Family.IPV6 in plan.families and may_refuse and (problem := ipv6_problem(bridge)):
         raise OptionError("--ipalloc-range6", f"{problem}; or leave the option out")
     try:
-        routes = third_party_routes(bridge, db_prefix)
+        routes = third_party_routes(bridge)
     except PlatformError as err:
         log.warning("cannot read routes; address range not checked for overlap", extra=kv(err=err))
         return text

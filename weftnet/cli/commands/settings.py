@@ -228,8 +228,7 @@ def _show(as_json: bool) -> None:
     else:
         launch = Launch(file := Stored(), {}, keeps=True)
         words, variables = file.words(), launch.settings.variables()
-        is_old = running.is_running(LaunchOptions())
-        state = "is of an earlier release" if is_old else "does not run"
+        state = "does not run" if node is None else "has not recorded its launch"
         notify(f"the node {state}; these are the settings in {launch.path}")
     peers = words.pop("peers", [])
     words.pop("password", None)

@@ -288,7 +288,7 @@ def _storing(launch: Launch) -> Iterator[None]:
         undo.callback(lambda: record.save(had_password or files.members.exists()))
         if (lock := LockRecord(options.db_prefix)).exists():
             undo.callback(lock.save, True)
-        if launch.had_password():  # older releases did not write the password record
+        if launch.had_password():  # stored options may be older than the password record
             with suppress(ConfigError):  # if this fails, the node writes the record itself
                 record.save(True)
         undo.callback(launch.restore)

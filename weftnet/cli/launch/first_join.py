@@ -174,7 +174,7 @@ class FirstJoin:
                 f"which disconnects its containers. {_UNSPENT}"
             )
         try:
-            routes = third_party_routes(options.bridge, options.db_prefix)
+            routes = third_party_routes(options.bridge)
         except PlatformError:  # the node itself warns if it cannot read the routes
             return
         allowed = parse_allowed(options.allow_overlap or ())

@@ -16,7 +16,7 @@ import time
 from collections.abc import Container, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 import typer
@@ -114,7 +114,8 @@ def _parse_words(text: str, peers: list[str]) -> Token:
 def join_running(options: LaunchOptions, context: typer.Context, token: Token) -> JoinResult:
     """Have the running node join without a restart; wait until it connects. Raises WeftError."""
     running.check_options(options, explicit(context) - {"peers"})
-    note = _note(options)
+    node = running.find(options.control_socket)
+    note = node and node.note
     had = note.options.get("peers", []) if note else []
     joined = ask_node(options, token)
     if new_peers := [each for each in options.peers or () if each not in had]:
@@ -130,24 +131,13 @@ def announce_running(joined: JoinResult) -> None:
     notify(f"the running node {done}; see weft members")
 
 
-def _note(options: LaunchOptions) -> running.Note | None:
-    node = running.find(options.control_socket)
-    return node and node.note
-
-
 def ask_node(options: LaunchOptions, token: Token) -> JoinResult:
     """Give the token to the running node. Raises WeftError."""
-
-    def post(**more: object) -> Any:
-        sockets, body = client.sockets_of(options.http_addr), {"Token": token.encode(), **more}
-        return client.call_json(sockets, "POST", "/members/join", body, timeout_s=_REQUEST_S)
-
-    # A node of release 0.4 accepts no "Peers", and returns null. It is recognised by having no note
-    # (running.Note) in its lock file.
-    peers = _peers(options, token) if _note(options) else []
+    sockets = client.sockets_of(options.http_addr)
+    body = {"Token": token.encode(), "Peers": _peers(options, token)}
     with _explaining_wait():
-        found = post(Peers=peers) if peers else post()
-    return _announced(msgspec.convert(found or {"Applied": True}, JoinResult))
+        found = client.call_json(sockets, "POST", "/members/join", body, timeout_s=_REQUEST_S)
+    return _announced(msgspec.convert(found, JoinResult))
 
 
 def join_stopped(

@@ -97,8 +97,6 @@ def _add_ipv6(index: int, address: IPv6Interface, mark: Mark) -> bool:
 def add_gateway(bridge: str, address: Interface) -> bool:
     """Add a marked address to a bridge; return False if the bridge has it already.
 
-    An IPv4 address without the mark, as earlier releases added it, is replaced by a marked one.
-
     Raises:
         BridgeMissingError: the bridge does not exist.
     """
@@ -109,7 +107,7 @@ def add_gateway(bridge: str, address: Interface) -> bool:
                 "use", bridge, f"no such bridge; create it: ip link add {bridge} type bridge"
             )
         there = _read(list_addresses(host, link.index))
-        if (link.index, address, True) in there:
+        if any(each == address for _, each, _ in there):
             return False
         if isinstance(address, IPv6Interface):
             if any(each.ip == address.ip for _, each, _ in there):
@@ -117,14 +115,7 @@ def add_gateway(bridge: str, address: Interface) -> bool:
             host.one(add_marked(link.index, address, Mark.GATEWAY))
             return True
         label = bridge[: _LABEL_LEN_MAX - len(_MARK)] + _MARK
-        add = req.add_address(link.index, address, label)
-        if (link.index, address, False) in there:
-            # Do not replace the unmarked address if the bridge has other addresses in its subnet,
-            # because the kernel might delete those too.
-            if sum(each.network == address.network for _, each, _ in there) > 1:
-                return False
-            host.one(req.delete_address(link.index, address), errno.EADDRNOTAVAIL)
-        host.one(add, errno.EEXIST)
+        host.one(req.add_address(link.index, address, label), errno.EEXIST)
         return True
 
 

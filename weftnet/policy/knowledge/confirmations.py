@@ -76,9 +76,7 @@ class Confirmations:
             del self._missing[number]
         self._silent |= missing
         named = ", ".join(map(str, sorted(missing)[:5]))
-        log.warning(
-            "new address not confirmed by peers", extra=kv(count=len(missing), peers=named)
-        )
+        log.warning("new address not confirmed by peers", extra=kv(count=len(missing), peers=named))
 
     def on_confirmation(self, peer: PeerName, number: int) -> None:
         """Record a peer's confirmation."""

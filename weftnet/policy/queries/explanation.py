@@ -47,14 +47,14 @@ class Explanation(msgspec.Struct, rename="pascal", frozen=True):
 
     A query can stand for several concrete connections, its cases. ``allowed`` is true if policies
     allow all of them. If their results differ, ``cases`` has examples, and ``sides`` belong to the
-    first case. Nodes of release 0.2 send no ``outcome``.
+    first case.
     """
 
     subject: str
     allowed: bool
     result: str
     sides: list[Side]
-    outcome: Outcome | None = None
+    outcome: Outcome
     cases: list[Explanation] = []
     assumed: list[str] = []
     notes: list[str] = []
