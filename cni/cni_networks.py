@@ -86,7 +86,7 @@ class CniNetworks:
         self._found: list[tuple[NetworkRequest, str]] = []
         references.after_removal.append(self._forget)
 
-    # --- networks of earlier releases ------------------------------------------------------------
+    # --- inherited networks ----------------------------------------------------------------------
 
     def load(self, records: Iterable[Attachment]) -> None:
         """Read the names of inherited networks; at the first start, find and store them. Blocks."""
@@ -231,7 +231,7 @@ class CniNetworks:
         is_uncertain = mode is Mode.PREFERRED and await self._service.may_be_of_unaware_peers(
             name, allocation_timeout(ipam.timeout_s), needs_ring=not ipam.static
         )
-        return self._known(name)._replace(may_be_of_earlier_nodes=is_uncertain)
+        return self._known(name)._replace(may_be_in_use=is_uncertain)
 
     def _known(self, name: str) -> Known:
         service = self._service

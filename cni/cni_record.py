@@ -46,12 +46,12 @@ class CniRecord(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         sandbox: The network namespace as the runtime named it.
         gateway: The gateway of all addresses that have no entry in ``gateways``.
-        gateway6: The IPv6 gateway. Earlier releases expect only IPv4 in ``gateway``.
+        gateway6: The same for IPv6, since ``gateway`` is always an IPv4 address.
         pod: The pod's values from CNI_ARGS.
         names: The container's DNS names.
         directory: The directory in which host-local keeps the container's addresses.
         ports: The ports that are published by IPv4.
-        ports6: The ports that are published by IPv6. Earlier releases expect none in ``ports``.
+        ports6: The ports that are published by IPv6.
         routed_here: Whether the container's default route leads through this host.
         unique: Whether podman runs the container, and no label marks the container as a replica,
             which may have the same names as containers on other hosts.

@@ -2,8 +2,8 @@
 
 A named network is a subnet of the overlay that has the same name on all hosts.
 
-A configuration that does not fit an isolated network makes the ADD fail. But earlier releases
-ignored the configuration's name, so a name that they may have used stays an *open* (not isolated)
+A configuration that does not fit an isolated network makes the ADD fail. But Weave Net
+ignores the configuration's name, so a name that it may have used stays an *open* (not isolated)
 network, unless the configuration demands a named network by the key ``network`` or ``internal``.
 
 :mod:`weftnet.cni.cni_networks` carries out the decision. To *acquire* a network is to record in the
@@ -69,16 +69,16 @@ class Known(NamedTuple):
     - ``named``: the network that the configuration's name means on this host, if any.
     - ``networks``: the networks of all hosts.
     - ``enforced``: the networks that this host isolates.
-    - ``is_inherited``: the name was in use on this host under an earlier release.
-    - ``may_be_of_earlier_nodes``: some nodes run earlier releases, which do not announce their
-      networks. They may be using the name without this node's knowledge.
+    - ``is_inherited``: the name was in use on this host before the host had named networks.
+    - ``may_be_in_use``: some peers, such as Weave Net's routers, do not announce their networks.
+      They may be using the name without this node's knowledge.
     """
 
     named: NamedNetwork | None = None
     networks: Sequence[NamedNetwork] = ()
     enforced: Sequence[NamedNetwork] = ()
     is_inherited: bool = False
-    may_be_of_earlier_nodes: bool = False
+    may_be_in_use: bool = False
 
 
 class Mode(enum.Enum):
@@ -86,9 +86,9 @@ class Mode(enum.Enum):
 
     #: The name has no effect, because it is the default network's name or the ADD is for a pod.
     IGNORED = enum.auto()
-    #: The name means an open network, because it was in use before the upgrade.
+    #: The name means an open network, because it was in use before the host had named networks.
     INHERITED = enum.auto()
-    #: The name means an isolated network, unless earlier releases may have used it.
+    #: The name means an isolated network, unless Weave Net may have used it.
     PREFERRED = enum.auto()
     #: The container must get the network of this name, or the ADD fails.
     REQUIRED = enum.auto()
@@ -142,7 +142,7 @@ def decide(mode: Mode, config: Configuration, known: Known) -> Decision:
     if mode is Mode.REQUIRED:
         return Decision(Action.JOIN, request)
     if (network := known.named) is None:
-        if known.may_be_of_earlier_nodes:
+        if known.may_be_in_use:
             return _without_isolation(config, known)
         _check_fit(config, request.subnet)
         return Decision(Action.JOIN, request)
@@ -158,14 +158,14 @@ def decide(mode: Mode, config: Configuration, known: Known) -> Decision:
 
 
 def _without_isolation(config: Configuration, known: Known) -> Decision:
-    """Decide what to do with a new network that nodes of earlier releases may be using.
+    """Decide what to do with a new network that peers without named networks may be using.
 
     The network is recorded as open, unless that record would conflict with an isolated subnet.
 
     Raises:
         CniError: the configuration's subnet lies in the isolated network of another name.
     """
-    reason = "nodes of earlier releases may have containers on it"
+    reason = "hosts without named networks may have containers on it"
     subnet = config.subnet
     if subnet != config.mapping.default_subnet:
         for other in known.enforced:

@@ -215,7 +215,7 @@ class CniAddresses:
         for record in gone:
             cni_record = CniRecord.of(record)
             if cni_record.ipam_type in HOST_LOCAL_TYPES:
-                # CNI records of earlier releases name no directory
+                # a stored record may name no directory
                 directory = Path(cni_record.directory or Path(DEFAULT_DIRECTORY, record.network))
                 directories.setdefault(directory, set()).add(record.key)
         return self._release_all(directories)

@@ -174,7 +174,7 @@ class WeaveIpam:
         elif not await self._delete_ident(f"{container}:{ifname}") and not self._is_ident_taken(
             container
         ):
-            # The record is lost, or an earlier release wrote none. Try the container's id as the
+            # The record is lost, or Weave Net has served the ADD. Try the container's id as the
             # ident; the condition has checked that no other interface uses that ident.
             await self._delete_ident(container)
         try:

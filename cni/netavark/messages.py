@@ -111,7 +111,7 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
         gateway: None means that each host's bridge is the gateway of that host's containers.
         mtu: 0 means the bridge's MTU.
         isolated: Whether the network is isolated from other networks. :func:`as_named` sets this
-            mark, and networks of earlier releases lack it.
+            mark, and a stored network without it is open.
         automatic: Whether the nodes chose the subnet.
         isolate: The value of ``--opt isolate``, or None if it was not given.
         subnet6: A custom IPv6 subnet, which lies outside the nodes' prefix.

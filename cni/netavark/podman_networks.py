@@ -126,7 +126,7 @@ class PodmanNetworks:
         is_alone = named.isolated and network.subnet is None and named.hosts == {service.name}
         if is_alone and not network.isolate and service.unaware_peers():
             return named, (
-                f'if nodes of earlier releases have "{named.name}", this is another network; to '
+                f'if hosts with Weave Net have "{named.name}", this is another network; to '
                 f"join theirs, create it with --subnet {self.references.mapping.default_subnet}"
             )
         return named, ""

@@ -279,7 +279,7 @@ int forward(const struct call *call)
     write_all(STDERR_FILENO, response + RESPONSE_HEADER_LEN, errors_len);
     const uint8_t *output = response + RESPONSE_HEADER_LEN + errors_len;
     const size_t output_len = response_len - RESPONSE_HEADER_LEN - errors_len;
-    /* An error comes in CNI's format if the call was a DEL, or the node is of an earlier release. Convert it. */
+    /* An error comes in CNI's format if the call was a DEL. Convert it. */
     if (call->is_netavark && response[0] != 0 &&
         memmem(output, output_len, netavark_error, strlen(netavark_error)) != output)
         return fail(call, 0, "the node refused the call; is it older than this plugin?", "%.*s", (int)output_len,

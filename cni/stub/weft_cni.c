@@ -49,7 +49,7 @@ static int print_version(const struct call *call)
  * The stub as netavark's plugin "weave": weave info | create | setup NETNS | teardown NETNS.
  *
  * create and setup go to control with their input unchanged. teardown becomes a DEL of weave-net,
- * so it is stored while the node is down, and a node of an earlier release completes it, too.
+ * so it is stored while the node is down.
  *
  * Ref: docs/protocol/cni.md#netavark.
  */

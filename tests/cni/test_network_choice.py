@@ -31,7 +31,7 @@ GATEWAY = IPv4Address("10.32.8.1")
 SHOP = NamedNetwork("shop", ONE)
 OPEN_SHOP = replace(SHOP, isolated=False)
 OTHER = NamedNetwork("other", ONE)
-EARLIER = "nodes of earlier releases may have containers on it"
+UNCERTAIN = "hosts without named networks may have containers on it"
 
 
 def config(
@@ -88,7 +88,7 @@ DECISIONS = {
     ),
     "a required network, whatever the peers": (
         config(needs_network=True, internal=True),
-        known(may_be_of_earlier_nodes=True),
+        known(may_be_in_use=True),
         Decision(Action.JOIN, isolated(internal=True)),
     ),
     "a new name": (config(), known(), Decision(Action.JOIN, isolated())),
@@ -97,15 +97,15 @@ DECISIONS = {
         known(),
         Decision(Action.JOIN, isolated(ONE, gateway=GATEWAY)),
     ),
-    "a new name next to nodes of earlier releases": (
+    "a new name next to Weave Net": (
         config(TWO),
-        known(OTHER, may_be_of_earlier_nodes=True),
-        Decision(Action.RECORD, as_open(TWO), EARLIER),
+        known(OTHER, may_be_in_use=True),
+        Decision(Action.RECORD, as_open(TWO), UNCERTAIN),
     ),
     "the same around an isolated subnet": (
         config(WIDE),
-        known(OTHER, may_be_of_earlier_nodes=True),
-        Decision(Action.SKIP, as_open(WIDE), EARLIER),
+        known(OTHER, may_be_in_use=True),
+        Decision(Action.SKIP, as_open(WIDE), UNCERTAIN),
     ),
     "an isolated network": (config(), known(SHOP), Decision(Action.JOIN, isolated())),
     "a gateway of the host's own": (
@@ -135,7 +135,7 @@ def test_decisions(given: Configuration, facts: Known, decision: Decision) -> No
 @pytest.mark.parametrize("subnet", [ONE, PART])
 def test_an_open_network_cannot_lie_in_an_isolated_one(subnet: IPv4Network) -> None:
     with pytest.raises(CniError, match=f'{ONE} is the subnet of the network "other"'):
-        decide(Mode.PREFERRED, config(subnet), known(OTHER, may_be_of_earlier_nodes=True))
+        decide(Mode.PREFERRED, config(subnet), known(OTHER, may_be_in_use=True))
 
 
 @pytest.mark.parametrize(

@@ -27,14 +27,10 @@ _SEVERITIES = {code.value: code.severity for code in WarningCode}
 
 
 class SimulatedMetrics:
-    """The series of the healthy hosts h1, h2 and so on, and faults that change them.
+    """The series of the healthy hosts h1, h2 and so on, and faults that change them."""
 
-    Nodes of an earlier release do not say whom their warnings are about.
-    """
-
-    def __init__(self, size: int = 6, *, is_earlier: bool = False) -> None:
+    def __init__(self, size: int = 6) -> None:
         self.hosts = range(1, size + 1)
-        self._is_earlier = is_earlier
         self._series: dict[tuple[int, str], str] = {}
         for host in self.hosts:
             self.set(host, f'weft_info{{name="p{host}",nickname="h{host}",version="1"}}', "1x40")
@@ -63,7 +59,7 @@ class SimulatedMetrics:
         severity = _SEVERITIES.get(code, Severity.WARNING)
         for host in hosts:
             self.set(host, f'weft_warnings{{code="{code}",severity="{severity}"}}', values)
-            for each in () if self._is_earlier else about:
+            for each in about:
                 whom = _of_peer(each) if isinstance(each, int) else f'nickname="{each}"'
                 self.set(host, f'weft_peer_warnings{{code="{code}",{whom}}}', values)
         return self
@@ -100,8 +96,6 @@ class SimulatedMetrics:
 
     def revoked(self, host: int) -> Self:
         self.split([host]).warn([host], "not-a-member").warn([host], "key-refused", 1)
-        for each in self.hosts if self._is_earlier else ():
-            self.set(each, "weave_connection_terminations_total{}", "0+20x40")
         return self.warn(self.others(host), "key-refused", host)
 
     def flaps(self, per_minute: dict[int, int]) -> Self:
@@ -117,12 +111,8 @@ def _of_peer(host: int) -> str:
 ALL = [1, 2, 3, 4, 5, 6]
 FIVE = ALL[:5]
 ATTACH_FAILURES = 'weft_attach_failures_total{operation="attach"}'
-#: Cause → how it shows among six hosts, its alerts, and those with an earlier release if others.
-CAUSES: dict[
-    str,
-    tuple[Callable[[SimulatedMetrics], SimulatedMetrics], str]
-    | tuple[Callable[[SimulatedMetrics], SimulatedMetrics], str, str],
-] = {
+#: Cause → how it shows among six hosts, and its alerts.
+CAUSES: dict[str, tuple[Callable[[SimulatedMetrics], SimulatedMetrics], str]] = {
     "nothing": (lambda net: net, ""),
     "a host is off": (lambda net: net.off(6), "Down h6"),
     "a host has always been off": (
@@ -132,17 +122,14 @@ CAUSES: dict[
     "a host is off, and not scraped": (
         lambda net: net.off(6).not_scraped(6),
         "PeersLost owner-unreachable h6",
-        "PeersLost owner-unreachable",
     ),
     "most hosts are off, and not scraped": (
         lambda net: net.split([3, 4, 5, 6]).not_scraped(3, 4, 5, 6),
         "; ".join(f"PeersLost owner-unreachable h{each}" for each in (3, 4, 5, 6)),
-        "PeersLost owner-unreachable",
     ),
     "a peer has never responded": (
         lambda net: net.warn(ALL, "peer-unreachable", "192.0.2.9"),
         "PeersLost peer-unreachable 192.0.2.9",
-        "PeersLost peer-unreachable",
     ),
     "a host drops UDP": (
         lambda net: net.mutual("link-silent", [6]).mutual("udp-blocked", [6], [1]),
@@ -174,7 +161,6 @@ CAUSES: dict[
     "a link flaps, and is up at each scrape": (
         lambda net: net.warn(FIVE, "link-flapping", 6).warn([6], "link-flapping", *FIVE),
         "PathDegraded h6",
-        "PathDegraded",
     ),
     "UDP is blocked between two sites": (
         lambda net: net.mutual("udp-blocked", [1, 2, 3], [4, 5, 6]),
@@ -184,7 +170,6 @@ CAUSES: dict[
     "a host is revoked, and not scraped": (
         lambda net: net.revoked(6).not_scraped(6),
         "Warning key-refused h6",
-        "Warning key-refused",
     ),
     "a host is cut off": (lambda net: net.split([6]), "Partitioned h6"),
     "two hosts are cut off together": (lambda net: net.split([5, 6]), "Partitioned h5, h6"),
@@ -196,7 +181,6 @@ CAUSES: dict[
     "a clock is off": (
         lambda net: net.mutual("clock-skew", [6]),
         "Warning clock-skew h6",
-        "Warning clock-skew",
     ),
     "a host has another password": (
         lambda net: net.split([6]).mutual("password-mismatch", [6]),
@@ -213,12 +197,10 @@ CAUSES: dict[
     "a host has another password, and is not scraped": (
         lambda net: net.split([6]).mutual("password-mismatch", [6]).not_scraped(6),
         "Error password-mismatch h6",
-        "Error password-mismatch",
     ),
     "a stranger has another password": (
         lambda net: net.warn([1, 2], "password-mismatch", "192.0.2.9"),
         "Error password-mismatch 192.0.2.9",
-        "Error password-mismatch",
     ),
     "a disk is full": (
         lambda net: (
@@ -235,7 +217,6 @@ CAUSES: dict[
     "a container name is used twice": (
         lambda net: net.warn(ALL, "container-name-twice", 2, 6),
         "Warning container-name-twice h2, h6",
-        "Warning container-name-twice",
     ),
     "addresses run low": (lambda net: net.warn(ALL, "addresses-low"), "Warning addresses-low"),
     "one node has no API server": (
@@ -301,13 +282,9 @@ def raised(directory: Path, networks: dict[str, SimulatedMetrics]) -> dict[str, 
     }
 
 
-@pytest.mark.parametrize("is_earlier", [False, True], ids=["this release", "an earlier release"])
-def test_one_cause_raises_one_alert(tmp_path: Path, is_earlier: bool) -> None:
-    networks = {
-        name: stage(SimulatedMetrics(is_earlier=is_earlier)) for name, (stage, *_) in CAUSES.items()
-    }
-    wanted = {name: each[-1] if is_earlier else each[1] for name, each in CAUSES.items()}
-    assert raised(tmp_path, networks) == wanted
+def test_one_cause_raises_one_alert(tmp_path: Path) -> None:
+    networks = {name: stage(SimulatedMetrics()) for name, (stage, _) in CAUSES.items()}
+    assert raised(tmp_path, networks) == {name: wanted for name, (_, wanted) in CAUSES.items()}
 
 
 def test_two_hosts(tmp_path: Path) -> None:

@@ -181,7 +181,7 @@ class Recovered(msgspec.Struct):
     - ``gone``: the records of attachments that no longer exist.
     - ``adopted``: the keys of existing attachments that had no record.
     - ``persistent``: the entries of the persistent attachments.
-    - ``gateways``: the addresses of the node's own bridge that an earlier release has allocated
+    - ``gateways``: the addresses of the node's own bridge that the state file has allocated
       under the ident of another bridge (see :func:`_own_gateways`).
     """
 
@@ -278,7 +278,7 @@ def prepare(
 def _own_gateways(host: RouteSocket, bridge: str, owner_of: OwnerLookup) -> list[IPv4Interface]:
     """Find addresses of the node's own bridge that are allocated to the ident of another bridge.
 
-    Earlier releases did that if the node's bridge was not called ``weave``.
+    A state file can have such allocations if the node's bridge is not called ``weave``.
     """
     return [
         each

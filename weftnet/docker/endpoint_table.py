@@ -54,13 +54,13 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
       is None until the node has asked Docker's API.
     - ``forwards``: the ports that the host forwards to ``ipv6`` while ``is_forwarded`` is true.
     - ``ipv4``, ``forwards4``, ``is_forwarded4``: the same for IPv4. They are unset if the host has
-      no address in the network, as for a container of an earlier release; Docker then translates
-      its ports.
+      no address in the network, or if the stored endpoint lacks them; Docker then translates the
+      container's ports.
     - ``only_proxy``: Docker has no NAT rules. The host's input rules then decide who reaches
       Docker's proxy, so the host translates only the proxy's connections.
     - ``has_loopback``: the host also translates connections to 127.0.0.0/8.
     - ``is_guarded``: the default policy of the host's forward chains applies to the published ports
-      (see :class:`Published`). It is false for a container of an earlier release.
+      (see :class:`Published`). It is false if the stored endpoint lacks it.
     - ``proxied``: the address on ``docker_gwbridge`` to which Docker's proxy connects.
     - ``former_host``: a former address of the host, which Docker still has stored as the gateway.
     - ``defaults``: the IP versions for which the node has added a default route. If the container

@@ -5,8 +5,8 @@ same name on all hosts (see :mod:`weftnet.networks.service`). To connect a Docke
 namesakes on other hosts, the node *acquires* it: the node registers the Docker network as a user
 of the network by name.
 
-An *open* network is one that is not isolated. An *inherited* network was created by an earlier
-release or by Weave Net. :mod:`weftnet.docker.subnets` defines placeholders and custom subnets.
+An *open* network is one that is not isolated. An *inherited* network is older than its host's named
+networks, as Weave Net's are. :mod:`weftnet.docker.subnets` defines placeholders and custom subnets.
 
 Docker passes a network's settings to the driver only once, and never passes its name. Docker's API
 has the name, but does not respond while dockerd starts containers at boot. The node therefore keeps

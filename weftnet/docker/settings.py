@@ -69,7 +69,7 @@ _OF_ENDPOINTS: Final = frozenset(
 
 
 class Network(msgspec.Struct, frozen=True):
-    """The stored settings of a network. Earlier releases know only the first five fields.
+    """The stored settings of a network. A stored record may have only the first five fields.
 
     - ``gateways``, ``gateways6``: the gateways that the user gave, with their prefix lengths.
     - ``ipv6``: the network has ``--ipv6``, so Docker itself requests IPv6 addresses.
@@ -79,7 +79,7 @@ class Network(msgspec.Struct, frozen=True):
     - ``subnet6``: a custom IPv6 subnet.
     - ``replicas``: the network's label allows other hosts to have containers of the same names.
     - ``tokens``: the gateways of its placeholder pools.
-    - ``inherited``: an earlier release or Weave Net created the network, so no setting is refused.
+    - ``inherited``: the network is older than the host's named networks, so no setting is refused.
     - ``dockers_ipam``: the network uses Docker's own IPAM.
     - ``prefix``: the prefix of its interface names in containers. "" means "eth" on an isolated
       network, and "ethwe" on any other.

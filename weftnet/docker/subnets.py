@@ -7,7 +7,7 @@ back in CreateNetwork and in Docker's API. It thus links a pool to its network w
 
 Firewalls and proxies trust the subnets and gateways that Docker shows. For that reason, no
 placeholder contains an address that a real client could have. The only exception is the placeholder
-0.0.0.0/0, which networks of earlier releases still have.
+0.0.0.0/0, which Docker may still have stored for an existing network.
 
 A *custom subnet* is a subnet that the user has given outside the node's allocation range, or
 outside its IPv6 prefix.
@@ -27,7 +27,7 @@ from weftnet.base.ip import Address, Family, Network
 from weftnet.ipam.service import IpamService
 
 #: The address spaces by which the network driver recognises the pools of the IPAM driver. Only
-#: earlier releases and Weave Net have used "weaveglobal".
+#: inherited networks, such as Weave Net's, have "weaveglobal".
 SPACES: Final = ("weavelocal", "weaveglobal")
 #: The placeholders by IP version: "this network" of RFC 1122, and the discard prefix of RFC 6666.
 PLACEHOLDERS: Final[dict[int, Network]] = {4: IPv4Network("0.0.0.0/8"), 6: IPv6Network("100::/64")}
@@ -46,13 +46,13 @@ def new_token(placeholder: Network) -> Address:
 def is_placeholder(subnet: Network) -> bool:
     """Return whether a pool stands for the subnet that the nodes choose.
 
-    That includes the 0.0.0.0/0 of earlier releases, and Docker's 0.0.0.0/24 for "any /24".
+    That includes the 0.0.0.0/0 of stored networks, and Docker's 0.0.0.0/24 for "any /24".
     """
     return subnet[0].is_unspecified or subnet in (PLACEHOLDERS[6], SPARE_PLACEHOLDER)
 
 
 def contains_clients(subnet: Network) -> bool:
-    """Return whether a subnet is an earlier release's placeholder that contains real addresses."""
+    """Return whether a subnet is a stored placeholder that contains real addresses."""
     return is_placeholder(subnet) and subnet.prefixlen < PLACEHOLDERS[4].prefixlen
 
 

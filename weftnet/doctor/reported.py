@@ -48,7 +48,7 @@ def _docker_driver(node: dict[str, Any]) -> list[Check]:
     faults = [Check.of(name, each) for each in from_report(node) if each.code in codes]
     try:
         driver = msgspec.convert(node.get("DockerDriver"), DriverView)
-    except msgspec.ValidationError:  # no driver, or an earlier release
+    except msgspec.ValidationError:  # the node has no driver
         return faults
     # The systemd unit creates Docker's plugin directory on every host. The driver therefore waits
     # for Docker even where Docker is not installed, which is no fault.

@@ -1,10 +1,10 @@
 """This module tracks which peer runs on which Node of the cluster. Sans-IO.
 
 The sources are the Nodes' annotations and the ConfigMap (:mod:`weftnet.kube_api.peer_list`).
-A *legacy* Node runs Weave Net or Weftnet up to 0.3. These list their peers only in the ConfigMap.
+A *legacy* Node runs Weave Net, which lists its peers only in the ConfigMap.
 
 A peer is *gone* if a Node or the ConfigMap once named it, and it belongs to no Node now. An owner
-in the IPAM ring that was never named is a host outside the cluster or a node of an earlier release.
+in the IPAM ring that was never named is a host outside the cluster or a router of Weave Net.
 Such a peer never counts as gone.
 
 The cost of processing one Node's change does not depend on the number of Nodes.
@@ -136,14 +136,14 @@ class Members:
         return node is not None and node.peer == entry.peer and not node.is_legacy
 
     def legacy_entries(self) -> Iterator[Member]:
-        """Yield the entries of the other Nodes that run Weave Net or an earlier release."""
+        """Yield the entries of the other legacy Nodes."""
         for name in chain(self._legacy[False], self._legacy[True]):
             peers = self._listed_on[name]
             yield from (self.listed.entries[peer] for peer in peers if peer not in self.gone)
 
     @property
     def is_mixed(self) -> bool:
-        """Whether a Node that is up runs Weave Net or an earlier release."""
+        """Whether a Node that is up runs Weave Net."""
         return bool(self._legacy[True])
 
     @property

@@ -69,8 +69,8 @@ class ClusterNode(msgspec.Struct, frozen=True):
         addresses: The Node's IP addresses, IPv4 before IPv6. Peers dial the first of each family.
         bridge_addresses: The host's own addresses in the pod network.
         revision: The revision of the DaemonSet's pod on this Node, once that pod has been Ready.
-        is_legacy: Whether Weave Net or Weftnet up to 0.3 was the last to serve the Node. If so,
-            ``peer`` and ``mtu`` may be stale.
+        is_legacy: Whether Weave Net was the last to serve the Node. If so, ``peer`` and ``mtu``
+            may be stale.
     """
 
     name: str

@@ -1,7 +1,7 @@
 """This module reads and writes the ConfigMap ``weave-net``. Sans-IO.
 
-Weave Net and Weftnet up to 0.3 list all their peers in that ConfigMap. Later releases also use it
-to agree on one IPAM ring. All data is in the ConfigMap's annotations.
+Weave Net lists all its peers in that ConfigMap. Weftnet also uses it to agree on one IPAM ring.
+All data is in the ConfigMap's annotations.
 
 These annotations are Weave Net's:
 

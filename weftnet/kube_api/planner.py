@@ -23,10 +23,10 @@ from weftnet.kube_api.peer_list import Member, PeerList, RingRecord
 from weftnet.kube_api.ring_choice import LocalRing, RingChoice
 
 GONE_S: Final = scaled(30.0)
-#: How long to wait for a ring that a node of an earlier release may have.
+#: How long to wait for a ring that a peer may have whose Node lacks our annotations.
 UNKNOWN_S: Final = 180.0
-#: Maximum number of Nodes for which all peers stay listed in the ConfigMap. Weave Net and Weftnet
-#: up to 0.3 need that list after a rollback.
+#: Maximum number of Nodes for which all peers stay listed in the ConfigMap. Weave Net needs
+#: that list after a rollback.
 LISTED_MAX: Final = 100
 
 
@@ -90,7 +90,7 @@ class Planner:
             return None  # this peer must give up its ring, so changes to that ring would be lost
         if (record := self.rings.new_record()) is not None:
             return self._write(replace(listed, seed=self._peer, ring=record))
-        # Name a seed, or a node of an earlier release that lacks the ring would seed a second one.
+        # Name a seed, or a node that lacks the ring might seed a second one.
         if members.seed is None:
             return self._write(replace(listed, seed=self._peer))
         own = self._own_entry()
@@ -196,7 +196,7 @@ class Planner:
     def _write(self, content: PeerList) -> Write:
         """Return the step that writes ``content`` with this peer's entry added.
 
-        In a large cluster, also drop the entries that no earlier release needs.
+        In a large cluster, also drop the entries that Weave Net does not need.
         """
         entries: Mapping[str, Member] = {**content.entries, self._peer: self._own_entry()}
         if len(self._members.nodes) > LISTED_MAX:

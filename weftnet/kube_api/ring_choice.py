@@ -93,7 +93,7 @@ class RingChoice:
     def _count_side(self) -> int:
         """Count the running nodes that have our ring.
 
-        An earlier release shows no ring on its Node. Such a node counts if it owns a part of ours.
+        Weave Net shows no ring on its Node. Such a node counts if it owns a part of ours.
         """
         ours = self._local.ring()
 

@@ -376,7 +376,7 @@ def _load(store: StateStore) -> Cached | None:
     if (text := store.setting(SETTING)) is None:
         return None
     try:
-        # release 0.4 had a third state, which counted as locked
+        # A stored record may have a third state, which counts as locked.
         return msgspec.json.decode(text.replace('"lock":"new"', '"lock":"locked"'), type=Cached)
     except msgspec.DecodeError:
         return Cached(Lock.LOCKED, was_open=False)

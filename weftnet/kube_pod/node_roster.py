@@ -95,7 +95,7 @@ class NodeRoster:
         self._pairs: Counter[Listed] = Counter()
         self._names: Counter[PeerName] = Counter()
         self._complete_since: float | None = None
-        #: What the Nodes say about their locks; those of release 0.4 say nothing.
+        #: What the Nodes say about their locks. A stored annotation may say nothing.
         self._locks: dict[str, str] = {}
         for source, text in cached.revoked:
             if (found := Listed.parse(text)) is not None:
@@ -159,8 +159,8 @@ class NodeRoster:
             return
         if self.has_locked_node:
             self.lock = Lock.LOCKED
-        # Nodes of release 0.4 do not show whether they are locked. If all Nodes with keys are of
-        # that release, this node's lock stays unchanged.
+        # A stored annotation may not show whether its Node is locked. If that is true of all Nodes
+        # with keys, this node's lock stays unchanged.
         elif self._locks or (keyless_nodes and not self.sources(outside=False)):
             self.lock = Lock.UNLOCKED
 

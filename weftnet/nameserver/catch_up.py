@@ -13,8 +13,8 @@ works after a partition has healed.
 A message waits until there is a route to its peer. It is never repeated, because the periodic
 gossip repairs a loss.
 
-A node that is rolled back to a release without the channel can no longer delete the entries that it
-had announced. So this node drops the entries of all peers without the channel (*legacy peers*).
+A node that is rolled back to Weave Net can no longer delete the entries that it had announced on
+the channel. So this node drops the entries of all peers without the channel (*legacy peers*).
 
 Ref: docs/protocol/dns.md#ipv6.
 """

@@ -12,7 +12,7 @@ The channel differs from Weave Net's in these points:
   work, since all neighbours send the same parts.
 - A message is merged even if its sender's clock is wrong, and the times of its deletions are
   converted to our clock. :meth:`NameChannel.skews` reports the routers whose clocks are so far off
-  that Weave Net and earlier releases would reject their messages.
+  that Weave Net would reject their messages.
 - Entries of an unknown router are kept for a minute, since they may arrive before the topology
   update that announces the router.
 - The names of a router that has left stay for ten seconds. A router also leaves the mesh when its

@@ -6,7 +6,7 @@ The list of these networks is the client's *scope*. Names come from two sources:
 - *Endpoints*, which all hosts announce. An endpoint is a container's interface on a network, with
   its addresses and names.
 - The weaveDNS *tables*, whose entries do not name a network. An entry is matched to its endpoint by
-  address, peer and container. Entries of Weave Net and of earlier releases have no endpoint.
+  address, peer and container. Entries of Weave Net have no endpoint.
 
 A *short name* is a name without the node's domain (by default weave.local). It may contain dots.
 
@@ -284,7 +284,7 @@ class Directory:
     def _endpoint_of(self, entry: Name) -> NetworkEndpoint | None:
         """Return the endpoint that a table entry belongs to, or None.
 
-        Entries of earlier releases have no endpoint, and neither have names that were registered
+        Entries of Weave Net have no endpoint, and neither have names that were registered
         for something other than an attached container.
         """
         for origin, endpoint in self._at.get(entry.addr, ()):

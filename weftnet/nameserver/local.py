@@ -270,9 +270,8 @@ class LocalNames:
         """Return the form that a name has in the table; None if the name is outside the domain.
 
         ``network`` is the isolated network of the name's address, or "". On an isolated network a
-        single label such as ``db`` becomes ``db.NETWORK``. The reason is that nodes of earlier
-        releases serve the whole table to every client, so a plain ``db`` would resolve on other
-        networks too.
+        single label such as ``db`` becomes ``db.NETWORK``. The reason is that Weave Net serves
+        the whole table to every client, so a plain ``db`` would resolve on other networks too.
         """
         if not name.endswith("."):
             return None

@@ -256,7 +256,7 @@ class NameService:
             self.reconcile_soon()
 
     def directory_changed(self) -> None:
-        """Update which peers run Weave Net or an early release, and so lack the IPv6 names."""
+        """Update which peers run Weave Net, and so lack the IPv6 names."""
         self._ipv6.set_legacy_peers(self._mesh.legacy_peers())
 
     def peer_timed_out(self, peer: PeerName) -> None:
@@ -508,8 +508,7 @@ class NameService:
         ]:
             yield NodeWarning(
                 WarningCode.CLOCK_SKEW,
-                f"{list_some(clocks)}, which is too much for the DNS records of Weave Net and of "
-                "releases before 0.6.0",
+                f"{list_some(clocks)}, which is too much for the DNS records of Weave Net",
                 "synchronise the clocks",
                 about=tuple(str(name) for name in skews if name in self._mesh.peers),
             )

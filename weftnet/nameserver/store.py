@@ -4,12 +4,10 @@ The setting's key is ``names:OWNER``, where the owner is usually a container's I
 its value is ``attached`` if this node has attached the container, and else ``other``. The remaining
 lines have these forms:
 
-- ``NAME ADDRESS``: a full name in the domain. Releases without IPv6 skip IPv6 addresses.
+- ``NAME ADDRESS``: a full name in the domain.
 - ``alias NAME ADDRESS``: a name outside the domain.
 - ``by-endpoint``: the runtime names each of the container's interfaces separately.
 - ``primary NAME``: the name that reverse lookups return.
-
-Earlier releases skip the last three forms.
 """
 
 from __future__ import annotations

@@ -207,8 +207,8 @@ class EnvFile:
             return
         if _OURS.search(text):
             raise self._error(line, "this is not of the form NAME=VALUE in ASCII; type it again")
-        # Older releases removed only the first line of a multi-line WEFT_ARGS, and appended the new
-        # value to the file. Options before that value are leftovers, and not an error.
+        # A stored file may have kept the later lines of a multi-line WEFT_ARGS, with the new value
+        # at its end. Options before that value are leftovers, and not an error.
         is_left_over = f'\n{ARGS}="' in self._text[found.end() - 1 :]
         if re.search(r"(?<![\w-])--[a-z]", text) and not is_left_over:
             raise self._error(line, f'these options are outside of {ARGS}="..."; move them there')

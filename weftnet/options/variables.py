@@ -58,7 +58,7 @@ ALLOWED_PEERS: Final = _declare(
     "ALLOWED_PEERS",
     "",
     "Addresses and CIDRs of hosts outside the cluster that may join it while it has no password.",
-    show_default="the outside peers that were connected before the update to 0.3.0 or later",
+    show_default="the outside peers that were kept in a migration from Weave Net",
     chart=Chart("allowedPeers", schema={"pattern": r"^\S+$"}, separator=" "),
 )
 EXPOSE_IP: Final = _declare(

@@ -95,9 +95,9 @@ def of_old_routers(names: Sequence[str]) -> Iterator[NodeWarning]:
     if names:
         yield NodeWarning(
             WarningCode.POLICY_OLD_ROUTERS,
-            "containers can evade network policy by a pod's IPv6 address on nodes with Weave Net "
-            f"or an older release: {list_some(names, _NAMED_MAX)}",
-            "update those nodes",
+            "containers can evade network policy by a pod's IPv6 address on nodes with Weave Net: "
+            f"{list_some(names, _NAMED_MAX)}",
+            "migrate those nodes",
         )
 
 

@@ -8,7 +8,7 @@
 
 Only root can read the files. They are kept outside the state file for two reasons. During an
 upgrade, the standby node that will replace the running node must read them while the running node
-has the state file locked. And an earlier release must still be able to open the state file after
+has the state file locked. And the preceding release must still be able to open the state file after
 a rollback.
 
 Ref: docs/reference/host.md#host-keys.

@@ -306,7 +306,7 @@ class EndpointRow(msgspec.Struct, frozen=True):
 class NetworkList(msgspec.Struct, frozen=True):
     """A selection from the networks and endpoints of all hosts, with the totals.
 
-    ``unlisted`` names the hosts that do not announce their endpoints, as in earlier releases.
+    ``unlisted`` names the hosts that do not announce their endpoints, as with Weave Net.
     """
 
     networks: tuple[NetworkRow, ...]

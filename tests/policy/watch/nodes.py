@@ -63,7 +63,7 @@ async def _observe(_macs_max: int) -> NodeView:
 
 @asynccontextmanager
 async def three_nodes() -> AsyncIterator[Nodes]:
-    """Run n1 – n2 – n3. The relay n2 lacks the channel, like Weave Net or an older release."""
+    """Run n1 – n2 – n3. The relay n2 lacks the channel, like Weave Net."""
     async with AsyncExitStack() as held:
         directory = Path(held.enter_context(tempfile.TemporaryDirectory()))
         kube = held.enter_context(KubeApi(directory / "account", listen()))

@@ -133,7 +133,7 @@ def test_missing_nodes_are_named_with_the_reason() -> None:
     cluster.run(PATIENCE_S + 1)
     missing = cluster.watcher.missing(reachable, cluster.now)
     assert ClusterDenials([], "", 0, 7, missing).gaps() == [
-        "no denials from edited, old: Weave Net, an older release, or no network policy runs there",
+        "no denials from edited, old: Weave Net or no network policy runs there",
         "no denials from n3: not reachable in the mesh",
         "no denials from n2, weak: no response",
     ]

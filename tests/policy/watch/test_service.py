@@ -30,7 +30,7 @@ from weftnet.policy.watch.collector import Collector
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
 CLUSTER, TOKEN = "/policy/denied/cluster", "/policy/denied/token"
-OLD = "no denials from n2: Weave Net, an older release, or no network policy runs there"
+OLD = "no denials from n2: Weave Net or no network policy runs there"
 
 
 @pytest.fixture

@@ -30,7 +30,7 @@ ROWS_MAX: Final = 200
 class NetworksView:
     """The networks and endpoints of all hosts, as far as this node knows them.
 
-    ``earlier_peers`` run an earlier release, which announces neither networks nor endpoints.
+    ``unlisted`` are the peers that announce neither networks nor endpoints, such as Weave Net's.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class NetworksView:
         view: NodeView,
         networks: Iterable[NamedNetwork],
         endpoints: Mapping[PeerName, Sequence[NetworkEndpoint]],
-        earlier_peers: Iterable[PeerName],
+        unlisted: Iterable[PeerName],
     ) -> None:
         peers = {each.peer: each.nick for each in view.membership.peers}
         self._plan = view.plan
@@ -61,7 +61,7 @@ class NetworksView:
             (id(self._network_of(peer, one)), peer, one.container) for peer, one in self._endpoints
         }
         self._counts = Counter(network for network, _, _ in members)
-        self._earlier_peers = earlier_peers
+        self._unlisted = unlisted
 
     def networks(self) -> list[dict[str, Any]]:
         """Return the records of all networks, with the default network first."""
@@ -83,7 +83,7 @@ class NetworksView:
     def endpoints(self) -> dict[str, Any]:
         """Return the records of all endpoints, and of the hosts whose endpoints are unknown."""
         found = list(self._records(self._endpoints))
-        return {"Endpoints": found, "UnlistedHosts": self._hosts(self._earlier_peers)}
+        return {"Endpoints": found, "UnlistedHosts": self._hosts(self._unlisted)}
 
     def tables(self, query: Query) -> NetworkList:
         """Return the first rows for the web UI that match the search."""
@@ -112,7 +112,7 @@ class NetworksView:
             ),
             endpoints_total=len(self._endpoints),
             containers_total=len({(peer, one.container) for peer, one in self._endpoints}),
-            unlisted=tuple(sorted(printable(self._nick(one)) for one in self._earlier_peers)),
+            unlisted=tuple(sorted(printable(self._nick(one)) for one in self._unlisted)),
         )
 
     def _network_of(self, peer: PeerName, endpoint: NetworkEndpoint) -> NamedNetwork | None:

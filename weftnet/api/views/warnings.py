@@ -22,13 +22,12 @@ from weftnet.contract.status import LOSS_REMEDY
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.ipam.mapping import with_addresses
 from weftnet.ipam.status import IpamStatus, IpamView
-from weftnet.ipam.wire import ENTRIES_MAX
 
 #: Maximum number of unreachable address owners that each get a warning of their own.
 _OWNERS_MAX: Final = 3
 #: The fraction of the range below which the free addresses cause a warning.
 _FREE_FRACTION_MIN: Final = 0.1
-#: The number of ring entries (tokens) at which the ring nears the size limit that nodes accept.
+#: The number of ring entries (tokens) that causes a warning: a tenth of what a message can hold.
 RING_LARGE: Final = 50_000
 #: The number of recent periods of silence at which a link counts as flapping.
 _FLAPS: Final = 3
@@ -120,8 +119,8 @@ def _ipam(view: IpamView, node: NodeView) -> Iterator[NodeWarning]:
     yield from _unreachable_owners(view.status, node.members, node.port)
     yield from _low(view.status)
     if (tokens := len(view.status.entries)) >= RING_LARGE:
-        text = f"the IPAM ring has {tokens} tokens; releases before 0.6.0 refuse over {ENTRIES_MAX}"
-        remedy = "upgrade all hosts, and plan a move to a new network"
+        text = f"the IPAM ring has {tokens} tokens, and never shrinks"
+        remedy = "plan a move to a new network with a larger range"
         yield NodeWarning(WarningCode.RING_LARGE, text, remedy)
 
 

@@ -1,8 +1,7 @@
 """The stored entries of persistent attachments, which the node restores when a container restarts.
 
 An entry has the data that restoring needs in addition to the attachment's record. Each entry is
-stored as JSON in the setting ``lasting:CONTAINER:IFNAME`` of the state file. An earlier release
-ignores these settings, and frees the addresses of stopped containers.
+stored as JSON in the setting ``lasting:CONTAINER:IFNAME`` of the state file.
 """
 
 from __future__ import annotations

@@ -433,7 +433,7 @@ def _delivered(step: str, kinds: dict[str, _Kind]) -> _Rules:
 
 
 def _check_receiver(source: _Field, to: _Field) -> _Rules:
-    yield "open frames of old nodes", [_FROM_ROUTER, to.in_range, to.is_unnamed, _TO_CLOSED, DROP]
+    yield "open frames of Weave Net", [_FROM_ROUTER, to.in_range, to.is_unnamed, _TO_CLOSED, DROP]
     yield "from a member", [source.of(_OUT), RETURN]
     yield "from a router", [source.off_range, to.is_named, to.of(_OUT), RETURN]
     yield from _check_open(source, to)
@@ -451,8 +451,8 @@ def _check_open(source: _Field, to: _Field) -> _Rules:
     """Yield the rules for a frame that belongs to none of its receiver's isolated networks.
 
     A frame from a named address to an address of no isolated network may pass. If a member had sent
-    it, the member's own host would have dropped it. So it must come from a node of an earlier
-    release, on which containers of the default network may have addresses in any subnet.
+    it, the member's own host would have dropped it. So it must come from a peer without named
+    networks, such as Weave Net, whose containers may have addresses in any subnet.
     """
     yield "to a network", [to.is_named, to.is_not_broadcast, DROP]
     yield "broadcast of a network", [to.is_broadcast, source.is_named, to.is_named, DROP]

@@ -62,9 +62,9 @@ from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_HTTP_PORT, DEFAULT_PO
 
 #: Name and families of the tables for network policy (:mod:`weftnet.policy.kernel.layout`).
 POLICY_TABLE: Final = "weave_npc"
-#: Name of the tables that divert DNS responses to network policy. The prefix "weave-" makes older
-#: releases treat the tables as a node's own and leave them alone. The table of a bridge is called
-#: "weave-BRIDGE". "domain-responses" is too long for an interface name, so the names cannot clash.
+#: Name of the tables that divert DNS responses to network policy. The prefix "weave-" marks them
+#: as a node's own. The table of a bridge is called "weave-BRIDGE". "domain-responses" is too long
+#: for an interface name, so the names cannot clash.
 DIVERSION_TABLE: Final = "weave-domain-responses"
 POLICY_FAMILIES: Final = ("inet", "bridge")
 #: Set of the addresses that are exposed without masquerade. No rule uses the set. It only lets the

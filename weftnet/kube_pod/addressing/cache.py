@@ -64,7 +64,7 @@ _INTERIM_MAX: Final = 4096
 
 
 class KeptAddress(msgspec.Struct, frozen=True):
-    """An address that is reserved for ``pod``. Weftnet 0.3 reads this record after a rollback."""
+    """An address that is reserved for ``pod``."""
 
     pod: str
     vacant_since: float | None = None
@@ -87,7 +87,7 @@ class _Saved(msgspec.Struct, frozen=True):
     pods: dict[str, Pod] = {}
     namespaces: dict[str, Annotations] = {}
     leases: dict[int, KeptAddress] = {}
-    #: Unset in a file of Weftnet 0.3.
+    #: Unset in a file that was written before the cluster had Leases.
     holdings: dict[int, Holding] | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -151,7 +151,7 @@ class AnnotationCache:
         saved = _load(self._path)
         #: The leased addresses of this node's pods; call :meth:`save_soon` after a change.
         self.holdings = {} if saved.holdings is msgspec.UNSET else saved.holdings
-        #: The addresses that Weftnet 0.3 has reserved for StatefulSets' pods, without Leases.
+        #: The addresses that the file has reserved for StatefulSets' pods, without Leases.
         self.inherited = saved.leases if saved.holdings is msgspec.UNSET else {}
         self._own.replace_items(saved.pods)
         self._namespaces.replace_items(saved.namespaces)

@@ -181,8 +181,8 @@ class LeaseKeeper:
         if node is not None and node.peer not in ("", str(claim.peer)) and not is_up:
             return None  # the host was reinstalled, and has a new peer name
         if is_up:
-            # A holder that was rolled back to a release without Leases never releases one. Its
-            # Lease may be taken, because the IPAM ring still protects the addresses that it uses.
+            # A holder that was rolled back to Weave Net never releases a Lease. Its Lease may be
+            # taken, because the IPAM ring still protects the addresses that it uses.
             is_old = node is not None and node.is_legacy and not self._owners.has_leases(claim.peer)
             return None if is_old else f"{claim.node} has not released it yet"
         return f"{claim.node} is unreachable, but still Ready" if node and node.is_ready else None
@@ -247,7 +247,7 @@ class LeaseKeeper:
         return max(1.0, min([_RECHECK_S if self._rivalled else math.inf, *due]))
 
     def _adopt(self) -> None:
-        """Turn annotated addresses that an earlier release left without a Lease into holdings."""
+        """Turn annotated addresses that running pods have without a Lease into holdings."""
         allocator, network = self._ipam.allocator, cidr_of(self._ipam.default_subnet).range
         for record in self._attachments.registry.records:
             named = self._cache.watched_pod(record.label, "")

@@ -276,7 +276,7 @@ class Search:
         is_unreported = any(not pod.address for pod in self._pods_of[state.owner].values())
         if node is None:
             count = 0 if was_leased else _LOWEST
-        elif node.peer == peer and node.bridge_addresses:  # earlier releases omit these addresses
+        elif node.peer == peer and node.bridge_addresses:  # Weave Net omits these addresses
             count = _LOWEST if is_unreported and not (was_leased or cache.is_reserved(addr)) else 0
         elif (is_unreported and state.piece.size > 1) or node.is_ready:
             count = _LOWEST

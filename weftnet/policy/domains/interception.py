@@ -23,7 +23,7 @@ which this node does not know yet, and those with a source port in ``@ports``. T
 does not use conntrack, because a node-local DNS cache turns connection tracking off.
 
 The tables stay when this process ends, and the kernel then drops the queued responses until the
-next process reads the queue. After a rollback, the earlier release reads the same queue. If no
+next process reads the queue. After a rollback, the preceding release reads the same queue. If no
 process follows, the diversion must end by itself. The process therefore sends a *heartbeat* that
 refreshes the element of the set ``alive``; when that element expires, responses pass unread. The
 heartbeat is a loopback packet, because an nftables transaction would make all other programs on the
@@ -99,8 +99,8 @@ BYTES_PER_S, BYTES_BURST = 512 << 10, 1 << 20
 NAME_LEN_MAX: Final = 96
 _QUESTION_AT: Final = 8 + 12
 _QUEUE_PACKETS, _QUEUE_BYTES = 32768, 64 << 20
-#: This priority is after the table "security" (50) and the tables of earlier releases (51). It is
-#: before IPVS (99) and NAT, which change the source back to the Service's address.
+#: This priority is after the table "security" (50). It is before IPVS (99) and NAT, which change
+#: the source back to the Service's address.
 _PRIORITY: Final = 52
 #: The chains that are read to detect a flush or a reload of the ruleset. The chain "names" is too
 #: long to be read at each heartbeat.

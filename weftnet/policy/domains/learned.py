@@ -61,8 +61,8 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
     """A line of the journal: the pod with the address ``pod`` has resolved ``name`` to ``address``.
 
     The entry expires at ``until``; the value 0 records its deletion. Its TTL ends at
-    ``valid_until``, and it was last resolved or used at ``seen_at``. Earlier releases neither write
-    nor read these last two fields.
+    ``valid_until``, and it was last resolved or used at ``seen_at``. A stored entry may lack
+    these last two fields.
     """
 
     pod: str

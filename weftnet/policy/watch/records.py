@@ -99,7 +99,7 @@ class Absence(StrEnum):
 
 
 _ABSENCES: Final = {
-    Absence.NO_KEY: "Weave Net, an older release, or no network policy runs there",
+    Absence.NO_KEY: "Weave Net or no network policy runs there",
     Absence.UNREACHABLE: "not reachable in the mesh",
     Absence.NO_RESPONSE: "no response",
     Absence.UNPUBLISHED: "this node has not published its key; see 'weft status' about the API",

@@ -63,7 +63,7 @@ groups:
   - record: weftnet:alone
     expr: weftnet:apart == 1 and on (cluster, job) weftnet:part > 1 unless weftnet:unsteady
 
-  # Since release 0.6.0 a node tells crashes from planned restarts.
+  # The warning process-restarted distinguishes crashes from planned restarts.
   - record: weftnet:restarting
     expr: |
       (resets(weft_router_uptime_seconds[30m]) > 3) * on (cluster, job, instance) group_left (peer, nickname) weftnet:node
@@ -74,7 +74,7 @@ groups:
     expr: weftnet:disabled or weftnet:apart or weftnet:unsteady or weftnet:restarting
 
   # What the node "by" reports of the host "peer". That is empty for a host that is known only by its address, and
-  # where the warning names no host, as before release 0.6.0. A path has to be degraded in two scrapes.
+  # where the warning names no host. A path has to be degraded in two scrapes.
   # A target that has never responded is taken to be the host that nodes have lost.
   - record: weftnet:report
     expr: |
@@ -168,7 +168,7 @@ groups:
         or on (cluster, job, kind) weftnet:unnamed{code="owner-unreachable"}
         or on (cluster, job, kind) weftnet:unnamed{kind!="link"})
 
-  # Nodes before release 0.6.0 count refused handshakes too.
+  # Connections that keep ending, unless a warning or another alert explains that.
   - record: weftnet:flapping
     expr: |
       (increase(weave_connection_terminations_total[15m]) > 5 * weft_peers)
