@@ -153,6 +153,8 @@ async def test_the_router_says_hello_first(path: Path) -> None:
         end = await control.link()
         hello = await end.hello()
         assert (hello.schema, hello.pid) == (SCHEMA_VERSION, os.getpid())
+        # control of the preceding release reads these
+        assert all((hello.paths, hello.floods, hello.verdicts, hello.streams, hello.echoes))
         await end.stream.aclose()
         again = await control.link()
         assert (await again.hello()).instance == hello.instance

@@ -529,6 +529,17 @@ def test_subnets_may_have_host_bits() -> None:
     ]
 
 
+async def test_a_node_announces_what_the_preceding_release_looks_for(tmp_path: Path) -> None:
+    member = MeshServiceWithFakeRouter(1, 0, tmp_path, None, OFFER)
+    mesh = member.service.node
+    assert {"WeftEcho", "WeftOverlap", "WeftUpdates"} <= dict(mesh.options.features).keys()
+    own = mesh.own_info()
+    assert {"WeftDetours", "WeftPing", "WeftSubnets", "WeftJoin"} <= set(own.features)
+    assert own.digests
+    assert own.release
+    member.store.close()
+
+
 @pytest.mark.parametrize("password", [None, b"correct horse"])
 async def test_versions_of_the_protocol_in_status(tmp_path: Path, password: bytes | None) -> None:
     member = MeshServiceWithFakeRouter(1, 0, tmp_path, password, OFFER)
