@@ -18,7 +18,7 @@ from tests.runtimes.docker import NEEDS_DOCKER, start_dockers
 from tests.runtimes.docker_driver import SERVER, address_of, until_network
 from tests.runtimes.host import RuntimeLabHost, wait_for_cleanup
 from tests.runtimes.netavark import NEEDS_PODMAN_5, Podman5
-from tests.state.support import RUN, STORED
+from tests.state.support import RUN, STORED, restore
 from tests.waiting import until
 from tests.weave_net import WEAVE_NET
 from weftnet.lab.lab import Lab
@@ -37,11 +37,12 @@ async def upgraded(anyio_backend: object) -> AsyncIterator[tuple[Lab, Podman5]]:
     with tempfile.TemporaryDirectory(prefix="weft-") as directory:
         async with Lab(2, containers=0) as lab:
             host = lab.hosts[0]
+            restore("133686b/podman/h1", host.run_path)
             await host.start_weft(peers=[])
             podman = Podman5(RuntimeLabHost(host, Path(directory, host.name)))
             try:
                 podman.node.data.mkdir(exist_ok=True)
-                for file in (STORED / "133686b/podman").iterdir():
+                for file in (STORED / "133686b/podman").glob("*.json"):
                     text = file.read_text().replace(RUN, str(host.run_path))
                     (podman.node.data / file.name).write_text(text)
                 podman.start("old", "--network plain")

@@ -6,7 +6,7 @@
 ``admin/``, ``member/`` and ``revoked/`` are of one network with host keys and networks by name, and
 ``tokens.json`` has that admin's tokens. All nodes are dual-stack; the members take the prefix and
 the DNS domain from their admin. ``compose/`` has the nodes and Docker's database of networks of two
-hosts with Compose projects, and ``podman/`` has podman's files of three networks.
+hosts with Compose projects, and ``podman/`` has a node and podman's files of three networks.
 
 The steps are those for the latest release. Further arguments select some of these directories.
 
@@ -38,7 +38,7 @@ from tests.policy.domains.packets import response
 from tests.releases import built
 from tests.runtimes.docker import Docker, start_dockers
 from tests.runtimes.docker_driver import OURS, SERVER, until_network
-from tests.runtimes.host import RuntimeLabHost
+from tests.runtimes.host import RuntimeLabHost, wait_for_cleanup
 from tests.runtimes.netavark import Podman5
 from tests.runtimes.test_docker_networks import POOLS, compose, launch, together
 from tests.state.support import (
@@ -352,9 +352,17 @@ async def record_podman(code: Path, scratch: Path, target: Path) -> None:
         podman("network create -d weave plain")
         podman("network create -d weave --subnet 10.41.0.0/24 --gateway 10.41.0.1 shop")
         podman("network create -d weave --subnet 10.42.0.0/24 --internal storage")
-        await anyio.Path(target).mkdir(parents=True)
-        for file in podman.node.data.glob("*.json"):
-            (target / file.name).write_text(file.read_text().replace(str(host.run_path), RUN))
+        try:  # the first container of a network gives the host its gateway
+            for network in ("plain", "shop", "storage"):
+                podman.start(network, f"--network {network}")
+            definitions = {file.name: file.read_text() for file in podman.node.data.glob("*.json")}
+        finally:
+            podman.clear()
+            wait_for_cleanup(podman.node)
+        await host.stop_weft()
+        copy(host, target / host.name)
+        for name, text in definitions.items():
+            (target / name).write_text(text.replace(str(host.run_path), RUN))
 
 
 def resolve(host: Host, pod: Pod) -> None:
