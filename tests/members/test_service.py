@@ -270,7 +270,7 @@ async def test_a_host_that_cannot_dial_its_inviter_joins(tmp_path, closed_addres
 
 @pytest.mark.slow
 async def test_a_peer_of_an_open_network_joins_over_its_connection(tmp_path, closed_address):
-    async with network(tmp_path, 2) as (_, (admin, peer)):
+    async with network(tmp_path, 2, password=None) as (_, (admin, peer)):
         assert (await peer.do.join(await admin.invite(address=closed_address))).applied
         await until(lambda: admin.roles() == {1: MemberRole.ADMIN, 2: MemberRole.MEMBER})
 
