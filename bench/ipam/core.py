@@ -24,9 +24,11 @@ from bench.system import usage
 from weftnet.base.names import PeerName
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr
+from weftnet.ipam.allocate import Allocate
 from weftnet.ipam.allocator.allocator import Allocator
-from weftnet.ipam.events import RequestResult
+from weftnet.ipam.events import Request
 from weftnet.ipam.options import AllocatorOptions, Mode
+from weftnet.ipam.requests import Delete
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.store import RingEntry, StoredIpam
 from weftnet.ipam.wire import GossipState, RingState
@@ -49,9 +51,7 @@ def _commit(core: Allocator) -> int:
     """Commit changes as if the store took no time; return the number of successful requests."""
     if core.take_change() is not None:
         core.committed()
-    return sum(
-        isinstance(event, RequestResult) and event.error is None for event in core.take_events()
-    )
+    return sum(isinstance(event, Request) and event.error is None for event in core.take_events())
 
 
 def full_range(universe: Cidr = UNIVERSE) -> dict[str, float]:
@@ -62,7 +62,7 @@ def full_range(universe: Cidr = UNIVERSE) -> dict[str, float]:
     start = time.process_time()
     for first in range(0, count, BATCH):
         for request in range(first, min(first + BATCH, count)):
-            core.allocate(request, f"{request:064x}", None, 0.0, is_container=True)
+            core.submit(Allocate(f"{request:064x}", universe, is_container=True), 0.0)
         granted += _commit(core)
     used = time.process_time() - start
     assert granted == count
@@ -76,11 +76,12 @@ def full_range(universe: Cidr = UNIVERSE) -> dict[str, float]:
 
 def single_requests(count: int = 20_000) -> dict[str, float]:
     """Measure single allocations and frees, in a space with a hole at every second address."""
-    core = allocator(Cidr.parse("10.32.0.0/16"))
+    subnet = Cidr.parse("10.32.0.0/16")
+    core = allocator(subnet)
     for request in range(50_000):
-        core.allocate(request, f"c{request}", None, 0.0)
+        core.submit(Allocate(f"c{request}", subnet), 0.0)
     for request in range(0, 50_000, 2):
-        core.delete(100_000 + request, f"c{request}", 0.0)
+        core.submit(Delete(f"c{request}"), 0.0)
     _commit(core)
 
     def each(action: Callable[[int], object]) -> float:
@@ -90,8 +91,8 @@ def single_requests(count: int = 20_000) -> dict[str, float]:
             _commit(core)
         return (time.process_time() - start) / count * 1e6
 
-    allocate = each(lambda n: core.allocate(200_000 + n, f"x{n}", None, 100.0))
-    free = each(lambda n: core.delete(300_000 + n, f"x{n}", 200.0))
+    allocate = each(lambda n: core.submit(Allocate(f"x{n}", subnet), 100.0))
+    free = each(lambda n: core.submit(Delete(f"x{n}"), 200.0))
     return {"allocate_us": round(allocate, 1), "free_us": round(free, 1)}
 
 

@@ -15,9 +15,10 @@ import msgspec
 from bench.ipam.core import NAME, UNIVERSE, big_ring
 from weftnet.base.errors import WeftError
 from weftnet.base.names import PeerName
+from weftnet.ipam.allocate import Allocate
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.lookups import NO_LOOKUPS
-from weftnet.ipam.events import Broadcast, Event, RequestResult, SendUnicast
+from weftnet.ipam.events import Broadcast, Event, SendUnicast
 from weftnet.ipam.options import CHANNEL, AllocatorOptions, KnownPeer, Mode
 from weftnet.ipam.ring.delta import DELTA_CHANNEL
 from weftnet.ipam.store import Identity, StoredIpam
@@ -55,7 +56,8 @@ def measure(peers: int = 5000) -> Donation:
         return core
 
     asker, third = node(names[-1]), node(names[0])
-    asker.allocate(1, "pod", None, 0.0)
+    allocate = Allocate("pod", UNIVERSE)
+    asker.submit(allocate, 0.0)
     (request,) = (each for each in _step(asker) if isinstance(each, SendUnicast))
     donor = node(request.peer)
     donor.on_unicast(names[-1], request.data, 0.0)
@@ -70,7 +72,9 @@ def measure(peers: int = 5000) -> Donation:
             third.on_delta(request.peer, event.delta, 0.0, is_unicast=False)
             _step(third)
             merge_s = time.process_time() - start
-    is_done = [type(each) for each in _step(asker)] == [RequestResult] and asker.held("pod")
-    if not is_done or all(entry.peer != int(names[-1]) for entry in third.durable_ring):
+    is_done = _step(asker) == [allocate] and allocate.error is None
+    if not is_done or all(
+        entry.peer != int(names[-1]) for entry in third.context.state.shown.entries
+    ):
         raise WeftError("the donation has not taken effect by its three messages")
     return Donation(sum(1 + len(encode_envelope(each)) for each in sent), merge_s * 1000)

@@ -20,6 +20,7 @@ import msgspec
 from bench.system import usage
 from weftnet.base.errors import NoAddressError
 from weftnet.base.names import PeerName
+from weftnet.ipam.allocate import Allocate
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.settings import parse_ipam
@@ -48,7 +49,7 @@ async def allocate_all(store: StateStore, range_text: str = DEFAULT_RANGE) -> Fu
     assert settings is not None
     options = settings.options(PeerName.parse("ce:01:00:00:00:01"), "host1", 1)
     service = IpamService(options, IpamStore(store), rng=random.Random(1))
-    service.allocator.set_targets(0, 0.0)  # there is no mesh to set them
+    service.seed_ring()
     host_range = settings.universe.host_range
     seen = bytearray(host_range.size)
     number = 0
@@ -57,7 +58,9 @@ async def allocate_all(store: StateStore, range_text: str = DEFAULT_RANGE) -> Fu
         nonlocal number
         while number < host_range.size:
             number += 1
-            found = await service.allocate_in_ring(f"container-{number:016x}", is_container=True)
+            found = await service.submit(
+                Allocate(f"container-{number:016x}", settings.universe, True)
+            )
             assert not seen[found.addr - host_range.start], f"{found} twice"
             seen[found.addr - host_range.start] = 1
 
@@ -71,7 +74,7 @@ async def allocate_all(store: StateStore, range_text: str = DEFAULT_RANGE) -> Fu
         seconds = time.perf_counter() - start
         assert all(seen), "an address was never allocated"
         try:
-            await service.allocate_in_ring("one too many", timeout_s=0.01)
+            await service.allocate("one too many", timeout_s=0.01)
         except NoAddressError:
             pass
         else:

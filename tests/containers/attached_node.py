@@ -166,7 +166,7 @@ async def running(
                 found.addresses_in_use(settings.mapping(plan)),
                 plan=plan,
             )
-            service.allocator.set_targets(0, 0.0)
+            service._allocator.set_targets(0, 0.0)
         others = CniAddresses(directory, state, HostFiles())
 
         async def read_use(address):

@@ -88,7 +88,11 @@ class FakeAddresses:
         where = subnet or self.default_subnet
         return [each for each in self.held.get(ident, []) if each.ip in where]
 
-    def holder(self, address: IPv4Address) -> str | None:
+    def ring_address(self, address: IPv4Address) -> int:
+        return int(address)
+
+    def holder(self, ring_address: int) -> str | None:
+        address = IPv4Address(ring_address)
         found = (ident for ident, held in self.held.items() if address in {a.ip for a in held})
         return next(found, None)
 
@@ -101,7 +105,7 @@ class FakeAddresses:
     def refused(self, ident: str) -> list[IPv4Interface]:
         return []
 
-    def owns(self, address: IPv4Address) -> bool:
+    def owns(self, ring_address: int) -> bool:
         """Own nothing, so that no hidden address is retained."""
         return False
 

@@ -10,6 +10,7 @@ from tests.fuzz.source import Source
 from tests.ipam.shapes import owned_ranges
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr
+from weftnet.ipam.allocate import Allocate
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.options import AllocatorOptions, Mode
 from weftnet.ipam.ring.delta import Delta
@@ -25,8 +26,8 @@ def ipam_delta(data: bytes) -> None:
     )
     core = Allocator(options, 0.0, random.Random(1))
     core.restore(StoredIpam(), (), 0.0)
-    core.allocate(1, "held", None, 0.0)
-    state, source = core._context.state, Source(data)
+    core.submit(Allocate("held", options.universe), 0.0)
+    state, source = core.context.state, Source(data)
     while source.left > 0:
         block = source.block()
         for message in (block, Delta.of(state.ring, ()).encode() + block):
@@ -35,7 +36,7 @@ def ipam_delta(data: bytes) -> None:
             core.committed()
         state.ring.check()
         assert state.ring.owned_joined(int(name)) == owned_ranges(state.space)
-        assert core.held("held")
+        assert state.allocations.of("held")
 
 
 def lease_messages(data: bytes) -> None:

@@ -39,7 +39,9 @@ from weftnet.crypto.renewal import LIFETIME_S, Renewal
 from weftnet.crypto.tcp import TcpOpener, TcpSealer
 from weftnet.ipam import wire as ipam_wire
 from weftnet.ipam.address import Cidr
+from weftnet.ipam.allocate import Allocate
 from weftnet.ipam.allocator.allocator import Allocator
+from weftnet.ipam.claim import Claim
 from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.options import AllocatorOptions, KnownPeer, Mode
 from weftnet.ipam.store import StoredIpam
@@ -301,8 +303,8 @@ def ipam_peer(data: bytes) -> None:
     core = Allocator(options, 0.0, random.Random(1))
     core.restore(StoredIpam(), (), 0.0)
     core.set_topology([KnownPeer(other, "two", 2)], 0.0)
-    core.allocate(1, "held", None, 0.0)
-    core.claim(2, "held", Cidr.parse("10.9.0.1/24"), 0.0)
+    core.submit(Allocate("held", options.universe), 0.0)
+    core.submit(Claim("held", Cidr.parse("10.9.0.1/24")), 0.0)
     source = Source(data)
     now = 0.0
     while source.left > 0:
@@ -323,10 +325,10 @@ def ipam_peer(data: bytes) -> None:
         if core.take_change() is not None:
             core.committed()
         core.take_events()
-        state = core._context.state
+        state = core.context.state
         state.ring.check()
         assert state.ring.owned_joined(int(name)) == owned_ranges(state.space)
-        assert dict(core.owned()).keys() == {"held"}
+        assert dict(state.allocations.by_ident()).keys() == {"held"}
         core.status()
 
 

@@ -39,7 +39,7 @@ async def node(
     ipam = IpamService(
         options, store, (), ring_addresses_on_bridge("weave", plan, universe.range), plan=plan
     )
-    ipam.allocator.set_networks(networks)
+    ipam.set_networks(networks)
     host = HostService(HostSettings(plan=plan), ipam)
     host.addresses.set_networks(networks)
     async with anyio.create_task_group() as tasks:

@@ -5,7 +5,6 @@ Messages are delivered at once and in order, and commits succeed at once.
 
 from __future__ import annotations
 
-import itertools
 import random
 from collections import deque
 from typing import Any
@@ -14,22 +13,36 @@ from tests.ipam.memory_store import MemoryStore
 from weftnet.base.names import PeerName
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr
+from weftnet.ipam.allocate import Allocate
 from weftnet.ipam.allocator.allocator import Allocator
-from weftnet.ipam.allocator.lifecycle import LEAVING_S
+from weftnet.ipam.allocator.lifecycle import LEAVING_S, Resume, Shutdown, TakeOver
 from weftnet.ipam.allocator.lookups import NO_LOOKUPS
+from weftnet.ipam.claim import Claim
 from weftnet.ipam.events import (
     AnnounceOutside,
     Broadcast,
     Event,
     Notice,
-    RequestResult,
+    Request,
     SendUnicast,
 )
 from weftnet.ipam.options import AllocatorOptions, KnownPeer
+from weftnet.ipam.requests import Delete, Free, Lookup, Prime
 from weftnet.ipam.store import Allocation, IpamChange, RingEntry
 from weftnet.ipam.wire import GossipState, RingState
 
 CANCELLED = "RequestCancelledError"
+KINDS: dict[str, type[Request[Any]]] = {
+    "allocate": Allocate,
+    "claim": Claim,
+    "delete": Delete,
+    "free": Free,
+    "lookup": Lookup,
+    "prime": Prime,
+    "resume": Resume,
+    "shutdown": Shutdown,
+    "take_over": TakeOver,
+}
 
 
 def name_of(number: int) -> PeerName:
@@ -45,7 +58,8 @@ class InMemoryIpamHost:
         self.name = name_of(number)
         self.options = options
         self.store = MemoryStore()
-        self.results: dict[int, RequestResult] = {}
+        #: The requests that have come back as events, in that order.
+        self.done: list[Request[Any]] = []
         self.notices: list[str] = []
         self.sent: list[Event] = []
         self.changes: list[IpamChange] = []
@@ -68,23 +82,39 @@ class InMemoryIpamHost:
         self.core.restore(self.store.load(), in_use, self.cluster.now)
         self.cluster.settle()
 
-    def ask(self, kind: str, *arguments: Any, **options: Any) -> RequestResult | None:
-        """Make a request; return its result if it completes at once."""
-        request = next(self.cluster.requests)
-        getattr(self.core, kind)(request, *arguments, self.cluster.now, **options)
+    def submit(self, kind: str, *arguments: Any, **options: Any) -> Request[Any]:
+        """Start a request without committing it. A subnet of None means the default subnet."""
+        subnet = self.core.options.default_subnet or self.cluster.universe
+        given = (subnet if each is None else each for each in arguments)
+        self._last = KINDS[kind](*given, **options)
+        self.core.submit(self._last, self.cluster.now)
+        return self._last
+
+    def ask(self, kind: str, *arguments: Any, **options: Any) -> Request[Any] | None:
+        """Make a request; return it if it completes at once."""
+        request = self.submit(kind, *arguments, **options)
         self.cluster.settle()
-        return self.results.get(request)
+        return request if request.is_done else None
 
     def leave(self) -> str:
         """Reset the host; return the result, after some time."""
         self.ask("shutdown")
-        request = self.last()
         self.cluster.pass_time(LEAVING_S)
-        return text_of(self.results[request])
+        return text_of(self.last())
 
-    def last(self) -> int:
-        """The number of the last request."""
-        return self.cluster.last_request
+    def last(self) -> Request[Any]:
+        """The last request of this host."""
+        return self._last
+
+    @property
+    def durable_ring(self) -> tuple[RingEntry, ...]:
+        return self.core.context.state.shown.entries
+
+    def owned(self) -> list[tuple[str, tuple[Cidr, ...]]]:
+        return list(self.core.context.state.allocations.by_ident())
+
+    def owns(self, addr: int) -> bool:
+        return self.core.context.state.is_mine(addr)
 
     def allocate(self, ident: str, subnet: str | None = None, **options: Any) -> str:
         """Allocate; return the address or the error as text, or "" while pending."""
@@ -103,8 +133,14 @@ class InMemoryIpamHost:
         return self.core.take_events()
 
 
-def text_of(answer: RequestResult | None) -> str:
-    if answer is None:
+def done[T](request: Request[T]) -> Request[T]:
+    """Return a request after checking that it is done."""
+    assert request.is_done
+    return request
+
+
+def text_of(answer: Request[Any] | None) -> str:
+    if answer is None or not answer.is_done:
         return ""
     if answer.error is not None:
         return f"{type(answer.error).__name__}: {answer.error}"
@@ -118,8 +154,6 @@ class InMemoryCluster:
         self.universe = Cidr.parse(universe)
         self.now = 100.0
         self.uids = 1000
-        self.last_request = 0
-        self.requests = self._numbers()
         self.disconnected: set[int] = set()
         #: Deliver lists of addresses outside the range; tests of these do it themselves.
         self.announces_outside = False
@@ -133,11 +167,6 @@ class InMemoryCluster:
         for host in self.hosts:
             host.core.restore(host.store.load(), (), self.now)
         self.settle()
-
-    def _numbers(self) -> Any:
-        for number in itertools.count(1):
-            self.last_request = number
-            yield number
 
     def up(self) -> list[InMemoryIpamHost]:
         return [host for host in self.hosts if host.number not in self.disconnected]
@@ -177,8 +206,9 @@ class InMemoryCluster:
                     self._act(to, event)
 
     def _act(self, host: InMemoryIpamHost, event: Event) -> None:
-        if isinstance(event, RequestResult):
-            host.results[event.request] = event
+        if isinstance(event, Request):
+            assert event not in host.done[-64:], "a request has two results"
+            host.done.append(event)
         elif isinstance(event, Notice):
             host.notices.append(event.text)
         elif isinstance(event, SendUnicast):

@@ -257,7 +257,7 @@ def test_repeated_parts_of_a_state_are_decoded_once() -> None:
         wire.decode_state(wire.encode_state(states[-1])[:-9], repeats)
 
 
-def test_a_ring_may_have_more_entries_than_earlier_releases_accept() -> None:
-    entries = tuple(RingEntry(n, 1, 0, 0) for n in range(wire.ENTRIES_MAX + 1))
+def test_only_the_size_of_a_message_limits_the_entries_of_a_ring() -> None:
+    entries = tuple(RingEntry(n, 1, 0, 0) for n in range(65_537))
     state = GossipState(ring=RingState(Range(0, 1 << 20), 1, entries))
     assert wire.decode_state(wire.encode_state(state)) == state

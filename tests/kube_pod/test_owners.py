@@ -23,8 +23,8 @@ ADDRESS = 0x0A200005
 def make_owners(net: SimulatedMesh, number: int, *, owns: bool) -> Owners:
     host, ipam = net.add(number, families=[Family.IPV4]), Mock()
     host.connect(*({1} - {number}))
-    ipam.allocator.owns.return_value = owns
-    ipam.allocator.address_state.return_value = Mock(is_held_down=False, used=[7], cooling_down=[8])
+    ipam.owns.return_value = owns
+    ipam.address_state.return_value = Mock(is_held_down=False, used=[7], cooling_down=[8])
     return Owners(host.mesh, ipam, Mock(save=AsyncMock()))
 
 

@@ -13,6 +13,7 @@ from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import ClaimConflictError, ConfigError
 from weftnet.contract.networks import NetworkEndpoint, NetworkRequest
 from weftnet.ipam.address import Cidr
+from weftnet.ipam.claim import Claim as AddressClaim
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.service import IpamService
@@ -179,7 +180,7 @@ async def test_only_the_allocator_sees_the_slot_of_a_custom_subnet(state):
         addresses, slot = networks._addresses, (await networks.acquire(HOME, "podman")).slot
         automatic = await addresses.allocate("a", HOME.subnet)
         assert (automatic.network, automatic.ip in slot.window) == (HOME.subnet, True)
-        assert ipam.allocator.held("a") == (Cidr(int(automatic) - slot.offset, 28),)
+        assert ipam.held("a") == (Cidr(int(automatic) - slot.offset, 28),)
         for fixed in map(IPv4Interface, ("172.20.0.2/16", "172.20.9.9/16")):
             await addresses.claim(str(fixed), fixed)
             assert await addresses.lookup(str(fixed), HOME.subnet) == [fixed]
@@ -196,6 +197,6 @@ async def test_only_the_allocator_sees_the_slot_of_a_custom_subnet(state):
 
 async def test_a_custom_subnet_in_which_an_open_container_has_an_address_is_refused(state):
     async with running(state) as (networks, ipam):
-        await ipam.claim_in_ring("attached", Cidr.parse("172.20.3.4/24"))
+        await ipam.submit(AddressClaim("attached", Cidr.parse("172.20.3.4/24")))
         with pytest.raises(ConfigError, match=r"has the address 172\.20\.3\.4"):
             await networks.acquire(HOME, "podman")

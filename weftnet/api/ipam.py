@@ -54,8 +54,11 @@ from weftnet.base.errors import (
 )
 from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.ipam.address import AddressError, Cidr, parse_address
+from weftnet.ipam.allocate import Allocate
+from weftnet.ipam.claim import Claim
 from weftnet.ipam.idents import EXPOSE_IDENT
 from weftnet.ipam.mapping import AddressMapping, cidr_of
+from weftnet.ipam.requests import Free, Lookup
 from weftnet.ipam.service import IpamService, mapping_of
 
 TIMEOUT_S_MAX: Final = 24 * 3600.0
@@ -105,42 +108,40 @@ class _Handlers:
         self._bridge = bridge
         self._mapping = mapping_of(ipam)
         self._ipam = ipam
+        self._default_subnet = cidr_of(ipam.default_subnet)
         self._tracker = tracker
 
     async def allocate(self, request: Request) -> Response:
         form = await _form(request)
         show = self._notation(request, form)
-        subnet, timeout_s = self._subnet(request), _timeout_s(form)
-        if subnet is not None:
-            self._ipam.check_ring_subnet(request.path_params["id"], subnet)
+        ident, subnet, timeout_s = (
+            request.path_params["id"],
+            self._subnet(request),
+            _timeout_s(form),
+        )
+        if "ip" in request.path_params:
+            self._ipam.check_subnet(ident, subnet)
         if bridge := self._bridge_of(request):
-            await bridge.reclaim(
-                IPv4Network(tuple(subnet)) if subnet else self._ipam.default_subnet
-            )
+            await bridge.reclaim(IPv4Network(tuple(subnet)))
+        allocate = Allocate(ident, subnet, form.get("check-alive") == "true", timeout_s=timeout_s)
         with caller_of(request).while_present():
-            found = await self._ipam.allocate_in_ring(
-                request.path_params["id"],
-                subnet,
-                is_container=form.get("check-alive") == "true",
-                timeout_s=timeout_s,
-            )
-            return text_response(show(found))
+            return text_response(show(await self._ipam.submit(allocate)))
         return text_response(_CANCELLED)
 
     async def claim(self, request: Request) -> Response:
         form = await _form(request)
-        cidr, timeout_s = self._ring_cidr(_cidr_text(request)), _timeout_s(form)
+        claim = Claim(
+            request.path_params["id"],
+            self._ring_cidr(_cidr_text(request)),
+            is_container=form.get("check-alive") == "true",
+            no_error_on_unknown=form.get("noErrorOnUnknown") == "true",
+            timeout_s=_timeout_s(form),
+        )
         try:
             if bridge := self._bridge_of(request):
-                await bridge.reclaim(IPv4Network(cidr.addr))
+                await bridge.reclaim(IPv4Network(claim.cidr.addr))
             with caller_of(request).while_present():
-                await self._ipam.claim_in_ring(
-                    request.path_params["id"],
-                    cidr,
-                    is_container=form.get("check-alive") == "true",
-                    no_error_on_unknown=form.get("noErrorOnUnknown") == "true",
-                    timeout_s=timeout_s,
-                )
+                await self._ipam.submit(claim)
                 return Response(status_code=204)
         except RequestCancelledError, NotStoredError:
             raise
@@ -150,7 +151,7 @@ class _Handlers:
 
     async def lookup(self, request: Request) -> Response:
         show = self._notation(request, request.query_params)
-        found = await self._ipam.lookup_in_ring(request.path_params["id"], self._subnet(request))
+        found = await self._ipam.submit(Lookup(request.path_params["id"], self._subnet(request)))
         return text_response(" ".join(map(show, found)))
 
     async def free(self, request: Request) -> Response:
@@ -160,7 +161,7 @@ class _Handlers:
             if bridge := self._bridge_of(request):
                 await bridge.release(IPv4Address(addr))
             else:
-                await self._ipam.free_in_ring(request.path_params["id"], addr)
+                await self._ipam.submit(Free(request.path_params["id"], addr))
         except NotStoredError:
             raise
         except AllocationError as err:
@@ -169,7 +170,7 @@ class _Handlers:
 
     async def delete(self, request: Request) -> Response:
         bridge = self._bridge_of(request)
-        if bridge and (held := await self._ipam.lookup_in_ring(EXPOSE_IDENT, Cidr(0, 0))):
+        if bridge and (held := await self._ipam.submit(Lookup(EXPOSE_IDENT, Cidr(0, 0)))):
             for each in held:
                 await bridge.release(IPv4Address(each.addr))
         else:
@@ -178,12 +179,12 @@ class _Handlers:
 
     async def owned(self, _: Request) -> Response:
         # Copy the list, because the allocator may change it while the response is being sent.
-        owned = list(self._ipam.allocator.owned())
+        owned = list(self._ipam.records())
         return StreamingResponse(_owned_json(owned, self._mapping), media_type=JSON)
 
     async def default_subnet(self, request: Request) -> Response:
         show = self._notation(request, request.query_params)
-        return text_response(show(cidr_of(self._ipam.default_subnet)))
+        return text_response(show(self._default_subnet))
 
     async def tracker(self, _: Request) -> Response:
         return text_response(f"{self._tracker}\n")
@@ -209,7 +210,7 @@ class _Handlers:
         This is for clients that may only read.
         """
         with anyio.move_on_after(timeout_s):
-            while not self._ipam.allocator.has_ring:  # noqa: ASYNC110
+            while not self._ipam.has_ring:  # noqa: ASYNC110
                 await anyio.sleep(_RING_POLL_S)
             return
         raise NoAddressError(
@@ -249,9 +250,9 @@ class _Handlers:
             raise AddressError(f"{text} is outside the allocation range {mapping}")
         return Cidr(int(ring_address.ip), ring_address.network.prefixlen)
 
-    def _subnet(self, request: Request) -> Cidr | None:
+    def _subnet(self, request: Request) -> Cidr:
         if "ip" not in request.path_params:
-            return None
+            return self._default_subnet
         if self._is_ipv6(text := _cidr_text(request)):
             given = _parse_ipv6(text)
             if given.ip != given.network.network_address:

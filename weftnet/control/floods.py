@@ -391,7 +391,7 @@ class FloodService:
         link.snooped.connect(self._handle_router_event)
         if ipam is not None:
             ipam.committed.connect(self._ring_changed)
-            ipam.allocator.outside.changed.connect(self._note_lists)
+            ipam.outside.changed.connect(self._note_lists)
 
     @property
     def is_active(self) -> bool:
@@ -487,14 +487,14 @@ class FloodService:
         ipam, is_new = self._ipam, self._receivers is None
         if self._receivers is None:
             log.info("floods are limited", extra=kv(peers=count))
-            self._receivers = Receivers(() if ipam is None else ipam.allocator.durable_ring)
+            self._receivers = Receivers(() if ipam is None else ipam.durable_ring)
         if is_new or self._records_changed:
             records = self._mesh.peer_infos()
             self._receivers.set_peers(records)
             lacking = (Feature.FLOODS not in each.features for each in records.values())
             self._has_old_peers = any(lacking) or bool(self._mesh.legacy_peers())
         if ipam is not None and (is_new or self._lists_changed):
-            self._receivers.set_lists(ipam.allocator.outside.lists())
+            self._receivers.set_lists(ipam.outside.lists())
         self._records_changed = self._lists_changed = False
         settings = self._desired_settings(count)
         if settings != self._settings or self._receivers.has_changes:

@@ -60,7 +60,7 @@ class HistoryKeeper(UnicastOnly):
         self._store = store
         self._peer = int(mesh.options.name)
         self._channel = mesh.channel(CHANNEL, self)
-        self._has_ring = bool(ipam.allocator.durable_ring)
+        self._has_ring = bool(ipam.durable_ring)
         with suppress(msgspec.MsgspecError):
             stored = msgspec.json.decode(store.setting(_SETTING) or "", type=_Stored)
             if stored.ring == self._fingerprint():
@@ -97,16 +97,14 @@ class HistoryKeeper(UnicastOnly):
                 for entry, piece in self._ring().all_pieces()
                 if entry.peer == self._peer and entry.version <= untouched
             )
-        self._has_ring = bool(self._ipam.allocator.durable_ring)
+        self._has_ring = bool(self._ipam.durable_ring)
         self._macs.apply(change)
 
     def _ring(self) -> Ring:
-        return Ring(
-            cidr_of(self._ipam.universe).range, self._peer, self._ipam.allocator.durable_ring
-        )
+        return Ring(cidr_of(self._ipam.universe).range, self._peer, self._ipam.durable_ring)
 
     def _fingerprint(self) -> str:
-        ours = [each for each in self._ipam.allocator.durable_ring if each.peer == self._peer]
+        ours = [each for each in self._ipam.durable_ring if each.peer == self._peer]
         return hashlib.sha256(msgspec.json.encode(ours)).hexdigest()
 
     # --- the channel -----------------------------------------------------------------------------

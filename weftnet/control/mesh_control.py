@@ -528,7 +528,7 @@ class MeshControl(Control):
         return self._floods.is_active and not any(each.bridge_loses for each in neighbours)
 
     def _ring_owners(self) -> set[int]:
-        ring = () if self.ipam is None else self.ipam.allocator.durable_ring
+        ring = () if self.ipam is None else self.ipam.durable_ring
         return {entry.peer for entry in ring}
 
     # --- helpers ---------------------------------------------------------------------------------
@@ -625,7 +625,7 @@ def cni_problem(router_ready: bool, ipam: IpamService | None, mesh: Mesh) -> Cni
     connected = any(one.state == "established" or one.is_silent for one in mesh.connections())
     if peers > 1 and not connected:
         return CniProblem(CniCode.LIMITED, f"none of the {peers - 1} other peers is connected")
-    if ipam is not None and (state := ipam.allocator.state()) in _CANNOT_ALLOCATE:
+    if ipam is not None and (state := ipam.state()) in _CANNOT_ALLOCATE:
         reason = f"no address can be allocated: {state.fact}"
         return CniProblem(CniCode.UNAVAILABLE, reason, is_grave=state is AllocatorState.STOPPED)
     return None

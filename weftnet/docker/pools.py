@@ -215,7 +215,7 @@ class Pools:
         """Return the ident under which an endpoint has to claim its address."""
         if (ident := self._ident_at.pop(address.ip, None)) is None:
             # leased by the previous run of the node, or given by the user
-            ident = self.addresses.holder(address.ip)
+            ident = self.addresses.holder(self.addresses.ring_address(address.ip))
         return ident if ident in self._leases else self.new_lease()
 
     def restore_leases(self, is_attached: Callable[[str], bool]) -> None:

@@ -216,7 +216,7 @@ class MeshChannel:
         """
         digest = self._allocator.encode_digest()
         before, self._gossiped = self._gossiped, digest
-        if before not in (None, digest) or not self._allocator.durable_ring:
+        if before not in (None, digest) or not self._allocator.context.state.shown.entries:
             return {}
         return dict.fromkeys(
             filter(partial(reads_deltas, self._mesh), neighbours), (DELTA_CHANNEL, digest)

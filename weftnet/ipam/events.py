@@ -1,4 +1,4 @@
-"""The allocator reports results and outgoing messages to its service by these events.
+"""The allocator passes completed requests and outgoing messages to its service as these events.
 
 No event reveals state that is not on disk yet: the events that an input causes are buffered until
 the input's change is committed (:mod:`weftnet.ipam.store`).
@@ -8,28 +8,43 @@ Ref: docs/protocol/addresses.md#address-allocation.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING, Any, cast
+
 import msgspec
 
 from weftnet.base.errors import AllocationError
 from weftnet.base.names import PeerName
-from weftnet.ipam.address import Cidr
 
-#: The value of a successful request. ``allocate`` yields a :class:`Cidr`. ``lookup`` yields the
-#: ident's addresses, oldest first. ``take_over`` yields the number of addresses gained. All other
-#: requests yield None.
-Value = Cidr | tuple[Cidr, ...] | int | None
+if TYPE_CHECKING:
+    from weftnet.ipam.allocator.allocator import Allocator
 
 
-class RequestResult(msgspec.Struct, frozen=True):
-    """The result of a request. On success ``error`` is None, and on failure ``value`` is None.
+class Request[T](msgspec.Struct, eq=False, kw_only=True):
+    """A request to the allocator, which holds its own result of type ``T``.
+
+    Each request is submitted once, and comes back as an event once. Only then is it done: until
+    then a failed commit or a cancellation may still change ``value`` and ``error``.
 
     The error's text is the line that HTTP clients parse, without the prefixes ``Unable to claim:``
     and ``Unable to free:``. RequestCancelledError is reported with the body ``cancelled``.
     """
 
-    request: int
-    value: Value = None
+    is_done: bool = False
+    value: T | None = None
     error: AllocationError | None = None
+
+    def start(self, allocator: Allocator, now: float, /) -> None:
+        """Complete the request, or make it wait."""
+        raise NotImplementedError
+
+    def cancel(self, _allocator: Allocator, _now: float, /) -> None:
+        """Withdraw the request, which is not done yet. By default it takes its course."""
+
+    def result(self) -> T:
+        """Return the value of a request that is done, or raise its error."""
+        if self.error is not None:
+            raise self.error
+        return cast("T", self.value)
 
 
 class SendUnicast(msgspec.Struct, frozen=True):
@@ -66,4 +81,4 @@ class Notice(msgspec.Struct, frozen=True):
     warning: bool = False
 
 
-Event = RequestResult | SendUnicast | Broadcast | AnnounceOutside | Notice
+Event = Request[Any] | SendUnicast | Broadcast | AnnounceOutside | Notice

@@ -7,25 +7,25 @@ from __future__ import annotations
 
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr
+from weftnet.ipam.allocate import Allocate
 from weftnet.ipam.allocator.context import Context
-from weftnet.ipam.allocator.requests import Requests
+from weftnet.ipam.allocator.queue import RequestQueue
 from weftnet.ipam.allocator.waiting import list_waiting, names
+from weftnet.ipam.claim import Claim
 from weftnet.ipam.status import AllocatorState, EntryStatus, IpamStatus, PaxosStatus, PeerShare
 
 
 def make_status(
-    context: Context, requests: Requests, conflicts: list[str], refusals: list[str]
+    context: Context, queue: RequestQueue, conflicts: list[str], refusals: list[str]
 ) -> IpamStatus:
     """Return a snapshot of the allocator's state."""
-    state = state_of(context, requests)
+    state = state_of(context, queue)
     paxos = None if context.state.ring else _paxos(context)
     text = state.value
     if state is AllocatorState.ELECTING and paxos is not None:
         text += f" (quorum: {paxos.quorum}, known: {paxos.known_nodes})"
     universe = context.options.universe
-    claims = [
-        (claim.ident, claim.cidr) for claim in requests.claims.values() if claim.cidr is not None
-    ]
+    claims = [(claim.ident, claim.cidr) for claim in queue.of(Claim)]
     claims += [
         (held.ident, Cidr(held.addr, held.prefix_len))
         for addr in context.state.to_claim()
@@ -38,21 +38,17 @@ def make_status(
         universe,
         universe.size,
         context.state.space.ours_total,
-        requests.default_subnet,
+        context.options.default_subnet or universe,
         *_ownership(context),
         tuple(claims),
-        tuple(
-            (request.ident, request.cidr)
-            for request in requests.allocates.values()
-            if request.cidr is not None
-        ),
+        tuple((request.ident, request.cidr) for request in queue.of(Allocate)),
         tuple(conflicts),
-        list_waiting(context, requests),
+        list_waiting(context, queue.waiting()),
         tuple(refusals),
     )
 
 
-def state_of(context: Context, requests: Requests) -> AllocatorState:
+def state_of(context: Context, queue: RequestQueue) -> AllocatorState:
     """Return the summary of the allocator's state."""
     ring, peers = context.state.ring, context.peers
     if context.stopped:
@@ -61,7 +57,7 @@ def state_of(context: Context, requests: Requests) -> AllocatorState:
         owners = (entry.peer for entry in ring.entries)
         if not any(peer == ring.peer or peers.reachable(peer) for peer in owners):
             return AllocatorState.UNREACHABLE
-        return AllocatorState.WAITING if requests.allocates else AllocatorState.RUNNING
+        return AllocatorState.WAITING if queue.of(Allocate) else AllocatorState.RUNNING
     if not context.election.awaiting:
         return AllocatorState.IDLE
     return AllocatorState.ELECTING if context.election.elector else AllocatorState.OBSERVING

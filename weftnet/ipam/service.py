@@ -14,11 +14,11 @@ status are taken from memory, and never wait for the disk.
 When a request returns, its changes are durable. If the task that waits for a request is cancelled,
 the request is withdrawn. It then leaves no record, unless it had already been granted.
 
-Requests take and return the types of :mod:`ipaddress`. The allocator records only addresses of the
-allocation range, called *ring addresses*. So requests translate the addresses of *custom subnets*,
-which lie outside that range (:mod:`weftnet.ipam.mapping`). The methods with ``ring`` in their names
-do not translate, because Weave Net's HTTP API uses ring addresses. An *ident* is the name under
-which an address is allocated, such as a container's ID.
+A request is an object that holds its own result, and :meth:`IpamService.submit` runs it. Requests
+know only the addresses that the allocator records, called *ring addresses*, as Weave Net's HTTP API
+does. The methods that take or return the types of :mod:`ipaddress` translate the addresses of
+*custom subnets*, which lie outside the allocation range (:mod:`weftnet.ipam.mapping`). An *ident*
+is the name under which an address is allocated, such as a container's ID.
 
 Ref: docs/protocol/addresses.md#requests.
 """
@@ -32,7 +32,7 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, 
 from contextlib import contextmanager
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address
-from typing import Final
+from typing import Any, Final
 
 import anyio
 import msgspec
@@ -59,10 +59,18 @@ from weftnet.contract.features import Feature
 from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam import events
 from weftnet.ipam.address import Cidr, Range
+from weftnet.ipam.allocate import Allocate
 from weftnet.ipam.allocator.allocator import Allocator
+from weftnet.ipam.allocator.context import AddressState
+from weftnet.ipam.allocator.lifecycle import Resume, Shutdown, TakeOver
 from weftnet.ipam.allocator.lookups import NO_LOOKUPS, ContainerAt, ListedNick, Lookups
+from weftnet.ipam.allocator.queue import AddressRequest
+from weftnet.ipam.allocator.reservations import Reservations
+from weftnet.ipam.allocator.waiting import list_waiting
 from weftnet.ipam.channel import MeshChannel, offers, reads_deltas
+from weftnet.ipam.claim import Claim
 from weftnet.ipam.database import IpamStore
+from weftnet.ipam.events import Request
 from weftnet.ipam.mapping import (
     AddressMapping,
     cidr_of,
@@ -75,10 +83,12 @@ from weftnet.ipam.mapping import (
 )
 from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.owned_ranges import OwnedTokens
-from weftnet.ipam.ring.ring import RingError
+from weftnet.ipam.report import state_of
+from weftnet.ipam.requests import Delete, Free, Lookup, Prime, Reassign
+from weftnet.ipam.ring.ring import RingError, ring_name
 from weftnet.ipam.settings import IpamSettings
-from weftnet.ipam.status import IpamView, Waiting
-from weftnet.ipam.store import Allocation, IpamChange, Store
+from weftnet.ipam.status import AllocatorState, IpamView, Waiting
+from weftnet.ipam.store import Allocation, IpamChange, RingEntry, Store
 from weftnet.mesh.interface import Mesh
 from weftnet.state.store import StateStore
 
@@ -94,15 +104,14 @@ _SHARE_S: Final = 2.0
 Guard = Callable[[int | None], Awaitable[None]]
 
 
-class _Request(msgspec.Struct):
-    """A pending request.
+class _Caller(msgspec.Struct):
+    """The task that waits for a request.
 
     If the request takes long, ``cause`` says what it waits for. If the request was ended because
     the disk does not respond, ``disk_error`` has the reason.
     """
 
     done: anyio.Event = msgspec.field(default_factory=anyio.Event)
-    result: events.RequestResult | None = None
     cause: str = ""
     disk_error: str = ""
 
@@ -152,11 +161,17 @@ class IpamService:
                 has_route=lambda peer: mesh.routes.frame_hop(peer) is not None,
                 disconnects=partial(offers, mesh, Feature.DUPLICATES),
             )
-        self.allocator = Allocator(options, time.monotonic(), rng or random.SystemRandom(), lookups)
-        self.duplicates = self.allocator.duplicates
+        self._allocator = Allocator(
+            options, time.monotonic(), rng or random.SystemRandom(), lookups
+        )
+        self._context, self._state = self._allocator.context, self._allocator.context.state
+        #: Addresses in use both here and on another host.
+        self.duplicates = self._allocator.duplicates
+        #: Addresses in use, here and on other hosts, that their host does not own in the ring.
+        self.outside = self._allocator.outside
         stored = store.load()
         try:
-            self.allocator.restore(stored, in_use, time.monotonic(), on_bridge)
+            self._allocator.restore(stored, in_use, time.monotonic(), on_bridge)
         except RingError as err:
             raise ConfigError(
                 f"--db-prefix: the state file is damaged: {err}; move it away to start afresh"
@@ -183,15 +198,14 @@ class IpamService:
         #: Emitted with True when this node begins to leave the network, with False when it resumes.
         self.leaving = Signal[[bool]]()
         self._guard = guard
-        self._requests: dict[int, _Request] = {}
+        self._callers: dict[Request[Any], _Caller] = {}
         #: Set when there are requests for :meth:`_watch_waits`.
         self._requested = Trigger()
         self._ending = False
         self._fixed_ipv6: Mapping[IPv6Address, str] = {}
-        self._last_request = 0
         self._work = Trigger()
         self._worked = Notification()
-        self._channel = None if mesh is None else MeshChannel(mesh, self.allocator, self._work.set)
+        self._channel = None if mesh is None else MeshChannel(mesh, self._allocator, self._work.set)
         #: Commits have their own thread limit, since slow DNS lookups may fill the default pool.
         self._threads = anyio.CapacityLimiter(1)
 
@@ -202,26 +216,61 @@ class IpamService:
 
     def set_duplicate_name(self, exists: bool) -> None:
         """Set whether another host has this node's name; while that is so, nothing is allocated."""
-        self.allocator.set_duplicate_name(time.monotonic(), exists=exists)
+        self._allocator.set_duplicate_name(time.monotonic(), exists=exists)
         self._work.set()
 
     def set_leased(self, leased: Mapping[int, bool]) -> None:
         """Set the addresses that Kubernetes Leases grant; see :meth:`Allocator.set_leased`."""
-        self.allocator.set_leased(leased, time.monotonic())
+        self._allocator.set_leased(leased, time.monotonic())
         self._work.set()
 
     def set_fixed_ipv6(self, idents: Mapping[IPv6Address, str]) -> None:
         """Set this host's IPv6 addresses that have no ring address, to detect duplicates."""
         if idents != self._fixed_ipv6:
             self._fixed_ipv6 = idents
-            self.allocator.outside.set_ipv6(idents)
+            self.outside.set_ipv6(idents)
             self._work.set()
+
+    def set_reserved(self, ranges: Iterable[Range], *, exclusive: bool) -> None:
+        """Replace the :class:`Reservations`; waiting requests notice that at the next tick."""
+        self._context.reservations = Reservations(ranges, exclusive=exclusive)
 
     def recheck_duplicates(self) -> None:
         """Compare the addresses with the peers' lists, since a container has ended or returned."""
         self._work.set()
 
     # --- requests --------------------------------------------------------------------------------
+
+    async def submit[T](self, request: Request[T]) -> T:
+        """Run a request and return its result, or raise its error; cancellation withdraws it."""
+        if isinstance(request, AddressRequest):
+            await self._admit(request)
+        if not self._callers:
+            self._requested.set()
+        caller = self._callers[request] = _Caller()
+        try:
+            self._allocator.submit(request, time.monotonic())
+            self._work.set()
+            if not self._ending:
+                await caller.done.wait()
+        except anyio.get_cancelled_exc_class():
+            # If the request completed at the moment of the cancellation, it cannot be withdrawn.
+            # Return its result, so that the caller knows the address and can free it. The
+            # cancellation is raised again at the caller's next await.
+            if not request.is_done:
+                raise
+        finally:
+            del self._callers[request]
+            if not request.is_done:
+                self._allocator.cancel(request, time.monotonic())
+                self._work.set()
+        if not request.is_done:
+            if caller.disk_error:
+                raise NotStoredError(caller.disk_error)
+            raise ShuttingDownError("the node is shutting down; try again when it runs")
+        if isinstance(error := request.error, NoAddressError) and caller.cause:
+            raise type(error)(f"gave up waiting for {caller.cause}") from error
+        return request.result()
 
     async def allocate(
         self,
@@ -244,15 +293,11 @@ class IpamService:
             NoAddressError: no address was available within ``timeout_s``.
             RequestCancelledError: the container died, or address allocation was shut down.
         """
+        pool = subnet_to_ring(self.plan, subnet or self.default_subnet)
+        wanted = tuple(map(self.ring_address, preferred))
+        request = Allocate(ident, pool, is_container, preferred=wanted, timeout_s=timeout_s)
         with self._errors_in_addresses():
-            found = await self.allocate_in_ring(
-                ident,
-                None if subnet is None else subnet_to_ring(self.plan, subnet),
-                is_container=is_container,
-                preferred=map(self._ring_address, preferred),
-                timeout_s=timeout_s,
-            )
-        return self._address(found)
+            return self._address(await self.submit(request))
 
     async def claim(
         self,
@@ -274,39 +319,40 @@ class IpamService:
             NoAddressError: the address's owner has not granted it within ``timeout_s``.
             RequestCancelledError: the container died, or address allocation was shut down.
         """
+        wanted = to_ring(self.plan, Cidr(int(cidr.ip), cidr.network.prefixlen))
+        request = Claim(
+            ident,
+            wanted,
+            is_container,
+            no_error_on_unknown=no_error_on_unknown,
+            timeout_s=timeout_s,
+        )
         with self._errors_in_addresses():
-            await self.claim_in_ring(
-                ident,
-                to_ring(self.plan, Cidr(int(cidr.ip), cidr.network.prefixlen)),
-                is_container=is_container,
-                no_error_on_unknown=no_error_on_unknown,
-                timeout_s=timeout_s,
-            )
+            await self.submit(request)
 
     async def lookup(self, ident: str, subnet: IPv4Network | None = None) -> list[IPv4Interface]:
         """List the addresses of ``ident`` in a subnet, except the subnet's first and last one."""
         where = cidr_of(subnet or self.default_subnet).host_range
-        found = map(self._address, await self.lookup_in_ring(ident, Cidr(0, 0)))
+        found = map(self._address, await self.submit(Lookup(ident, Cidr(0, 0))))
         return [each for each in found if where.contains(int(each))]
 
     async def free(self, ident: str, address: IPv4Address) -> None:
         """Free one address of ``ident``. Raises NotHeldError."""
-        await self.free_in_ring(ident, self._recorded_ring_address(ident, address))
+        await self.submit(Free(ident, self._recorded_ring_address(ident, address)))
 
     async def reassign(self, ident: str, address: IPv4Address, to: str) -> None:
         """Move an address from ``ident`` to the ident ``to``. Raises NotHeldError."""
-        ring_address = self._recorded_ring_address(ident, address)
-        await self._submit(self.allocator.reassign, ident, ring_address, to)
+        await self.submit(Reassign(ident, self._recorded_ring_address(ident, address), to))
 
     async def delete(self, ident: str) -> None:
         """Free all addresses of ``ident``. Raises NotHeldError if it has none."""
-        await self._submit(self.allocator.delete, ident)
+        await self.submit(Delete(ident))
 
     async def next_contested(self) -> IPv4Address:
         """Wait until a container needs the host's own address in an isolated network; return it."""
-        while not self.allocator.contested:
+        while not self._context.contested:
             await self._worked.wait()
-        return self._address(Cidr(min(self.allocator.contested), 32)).ip
+        return self._address(Cidr(min(self._context.contested), 32)).ip
 
     @contextmanager
     def giving_up(self, address: IPv4Address) -> Iterator[None]:
@@ -315,20 +361,20 @@ class IpamService:
         The block must allocate the new address and free the old one. If it does not free the old
         address, the claims that wait for that address fail, with the block's error as their reason.
         """
-        ring_address, reason = self._ring_address(address), "its move was interrupted"
-        self.allocator.contest(ring_address)
+        ring_address, reason = self.ring_address(address), "its move was interrupted"
+        self._context.contest(ring_address)
         try:
             yield
         except WeftError as err:
             reason = str(err)
             raise
         finally:
-            if ring_address in self.allocator.contested:
-                self.allocator.keep(ring_address, reason, time.monotonic())
+            if ring_address in self._context.contested:
+                self._allocator.keep(ring_address, reason, time.monotonic())
                 self._work.set()
 
-    def check_subnet(self, ident: str, subnet: IPv4Network) -> None:
-        """Check that an interface of ``ident`` may have this subnet.
+    def check_subnet(self, ident: str, subnet: IPv4Network | Cidr) -> None:
+        """Check that an interface of ``ident`` may have this subnet; a Cidr is not translated.
 
         :meth:`allocate` cannot make this check. It has to accept a part of an isolated network's
         subnet, because the network may allocate only from such a part (its ``ip_range``).
@@ -337,13 +383,22 @@ class IpamService:
             OutOfBoundsError: the subnet is only a part of an isolated network, and ``ident`` has no
                 address in it yet.
         """
-        with self._errors_in_addresses():
-            self.check_ring_subnet(ident, subnet_to_ring(self.plan, subnet))
+        part = subnet if isinstance(subnet, Cidr) else subnet_to_ring(self.plan, subnet)
+        network = self._context.subnets.around(part.range)
+        if network is None or network.subnet.prefixlen == part.prefix_len:
+            return
+        if not any(part.range.contains(one.addr) for one in self.held(ident)):
+            text = (
+                f'{part} is a part of the network "{network.name}" ({network.subnet}); '
+                "choose a subnet outside of it, or join that network"
+            )
+            raise OutOfBoundsError(text if part is subnet else with_addresses(self.plan, text))
 
     def _address(self, ring_address: Cidr) -> IPv4Interface:
         return IPv4Interface(tuple(from_ring(self.plan, ring_address)))
 
-    def _ring_address(self, address: IPv4Address) -> int:
+    def ring_address(self, address: IPv4Address) -> int:
+        """Translate an address of a custom subnet; any other address is its own ring address."""
         return to_ring(self.plan, Cidr(int(address), 32)).addr
 
     def _recorded_ring_address(self, ident: str, address: IPv4Address) -> int:
@@ -351,8 +406,8 @@ class IpamService:
 
         An address whose subnet is wider than its custom subnet was recorded without translation.
         """
-        is_as_given = self.allocator.holder(int(address)) == ident
-        return int(address) if is_as_given else self._ring_address(address)
+        is_as_given = self.holder(int(address)) == ident
+        return int(address) if is_as_given else self.ring_address(address)
 
     @contextmanager
     def _errors_in_addresses(self) -> Iterator[None]:
@@ -364,96 +419,21 @@ class IpamService:
                 err.args = (with_addresses(self.plan, str(err)),)
             raise
 
-    # --- requests with ring addresses ------------------------------------------------------------
-
-    async def allocate_in_ring(
-        self,
-        ident: str,
-        subnet: Cidr | None = None,
-        *,
-        is_container: bool = False,
-        preferred: Iterable[int] = (),
-        timeout_s: float | None = None,
-    ) -> Cidr:
-        """Allocate a ring address; see :meth:`allocate`."""
-        if self._guard is not None and not self.allocator.held(ident):
-            await self._guard(None)
-        self.requested.emit(ident)
-        value = await self._submit(
-            partial(
-                self.allocator.allocate,
-                is_container=is_container,
-                preferred=preferred,
-                deadline=self._deadline(timeout_s),
-            ),
-            check_ident(ident),
-            subnet,
-        )
-        if not isinstance(value, Cidr):
-            raise AssertionError("allocate returns a Cidr")
-        return value
-
-    async def claim_in_ring(
-        self,
-        ident: str,
-        cidr: Cidr,
-        *,
-        is_container: bool = False,
-        no_error_on_unknown: bool = False,
-        timeout_s: float | None = None,
-    ) -> None:
-        """Claim a ring address; see :meth:`claim`."""
-        if self._guard and not no_error_on_unknown and self.allocator.holder(cidr.addr) is None:
-            await self._guard(cidr.addr)
-        self.requested.emit(ident)
-        await self._submit(
-            partial(
-                self.allocator.claim,
-                is_container=is_container,
-                no_error_on_unknown=no_error_on_unknown,
-                deadline=self._deadline(timeout_s),
-            ),
-            check_ident(ident),
-            cidr,
-        )
-
-    async def lookup_in_ring(self, ident: str, subnet: Cidr | None = None) -> tuple[Cidr, ...]:
-        """List the ring addresses of ``ident`` in ``subnet``; None means the default subnet."""
-        value = await self._submit(self.allocator.lookup, ident, subnet)
-        if not isinstance(value, tuple) or isinstance(value, Cidr):
-            raise AssertionError("lookup returns Cidrs")
-        return value
-
-    async def free_in_ring(self, ident: str, ring_address: int) -> None:
-        """Free one ring address of ``ident``. Raises NotHeldError."""
-        await self._submit(self.allocator.free, ident, ring_address)
-
-    def check_ring_subnet(self, ident: str, subnet: Cidr) -> None:
-        """Check a subnet of the ring; see :meth:`check_subnet`."""
-        network = self.allocator.network_around(subnet)
-        if network is None or network.subnet.prefixlen == subnet.prefix_len:
-            return
-        if not any(subnet.range.contains(one.addr) for one in self.allocator.held(ident)):
-            raise OutOfBoundsError(
-                f'{subnet} is a part of the network "{network.name}" ({network.subnet}); '
-                "choose a subnet outside of it, or join that network"
-            )
-
     # --- the ring --------------------------------------------------------------------------------
 
     async def prime(self, timeout_s: float | None = None) -> None:
         """Wait until there is a ring; start its initialisation if necessary."""
-        await self._submit(partial(self.allocator.prime, deadline=self._deadline(timeout_s)))
+        await self.submit(Prime(timeout_s=timeout_s))
 
     def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
         """Set all hosts' networks, so that allocation avoids gateways and isolated subnets."""
-        self.allocator.set_networks(map(network_to_ring, networks))
-        if self.allocator.shares.is_due or self.allocator.shares.needs_ticks:
+        self._allocator.set_networks(map(network_to_ring, networks))
+        if self._allocator.shares.is_due or self._allocator.shares.needs_ticks:
             self._work.set()
 
     def take_default_share(self) -> None:
         """Request a part of the default subnet once there is a ring, if this node owns none."""
-        self.allocator.shares.add_default()
+        self._allocator.shares.add_default()
         self._work.set()
 
     async def take_share(self, subnet: IPv4Network, ip_range: IPv4Network | None = None) -> None:
@@ -465,30 +445,38 @@ class IpamService:
         pools = (ip_range or subnet, host_pool(subnet, ip_range))
         subnets = {subnet_to_ring(self.plan, pool) for pool in pools}
         for pool in subnets:
-            self.allocator.take_share(pool, time.monotonic())
+            self._allocator.take_share(pool, time.monotonic())
         self._work.set()
-        is_expected = self.allocator.shares.is_expected
+        is_expected = self._allocator.shares.is_expected
         with anyio.move_on_after(_SHARE_S):
             while any(is_expected(pool.range, time.monotonic()) for pool in subnets):
                 await self._worked.wait()
 
+    def renew_shares(self) -> None:
+        """Request a new share of each isolated network in which this node has no free address."""
+        self._allocator.shares.renew()
+
+    def prescribe_ring(self, name: str) -> None:
+        """Name the ring that this node adopts if its own ring was seeded separately from that one.
+
+        If ``name`` is "", two nodes with different rings decide by themselves which ring survives.
+        """
+        self._allocator.peer_states.separate_rings.prescribed = name
+
     def seed_ring(self) -> None:
         """Initialise the ring with this peer as the owner of the whole range."""
-        self.allocator.seed_ring(time.monotonic())
+        self._allocator.seed_ring(time.monotonic())
         self._work.set()
 
     async def take_over(self, peer: str, *, force: bool = False) -> int:
         """Take over a dead peer's ranges, and return the number of addresses gained.
 
         Raises:
-            TakeOverRefusedError: see :meth:`Allocator.take_over`.
+            TakeOverRefusedError: see :class:`TakeOver`.
         """
-        request = partial(self.allocator.take_over, force=force, forwarding=self._forwarding())
-        value = await self._submit(request, peer)
-        if not isinstance(value, int):
-            raise AssertionError("take_over returns a number")
+        gained = await self.submit(TakeOver(peer, force, self._forwarding()))
         self.peer_removed.emit(peer)
-        return value
+        return gained
 
     async def shutdown(self, *, persistent: bool = False) -> None:
         """Give this node's ranges to another peer, and cancel all other requests from now on.
@@ -496,64 +484,40 @@ class IpamService:
         With ``persistent`` the node stays in this state across restarts, until :meth:`resume`.
         """
         self.leaving.emit(True)
-        await self._submit(partial(self.allocator.shutdown, persistent=persistent))
+        await self.submit(Shutdown(persistent))
 
     async def resume(self) -> None:
         """Allocate addresses again after :meth:`shutdown`."""
-        await self._submit(self.allocator.resume)
+        await self.submit(Resume())
         self.leaving.emit(False)
 
     def container_died(self, ident: str) -> None:
         """Free the addresses of a container, unless it starts again soon."""
-        self.allocator.container_died(ident, time.monotonic())
+        self._allocator.lifecycle.died(ident, time.monotonic())
         self._work.set()
 
     def container_started(self, ident: str) -> None:
         """Keep the addresses of a container that runs, or runs again."""
-        self.allocator.container_started(ident, time.monotonic())
+        self._allocator.queue.dead.pop(ident, None)
         self._work.set()
 
     async def stop(self) -> None:
         """Fail all waiting and future requests, because the node is shutting down."""
         self._ending = True
-        for request in self._requests.values():
-            request.done.set()
+        for caller in self._callers.values():
+            caller.done.set()
 
-    def _deadline(self, timeout_s: float | None) -> float | None:
-        return None if timeout_s is None else time.monotonic() + timeout_s
-
-    async def _submit(self, begin: Callable[..., None], *values: object) -> events.Value:
-        """Submit a request to the allocator and wait for the result; cancellation withdraws it."""
-        self._last_request = number = self._last_request + 1
-        if not self._requests:
-            self._requested.set()
-        request = self._requests[number] = _Request()
-        try:
-            begin(number, *values, time.monotonic())
-            self._work.set()
-            if not self._ending:
-                await request.done.wait()
-        except anyio.get_cancelled_exc_class():
-            # If the request completed at the moment of the cancellation, it cannot be withdrawn.
-            # Return its result, so that the caller knows the address and can free it. The
-            # cancellation is raised again at the caller's next await.
-            if request.result is None:
-                raise
-        finally:
-            del self._requests[number]
-            if request.result is None:
-                self.allocator.cancel(number, time.monotonic())
-                self._work.set()
-        if request.result is None:
-            if request.disk_error:
-                raise NotStoredError(request.disk_error)
-            raise ShuttingDownError("the node is shutting down; try again when it runs")
-        error = request.result.error
-        if isinstance(error, NoAddressError) and request.cause:
-            raise type(error)(f"gave up waiting for {request.cause}") from error
-        if error is not None:
-            raise error
-        return request.result.value
+    async def _admit(self, request: AddressRequest[Any]) -> None:
+        """Pass a request for an address to the guard, announce it, and check its ident."""
+        if self._guard is not None:
+            match request:
+                case Allocate(ident=ident) if not self.held(ident):
+                    await self._guard(None)
+                case Claim(no_error_on_unknown=False, cidr=cidr) if not self.holder(cidr.addr):
+                    await self._guard(cidr.addr)
+        self.requested.emit(ident := request.ident)
+        if not ident or len(ident) > IDENT_LEN_MAX or not ident.isprintable():
+            raise AllocationError(f"not a valid identifier of a container: {ident[:64]!r}")
 
     async def _watch_waits(self) -> None:
         """Log why slow requests wait, and fail them if the disk does not respond.
@@ -561,53 +525,87 @@ class IpamService:
         One task does this for all requests, since a timer for each would slow every request down.
         """
         while True:
-            if not self._requests:
+            if not self._callers:
                 self._requested.clear()
                 await self._requested.wait()
-            before = set(self._requests)
+            before = set(self._callers)
             await anyio.sleep(EXPLAIN_AFTER_S)
             error = self._disk_error()
-            for number in before & self._requests.keys():
-                request = self._requests[number]
-                if not request.cause:
-                    self._explain(number, request)
-                if error is not None and request.result is None:
-                    request.disk_error = error
-                    request.done.set()
-
-    def _explain(self, number: int, request: _Request) -> None:
-        for waiting in self.allocator.waiting(number):
-            request.cause = waiting.cause
-            who = waiting.ident or "weft prime"
-            log.warning(
-                "no address yet", extra=kv(container=who, reason=f"waits for {waiting.cause}")
-            )
+            slow = {request: self._callers[request] for request in before & self._callers.keys()}
+            for request in self._allocator.queue.waiting():
+                if request in slow and not slow[request].cause:
+                    (waiting,) = list_waiting(self._context, [request])
+                    slow[request].cause, who = waiting.cause, waiting.ident or "weft prime"
+                    fields = kv(container=who, reason=f"waits for {waiting.cause}")
+                    log.warning("no address yet", extra=fields)
+            for request, caller in slow.items():
+                if error is not None and not request.is_done:
+                    caller.disk_error = error
+                    caller.done.set()
 
     # --- status ----------------------------------------------------------------------------------
 
     def view(self) -> IpamView:
         """Return a snapshot for the API; never wait."""
         return IpamView(
-            status=self.allocator.status(),
-            counters=dict(self.allocator.counters),
+            status=self._allocator.status(),
+            counters=dict(self._allocator.counters),
             commits=self.commits,
             failures=self.failures,
         )
 
     def waiting(self) -> tuple[Waiting, ...]:
         """List the waiting requests, each with what it waits for."""
-        return self.allocator.waiting()
+        return list_waiting(self._context, self._allocator.queue.waiting())
+
+    def state(self) -> AllocatorState:
+        """Return whether addresses can be allocated, or what they wait for."""
+        return state_of(self._context, self._allocator.queue)
+
+    @property
+    def has_left(self) -> bool:
+        """True from :meth:`shutdown` until :meth:`resume`."""
+        return self._context.stopped
+
+    @property
+    def has_ring(self) -> bool:
+        """True once the ring is initialised."""
+        return bool(self._state.ring)
+
+    @property
+    def ring_name(self) -> str:
+        """The name of the ring; "" without one."""
+        return ring_name(self._state.ring.seeds)
+
+    @property
+    def durable_ring(self) -> tuple[RingEntry, ...]:
+        """The ring's entries as peers see them; our own are those of the last commit."""
+        return self._state.shown.entries
+
+    def address_state(self, ring_address: int) -> AddressState:
+        """Return what this node knows about an address in the range; the ring must not be empty."""
+        return self._context.address_state(ring_address, time.monotonic())
+
+    def held(self, ident: str) -> tuple[Cidr, ...]:
+        """List the ring addresses of an ident, inside the range or not, the oldest first."""
+        return self._state.allocations.cidrs_of(ident)
+
+    def all_held(self) -> set[int]:
+        """Return the ring addresses of all idents, inside the range or not."""
+        return self._state.allocations.addresses()
+
+    def records(self) -> Iterator[tuple[str, tuple[Cidr, ...]]]:
+        """Iterate over all idents and their ring addresses (``GET /ip``), the oldest first."""
+        return self._state.allocations.by_ident()
 
     def owned(self) -> Iterator[tuple[str, tuple[IPv4Interface, ...]]]:
         """Iterate over all idents and their addresses, as they are at the time of the call."""
-        return (
-            (ident, tuple(map(self._address, ring_addresses)))
-            for ident, ring_addresses in list(self.allocator.owned())
-        )
+        return ((ident, tuple(map(self._address, held))) for ident, held in list(self.records()))
 
-    def holder(self, address: IPv4Address) -> str | None:
-        """Return the ident that has an address on this host."""
-        return self.allocator.holder(self._ring_address(address))
+    def holder(self, ring_address: int) -> str | None:
+        """Return the ident that has a ring address on this host."""
+        held = self._state.allocations.at(ring_address)
+        return None if held is None else held.ident
 
     def number_of(self, ident: str, address: Interface) -> int:
         """Return an address of ``ident`` as :attr:`duplicates` and the peers' lists have it."""
@@ -616,15 +614,16 @@ class IpamService:
 
     def is_taken(self, ident: str, address: Interface) -> bool:
         """Return whether another host keeps an address outside the range that ``ident`` has too."""
-        return bool(self.allocator.outside.keepers(self.number_of(ident, address)))
+        return bool(self.outside.keepers(self.number_of(ident, address)))
 
     def refused(self, ident: str) -> list[IPv4Interface]:
         """List the addresses of ``ident`` that their owner in the ring has allocated too."""
-        return list(map(self._address, self.allocator.refused(ident)))
+        is_denied = self._allocator.donations.is_denied
+        return [self._address(cidr) for cidr in self.held(ident) if is_denied(cidr.addr)]
 
-    def owns(self, address: IPv4Address) -> bool:
-        """Return whether an address is in this peer's part of the ring, allocated or free."""
-        return self.allocator.owns(self._ring_address(address))
+    def owns(self, ring_address: int) -> bool:
+        """Return whether a ring address is in this peer's part of the ring, allocated or free."""
+        return self._state.is_mine(ring_address)
 
     # --- the task --------------------------------------------------------------------------------
 
@@ -640,30 +639,30 @@ class IpamService:
     async def _serve(self) -> None:
         while True:
             await self._commit()
-            deadline = self.allocator.next_deadline()
+            deadline = self._allocator.next_deadline()
             wait_s = None if deadline is None else max(0.0, deadline - time.monotonic())
             await self._work.wait(wait_s)
             now = time.monotonic()
             if deadline is not None and now >= deadline:
-                self.allocator.timeout(now)
+                self._allocator.timeout(now)
 
     async def _commit(self) -> None:
         """Make the changes of all inputs durable, and publish the events that they caused."""
         self._work.clear()
-        change = self.allocator.take_change()
+        change = self._allocator.take_change()
         if change is not None:
             try:
                 await run_in_thread(self._store.commit, change, limiter=self._threads)
             except WeftError as err:
                 self.failures += 1
-                self.allocator.rollback(str(err))
+                self._allocator.rollback(str(err))
             except BaseException:
                 # The task was cancelled before the thread started the commit. No caller is left.
-                self.allocator.rollback("the node is shutting down")
+                self._allocator.rollback("the node is shutting down")
                 raise
             else:
                 self.commits += 1
-                self.allocator.committed()
+                self._allocator.committed()
                 self.committed.emit(change)
                 if self._owned.apply(change):
                     self.ranges_changed.emit(self._owned.ranges())
@@ -671,12 +670,10 @@ class IpamService:
         self._worked.notify_all()
 
     def _publish(self) -> None:
-        for event in self.allocator.take_events():
+        for event in self._allocator.take_events():
             match event:
-                case events.RequestResult():
-                    if (request := self._requests.get(event.request)) is not None:
-                        request.result = event
-                        request.done.set()
+                case Request() if event in self._callers:
+                    self._callers[event].done.set()
                 case events.SendUnicast(peer, data):
                     self._send(peer, data)
                 case events.Broadcast(source, delta):
@@ -691,7 +688,7 @@ class IpamService:
 
     def _send(self, peer: PeerName, data: bytes) -> None:
         if self._channel is None or not self._channel.send(peer, data):
-            self.allocator.send_failed(peer, time.monotonic())
+            self._allocator.send_failed(peer, time.monotonic())
             self._work.set()
 
 
@@ -700,17 +697,6 @@ def mapping_of(ipam: IpamService | None) -> AddressMapping:
     if ipam is None:
         return AddressMapping()
     return AddressMapping(ipam.plan, ipam.universe, ipam.default_subnet)
-
-
-def check_ident(ident: str) -> str:
-    """Return ``ident`` if it can be recorded and shown.
-
-    Raises:
-        AllocationError: ``ident`` is empty, too long, or not printable.
-    """
-    if not ident or len(ident) > IDENT_LEN_MAX or not ident.isprintable():
-        raise AllocationError(f"not a valid identifier of a container: {ident[:64]!r}")
-    return ident
 
 
 def make_ipam(

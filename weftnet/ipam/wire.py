@@ -28,8 +28,6 @@ from weftnet.ipam.store import RingEntry
 SPACE_REQUEST, RING_UPDATE, SPACE_DENIED = range(3)
 
 BYTES_MAX: Final = 16 << 20
-#: Releases before 0.6.0 refuse a ring with more entries.
-ENTRIES_MAX: Final = 65_536
 PEERS_MAX: Final = 16_384
 NICK_LEN_MAX: Final = 255
 _PEER_MAX: Final = (1 << 48) - 1

@@ -80,11 +80,11 @@ class ClusterMember:
 
     def has_ring(self) -> bool:
         """Return whether the node has a ring, or needs none."""
-        return self._ipam is None or self._ipam.allocator.has_ring
+        return self._ipam is None or self._ipam.has_ring
 
     def ring(self) -> str:
         """Return the name of this peer's ring; "" without one."""
-        return "" if self._ipam is None else self._ipam.allocator.ring_name
+        return "" if self._ipam is None else self._ipam.ring_name
 
     def has_pods(self) -> bool:
         """Return whether containers are attached on this host."""
@@ -93,7 +93,7 @@ class ClusterMember:
     def prescribe_ring(self, name: str) -> None:
         """Make this peer give up any ring other than the one called ``name``; "" lifts the rule."""
         if self._ipam is not None:
-            self._ipam.allocator.prescribe_ring(name)
+            self._ipam.prescribe_ring(name)
         if name and self.ring() not in ("", name):  # redial peers that we refused for their ring
             for each in self._mesh.node.targets():
                 if each.last_error:
@@ -101,7 +101,7 @@ class ClusterMember:
 
     def owners(self) -> frozenset[str]:
         """Return the peers that own a part of the ring."""
-        ring = () if self._ipam is None else self._ipam.allocator.durable_ring
+        ring = () if self._ipam is None else self._ipam.durable_ring
         return frozenset(str(PeerName.from_int(peer)) for peer in {each.peer for each in ring})
 
     def reaches(self, peer: str) -> bool:

@@ -186,9 +186,8 @@ class RangeTracker:
             return
         if (own := self._policy.own.addresses()) is None:
             return
-        allocator = self._ipam.allocator
-        taken = (each for ident in self._attachments.attaching for each in allocator.held(ident))
-        allocated = allocator.addresses() - {each.addr for each in taken}
+        taken = (each for ident in self._attachments.attaching for each in self._ipam.held(ident))
+        allocated = self._ipam.all_held() - {each.addr for each in taken}
         others = (*exposed, *own.others)
         record = NodeRecord.of(others, own.pods, own.ports, self._owned, self._plan, allocated)
         record = replace(record, request=request or (self._own.request if self._own else 0))
@@ -224,7 +223,7 @@ class RangeTracker:
     def _pieces(self) -> list[tuple[int, Range]]:
         if (ipam := self._ipam) is None:
             return []
-        entries = ipam.allocator.durable_ring
+        entries = ipam.durable_ring
         self._tokens = {each.token: each.peer for each in entries}
         pieces = Ring(cidr_of(ipam.universe).range, 0, entries).all_pieces()
         return [(entry.peer, (start, end - 1)) for entry, (start, end) in pieces if start < end]

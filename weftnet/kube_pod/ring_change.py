@@ -12,7 +12,6 @@ Ref: docs/design/cluster.md#one-ring.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from ipaddress import IPv4Address, ip_address
 from typing import Final
@@ -47,18 +46,18 @@ class RingChange:
         New pods would get that address as their gateway, and might lose it a moment later. An
         address that the peer has already refused counts only with ``or_refused``.
         """
-        allocator = self._ipam.allocator
-        refused = () if or_refused else allocator.refused(EXPOSE_IDENT)
+        ipam = self._ipam
+        refused = {ipam.number_of(EXPOSE_IDENT, each) for each in ipam.refused(EXPOSE_IDENT)}
         owners = (
-            PeerName.from_int(allocator.address_state(each.addr, time.monotonic()).owner)
-            for each in allocator.held(EXPOSE_IDENT)
-            if allocator.has_ring and each not in refused and self._is_of_peer(each.addr)
+            PeerName.from_int(ipam.address_state(addr).owner)
+            for addr, _ in ipam.held(EXPOSE_IDENT)
+            if ipam.has_ring and (or_refused or addr not in refused) and self._is_of_peer(addr)
         )
         return any(each in self._mesh.peers.reachable() for each in owners)
 
     def warnings(self) -> Iterator[NodeWarning]:
         """Yield warnings that name all pods that have to be restarted."""
-        records = self._registry.records if self._ipam.allocator.has_ring else ()
+        records = self._registry.records if self._ipam.has_ring else ()
         groups: list[list[str]] = []
         for name in sorted({each.label for each in records if self._needs_restart(each)}):
             if not groups or len(", ".join((*groups[-1], name))) > _NAMES_LEN:
@@ -84,11 +83,11 @@ class RingChange:
         return (
             ring_address is not None
             and self._is_of_peer(int(ring_address))
-            and self._ipam.allocator.holder(int(ring_address)) != EXPOSE_IDENT
+            and self._ipam.holder(int(ring_address)) != EXPOSE_IDENT
         )
 
     def _is_of_peer(self, addr: int) -> bool:
-        return IPv4Address(addr) in self._ipam.universe and not self._ipam.allocator.owns(addr)
+        return IPv4Address(addr) in self._ipam.universe and not self._ipam.owns(addr)
 
 
 def _is_pod(record: Attachment) -> bool:

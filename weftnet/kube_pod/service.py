@@ -188,13 +188,13 @@ class KubeService:
             self._peer,
             self._mtu(),
             tuple(str(each.address.ip) for each in self._host.exposed),
-            has_ring=self._ipam is not None and self._ipam.allocator.has_ring,
+            has_ring=self._ipam is not None and self._ipam.has_ring,
             revision=self._settings.revision,
             serves=self.serves,
             was_ready=self._readiness.reached.is_set(),
             host_key=self._host_key(),
             denials_key=self._denials_key(),
-            ring="" if self._ipam is None else self._ipam.allocator.ring_name,
+            ring="" if self._ipam is None else self._ipam.ring_name,
         )
 
     def _local_fault(self) -> str:
@@ -218,7 +218,7 @@ class KubeService:
 
     def _ring_wait(self) -> str:
         """Return why the node waits for the cluster's IPAM ring; "" if it does not wait."""
-        if self._ipam is None or self._ipam.allocator.has_ring or not self._awaits_ring:
+        if self._ipam is None or self._ipam.has_ring or not self._awaits_ring:
             return self._ring_problem(or_refused=False)  # the next step replaces a refused address
         if not self._cluster.nodes:
             return "the list of Nodes has not arrived from the API server"

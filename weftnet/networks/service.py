@@ -298,7 +298,7 @@ class NetworkService:
         if self._node is not None:
             # The previous run may have ended before it received its share of a network's subnet.
             # So request the missing shares again.
-            self._node.ipam.allocator.shares.renew()
+            self._node.ipam.renew_shares()
         self._work.set()
 
     async def run(self) -> None:
@@ -338,15 +338,15 @@ class NetworkService:
             self._core.allocated(*self.custom.in_addresses(change))
             is_moved = any(self._tokens.get(each.token) != each.peer for each in change.entries)
             if is_moved or change.tokens_gone or change.reset:
-                ring = ipam.allocator.durable_ring
+                ring = ipam.durable_ring
                 self._tokens = {each.token: each.peer for each in ring}
                 self._core.set_ring(ring)
             self._core.refresh()
 
-        owned = ipam.allocator.owned()
+        owned = ipam.records()
         in_use = (Allocation(*each, ident, False) for ident, cidrs in owned for each in cidrs)
         committed(IpamChange(reset=True, allocations=tuple(in_use)))
-        self._core.set_leaving(ipam.allocator.has_left)
+        self._core.set_leaving(ipam.has_left)
         ipam.committed.connect(committed)
         ipam.peer_removed.connect(self._core.remove_peer)
         ipam.leaving.connect(self._core.set_leaving)
@@ -356,7 +356,7 @@ class NetworkService:
         with anyio.move_on_after(CONNECT_S):
             while not self._has_mesh_started or self._is_connecting():  # noqa: ASYNC110
                 await anyio.sleep(_POLL_S)
-        if not node.ipam.allocator.durable_ring:
+        if not node.ipam.durable_ring:
             with suppress(AllocationError):
                 await node.ipam.prime(RING_S)
         self._core.replication.catch_up()
@@ -377,7 +377,7 @@ class NetworkService:
         if not changes:
             return network
         if network not in self._core.own and self._node is not None:
-            await self.custom.check_network(network, self._node.ipam.allocator.outside)
+            await self.custom.check_network(network, self._node.ipam.outside)
         async with self._writing:
             # Decide again, since another network may have taken the subnet in the meantime.
             network, changes = self._core.acquire(request, user)

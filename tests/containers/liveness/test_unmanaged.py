@@ -47,7 +47,7 @@ async def test_only_a_runtimes_response_ends_a_container(
     async def released_after(seconds: float) -> set[str]:
         await watches.check()
         clock.advance(seconds)
-        ipam.allocator.timeout(clock.now())
+        ipam._allocator.timeout(clock.now())
         await ipam.lookup(RUNS)  # waits for the commit
         return idents - dict(ipam.owned()).keys()
 

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.golden import load
-from tests.ipam.cluster import InMemoryCluster, alone, gossip, name_of, text_of
+from tests.ipam.cluster import InMemoryCluster, alone, gossip, name_of
 from tests.ipam.shapes import owned_ranges
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.names import PeerName
@@ -59,14 +59,12 @@ def test_one_request_in_flight_for_a_subnet() -> None:
     cluster.lose(1)
     cluster.disconnected = set()
     two.core.set_topology([KnownPeer(one.name, "host1", one.uid)], cluster.now)
-    for number in range(20):
-        request = 900 + number
-        two.core.allocate(request, f"x{number}", Cidr.parse("10.32.0.0/27"), cluster.now)
+    asked = [two.submit("allocate", f"x{n}", Cidr.parse("10.32.0.0/27")) for n in range(20)]
     cluster.settle()
     requests = [e for e in two.sent if getattr(e, "data", b"")[:1] == b"\0"]
     # each grant is the half of what is left, so a few follow each other
     assert len(requests) <= 5
-    assert sum(text_of(two.results.get(900 + n)) != "" for n in range(20)) >= 15
+    assert sum(each.is_done for each in asked) >= 15
 
 
 def test_peer_without_a_ring_gets_ours_except_on_periodic_gossip() -> None:
@@ -153,11 +151,11 @@ def test_a_version_may_rise_by_any_step(version: int) -> None:
     cluster = InMemoryCluster(2)
     one, two = cluster.hosts
     one.allocate("a")
-    gossip(one, [each._replace(version=version) for each in one.core.durable_ring])
+    gossip(one, [each._replace(version=version) for each in one.durable_ring])
     assert one.allocate("b") == "10.32.0.2/26"
     cluster.gossip()
     cluster.gossip()  # the second has raised the version of its own piece
-    assert min(each.version for each in two.core.durable_ring) >= version
+    assert min(each.version for each in two.durable_ring) >= version
     assert one.core.encode_digest() == two.core.encode_digest()
 
 
@@ -166,7 +164,7 @@ def test_donation_at_the_highest_version_keeps_our_ring_valid() -> None:
     cluster = InMemoryCluster(3)
     one, two, three = cluster.hosts
     three.allocate("a")
-    piece = three.core._context.state.ring.entries[-1]
+    piece = three.core.context.state.ring.entries[-1]
     middle = piece.token + 8
     last = (1 << 31) - 1
     gift = [
@@ -175,9 +173,9 @@ def test_donation_at_the_highest_version_keeps_our_ring_valid() -> None:
     ]
     gossip(one, gift)
     assert one.claim("b", str(Cidr(middle + 1, 26))) == "ok"
-    assert one.core._context.state.ring.owner(middle) == int(one.name)
+    assert one.core.context.state.ring.owner(middle) == int(one.name)
     cluster.gossip()
-    assert two.core._context.state.ring.owner(middle) == int(one.name)
+    assert two.core.context.state.ring.owner(middle) == int(one.name)
     assert {host.core.counters["rings refused"] for host in cluster.hosts} == {0}
 
 
@@ -195,7 +193,7 @@ def test_merge_hazards_h1_and_h2() -> None:
         host.claim("a", "10.32.0.50/26")
         gossip(host, entries)
         assert any("which I think I own" in text for text in host.notices)
-        assert list(host.core._context.state.unconfirmed) == [start + 50]
+        assert list(host.core.context.state.unconfirmed) == [start + 50]
         assert host.allocate("a") == "10.32.0.50/26"
         assert host.core.status().pending_claims == (("a", Cidr(start + 50, 26)),)
 
@@ -205,7 +203,7 @@ def test_seeds_without_entries_are_ignored() -> None:
     host = cluster.hosts[0]
     gossip(host, [], (5, 6))
     host.allocate("a")
-    assert host.core._context.state.ring.seeds == (int(name_of(1)), int(name_of(2)))
+    assert host.core.context.state.ring.seeds == (int(name_of(1)), int(name_of(2)))
 
 
 def test_mismatches_are_refused_with_a_reason() -> None:
@@ -278,7 +276,7 @@ def test_any_bytes(seed: int) -> None:
             data[rng.randrange(len(data))] = rng.randrange(256)
         if rng.random() < 0.2:
             del data[rng.randrange(len(data)) :]
-        state = host.core._context.state
+        state = host.core.context.state
         before = list(state.ring.entries), state.ring.seeds, list(state.allocations)
         try:
             kind = rng.randrange(3)
@@ -293,7 +291,7 @@ def test_any_bytes(seed: int) -> None:
         host.cluster.settle()
         state.ring.check()
         assert state.ring.owned_joined(state.peer) == owned_ranges(state.space)
-        assert [ident for ident, _ in host.core.owned()] == ["a"]
+        assert [ident for ident, _ in host.owned()] == ["a"]
 
 
 def test_a_change_of_free_counts_is_not_broadcast() -> None:

@@ -20,7 +20,7 @@ def connected() -> InMemoryCluster:
     cluster = InMemoryCluster(3, mode=Mode.SEED, seeds=tuple(map(name_of, (1, 2, 3))))
     cluster.announces_outside = True
     cluster.pass_time(5)
-    assert cluster.hosts[2].core.owns(Cidr.parse(INSIDE).addr)
+    assert cluster.hosts[2].owns(Cidr.parse(INSIDE).addr)
     return cluster
 
 
@@ -82,7 +82,7 @@ def test_a_grant_ends_the_conflict_although_the_restarted_owner_sends_no_list():
     restart(owner)
     owner.ask("delete", "c")
     cluster.pass_time(6)
-    assert loser.core.owns(Cidr.parse(INSIDE).addr)
+    assert loser.owns(Cidr.parse(INSIDE).addr)
     assert not any(host.core.status().conflicts for host in cluster.hosts)
 
 
@@ -148,7 +148,7 @@ def test_the_addresses_of_a_drained_hosts_containers_are_not_given_out():
     assert three.claim("c", INSIDE) == "ok"
     three.ask("shutdown", persistent=True)
     cluster.pass_time(LEAVING_S + KEEP_S + ANNOUNCE_S)
-    assert not three.core.owns(Cidr.parse(INSIDE).addr)
+    assert not three.owns(Cidr.parse(INSIDE).addr)
     one.containers[three.name] = "c"
     assert "it is in use there by container c" in one.claim("other", INSIDE)
     given = {one.allocate(f"c{number}") for number in range(64)}

@@ -57,7 +57,7 @@ def test_the_second_node_of_kubernetes_does_not_elect_alone() -> None:
     cluster.lose()
     cluster.pass_time(20)
     assert second.core.status().state is AllocatorState.RUNNING
-    assert len({host.core._context.state.ring.seeds for host in cluster.hosts}) == 1
+    assert len({host.core.context.state.ring.seeds for host in cluster.hosts}) == 1
 
 
 def test_the_first_node_does_not_decide_alone_beside_others() -> None:
@@ -79,7 +79,7 @@ def test_the_first_node_does_not_decide_alone_beside_others() -> None:
     cluster.lose()
     cluster.gossip()
     assert first.core.status().state is AllocatorState.RUNNING
-    assert len({host.core._context.state.ring.seeds for host in cluster.hosts}) == 1
+    assert len({host.core.context.state.ring.seeds for host in cluster.hosts}) == 1
 
 
 def test_guessed_quorum_is_recomputed_among_observers() -> None:
@@ -114,7 +114,7 @@ def test_quorum_of_one_does_not_wait_for_an_observer() -> None:
     waiting = observer.last()
     cluster.pass_time(60)
     assert elector.core.status().state is AllocatorState.RUNNING
-    assert text_of(observer.results[waiting]) != ""
+    assert text_of(waiting) != ""
 
 
 def test_quorum_of_one_waits_for_the_vote_of_a_new_peer() -> None:
@@ -130,7 +130,7 @@ def test_quorum_of_one_waits_for_the_vote_of_a_new_peer() -> None:
     cluster.lose()
     cluster.gossip()
     assert one.core.status().state is AllocatorState.RUNNING
-    assert one.core._context.state.ring.seeds == (int(one.name), int(two.name))
+    assert one.core.context.state.ring.seeds == (int(one.name), int(two.name))
 
 
 def test_new_peer_is_asked_for_its_vote_at_once() -> None:
@@ -141,7 +141,7 @@ def test_new_peer_is_asked_for_its_vote_at_once() -> None:
     cluster.pass_time(20)
     cluster.lose()
     cluster.pass_time(2)
-    assert len(one.core._context.state.ring.seeds) == 2
+    assert len(one.core.context.state.ring.seeds) == 2
 
 
 def test_early_claims_count_once_their_node_is_in_the_topology() -> None:
@@ -155,7 +155,7 @@ def test_early_claims_count_once_their_node_is_in_the_topology() -> None:
     cluster.settle()
     assert first.core.status().state is not AllocatorState.RUNNING
     cluster.lose()
-    assert text_of(first.results[first.last()]) == "10.32.0.1/26"
+    assert text_of(first.last()) == "10.32.0.1/26"
 
 
 def test_reachable_minority_does_not_decide_for_all_targets() -> None:

@@ -5,7 +5,7 @@ Ref: Weave Net's issues #3190 and #3632.
 
 from __future__ import annotations
 
-from tests.ipam.cluster import InMemoryCluster, name_of, text_of
+from tests.ipam.cluster import InMemoryCluster, done, name_of, text_of
 from tests.sim.ipam.net import SimulatedIpamNet
 from tests.sim.ipam.node import Faults, SimulatedIpamNode
 from tests.sim.ipam.node import name_of as node_name
@@ -48,12 +48,12 @@ def test_what_was_taken_over_already_is_not_taken_again() -> None:
     net.part({1}, {2})
     first = two.ask("take_over", str(three.name))
     net.run(1.0)
-    assert two.results[first].value == 16
+    assert done(first).result() == 16
     _secretly(net)
     assert int(three.name) in {entry.peer for entry in one.entries()}
     second = one.ask("take_over", str(three.name))
     net.run(1.0)
-    assert one.results[second].value == 0
+    assert done(second).result() == 0
     assert net.converged()
     assert {entry.peer for entry in one.entries()} == {int(one.name), int(two.name)}
 
@@ -70,7 +70,7 @@ def test_space_donated_before_the_crash_is_not_taken() -> None:
     _secretly(net)
     request = one.ask("take_over", "host3")
     net.run(1.0)
-    gained = one.results[request].value
+    gained = done(request).result()
     assert isinstance(gained, int)
     assert 0 < gained < 16
     net.run(1.0)
@@ -84,10 +84,10 @@ def test_peer_that_returns_meanwhile_is_not_taken_over() -> None:
     net.faults = Faults(loss=1.0)
     request = one.ask("take_over", str(three.name))
     net.run(INQUIRY_S / 2)
-    assert request not in one.results
+    assert not request.is_done
     three.start()
     net.run(INQUIRY_S)
-    assert isinstance(one.results[request].error, TakeOverRefusedError)
+    assert isinstance(done(request).error, TakeOverRefusedError)
     assert two.has_ring
 
 
@@ -96,9 +96,9 @@ def test_silent_peer_times_out() -> None:
     net.faults = Faults(loss=1.0)
     request = one.ask("take_over", str(three.name))
     net.run(INQUIRY_S - 0.1)
-    assert request not in one.results
+    assert not request.is_done
     net.run(0.2)
-    assert one.results[request].value == 16
+    assert done(request).result() == 16
 
 
 def test_unreachable_peer_is_not_waited_for() -> None:
@@ -107,7 +107,7 @@ def test_unreachable_peer_is_not_waited_for() -> None:
     request = one.ask("take_over", str(three.name))
     two.crash()
     net.run(0.1)
-    assert one.results[request].value == 16
+    assert done(request).result() == 16
 
 
 def test_take_over_can_be_cancelled() -> None:
@@ -116,7 +116,7 @@ def test_take_over_can_be_cancelled() -> None:
     request = one.ask("take_over", str(three.name))
     one.core.cancel(request, net.now)
     one.step()
-    assert isinstance(one.results[request].error, RequestCancelledError)
+    assert isinstance(done(request).error, RequestCancelledError)
     net.run(2 * INQUIRY_S)
     assert int(three.name) in {entry.peer for entry in one.entries()}
 
@@ -129,9 +129,9 @@ def test_shutdown_cancels_a_take_over() -> None:
     late = one.ask("take_over", str(three.name))
     nobody = one.ask("take_over", "host9")
     net.run(1.0)
-    assert one.results[nobody].value == 0  # it owns nothing, so the result is 0
+    assert done(nobody).result() == 0  # it owns nothing, so the result is 0
     for number in (request, late):
-        assert isinstance(one.results[number].error, TakeOverRefusedError)
+        assert isinstance(done(number).error, TakeOverRefusedError)
 
 
 def test_inquiry_is_limited_and_starts_no_election() -> None:

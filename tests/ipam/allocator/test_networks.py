@@ -49,14 +49,14 @@ def exhaust(host: InMemoryIpamHost, subnet: str | None) -> list[int]:
     while True:
         if not host.allocate("_", subnet):
             host.cluster.pass_time(11)
-        if not (text := text_of(host.results.get(host.last()))):
+        if not (text := text_of(host.last())):
             host.core.cancel(host.last(), host.cluster.now)
             return found
         found.append(IPv4Interface(text).packed[3])
 
 
 def share(host: InMemoryIpamHost, subnet: str = SHOP) -> int:
-    return sum(map(host.core.owns, range(*Cidr.parse(subnet).range)))
+    return sum(map(host.owns, range(*Cidr.parse(subnet).range)))
 
 
 def stop_fixed(host: InMemoryIpamHost, address: str) -> None:
@@ -151,7 +151,7 @@ def test_hosts_that_are_all_alone_allocate_no_address_twice(subnet: str, count: 
     cluster.lose()
     cluster.pass_time(11)
     for host in cluster.hosts:
-        assert all(host.core.owns(one.addr) for _, held in host.core.owned() for one in held)
+        assert all(host.owns(one.addr) for _, held in host.owned() for one in held)
 
 
 def test_connected_borrowers_use_up_a_share_without_a_duplicate() -> None:
@@ -175,7 +175,7 @@ def test_a_peer_that_is_still_in_the_topology_is_not_awaited_for_long() -> None:
     create([one, two])
     assert two.allocate("a", SHOP) == ""
     cluster.pass_time(SILENT_S + 0.1)
-    assert text_of(two.results[two.last()]).endswith("/24")
+    assert text_of(two.last()).endswith("/24")
     assert two.allocate("b", SHOP).endswith("/24")
     assert two.claim("fixed", "10.33.1.2/24") == "ok"
 
@@ -194,8 +194,8 @@ def test_a_fixed_address_fails_over_and_its_owner_does_not_take_it_back() -> Non
     request = one.last()
     cluster.lose()
     cluster.pass_time(11)
-    assert "in use there" in text_of(one.results[request])
-    assert two.core.owns(parse_address("10.33.1.2"))
+    assert "in use there" in text_of(request)
+    assert two.owns(parse_address("10.33.1.2"))
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -235,7 +235,7 @@ def test_a_networks_life_with_lost_hosts_uses_no_address_twice_and_leaves_no_sha
     cluster.gossip()
     cluster.pass_time(11)
     for host in cluster.hosts:
-        assert all(host.core.owns(one.addr) for _, own in host.core.owned() for one in own)
+        assert all(host.owns(one.addr) for _, own in host.owned() for one in own)
         leave(host)
     assert [share(each, "10.33.0.0/22") for each in cluster.hosts] == before
 
@@ -260,7 +260,7 @@ def test_a_share_goes_to_the_remaining_hosts_and_at_last_to_its_first_owner() ->
         assert share(two) == 256
         set_hosts(cluster)
         assert [share(each, "10.33.0.0/22") for each in cluster.hosts] == before
-        sizes.append(len(home.core.durable_ring))
+        sizes.append(len(home.durable_ring))
     assert len(set(sizes)) == 1
 
 
@@ -289,10 +289,10 @@ def test_a_late_host_takes_a_part_of_the_default_subnet_once(mode: Mode, expecte
     cluster.lose()
     cluster.gossip()
     cluster.pass_time(1)
-    ring = one.core.durable_ring
+    ring = one.durable_ring
     late.core.shares.add_default()
     cluster.pass_time(1)
-    assert one.core.durable_ring == ring
+    assert one.durable_ring == ring
     cluster.lose(1)
     assert bool(late.allocate("a")) == expected
 
@@ -327,7 +327,9 @@ def test_a_missing_share_is_taken_again(loss: str) -> None:
         assert share(one) == 256
     else:
         two.restart()
-        two.core.set_networks(filter(None, [one.core.network_around(Cidr.parse(SHOP))]))
+        two.core.set_networks(
+            filter(None, [one.core.context.subnets.around(Cidr.parse(SHOP).range)])
+        )
         two.core.shares.renew()
     cluster.lose()
     cluster.gossip()
@@ -379,12 +381,12 @@ def test_the_ring_grows_with_networks_but_not_with_their_churn() -> None:
     cluster, rng = primed(8), random.Random(1)
     for _ in range(40):
         create(rng.sample(cluster.hosts, 2))
-    assert len(cluster.hosts[0].core.durable_ring) <= 8 + 4
+    assert len(cluster.hosts[0].durable_ring) <= 8 + 4
     cluster = primed(2)
     for number in range(100):  # more than the burst of requests for other subnets
         create(cluster.hosts, f"10.33.{number * 2}.0/24")
     assert share(cluster.hosts[1], "10.33.198.0/24") == 128
-    assert len(cluster.hosts[0].core.durable_ring) <= 2 + 200
+    assert len(cluster.hosts[0].durable_ring) <= 2 + 200
 
 
 @pytest.mark.parametrize(
@@ -464,16 +466,16 @@ def test_a_claim_waits_for_the_host_that_has_its_address(claimant: int, moves: b
     assert host.claim("fixed", own) == ""
     claim = host.last()
     cluster.pass_time(2 * SILENT_S)
-    assert claim not in host.results
-    (addr,) = holder.core.contested
+    assert not claim.is_done
+    (addr,) = holder.core.context.contested
     if moves:
         assert holder.allocate(NETWORK_IDENT, SHOP) not in ("", own)
         holder.ask("free", NETWORK_IDENT, addr)
     else:
         holder.core.keep(addr, "the subnet is full", cluster.now)
         cluster.settle()
-    assert text_of(host.results[claim]).startswith("ok" if moves else "ClaimConflictError")
-    assert not holder.core.contested
+    assert text_of(claim).startswith("ok" if moves else "ClaimConflictError")
+    assert not holder.core.context.contested
 
 
 def test_a_host_gives_up_a_borrowed_address_too() -> None:
@@ -486,9 +488,9 @@ def test_a_host_gives_up_a_borrowed_address_too() -> None:
     cluster.pass_time(SILENT_S)
     assert host.claim("fixed", own) == ""
     claim = host.last()
-    holder.ask("free", NETWORK_IDENT, *holder.core.contested)
+    holder.ask("free", NETWORK_IDENT, *holder.core.context.contested)
     cluster.pass_time(2 * SILENT_S)
-    assert text_of(host.results[claim]) == "ok"
+    assert text_of(claim) == "ok"
 
 
 def test_a_returning_host_gives_up_an_address_that_was_fixed_meanwhile() -> None:
@@ -500,5 +502,5 @@ def test_a_returning_host_gives_up_an_address_that_was_fixed_meanwhile() -> None
     assert host.claim("fixed", own) == "ok"
     cluster.lose()
     cluster.pass_time(2 * SILENT_S)
-    holder.ask("free", NETWORK_IDENT, *holder.core.contested)
-    assert host.core.owns(Cidr.parse(own).addr)
+    holder.ask("free", NETWORK_IDENT, *holder.core.context.contested)
+    assert host.owns(Cidr.parse(own).addr)

@@ -24,6 +24,7 @@ from weftnet.ipam.allocator.outside import (
     decode,
     encode,
 )
+from weftnet.ipam.claim import Claim
 from weftnet.ipam.events import AnnounceOutside
 
 X = parse_address("10.9.0.1")
@@ -139,11 +140,11 @@ def test_new_peer_receives_the_list_soon(alone_s: float) -> None:
 def test_rolled_back_address_is_not_announced() -> None:
     host = InMemoryCluster(1).hosts[0]
     host.allocate("z")
-    host.core.claim(500, "a", host.cluster.universe._replace(addr=X), 1.0)
+    host.core.submit(Claim("a", host.cluster.universe._replace(addr=X)), 1.0)
     assert host.core.take_change() is not None
     host.core.rollback("disk full")
     assert not any(isinstance(event, AnnounceOutside) for event in host.core.take_events())
-    assert not host.core._context.state.outside
+    assert not host.core.context.state.outside
     assert host.claim("a", "10.9.0.1/24") == "ok"
     assert announced(host)
 

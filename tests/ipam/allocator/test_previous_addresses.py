@@ -6,7 +6,7 @@ import pytest
 
 from tests.ipam.cluster import alone
 from weftnet.ipam.address import Range, parse_address
-from weftnet.ipam.allocator import requests
+from weftnet.ipam.allocator import queue
 from weftnet.ipam.store import Allocation
 
 
@@ -45,8 +45,8 @@ def test_last_of_addresses_released_separately_is_preferred() -> None:
 
 
 def test_oldest_ident_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "IDENTS_MAX", 2)
-    known = requests.PreviousAddresses()
+    monkeypatch.setattr(queue, "IDENTS_MAX", 2)
+    known = queue.PreviousAddresses()
     for addr, ident in enumerate(("a", "b", "a", "c")):
         known.record(Allocation(addr, 24, ident, is_container=False), 9.0 * addr)
     assert [known.inside(ident, Range(0, 9)) for ident in "abc"] == [[2, 0], [], [3]]

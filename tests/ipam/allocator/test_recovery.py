@@ -5,6 +5,7 @@ They include denied claims, time-outs, and space that another peer has taken ove
 
 from __future__ import annotations
 
+from tests.ipam.cluster import done, text_of
 from tests.ipam.memory_store import MemoryStore
 from tests.sim.ipam.net import SimulatedIpamNet
 from tests.sim.ipam.node import Faults, SimulatedIpamNode, name_of
@@ -51,16 +52,16 @@ def test_owner_can_deny_a_claim_with_no_error_on_unknown() -> None:
     addr = _allocate(net, one, "c")
     request = two.ask("claim", "k", Cidr(addr, 26), no_error_on_unknown=True)
     net.run(1.0)
-    answer = two.results[request]
+    answer = done(request)
     assert isinstance(answer.error, ClaimConflictError)
     assert str(answer.error) == (
         f"address {Cidr(addr, 26)} is owned by other peer {one.name} (host1) - it is in use there"
     )
-    assert not list(two.core.owned())
+    assert not two.held()
     free = two.ask("claim", "k", Cidr(addr + 1, 26), no_error_on_unknown=True)
     net.run(1.0)
-    assert two.results[free].error is None
-    assert not two.core._context.state.unconfirmed
+    assert text_of(free) == "ok"
+    assert not two.core.context.state.unconfirmed
 
 
 def test_no_error_on_unknown_skips_an_unreachable_owner() -> None:
@@ -70,8 +71,8 @@ def test_no_error_on_unknown_skips_an_unreachable_owner() -> None:
     net.run(1.0)
     request = two.ask("claim", "k", Cidr(addr, 26), no_error_on_unknown=True)
     net.run(1.0)
-    assert two.results[request].error is None
-    assert list(two.core._context.state.unconfirmed) == [addr]
+    assert text_of(request) == "ok"
+    assert list(two.core.context.state.unconfirmed) == [addr]
     one.start()
     net.run(40.0)
     (line,) = two.core.status().conflicts
@@ -84,10 +85,10 @@ def test_no_error_on_unknown_times_out_on_a_silent_owner() -> None:
     net.faults = Faults(loss=1.0)
     request = two.ask("claim", "k", Cidr(addr, 26), no_error_on_unknown=True)
     net.run(1.0)
-    assert request not in two.results
+    assert not request.is_done
     net.run(12.0)
-    assert two.results[request].error is None
-    assert list(two.core._context.state.unconfirmed) == [addr]
+    assert text_of(request) == "ok"
+    assert list(two.core.context.state.unconfirmed) == [addr]
 
 
 def test_no_error_on_unknown_needs_no_ring() -> None:
@@ -96,7 +97,7 @@ def test_no_error_on_unknown_needs_no_ring() -> None:
     net.start()
     request = one.ask("claim", "k", Cidr.parse("10.32.0.7/26"), no_error_on_unknown=True)
     net.run(1.0)
-    assert one.results[request].error is None
+    assert text_of(request) == "ok"
     assert one.core.status().text.startswith("awaiting consensus")
 
 
@@ -110,15 +111,15 @@ def test_claim_before_the_ring_gets_the_address() -> None:
     one.store = MemoryStore()
     net.faults = Faults(loss=1.0)
     one.start()
-    where = two.core._context.state.ring.owned_joined(US)[0]
+    where = two.core.context.state.ring.owned_joined(US)[0]
     first = Range(where.start, where.start + 1)
     one.core.on_unicast(two.name, wire.encode_space_request(first), one.now)
-    assert not one.core._context.state.ring
+    assert not one.core.context.state.ring
     net.faults = Faults()
     one.core.on_unicast(two.name, bytes((wire.RING_UPDATE,)) + two.state(), one.now)
     one.step()
     assert _allocate(net, one, "c") != first.start
-    assert one.core._context.state.ring.owner(first.start) == HEIR
+    assert one.core.context.state.ring.owner(first.start) == HEIR
 
 
 # --- coming back ---------------------------------------------------------------------------------
@@ -213,13 +214,13 @@ def test_node_with_an_old_state_file_accepts_its_donations() -> None:
 
 def test_dead_owner_keeps_its_nickname_from_the_topology() -> None:
     net, (one, two) = _net()
-    one.core._context.peers._gossiped.clear()
+    one.core.context.peers._gossiped.clear()
     two.crash()
     net.run(1.0)
     one.core.peers_gone([two.name], net.now)
     request = one.ask("take_over", "host2")
     net.run(1.0)
-    assert one.results[request].value == 32
+    assert done(request).result() == 32
 
 
 # --- what the operator sees ----------------------------------------------------------------------

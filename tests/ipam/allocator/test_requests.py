@@ -47,7 +47,7 @@ def test_a_full_subnet_waits_for_an_address() -> None:
     waiting = host.last()
     assert host.core.status().state is AllocatorState.WAITING
     assert text_of(host.ask("free", "a", parse_address("10.32.0.1"))) == "ok"
-    assert text_of(host.results[waiting]) == "10.32.0.1/30"
+    assert text_of(waiting) == "10.32.0.1/30"
 
 
 def test_repeated_request_succeeds_although_others_wait() -> None:
@@ -60,14 +60,14 @@ def test_repeated_request_succeeds_although_others_wait() -> None:
         assert host.allocate(ident) == ""
         asked.append(host.last())
     host.ask("delete", "c3")
-    assert [text_of(host.results.get(one)) for one in asked] == ["10.32.0.4/29", "", "10.32.0.4/29"]
+    assert [text_of(one) for one in asked] == ["10.32.0.4/29", "", "10.32.0.4/29"]
 
 
 def test_anonymous_allocations() -> None:
     host = alone()
     assert host.allocate("_") == "10.32.0.1/26"
     assert host.allocate("_") == "10.32.0.2/26"
-    assert dict(host.core.owned())["10.32.0.2"] == (Cidr.parse("10.32.0.2/26"),)
+    assert dict(host.owned())["10.32.0.2"] == (Cidr.parse("10.32.0.2/26"),)
     assert text_of(host.ask("delete", "10.32.0.1")) == "ok"
 
 
@@ -98,12 +98,10 @@ def test_a_deadline() -> None:
     cluster = InMemoryCluster(2)
     cluster.lose(2)
     host = cluster.hosts[0]
-    assert host.allocate("a", deadline=cluster.now + 3) == ""
+    assert host.allocate("a", timeout_s=3) == ""
     waiting = host.last()
     cluster.pass_time(4)
-    assert text_of(host.results[waiting]) == (
-        "NoAddressError: gave up waiting for the ring to be initialised"
-    )
+    assert text_of(waiting) == ("NoAddressError: gave up waiting for the ring to be initialised")
     assert host.core.status().pending_allocates == ()
 
 
@@ -133,7 +131,7 @@ def test_claims_outside_the_range() -> None:
     assert host.allocate("_") == "10.32.0.1/16"
     # that of a container that is dead may be moved
     assert host.claim("gone", "192.168.9.11/24", is_container=True) == "ok"
-    host.core.container_died("gone", 1.0)
+    host.core.lifecycle.died("gone", 1.0)
     assert host.claim("x", "192.168.9.11/24") == "ok"
 
 
@@ -146,11 +144,11 @@ def test_a_claim_before_there_is_a_ring() -> None:
     assert host.allocate("b") == "10.32.0.40/26"
     cluster.lose()
     cluster.pass_time(20)
-    assert dict(host.core.owned())["a"] == (Cidr.parse("10.32.0.5/26"),)
+    assert dict(host.owned())["a"] == (Cidr.parse("10.32.0.5/26"),)
     # it was the other peer's, and has been claimed from it
-    ring = host.core._context.state.ring
+    ring = host.core.context.state.ring
     assert ring.owner(parse_address("10.32.0.40")) == int(host.name)
-    assert not host.core._context.state.unconfirmed
+    assert not host.core.context.state.unconfirmed
 
 
 def test_an_address_claimed_on_two_hosts_before_they_met() -> None:
@@ -163,7 +161,7 @@ def test_an_address_claimed_on_two_hosts_before_they_met() -> None:
         assert host.claim(f"c{host.number}", "10.32.0.5/26", no_error_on_unknown=True) == "ok"
     cluster.lose()
     cluster.pass_time(30)
-    assert not one.core._context.state.unconfirmed
+    assert not one.core.context.state.unconfirmed
     for host, other in ((one, two), (two, one)):
         (line,) = host.core.status().conflicts
         where = f"{other.name}(host{other.number})"
@@ -173,7 +171,7 @@ def test_an_address_claimed_on_two_hosts_before_they_met() -> None:
     two.ask("delete", "c2")
     cluster.pass_time(10)
     assert [host.core.status().conflicts for host in cluster.hosts] == [(), ()]
-    assert dict(one.core.owned()) == {"c1": (Cidr.parse("10.32.0.5/26"),)}
+    assert dict(one.owned()) == {"c1": (Cidr.parse("10.32.0.5/26"),)}
 
 
 def test_owner_without_a_nickname_is_shown_by_name() -> None:
@@ -183,7 +181,7 @@ def test_owner_without_a_nickname_is_shown_by_name() -> None:
     request = host.last()
     host.cluster.pass_time(60)
     text = "address 10.32.0.7/26 is owned by other peer 00:00:00:00:00:09 - it cannot be reached"
-    assert text_of(host.results[request]) == f"ClaimConflictError: {text}"
+    assert text_of(request) == f"ClaimConflictError: {text}"
 
 
 def test_claims_of_other_peers_addresses() -> None:
@@ -199,7 +197,7 @@ def test_claims_of_other_peers_addresses() -> None:
     assert one.claim("c", "10.32.0.50/26") == ""
     waiting = one.last()
     cluster.pass_time(60)
-    assert "cannot be reached" in text_of(one.results[waiting])
+    assert "cannot be reached" in text_of(waiting)
 
 
 def test_local_events_do_not_use_up_a_claims_attempts() -> None:
@@ -212,9 +210,9 @@ def test_local_events_do_not_use_up_a_claims_attempts() -> None:
     for _ in range(10):
         one.allocate("b")
         assert text_of(one.ask("delete", "b")) == "ok"
-    assert waiting not in one.results
+    assert not waiting.is_done
     cluster.lose()
-    assert text_of(one.results[waiting]) == "ok"
+    assert text_of(waiting) == "ok"
 
 
 def test_denial_for_a_subnet_fails_no_claim() -> None:
@@ -236,17 +234,17 @@ def test_container_death_and_restart() -> None:
     cluster = InMemoryCluster(1)
     (host,) = cluster.hosts
     assert host.allocate("a", is_container=True) == "10.32.0.1/26"
-    host.core.container_died("a", cluster.now)
+    host.core.lifecycle.died("a", cluster.now)
     assert host.allocate("a", is_container=True) == "10.32.0.1/26"
     cluster.pass_time(60)
     assert host.core.status().active_ips == 1
-    host.core.container_died("a", cluster.now)
-    host.core.container_started("a", cluster.now)
+    host.core.lifecycle.died("a", cluster.now)
+    del host.core.queue.dead["a"]  # it has started again
     cluster.pass_time(60)
     assert host.core.status().active_ips == 1
-    host.core.container_died("a", cluster.now)
+    host.core.lifecycle.died("a", cluster.now)
     cluster.pass_time(60)
-    assert host.core._context.state.space.free_in(cluster.universe.range) == 64
+    assert host.core.context.state.space.free_in(cluster.universe.range) == 64
 
 
 def test_the_last_of_several_deaths_counts() -> None:
@@ -254,11 +252,11 @@ def test_the_last_of_several_deaths_counts() -> None:
     host = alone()
     host.allocate("a", is_container=True)
     for _ in range(2):
-        host.core.container_died("a", host.cluster.now)
+        host.core.lifecycle.died("a", host.cluster.now)
         host.cluster.pass_time(20)
-    assert len(list(host.core.owned())) == 1
+    assert len(host.owned()) == 1
     host.cluster.pass_time(15)
-    assert not list(host.core.owned())
+    assert not host.owned()
 
 
 def test_container_death_cancels_its_requests() -> None:
@@ -268,20 +266,28 @@ def test_container_death_cancels_its_requests() -> None:
     host.allocate("a", "10.32.0.0/28")
     host.allocate("a", "10.32.0.16/28")
     host.claim("a", "10.32.0.9/28")
-    host.core.container_died("a", cluster.now)
+    host.core.lifecycle.died("a", cluster.now)
     cluster.settle()
-    assert [text_of(one).partition(":")[0] for one in host.results.values()] == [CANCELLED] * 3
+    assert [text_of(one).partition(":")[0] for one in host.done] == [CANCELLED] * 3
 
 
 def test_a_cancelled_request_leaves_no_record() -> None:
     host = alone()
-    host.core.allocate(77, "a", None, 1.0)
-    host.core.cancel(77, 1.0)
+    request = host.submit("allocate", "a", None)
+    host.core.cancel(request, 1.0)
+    host.core.cancel(request, 1.0)
     host.cluster.settle()
-    assert text_of(host.results[77]).startswith(CANCELLED)
-    assert list(host.core.owned()) == []
-    host.core.cancel(77, 1.0)
-    host.core.cancel(78, 1.0)
+    assert text_of(request).startswith(CANCELLED)
+    assert host.owned() == []
+
+
+def test_cancelling_a_request_that_is_done_changes_nothing() -> None:
+    host = alone()
+    address = host.allocate("a")
+    host.core.cancel(host.last(), 1.0)
+    host.cluster.settle()
+    assert text_of(host.last()) == address
+    assert dict(host.owned()).keys() == {"a"}
 
 
 def test_cancelling_while_the_donor_is_silent() -> None:
@@ -295,12 +301,12 @@ def test_cancelling_while_the_donor_is_silent() -> None:
     assert isinstance(one.sent[-1], SendUnicast)
     one.core.cancel(late, cluster.now)
     cluster.settle()
-    assert text_of(one.results[late]).startswith(CANCELLED)
+    assert text_of(late).startswith(CANCELLED)
     assert one.core.status().pending_allocates == ()
     cluster.hosts, cluster.disconnected = [one, two], set()
     cluster.topology()
     cluster.pass_time(20)
-    assert "late" not in dict(one.core.owned())
+    assert "late" not in dict(one.owned())
 
 
 def test_a_deadline_says_what_was_waited_for() -> None:
@@ -308,10 +314,10 @@ def test_a_deadline_says_what_was_waited_for() -> None:
     one = cluster.hosts[0]
     for number in range(6):
         one.allocate(f"c{number}")
-    assert one.allocate("late", deadline=cluster.now + 3) == ""
+    assert one.allocate("late", timeout_s=3) == ""
     late = one.last()
     cluster.pass_time(4)
-    assert text_of(one.results[late]) == (
+    assert text_of(late) == (
         "PoolExhaustedError: gave up waiting for a free address in 10.32.0.0/29"
     )
 
@@ -333,15 +339,6 @@ def test_edges_are_never_allocated(seed: int) -> None:
             assert low < addr < low + size - 1
         if rng.random() < 0.5:
             host.ask("delete", f"c{rng.randrange(step + 1)}")
-
-
-def test_prune() -> None:
-    host = alone()
-    for ident, container in (("a", True), ("b", True), ("weave:expose", False)):
-        host.allocate(ident, is_container=container)
-    host.core.prune({"b"}, 1.0)
-    host.cluster.settle()
-    assert [ident for ident, _ in host.core.owned()] == ["b", "weave:expose"]
 
 
 def test_status_if_every_owner_is_unreachable() -> None:

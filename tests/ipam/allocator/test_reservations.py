@@ -4,21 +4,24 @@ from __future__ import annotations
 
 from tests.ipam.cluster import InMemoryCluster, alone
 from weftnet.ipam.address import Cidr, parse_address
+from weftnet.ipam.allocator.reservations import Reservations
 
 
 def test_a_reserved_range_serves_only_claims_and_requests_inside_it() -> None:
     host = alone()
     assert host.allocate("a") == "10.32.0.1/26"
     host.ask("delete", "a")
-    host.core.set_reserved([Cidr.parse("10.32.0.0/28").range, Cidr.parse("10.32.0.2/32").range])
+    host.core.context.reservations = Reservations(
+        [Cidr.parse("10.32.0.0/28").range, Cidr.parse("10.32.0.2/32").range]
+    )
     assert host.allocate("a") == "10.32.0.16/26"
     assert [host.allocate(each, "10.32.0.0/28") for each in "be"] == [
         "10.32.0.1/28",
         "10.32.0.3/28",
     ]
     host.claim("c", "10.32.0.2/26")
-    assert host.core.held("c")
-    host.core.set_reserved([])
+    assert host.core.context.state.allocations.cidrs_of("c")
+    host.core.context.reservations = Reservations([])
     assert host.allocate("d") == "10.32.0.4/26"
 
 
@@ -30,7 +33,7 @@ def test_a_node_with_only_reserved_space_requests_other_space() -> None:
     for half in ("10.32.0.0/27", "10.32.0.32/27"):
         reserved = Cidr.parse(half).range
         for host in cluster.hosts:
-            host.core.set_reserved([reserved])
+            host.core.context.reservations = Reservations([reserved])
             for number in range(10):
                 given = Cidr.parse(host.allocate(f"{half}-{number}"))
                 assert not reserved.contains(given.addr)
@@ -44,12 +47,12 @@ def test_the_state_of_an_address_names_who_may_use_it() -> None:
         host.ask("prime")
     cluster.pass_time(10)
     addr = parse_address(third.allocate("a").partition("/")[0])
-    assert first.core.address_state(addr, cluster.now).user is None
-    assert third.core.address_state(addr, cluster.now).used == [addr]
+    assert first.core.context.address_state(addr, cluster.now).user is None
+    assert third.core.context.address_state(addr, cluster.now).used == [addr]
     cluster.lose(third.number)
     second.claim("b", str(Cidr(addr, 26)), no_error_on_unknown=True)
     cluster.pass_time(5)
-    state = first.core.address_state(addr, cluster.now)
+    state = first.core.context.address_state(addr, cluster.now)
     assert (state.nick, state.user) == ("host3", "host2")
 
 
@@ -58,7 +61,9 @@ def test_leased_addresses_stay_out_of_the_ring_until_old_peers_need_them() -> No
     first, second = cluster.hosts
     first.ask("prime")
     cluster.pass_time(10)
-    second.core.set_reserved([Cidr.parse("10.32.0.48/28").range], exclusive=True)
+    second.core.context.reservations = Reservations(
+        [Cidr.parse("10.32.0.48/28").range], exclusive=True
+    )
     assert first.allocate("unaware", "10.32.0.48/28") == ""
     first.core.cancel(first.last(), cluster.now)
     cluster.messages.clear()
@@ -69,7 +74,7 @@ def test_leased_addresses_stay_out_of_the_ring_until_old_peers_need_them() -> No
     assert not cluster.messages
     first.core.set_leased({addr: True}, cluster.now)
     cluster.settle()
-    assert first.core.owns(addr)
+    assert first.owns(addr)
 
 
 def test_a_wait_in_a_cluster_counts_no_reserved_addresses() -> None:
@@ -77,11 +82,13 @@ def test_a_wait_in_a_cluster_counts_no_reserved_addresses() -> None:
     first = cluster.hosts[0]
     first.ask("prime")
     cluster.pass_time(10)
-    first.core.set_reserved([Cidr.parse("10.32.0.48/29").range], exclusive=True)
+    first.core.context.reservations = Reservations(
+        [Cidr.parse("10.32.0.48/29").range], exclusive=True
+    )
     first.allocate("a", "10.32.0.48/29")
-    assert first.core.waiting()[0].cause.endswith("reserved by annotations")
+    assert first.core.status().waiting[0].cause.endswith("reserved by annotations")
     cluster.lose(2)
     first.allocate("b", "10.32.0.48/28")
-    cause = first.core.waiting()[1].cause
+    cause = first.core.status().waiting[1].cause
     assert "; 7 of them belong to" in cause
     assert "; only if the host is gone for good, delete its Node, since " in cause

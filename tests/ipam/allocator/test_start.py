@@ -12,7 +12,9 @@ from tests.sim.ipam.net import SimulatedIpamNet
 from tests.sim.ipam.node import name_of
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr
+from weftnet.ipam.allocate import Allocate
 from weftnet.ipam.allocator.allocator import Allocator
+from weftnet.ipam.claim import Claim
 from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.store import Allocation, StoredIpam
 
@@ -41,7 +43,7 @@ def _has_ring(allocator: Allocator) -> bool:
 @pytest.mark.parametrize("in_use", [(), (FOUND,)], ids=["new", "lived"])
 def test_no_seeding_before_the_targets_are_known(in_use: tuple[Allocation, ...]) -> None:
     allocator = _alone(in_use)
-    allocator.allocate(1, "d", None, 1001.0)
+    allocator.submit(Allocate("d", allocator.options.universe), 1001.0)
     _settle(allocator, 1020.0)
     allocator.set_topology([], 1021.0)
     _settle(allocator, 2000.0)
@@ -54,7 +56,7 @@ def test_no_seeding_before_the_targets_are_known(in_use: tuple[Allocation, ...])
 
 def test_new_node_without_targets_seeds_alone() -> None:
     allocator = _alone()
-    allocator.allocate(1, "d", None, 1001.0)
+    allocator.submit(Allocate("d", allocator.options.universe), 1001.0)
     _settle(allocator, 1001.0)
     allocator.set_targets(0, 1002.0)
     _settle(allocator, 1002.0)
@@ -68,7 +70,7 @@ def test_node_with_addresses_in_use_waits_for_peers() -> None:
     assert not _has_ring(allocator)
     _settle(allocator, 1031.0)
     assert _has_ring(allocator)
-    assert not allocator._context.state.unconfirmed
+    assert not allocator.context.state.unconfirmed
 
 
 def test_node_with_addresses_in_use_seeds_with_a_new_peer() -> None:
@@ -89,7 +91,7 @@ def test_node_with_addresses_in_use_seeds_with_a_new_peer() -> None:
 def test_addresses_of_the_bridge_yield_to_the_store() -> None:
     allocator = _alone()
     allocator.set_targets(0, 1000.0)
-    allocator.claim(1, "c", Cidr.parse("10.32.0.5/24"), 1000.0)
+    allocator.submit(Claim("c", Cidr.parse("10.32.0.5/24")), 1000.0)
     store = MemoryStore()
     change = allocator.take_change()
     assert change is not None
@@ -97,7 +99,8 @@ def test_addresses_of_the_bridge_yield_to_the_store() -> None:
     again = Allocator(allocator.options, 1000.0, random.Random(1))
     ours = [Allocation(0x0A200000 + last, 24, "weave:expose", False) for last in (5, 6)]
     again.restore(store.load(), (), 1000.0, ours)
-    assert [(ident, *map(str, held)) for ident, held in again.owned()] == [
+    owned = again.context.state.allocations.by_ident()
+    assert [(ident, *map(str, held)) for ident, held in owned] == [
         ("c", "10.32.0.5/24"),
         ("weave:expose", "10.32.0.6/24"),
     ]
@@ -111,13 +114,13 @@ def test_clone_allocates_nothing_while_it_is_refused() -> None:
     one.core.set_duplicate_name(cluster.now, exists=True)
     assert one.allocate("b") == ""
     request = one.last()
-    (waiting,) = one.core.waiting()
+    (waiting,) = one.core.status().waiting
     assert "--name" in waiting.cause
     assert one.allocate("a") == "10.32.0.1/26"  # existing allocations stay
     asked = wire.encode_space_request(cluster.universe.range)
     one.core.on_unicast(two.name, asked, cluster.now)
     cluster.settle()
-    assert one.core._context.state.ring.owner(0x0A200002) == int(one.name)
+    assert one.core.context.state.ring.owner(0x0A200002) == int(one.name)
     one.core.set_duplicate_name(cluster.now, exists=False)
     cluster.settle()
-    assert text_of(one.results[request]) == "10.32.0.2/26"
+    assert text_of(request) == "10.32.0.2/26"

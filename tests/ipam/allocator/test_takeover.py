@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.ipam.cluster import CANCELLED, InMemoryCluster, alone, name_of, text_of
+from tests.ipam.cluster import CANCELLED, InMemoryCluster, alone, done, name_of, text_of
 from tests.ipam.memory_store import MemoryStore
 from tests.ipam.shapes import owned_ranges
 from tests.sim.ipam.net import SimulatedIpamNet
@@ -32,16 +32,16 @@ def test_takeover_frees_space_everywhere() -> None:
     one.ask("delete", "a")
     assert one.ask("take_over", "host2") is None
     cluster.pass_time(DEPARTURE_S)
-    assert "host2 is reachable" in text_of(one.results[one.last()])
+    assert "host2 is reachable" in text_of(one.last())
     cluster.lose(2, 3)
     assert cluster.hosts[0].core.status().unreachable_count == 2
-    before = one.core._context.state.space.free_in(cluster.universe.range)
+    before = one.core.context.state.space.free_in(cluster.universe.range)
     gained = [one.ask("take_over", name) for name in ("host2", "host3")]
     total = sum(int(answer.value) for answer in gained if answer and isinstance(answer.value, int))
     assert total == 1024 - before
     assert text_of(one.ask("take_over", "host9")) == "0"
     assert text_of(one.ask("take_over", "host1")) == "0"
-    assert one.core._context.state.space.free_in(cluster.universe.range) == 1024
+    assert one.core.context.state.space.free_in(cluster.universe.range) == 1024
 
 
 def test_take_over_waits_for_a_dead_peer_to_leave_the_topology() -> None:
@@ -52,7 +52,7 @@ def test_take_over_waits_for_a_dead_peer_to_leave_the_topology() -> None:
         host.allocate("a")
     assert one.ask("take_over", "host2") is None
     cluster.lose(2)
-    gained = one.results[one.last()].value
+    gained = done(one.last()).result()
     assert isinstance(gained, int)
     assert gained > 0
 
@@ -93,7 +93,7 @@ def test_gossip_cannot_rename_a_dead_peer() -> None:
     nicks = {share.peer: share.nick for share in one.core.status().shares}
     assert nicks == {name_of(number): f"host{number}" for number in (1, 2, 3)}
     assert text_of(one.ask("take_over", "host3")) == "16"
-    owners = {entry.peer for entry in one.core._context.state.ring.entries}
+    owners = {entry.peer for entry in one.core.context.state.ring.entries}
     assert owners == {int(name_of(1)), int(name_of(2))}
 
 
@@ -150,7 +150,7 @@ def test_shutdown_leaves_everything_to_an_heir() -> None:
     one, two = cluster.hosts
     one.allocate("a")
     assert one.leave() == "ok"
-    assert two.core._context.state.space.free_in(cluster.universe.range) == 64
+    assert two.core.context.state.space.free_in(cluster.universe.range) == 64
     assert one.allocate("b").startswith(CANCELLED)
     assert text_of(one.ask("prime")) == "ok"
     assert one.core.status().state is AllocatorState.STOPPED
@@ -167,7 +167,7 @@ def test_drained_node_stays_drained_until_resumed() -> None:
         cluster.topology()
         cluster.gossip()
         assert one.allocate("b").startswith(CANCELLED)
-        assert two.core._context.state.space.free_in(cluster.universe.range) == 64
+        assert two.core.context.state.space.free_in(cluster.universe.range) == 64
     assert text_of(one.ask("resume")) == "ok"
     assert one.allocate("b").startswith("10.")
     one.restart()
@@ -181,7 +181,7 @@ def test_live_peer_that_was_taken_over_may_inherit() -> None:
     one.allocate("a")
     assert text_of(one.ask("take_over", "host2", force=True)) == "32"
     one.leave()
-    assert two.core._context.state.space.free_in(cluster.universe.range) == 64
+    assert two.core.context.state.space.free_in(cluster.universe.range) == 64
 
 
 def test_request_to_a_departed_node_reveals_its_heir() -> None:
@@ -208,14 +208,14 @@ def test_space_received_after_leaving_is_handed_on() -> None:
     one, two, three = cluster.hosts
     one.allocate("a")
     one.leave()
-    state = two.core._context.state
+    state = two.core.context.state
     granted = Range(0x0A200010, 0x0A200018)
     state.grant(granted, int(one.name))
     cluster.settle()
     cluster.gossip()
     one.core.on_unicast(three.name, wire.encode_space_request(granted), cluster.now)
     cluster.settle()
-    assert three.core._context.state.ring.owner(granted.end - 1) == int(three.name)
+    assert three.core.context.state.ring.owner(granted.end - 1) == int(three.name)
 
 
 def test_a_reset_of_all_in_turn_loses_no_space() -> None:
@@ -229,7 +229,7 @@ def test_a_reset_of_all_in_turn_loses_no_space() -> None:
         cluster.topology()
         cluster.gossip()
         assert host.allocate("b") != ""
-        states = [one.core._context.state for one in cluster.hosts]
+        states = [one.core.context.state for one in cluster.hosts]
         owned = sum(run.size for state in states for run in owned_ranges(state.space))
         assert owned == cluster.universe.size
 
@@ -252,11 +252,11 @@ def test_space_is_handed_on_if_a_leave_announcement_is_lost() -> None:
     one, two, three = cluster.hosts
     one.allocate("a")
     for host in (one, two):
-        host.core._context.peers.leaves = lambda peer: None  # type: ignore[method-assign]
+        host.core.context.peers.leaves = lambda peer: None  # type: ignore[method-assign]
     requests = [host.ask("shutdown") for host in (one, two)]
     assert requests == [None, None]
     cluster.pass_time(LEAVING_S)
-    assert three.core._context.state.space.free_in(cluster.universe.range) == 64
+    assert three.core.context.state.space.free_in(cluster.universe.range) == 64
 
 
 def test_shutdown_without_an_heir_is_silent() -> None:
@@ -283,12 +283,12 @@ def test_live_peer_that_was_taken_over_yields_and_claims_back() -> None:
     cluster.gossip()
     cluster.gossip()
     cluster.pass_time(30)
-    state = two.core._context.state
+    state = two.core.context.state
     assert not state.unconfirmed
     assert state.ring.owned(state.peer) == [Range(0x0A200020, 0x0A200021)]
     assert two.allocate("b") == "10.32.0.32/26"
     assert any("Received update for IP range I own" in text for text in two.notices)
-    rings = [[e[:3] for e in host.core._context.state.ring.entries] for host in cluster.hosts]
+    rings = [[e[:3] for e in host.core.context.state.ring.entries] for host in cluster.hosts]
     assert rings[0] == rings[1]
 
 
@@ -301,7 +301,7 @@ def test_an_unused_range_is_given_up_without_a_crash() -> None:
     one.ask("take_over", "host2")
     cluster.lose()
     cluster.gossip()
-    assert owned_ranges(two.core._context.state.space) == []
+    assert owned_ranges(two.core.context.state.space) == []
     assert two.notices == [f"addresses of this node now belong to {one.name}(host1): 10.32.0.32/27"]
     assert two.allocate("b") != ""
 

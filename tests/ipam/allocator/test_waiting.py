@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.ipam.cluster import InMemoryCluster, name_of
+from tests.ipam.cluster import InMemoryCluster, done, name_of
 from weftnet.cni.codes import CniCode
 from weftnet.cni.dispatch import translate
 from weftnet.ipam.options import Mode
 
 
 def causes(cluster: InMemoryCluster) -> list[str]:
-    return [one.cause for one in cluster.hosts[0].core.waiting()]
+    return [one.cause for one in cluster.hosts[0].core.status().waiting]
 
 
 def full(count: int, *dead: int) -> InMemoryCluster:
@@ -67,7 +67,7 @@ def test_missing_votes() -> None:
     one = cluster.hosts[0]
     one.ask("prime")
     one.allocate("c")
-    assert [waiting.ident for waiting in one.core.waiting()] == ["", "c"]
+    assert [waiting.ident for waiting in one.core.status().waiting] == ["", "c"]
     text = (
         "the ring to be initialised; 2 more peers expected, not connected: start them, and run "
         "'weft doctor' here and there to find a closed port; only if they will never join, give "
@@ -92,7 +92,7 @@ def test_observer_says_where_to_start_the_election() -> None:
 def test_runtime_gets_pool_exhausted_only_if_all_are_in_use(hosts, dead, code) -> None:
     cluster = full(hosts, *dead)
     one = cluster.hosts[0]
-    one.allocate("late", deadline=cluster.now + 3)
+    one.allocate("late", timeout_s=3)
     late = one.last()
     cluster.pass_time(4)
-    assert translate(one.results[late].error).code == code
+    assert translate(done(late).error).code == code

@@ -16,7 +16,7 @@ from weftnet.ipam.ring.ring import Ring
 
 
 def ring_of(host: InMemoryIpamHost) -> Ring:
-    return host.core._context.state.ring
+    return host.core.context.state.ring
 
 
 def seeded(count: int) -> InMemoryCluster:
@@ -74,7 +74,7 @@ def test_after_a_gap_only_the_new_owner_requests_the_ring() -> None:
     cluster.messages.clear()
     for host in (bystander, owner):
         host.core.on_delta(donor.name, delta, cluster.now, is_unicast=False)
-    assert not owner.core.owns(start + 8)
+    assert not owner.owns(start + 8)
     cluster.settle()
     assert cluster.messages == [(3, 1, "unicast"), (1, 3, "unicast")]
-    assert [owner.core.owns(start + each) for each in (8, 9)] == [True, False]
+    assert [owner.owns(start + each) for each in (8, 9)] == [True, False]

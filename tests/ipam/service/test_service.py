@@ -242,7 +242,7 @@ async def test_owned_ranges_are_reported_when_they_change(tmp_path: Path) -> Non
         service.ranges_changed.connect(
             lambda ranges: reported.append([str(each) for each in ranges])
         )
-        service.allocator.set_targets(0, 0.0)
+        service._allocator.set_targets(0, 0.0)
         async with anyio.create_task_group() as tasks:
             await tasks.start(service.run)
             await service.prime()

@@ -30,7 +30,6 @@ class SimulatedIpamNet:
         self.now = 1000.0
         self.nodes: dict[int, SimulatedIpamNode] = {}
         self.by_name: dict[PeerName, SimulatedIpamNode] = {}
-        self.requests = itertools.count(1)
         self.messages = 0
         #: What was done to it, for a failure.
         self.story: list[str] = []

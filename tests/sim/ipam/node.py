@@ -13,15 +13,19 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from tests.ipam.cluster import KINDS
 from tests.ipam.memory_store import MemoryStore
 from tests.ipam.shapes import owned_ranges
 from weftnet.base.errors import NotStoredError, RemoteProtocolError
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr, Range
+from weftnet.ipam.allocate import Allocate
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.lookups import NO_LOOKUPS
-from weftnet.ipam.events import AnnounceOutside, Broadcast, RequestResult, SendUnicast
+from weftnet.ipam.claim import Claim
+from weftnet.ipam.events import AnnounceOutside, Broadcast, Request, SendUnicast
 from weftnet.ipam.options import AllocatorOptions
+from weftnet.ipam.requests import Delete
 from weftnet.ipam.ring.delta import FORM
 from weftnet.ipam.store import Allocation, IpamChange, RingEntry, StoredIpam
 
@@ -73,9 +77,8 @@ class SimulatedIpamNode:
         self.wiped = False  #: and not yet stored again what is in use
         #: What clients were promised: address by ident.
         self.promised: dict[str, int] = {}
-        self.asked: dict[int, tuple[str, str]] = {}
-        self.claimed: dict[int, Cidr] = {}
-        self.results: dict[int, RequestResult] = {}
+        #: The requests whose clients wait, each with its kind and ident.
+        self.asked: dict[Request[Any], tuple[str, str]] = {}
         self.refused = 0
         self.log: list[str] = []
         #: The highest version of each token that others have received from us.
@@ -101,25 +104,25 @@ class SimulatedIpamNode:
     @property
     def has_ring(self) -> bool:
         """Whether the process runs and knows the ring."""
-        return self.allocator is not None and bool(self.allocator._context.state.shown.entries)
+        return self.allocator is not None and bool(self.allocator.context.state.shown.entries)
 
     # --- looking at it ---------------------------------------------------------------------------
 
     def entries(self) -> list[RingEntry]:
         """Return the entries of the ring that this node has."""
-        return self.core._context.state.ring.entries
+        return self.core.context.state.ring.entries
 
     def owned_ranges(self) -> list[Range]:
         """Return the ranges that this node owns."""
-        return owned_ranges(self.core._context.state.space)
+        return owned_ranges(self.core.context.state.space)
 
     def held(self) -> dict[int, str]:
         """Return the ident of each address in use."""
-        return {one.addr: one.ident for one in self.core._context.state.allocations}
+        return {one.addr: one.ident for one in self.core.context.state.allocations}
 
     def unconfirmed(self) -> list[int]:
         """Return the addresses in use on this host that other nodes own."""
-        return list(self.core._context.state.unconfirmed)
+        return list(self.core.context.state.unconfirmed)
 
     def stored(self) -> dict[int, str]:
         """Return the ident of each address in use, as stored on the disk."""
@@ -127,17 +130,17 @@ class SimulatedIpamNode:
 
     def state(self) -> bytes:
         """Return the state that the node sends, and note its versions, which must never fall."""
-        seeds = self.core._context.state.shown.seeds
+        seeds = self.core.context.state.shown.seeds
         if seeds != self._division:  # another ring, whose versions say nothing about those before
             self._division = seeds
             self.announced.clear()
-        for entry in self.core._context.state.shown.entries:
+        for entry in self.core.context.state.shown.entries:
             self.announced[entry.token] = max(entry.version, self.announced.get(entry.token, 0))
         return self.core.encode_state()
 
     def check(self) -> None:
         """Check that ring, free addresses and allocations do not contradict each other."""
-        state = self.core._context.state
+        state = self.core.context.state
         state.ring.check()
         assert state.ring.owned_joined(state.peer) == owned_ranges(state.space)
         whole: Range = state.universe
@@ -155,13 +158,13 @@ class SimulatedIpamNode:
 
     def _in_use(self) -> dict[int, RingEntry]:
         """Return the addresses that are in use and owned here, with their entries in the ring."""
-        state = self.core._context.state
+        state = self.core.context.state
         used = state.space.used_in(state.universe)
         return {addr: state.ring.entries[state.ring.index_of(addr)] for addr in used}
 
     def _check_losses(self, before: dict[int, RingEntry]) -> None:
         """Check rule R1: an address in use is lost only if another peer owns it."""
-        state = self.core._context.state
+        state = self.core.context.state
         for addr in state.unconfirmed:
             if (had := before.get(addr)) is not None:
                 now = state.ring.entries[state.ring.index_of(addr)]
@@ -279,13 +282,12 @@ class SimulatedIpamNode:
             for other in self.net.reachable(self):
                 for message in self.core.outside.messages():
                     self.net.send(self, other, "outside", message)
-        elif isinstance(event, RequestResult):
-            kind, ident = self.asked.pop(event.request, ("", ""))
-            self.results[event.request] = event
-            if kind == "allocate" and isinstance(event.value, Cidr):
-                self.promised[ident] = event.value.addr
-            elif kind == "claim" and event.error is None:
-                self.promised[ident] = self.claimed[event.request].addr
+        elif isinstance(event, Request):
+            kind, ident = self.asked.pop(event, ("", ""))
+            if isinstance(event, Allocate) and event.error is None:
+                self.promised[ident] = event.result().addr
+            elif isinstance(event, Claim) and event.error is None:
+                self.promised[ident] = event.cidr.addr
             elif kind == "shutdown" and self.on_left is not None:
                 self.on_left()
                 self.on_left = None
@@ -334,14 +336,12 @@ class SimulatedIpamNode:
 
     # --- clients ---------------------------------------------------------------------------------
 
-    def ask(self, kind: str, *arguments: Any, **options: Any) -> int:
-        """Send a request of any kind to the allocator; return its number."""
-        request = next(self.net.requests)
+    def ask(self, kind: str, *arguments: Any, **options: Any) -> Request[Any]:
+        """Send a request of any kind to the allocator, and return it."""
+        request = KINDS[kind](*arguments, **options)
         if self.allocator is not None:
             self.asked[request] = (kind, arguments[0] if arguments else "")
-            if kind == "claim":
-                self.claimed[request] = arguments[1]
-            getattr(self.allocator, kind)(request, *arguments, self.now, **options)
+            self.allocator.submit(request, self.now)
             self.step()
         return request
 
@@ -352,9 +352,9 @@ class SimulatedIpamNode:
                 self.core.cancel(request, self.now)
             self.step()
 
-    def allocate(self, ident: str, subnet: Cidr | None = None) -> int:
+    def allocate(self, ident: str, subnet: Cidr | None = None) -> Request[Any]:
         """Request an address for a new container."""
-        return self.ask("allocate", ident, subnet, is_container=True)
+        return self.ask("allocate", ident, subnet or self.net.universe, is_container=True)
 
     def delete(self, ident: str) -> None:
         """End a container and release its address."""
@@ -364,8 +364,15 @@ class SimulatedIpamNode:
         self.ask("delete", ident)
 
     def reconcile(self) -> None:
-        """Tell the allocator which containers exist."""
+        """Free the addresses of the containers that do not exist."""
         if self.allocator is not None:
-            asking = {ident for _, ident in self.asked.values()}
-            self.allocator.prune({*self.promised, *asking}, self.now)
+            alive = {*self.promised, *(ident for _, ident in self.asked.values())}
+            for ident in self.containers():
+                if ident not in alive:
+                    self.allocator.submit(Delete(ident), self.now)
             self.step()
+
+    def containers(self) -> list[str]:
+        """List the containers that have addresses, the oldest first."""
+        allocations = self.core.context.state.allocations
+        return list(dict.fromkeys(one.ident for one in allocations if one.is_container))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from typing import Any
 
 from tests.ipam.memory_store import MemoryStore
 from tests.sim.mesh.net import SimulatedMeshHost
@@ -10,7 +11,7 @@ from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.lookups import NO_LOOKUPS
 from weftnet.ipam.channel import MeshChannel, reads_deltas
-from weftnet.ipam.events import AnnounceOutside, Broadcast, RequestResult, SendUnicast
+from weftnet.ipam.events import AnnounceOutside, Broadcast, Request, SendUnicast
 from weftnet.ipam.options import AllocatorOptions
 
 UNIVERSE = Cidr.parse("10.32.0.0/24")
@@ -35,7 +36,7 @@ class Shell:
         lookups = NO_LOOKUPS._replace(reads_deltas=lambda peer: reads_deltas(host.mesh, peer))
         self.allocator = Allocator(made, self.now(), random.Random(host.number), lookups)
         self.allocator.restore(self.store.load(), (), self.now())
-        self.results: list[RequestResult] = []
+        self.results: list[Request[Any]] = []
         #: While set, the disk is busy, so nothing goes out.
         self.held = False
         self._due: float | None = None
@@ -62,7 +63,7 @@ class Shell:
                     self.channel.broadcast(source, delta)
                 case AnnounceOutside():
                     self.channel.announce_outside()
-                case RequestResult():
+                case Request():
                     self.results.append(event)
         deadline = self.allocator.next_deadline()
         if deadline is not None and deadline != self._due:

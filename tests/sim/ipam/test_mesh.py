@@ -11,8 +11,11 @@ from tests.sim.mesh.net import SimulatedMesh, SimulatedMeshHost, name_of
 from weftnet.base.names import PeerName
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, parse_address
+from weftnet.ipam.allocate import Allocate
 from weftnet.ipam.allocator.outside import KEEP_S, OUTSIDE_CHANNEL
+from weftnet.ipam.claim import Claim
 from weftnet.ipam.options import CHANNEL, Mode
+from weftnet.ipam.requests import Prime
 from weftnet.ipam.ring.delta import DELTA_CHANNEL
 from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, GossipData, Gossiper, Surrogate
 
@@ -77,10 +80,10 @@ def test_broadcast_is_relayed_as_own_state_under_its_source(
     seeds = tuple(host.name for host in hosts)
     one, two, three = _shells(net, hosts, mode=Mode.SEED, seeds=seeds)
     for shell in (one, two, three):
-        shell.allocator.prime(1, net.now)
+        shell.allocator.submit(Prime(), net.now)
         shell.wake()
     net.run(1.0)
-    two.allocator.allocate(2, "b", None, net.now)  # not sent to any peer yet
+    two.allocator.submit(Allocate("b", UNIVERSE), net.now)  # not sent to any peer yet
     two.wake()
     net.run(1.0)
     ears = [_listen(shell) for shell in (one, two, three)]
@@ -103,7 +106,7 @@ def test_broadcast_is_relayed_as_own_state_under_its_source(
     assert data == two.allocator.encode_state() != ears[1].received[0][1]
     assert [e.free for e in state.ring.entries if e.peer == int(two.host.name)] == [63]
     assert ears[0].received == []  # nor does it go back
-    rings = [shell.allocator._context.state.ring.entries for shell in (one, two, three)]
+    rings = [shell.allocator.context.state.ring.entries for shell in (one, two, three)]
     assert rings[0] != rings[1] == rings[2]  # only the free count that was never sent
     assert [e[:2] for e in rings[0]] == [e[:2] for e in rings[1]]
 
@@ -111,12 +114,12 @@ def test_broadcast_is_relayed_as_own_state_under_its_source(
 def test_an_election_over_two_hops(line: tuple[SimulatedMesh, list[SimulatedMeshHost]]) -> None:
     net, hosts = line
     shells = _shells(net, hosts)
-    shells[0].allocator.allocate(1, "a", None, net.now)
+    shells[0].allocator.submit(Allocate("a", UNIVERSE), net.now)
     shells[0].wake()
     net.run(2.0)
     (answer,) = shells[0].results
     assert isinstance(answer.value, Cidr)
-    rings = [shell.allocator._context.state.ring for shell in shells]
+    rings = [shell.allocator.context.state.ring for shell in shells]
     assert {ring.seeds for ring in rings} == {rings[0].seeds}
     assert len(rings[0].seeds) >= 2
 
@@ -127,11 +130,11 @@ def test_unicasts_are_routed_over_two_hops(
     net, hosts = line
     seeds = (hosts[0].name, hosts[2].name)
     one, _, three = _shells(net, hosts, mode=Mode.SEED, seeds=seeds)
-    three.allocator.claim(7, "k", Cidr(UNIVERSE.addr + 5, 24), net.now)
+    three.allocator.submit(Claim("k", Cidr(UNIVERSE.addr + 5, 24)), net.now)
     three.wake()
     net.run(2.0)
-    assert [(each.request, each.error) for each in three.results] == [(7, None)]
-    assert one.allocator._context.state.ring.owner(UNIVERSE.addr + 5) == int(three.host.name)
+    assert [(type(each), each.error) for each in three.results] == [(Claim, None)]
+    assert one.allocator.context.state.ring.owner(UNIVERSE.addr + 5) == int(three.host.name)
 
 
 @pytest.mark.parametrize("stranger", [False, True])
@@ -144,7 +147,7 @@ def test_duplicates_are_detected_across_a_peer_without_the_channel(
     if stranger:
         hosts[1].core.gossip._channels.pop(OUTSIDE_CHANNEL)
     for shell in (shells[0], shells[2]):
-        shell.allocator.claim(9, f"c{shell.host.number}", Cidr(X, 24), net.now)
+        shell.allocator.submit(Claim(f"c{shell.host.number}", Cidr(X, 24)), net.now)
         shell.wake()
         net.run(1.0)
     warned = [shell.allocator.status().conflicts for shell in shells]
@@ -161,7 +164,7 @@ def test_lists_stay_valid_while_they_are_announced(
     net, hosts = line
     shells = _shells(net, hosts)
     for shell in (shells[0], shells[2]):
-        shell.allocator.claim(9, "c", Cidr(X, 24), net.now)
+        shell.allocator.submit(Claim("c", Cidr(X, 24)), net.now)
         shell.wake()
     net.run(2 * KEEP_S)
     assert shells[2].allocator.status().conflicts
@@ -187,11 +190,13 @@ def test_each_peer_gets_a_donation_in_a_form_that_it_reads(
         two.core.gossip.register(DELTA_CHANNEL, Surrogate())
     net.run(3.0)
     whole, deltas = _listen(three), _listen(three, DELTA_CHANNEL)
-    three.allocator.allocate(1, "c", None, net.now)
+    three.allocator.submit(Allocate("c", UNIVERSE), net.now)
     three.wake()
     net.run(1.0)
-    assert three.allocator.held("c")
-    owners = {tuple(entry.peer for entry in each.allocator.durable_ring) for each in shells}
+    assert three.allocator.context.state.allocations.cidrs_of("c")
+    owners = {
+        tuple(entry.peer for entry in each.allocator.context.state.shown.entries) for each in shells
+    }
     assert owners == {(int(one.host.name), int(three.host.name))}
     assert (len(whole.received), len(deltas.received)) == (
         (1, 0) if has_old and few > 1 else (0, 1)
@@ -201,7 +206,7 @@ def test_each_peer_gets_a_donation_in_a_form_that_it_reads(
 def _count_rings(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     """Return the list to which each whole ring that a node receives is appended."""
     rings: list[bytes] = []
-    states = shell.allocator._peer_states
+    states = shell.allocator.peer_states
     on_state = states.on_state
 
     def record(data: bytes, source: PeerName | None, now: float) -> bool:
@@ -223,10 +228,10 @@ def test_before_the_first_election_there_is_no_periodic_gossip(
     monkeypatch.setattr(two.allocator, "on_gossip", lambda *args: received.append(on_gossip(*args)))
     net.run(4 * GOSSIP_INTERVAL_S)
     assert not received
-    one.allocator.allocate(1, "a", None, net.now)
+    one.allocator.submit(Allocate("a", UNIVERSE), net.now)
     one.wake()
     net.run(4 * GOSSIP_INTERVAL_S)
-    assert one.allocator.held("a")
+    assert one.allocator.context.state.allocations.cidrs_of("a")
     assert received
 
 
@@ -253,10 +258,12 @@ def test_idle_nodes_compare_digests_and_repair_a_difference(
 
     with monkeypatch.context() as patch:  # the second misses the round that has the change
         patch.setattr(two.allocator, "on_gossip", lambda *_: None)
-        one.allocator.allocate(1, "a", None, net.now)
+        one.allocator.submit(Allocate("a", UNIVERSE), net.now)
         one.wake()
         net.run(GOSSIP_INTERVAL_S)
-    assert two.allocator.durable_ring != one.allocator.durable_ring
+    assert two.allocator.context.state.shown.entries != one.allocator.context.state.shown.entries
     net.run(3 * GOSSIP_INTERVAL_S)
-    assert {each.allocator.durable_ring for each in shells} == {one.allocator.durable_ring}
-    assert three.allocator.durable_ring[0].version
+    assert {each.allocator.context.state.shown.entries for each in shells} == {
+        one.allocator.context.state.shown.entries
+    }
+    assert three.allocator.context.state.shown.entries[0].version

@@ -17,7 +17,7 @@ from tests.sim.ipam.weave_peer import WeaveNode
 from weftnet.base.errors import WeftError
 from weftnet.ipam.allocator.hold_down import HoldDown
 from weftnet.ipam.allocator.outside import OutsideLists
-from weftnet.ipam.allocator.requests import Requests
+from weftnet.ipam.allocator.queue import RequestQueue
 from weftnet.ipam.allocator.state import LocalState
 from weftnet.ipam.ring import merge
 from weftnet.ipam.store import RingEntry
@@ -32,7 +32,7 @@ Disable = Callable[[pytest.MonkeyPatch], None]
 
 def _without_claims(patch: pytest.MonkeyPatch) -> None:
     """Keep nodes from requesting the addresses in use here from their new owners."""
-    patch.setattr(Requests, "claim_unconfirmed", lambda *_: None)
+    patch.setattr(RequestQueue, "claim_unconfirmed", lambda *_: None)
 
 
 def _without_hold_down(patch: pytest.MonkeyPatch) -> None:

@@ -7,10 +7,11 @@ import itertools
 import pytest
 
 from tests.ipam.memory_store import MemoryStore
-from tests.sim.ipam.shell import Shell
+from tests.sim.ipam.shell import UNIVERSE, Shell
 from tests.sim.mesh.net import SimulatedMesh
 from tests.sim.mesh.thin import is_settled, start
 from weftnet.ipam.address import Cidr
+from weftnet.ipam.allocate import Allocate
 from weftnet.mesh import events
 
 pytestmark = pytest.mark.sim
@@ -44,14 +45,14 @@ class _SimulatedThinMesh:
         for _ in range(rounds):
             shell = self.net.rng.choice([each for each in self._runs if each.host.alive])
             request = next(self._requests)
-            shell.allocator.allocate(request, f"c{request}", None, self.net.now)
+            shell.allocator.submit(Allocate(f"c{request}", UNIVERSE), self.net.now)
             shell.wake()
             self.net.run(0.2)
         return rounds
 
     def addresses(self) -> list[Cidr]:
-        results = (result.value for shell in self._runs for result in shell.results)
-        return [each for each in results if isinstance(each, Cidr)]
+        results = (each for shell in self._runs for each in shell.results)
+        return [each.result() for each in results if each.error is None]
 
 
 @pytest.mark.slow

@@ -22,11 +22,14 @@ from weftnet.base.errors import RequestCancelledError
 from weftnet.base.names import PeerName
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, Range, subtract
+from weftnet.ipam.allocate import Allocate
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.journal import Journal
+from weftnet.ipam.allocator.lifecycle import TakeOver
 from weftnet.ipam.allocator.space import Space
-from weftnet.ipam.events import Broadcast, Event, RequestResult, SendUnicast
+from weftnet.ipam.events import Broadcast, Event, Request, SendUnicast
 from weftnet.ipam.options import KnownPeer
+from weftnet.ipam.requests import Delete
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.store import Allocation, Identity, IpamChange, RingEntry, StoredIpam
 from weftnet.ipam.wire import GossipState, RingState
@@ -49,7 +52,7 @@ class WeavePeer:
         self.rng = random.Random(seed)
         self.store = store
         self.reachable: set[int] = set()
-        self.waiting: dict[int, tuple[str, Cidr]] = {}
+        self.waiting: list[Allocate] = []
         self.events: list[Event] = []
         self.next_tick: float | None = None
         stored: StoredIpam = store.load()
@@ -112,11 +115,16 @@ class WeavePeer:
 
     # --- requests --------------------------------------------------------------------------------
 
-    def _try(self, request: int, ident: str, subnet: Cidr) -> bool:
+    def _respond(self, request: Request[Any], value: object = None) -> None:
+        request.value, request.is_done = value, True
+        self.events.append(request)
+
+    def _try(self, request: Allocate) -> bool:
+        subnet = request.cidr
         addr = self.space.allocate(subnet.host_range, 0.0)
         if addr is not None:
-            self.held[addr] = Allocation(addr, subnet.prefix_len, ident, True)
-            self.events.append(RequestResult(request, Cidr(addr, subnet.prefix_len)))
+            self.held[addr] = Allocation(addr, subnet.prefix_len, request.ident, True)
+            self._respond(request, Cidr(addr, subnet.prefix_len))
             return True
         for donor in self.ring.donors(subnet.range, self.rng.random):
             if donor in self.reachable:
@@ -126,40 +134,35 @@ class WeavePeer:
         return False
 
     def _retry(self) -> None:
-        for request, (ident, subnet) in list(self.waiting.items()):
-            if self._try(request, ident, subnet):
-                del self.waiting[request]
+        self.waiting = [request for request in self.waiting if not self._try(request)]
 
-    def allocate(
-        self, request: int, ident: str, subnet: Cidr | None, now: float, **_: object
-    ) -> None:
-        where = subnet or self.universe
-        if not self._try(request, ident, where):
-            self.waiting[request] = ident, where
-            self.next_tick = self.next_tick or now + TICK_S
+    def submit(self, request: Request[Any], now: float) -> None:
+        match request:
+            case Allocate():
+                if not self._try(request):
+                    self.waiting.append(request)
+                    self.next_tick = self.next_tick or now + TICK_S
+            case Delete(ident=ident):
+                for addr in [addr for addr, one in self.held.items() if one.ident == ident]:
+                    del self.held[addr]
+                    if self.space.is_ours(addr):
+                        self.space.free(addr, now, now)
+                self._respond(request)
+                self._retry()
+            case TakeOver(peer=peer):
+                self.ring.transfer(int(PeerName.parse(peer)), self.peer)
+                self._own()
+                self._send_ring()
+                self._respond(request, 0)
+                self._retry()
+            case _:
+                raise NotImplementedError(request)
 
-    def cancel(self, request: int, _now: float) -> None:
-        if self.waiting.pop(request, None) is not None:
-            self.events.append(RequestResult(request, None, RequestCancelledError("cancelled")))
-
-    def delete(self, request: int, ident: str, now: float) -> None:
-        for addr in [addr for addr, one in self.held.items() if one.ident == ident]:
-            del self.held[addr]
-            if self.space.is_ours(addr):
-                self.space.free(addr, now, now)
-        self.events.append(RequestResult(request))
-        self._retry()
-
-    def prune(self, running: set[str], now: float) -> None:
-        for ident in sorted({one.ident for one in self.held.values()} - running):
-            self.delete(0, ident, now)
-
-    def take_over(self, request: int, peer: str, _now: float, **_: object) -> None:
-        self.ring.transfer(int(PeerName.parse(peer)), self.peer)
-        self._own()
-        self._send_ring()
-        self.events.append(RequestResult(request, 0))
-        self._retry()
+    def cancel(self, request: Allocate, _now: float) -> None:
+        if request in self.waiting:
+            self.waiting.remove(request)
+            request.error = RequestCancelledError("cancelled")
+            self._respond(request)
 
     # --- the mesh --------------------------------------------------------------------------------
 
@@ -250,6 +253,9 @@ class WeaveNode(SimulatedIpamNode):
 
     def held(self) -> dict[int, str]:
         return {addr: one.ident for addr, one in self.weave.held.items()}
+
+    def containers(self) -> list[str]:
+        return sorted({*self.held().values()})
 
     def unconfirmed(self) -> list[int]:
         return []

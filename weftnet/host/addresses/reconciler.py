@@ -396,7 +396,7 @@ class BridgeAddresses:
             case do.Lookup(ident, subnet):
                 return await allocator.lookup(ident, subnet) if allocator else []
             case do.IsOwned(ring_address) if allocator:
-                return allocator.owns(ring_address)
+                return allocator.owns(allocator.ring_address(ring_address))
             case do.Allocate(ident, subnet, timeout_s) if allocator:
                 allocator.check_subnet(ident, subnet)
                 return await allocator.allocate(ident, subnet, timeout_s=timeout_s)

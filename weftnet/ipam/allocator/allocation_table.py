@@ -93,18 +93,22 @@ class AllocationTable:
         rows = self._rows_of(ident)
         return [self._row(row) for row in sorted(rows)] if rows else []
 
+    def cidrs_of(self, ident: str) -> tuple[Cidr, ...]:
+        """List the addresses that ``ident`` holds with their prefix lengths, oldest first."""
+        return tuple(map(cidr_of, self.of(ident)))
+
     def addresses(self) -> set[int]:
         """Return all addresses, without decoding their idents."""
         rows = zip(self._addrs, self._flags, strict=True)
         return {addr for addr, flags in rows if flags != _DEAD}
 
-    def by_ident(self) -> Iterator[tuple[str, list[Allocation]]]:
-        """Yield all allocations grouped by ident, oldest first."""
+    def by_ident(self) -> Iterator[tuple[str, tuple[Cidr, ...]]]:
+        """Yield all addresses grouped by ident, oldest first."""
         several: set[str] = set()
         for allocation in self:
             if allocation.ident in several:
                 continue
-            held = self.of(allocation.ident)
+            held = self.cidrs_of(allocation.ident)
             if len(held) > 1:
                 several.add(allocation.ident)
             yield allocation.ident, held

@@ -210,6 +210,12 @@ class Donations:
             if addr in self._context.state.unconfirmed
         }
 
+    def is_denied(self, addr: int) -> bool:
+        """Return whether an address is in use here although its owner has denied the claim."""
+        state = self._context.state
+        is_claimed = bool(state.ring) and addr in state.unconfirmed
+        return is_claimed and self.denied.get(addr) == state.ring.owner(addr)
+
     def on_denied(self, source: int, where: Range, now: float) -> bool:
         """Handle a denial from ``source``; return whether it denies a single address.
 

@@ -9,7 +9,8 @@ address's container (:mod:`weftnet.containers.duplicates`).
 - Outside the range, a host that has lost an address takes it out of its list. So the host that
   lists an address first keeps it. If both have listed it, the lower peer name wins, unless the
   other host goes on listing it, as it does with a bridge's address. A host never yields a listed
-  address to an earlier release, which also lists an address that it has taken later.
+  address to a peer without the feature ``DUPLICATES``, which also lists an address that it has
+  taken later.
 
 A host loses only to a peer that its frames reach, so that a container can replace one of a failed
 host. The address then stays lost until that peer's list lacks it or expires, so that a restart of

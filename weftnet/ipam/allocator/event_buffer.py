@@ -8,23 +8,15 @@ with our state are encoded only then, so they contain the state that was just co
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 from weftnet.base.errors import AllocationError, NotStoredError
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range
-from weftnet.ipam.events import (
-    AnnounceOutside,
-    Broadcast,
-    Event,
-    Notice,
-    RequestResult,
-    SendUnicast,
-    Value,
-)
+from weftnet.ipam.events import AnnounceOutside, Broadcast, Event, Notice, Request, SendUnicast
 
-#: Recomputes a request's result from the committed state; returns None if the request has to wait
-#: again.
-Redo = Callable[[], RequestResult | None]
+#: Updates a request's result from the committed state; returns False if the request waits again.
+Redo = Callable[[], bool]
 
 
 class _StateFor:
@@ -41,12 +33,11 @@ class _StateFor:
 
 
 class _Batch:
-    __slots__ = ("events", "recorded", "redos", "sources", "states")
+    __slots__ = ("events", "redos", "sources", "states")
 
     def __init__(self) -> None:
         self.events: list[Event | _StateFor] = []
-        self.redos: dict[int, Redo] = {}
-        self.recorded: dict[int, int] = {}
+        self.redos: dict[Request[Any], Redo] = {}
         self.sources: set[PeerName] = set()
         self.states: dict[PeerName | None, _StateFor] = {}
 
@@ -70,29 +61,21 @@ class EventBuffer:
 
     # --- in --------------------------------------------------------------------------------------
 
-    def respond(
-        self,
-        request: int,
-        value: Value = None,
-        *,
-        recorded: int | None = None,
-        redo: Redo | None = None,
-    ) -> None:
+    def respond[T](self, request: Request[T], value: T, redo: Redo | None = None) -> None:
         """Complete a request successfully.
 
-        ``recorded`` is an address newly allocated for the request; a cancellation frees it.
         Pass ``redo`` if the request itself changed no state. After a rollback, ``redo`` is called
         to compute the result again.
         """
-        self._open.events.append(RequestResult(request, value))
-        if recorded is not None:
-            self._open.recorded[request] = recorded
+        request.value = value
+        self._open.events.append(request)
         if redo is not None:
             self._open.redos[request] = redo
 
-    def fail(self, request: int, error: AllocationError) -> None:
+    def fail(self, request: Request[Any], error: AllocationError) -> None:
         """Complete a request with an error."""
-        self._open.events.append(RequestResult(request, None, error))
+        request.error = error
+        self._open.events.append(request)
 
     def send(self, peer: PeerName, data: bytes) -> None:
         """Send a unicast that does not contain our state."""
@@ -128,22 +111,6 @@ class EventBuffer:
         """Log a line for the operator."""
         self._open.events.append(Notice(text, warning))
 
-    def cancel(self, request: int, error: AllocationError) -> int | None:
-        """Replace an unpublished result by an error; return the address recorded for it, if any."""
-        for batch in (self._open, self._sealed):
-            if batch is None:
-                continue
-            addr = batch.recorded.pop(request, None)
-            if addr is not None:
-                batch.events = [
-                    RequestResult(request, None, error)
-                    if isinstance(event, RequestResult) and event.request == request
-                    else event
-                    for event in batch.events
-                ]
-                return addr
-        return None
-
     # --- out -------------------------------------------------------------------------------------
 
     def seal(self) -> None:
@@ -167,32 +134,22 @@ class EventBuffer:
         Log lines and relayed broadcasts are still published. Successful results are recomputed, or
         replaced by an error. All other messages are dropped.
         """
-        for batch in (self._sealed, self._open):
-            if batch is None:
-                continue
+        for batch in filter(None, (self._sealed, self._open)):
             for event in batch.events:
-                if isinstance(event, Notice | Broadcast):
+                if isinstance(event, Request):
+                    if (redo := batch.redos.get(event)) is None:
+                        text = f"allocations cannot be stored: {reason}"
+                        event.error = event.error or NotStoredError(text)
+                    if redo is None or redo():
+                        self._published.append(event)
+                elif isinstance(event, Notice | Broadcast):
                     self._published.append(event)
-                elif isinstance(event, RequestResult):
-                    again = self._result_after_rollback(
-                        event, batch.redos.get(event.request), reason
-                    )
-                    if again is not None:
-                        self._published.append(again)
         self._sealed, self._open = None, _Batch()
 
-    @staticmethod
-    def _result_after_rollback(
-        event: RequestResult, redo: Redo | None, reason: str
-    ) -> RequestResult | None:
-        if redo is not None:
-            return redo()
-        if event.error is not None:
-            return event
-        error = NotStoredError(f"allocations cannot be stored: {reason}")
-        return RequestResult(event.request, None, error)
-
     def take(self) -> list[Event]:
-        """Return and remove the published events."""
+        """Return and remove the published events; the requests among them are done now."""
         taken, self._published = self._published, []
+        for event in taken:
+            if isinstance(event, Request):
+                event.is_done = True
         return taken

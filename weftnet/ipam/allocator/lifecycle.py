@@ -15,8 +15,8 @@ Ref: docs/protocol/addresses.md#life-of-a-node.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container
-from typing import Final
+from collections.abc import Container
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -25,7 +25,11 @@ from weftnet.base.names import PeerName
 from weftnet.ipam.allocator.context import Context
 from weftnet.ipam.allocator.donations import Donations
 from weftnet.ipam.allocator.hold_down import HOLD_DOWN_S
-from weftnet.ipam.allocator.requests import Requests
+from weftnet.ipam.allocator.queue import AddressRequest, RequestQueue
+from weftnet.ipam.events import Request
+
+if TYPE_CHECKING:
+    from weftnet.ipam.allocator.allocator import Allocator
 
 #: Seconds to wait for other peers' rings before a take-over.
 INQUIRY_S: Final = 3.0
@@ -38,15 +42,63 @@ DEPARTURE_S: Final = 2.0
 LEAVING_S: Final = 1.0
 
 
-class _TakeOver(msgspec.Struct):
-    """A pending take-over of the peer that the user has named by ``text``.
+class TakeOver(Request[int]):
+    """A request to take over a dead peer's ranges (``rmpeer``).
+
+    ``peer`` is a name or nickname. The result is the number of addresses gained, which is 0 if no
+    such peer owns addresses. Reachable peers are first queried for their rings, which takes a few
+    seconds if one does not respond.
+
+    The result is TakeOverRefusedError if several peers have the nickname. Unless ``force`` is set,
+    that is also the result if the peer is reachable or is in ``forwarding``. The peers in
+    ``forwarding`` still forward frames although their control is down.
+    """
+
+    peer: str
+    force: bool = False
+    forwarding: Container[int] = ()
+
+    def start(self, allocator: Allocator, now: float) -> None:
+        """Refuse the request, or query the peers."""
+        allocator.lifecycle.take_over(self, now, self.forwarding)
+
+    def cancel(self, allocator: Allocator, _now: float) -> None:
+        """Fail the request if it still waits."""
+        if allocator.lifecycle.take_overs.pop(self, None) is not None:
+            allocator.context.out.fail(self, RequestCancelledError("take-over cancelled"))
+
+
+class Shutdown(Request[None]):
+    """A request to hand our ranges to another peer, and to cancel all other requests.
+
+    With ``persistent`` the node allocates nothing even after a restart, until a :class:`Resume`.
+    Its containers keep running, so it goes on announcing their addresses.
+    """
+
+    persistent: bool = False
+
+    def start(self, allocator: Allocator, now: float) -> None:
+        """Begin to leave."""
+        allocator.lifecycle.shutdown(self, now)
+
+
+class Resume(Request[None]):
+    """A request to allocate again after a :class:`Shutdown`."""
+
+    def start(self, allocator: Allocator, now: float) -> None:
+        """Resume, and request space from other peers."""
+        allocator.lifecycle.resume(self)
+        allocator.shares.renew()
+        allocator.retry(now)
+
+
+class _Inquiry(msgspec.Struct):
+    """What a take-over waits for, at most until ``until``.
 
     Normally it waits for the rings of the peers in ``silent``. If ``departing`` is set, it first
     waits for that peer to disappear from the topology, and has not queried any peer yet.
     """
 
-    text: str
-    force: bool
     until: float
     silent: set[int]
     departing: int | None = None
@@ -55,102 +107,79 @@ class _TakeOver(msgspec.Struct):
 class Lifecycle:
     """The handling of dead containers, dead peers and the node's own departure."""
 
-    def __init__(self, context: Context, requests: Requests, donations: Donations) -> None:
+    def __init__(self, context: Context, queue: RequestQueue, donations: Donations) -> None:
         self._context = context
-        self._requests = requests
+        self._queue = queue
         self._donations = donations
-        self._take_overs: dict[int, _TakeOver] = {}
-        #: The number of the request to leave, and the time at which this node leaves.
-        self._leaving: tuple[int, float] | None = None
+        self.take_overs: dict[TakeOver, _Inquiry] = {}
+        #: The request to leave, and the time at which this node leaves.
+        self._leaving: tuple[Shutdown, float] | None = None
         self._is_removed = False
         self._heirs: set[int] = set()
 
     # --- containers ------------------------------------------------------------------------------
 
-    def started(self, ident: str) -> None:
-        """Forget that a container was reported dead."""
-        self._requests.dead.pop(ident, None)
-
     def died(self, ident: str, now: float) -> None:
         """Cancel a container's requests; keep its addresses a while, as it may be restarting."""
-        self._requests.cancel_where(lambda pending: pending.ident == ident)
-        if self._is_container(ident):
-            self._requests.dead[ident] = now
-
-    def prune(self, running: Collection[str], now: float) -> None:
-        """Free the addresses of containers that are not running."""
-        alive = set(running)
-        # Use a dict, not a set, to keep the order of age: freed addresses are reused in this order.
-        gone = dict.fromkeys(
-            allocation.ident
-            for allocation in self._context.state.allocations
-            if allocation.is_container and allocation.ident not in alive
-        )
-        for ident in gone:
-            self._requests.free_all(ident, now)
-        if gone:
-            self._requests.retry_waiting(now)
+        for request in self._queue.of(AddressRequest):
+            if request.ident == ident:
+                self._queue.cancel(request)
+        if any(held.is_container for held in self._context.state.allocations.of(ident)):
+            self._queue.dead[ident] = now
 
     def free_expired(self, now: float) -> None:
         """Free the addresses of containers that have been dead for long enough."""
         retention_s = self._context.options.dead_retention_s
-        gone = [dead for dead, since in self._requests.dead.items() if since + retention_s <= now]
+        gone = [dead for dead, since in self._queue.dead.items() if since + retention_s <= now]
         for ident in gone:
-            if self._requests.free_all(ident, now):
+            if self._queue.free_all(ident, now):
                 # Keep the container listed, so that it is freed again if the commit fails.
-                self._requests.dead[ident] = now
+                self._queue.dead[ident] = now
         if gone:
-            self._requests.retry_waiting(now)
+            self._queue.retry(now)
 
     def next_expiry(self) -> float | None:
         """Return the time at which the next dead container's addresses are to be freed."""
-        first = min(self._requests.dead.values(), default=None)
+        first = min(self._queue.dead.values(), default=None)
         return None if first is None else first + self._context.options.dead_retention_s
-
-    def _is_container(self, ident: str) -> bool:
-        return any(
-            allocation.is_container for allocation in self._context.state.allocations.of(ident)
-        )
 
     # --- peers -----------------------------------------------------------------------------------
 
-    def take_over(
-        self, request: int, text: str, now: float, *, force: bool, forwarding: Container[int] = ()
-    ) -> None:
+    def take_over(self, request: TakeOver, now: float, forwarding: Container[int] = ()) -> None:
         """Take over a dead peer's ranges, once the reachable peers have sent their rings."""
         context = self._context
-        peer = self._named(request, text)
+        peer = self._named(request)
         if peer is None:
             return
         if context.stopped:
             context.out.fail(request, _left())
             return
-        if peer in forwarding and not force:
+        if peer in forwarding and not request.force:
             refusal = (
-                f"peer {text} still forwards frames, although its control is down: its addresses "
-                "are in use; restart or stop its node first"
+                f"peer {request.peer} still forwards frames, although its control is down: its "
+                "addresses are in use; restart or stop its node first"
             )
             context.out.fail(request, TakeOverRefusedError(refusal))
             return
-        if context.peers.reachable(peer) and not force:
-            take_over = _TakeOver(text, force, now + DEPARTURE_S, set(), departing=peer)
-            self._take_overs[request] = take_over
+        if context.peers.reachable(peer) and not request.force:
+            self.take_overs[request] = _Inquiry(now + DEPARTURE_S, set(), departing=peer)
             return
         asked = context.peers.taking_part(context.state.ring.peers())
         if len(asked) > INQUIRY_PEERS:
             asked = context.rng.sample(asked, INQUIRY_PEERS)
-        take_over = _TakeOver(text, force, now + INQUIRY_S, set(asked))
-        self._take_overs[request] = take_over
+        self.take_overs[request] = _Inquiry(now + INQUIRY_S, set(asked))
         for other in asked:
             self._donations.inquire(other)
-        self._take_over_if_ready(request, take_over, now)
+        self._take_over_if_ready(request, now)
 
-    def _named(self, request: int, text: str) -> int | None:
+    def _named(self, request: TakeOver) -> int | None:
         """Return the peer to take over; if there is none, complete the request and return None."""
         state, peers, out = self._context.state, self._context.peers, self._context.out
         # Try the text as a peer name first, since any peer could use that name as its nickname.
-        peer = _parse(text)
-        named = peers.named(text, state.ring.peers()) if peer is None else [peer]
+        try:
+            named = [int(PeerName.parse(request.peer))]
+        except ValueError:
+            named = peers.named(request.peer, state.ring.peers())
         if len(named) > 1:
             names = ", ".join(
                 f"{PeerName.from_int(candidate)} is "
@@ -161,7 +190,7 @@ class Lifecycle:
                 )
                 for candidate in named
             )
-            refusal = f"several peers are called {text}: {names}; give the peer name"
+            refusal = f"several peers are called {request.peer}: {names}; give the peer name"
             out.fail(request, TakeOverRefusedError(refusal))
             return None
         peer = named[0] if named else None
@@ -170,63 +199,54 @@ class Lifecycle:
             return None
         return peer
 
-    def _refuse_reachable(self, request: int, text: str) -> None:
-        refusal = (
-            f"peer {text} is reachable: its addresses are in use; "
-            "if its host has just failed, try again in a minute"
-        )
-        self._context.out.fail(request, TakeOverRefusedError(refusal))
-
     def peer_responded(self, peer: int, now: float) -> None:
         """Record that a peer has sent its ring, or is unreachable."""
-        for request, take_over in list(self._take_overs.items()):
-            take_over.silent.discard(peer)
-            self._take_over_if_ready(request, take_over, now)
+        for request, inquiry in list(self.take_overs.items()):
+            inquiry.silent.discard(peer)
+            self._take_over_if_ready(request, now)
 
     def topology_changed(self, now: float) -> None:
         """Stop waiting for peers that have become unreachable."""
         reachable = self._context.peers.reachable
-        for request, take_over in list(self._take_overs.items()):
-            if take_over.departing is not None:
-                if not reachable(take_over.departing):
-                    del self._take_overs[request]
-                    self.take_over(request, take_over.text, now, force=take_over.force)
+        for request, inquiry in list(self.take_overs.items()):
+            if inquiry.departing is not None:
+                if not reachable(inquiry.departing):
+                    del self.take_overs[request]
+                    self.take_over(request, now)
                 continue
-            take_over.silent = {peer for peer in take_over.silent if reachable(peer)}
-            self._take_over_if_ready(request, take_over, now)
+            inquiry.silent = {peer for peer in inquiry.silent if reachable(peer)}
+            self._take_over_if_ready(request, now)
 
     def expire(self, now: float) -> None:
         """Finish take-overs that have waited long enough, and leave if it is time."""
         if self._leaving is not None and self._leaving[1] <= now:
             self._leave(now)
-        for request, take_over in list(self._take_overs.items()):
-            self._take_over_if_ready(request, take_over, now)
-
-    def cancel(self, request: int) -> bool:
-        """Cancel a take-over whose caller has left; return whether there was one."""
-        if self._take_overs.pop(request, None) is None:
-            return False
-        self._context.out.fail(request, RequestCancelledError("take-over cancelled"))
-        return True
+        for request in list(self.take_overs):
+            self._take_over_if_ready(request, now)
 
     def next_deadline(self) -> float | None:
         """Return the time at which a take-over stops waiting, or this node leaves."""
-        moments = [take_over.until for take_over in self._take_overs.values()]
+        moments = [inquiry.until for inquiry in self.take_overs.values()]
         if self._leaving is not None:
             moments.append(self._leaving[1])
         return min(moments, default=None)
 
-    def _take_over_if_ready(self, request: int, take_over: _TakeOver, now: float) -> None:
-        if now < take_over.until and (take_over.silent or take_over.departing is not None):
+    def _take_over_if_ready(self, request: TakeOver, now: float) -> None:
+        inquiry = self.take_overs[request]
+        if now < inquiry.until and (inquiry.silent or inquiry.departing is not None):
             return
-        del self._take_overs[request]
+        del self.take_overs[request]
         # Resolve the name again: the received rings may have changed the peers and their ranges.
-        peer = self._named(request, take_over.text)
+        peer = self._named(request)
         if peer is None:
             return
         context = self._context
-        if context.peers.reachable(peer) and not take_over.force:
-            self._refuse_reachable(request, take_over.text)
+        if context.peers.reachable(peer) and not request.force:
+            refusal = (
+                f"peer {request.peer} is reachable: its addresses are in use; "
+                "if its host has just failed, try again in a minute"
+            )
+            context.out.fail(request, TakeOverRefusedError(refusal))
             return
         free_before = context.state.space.free_in(context.state.universe)
         gained = context.state.take_over(peer)
@@ -240,26 +260,23 @@ class Lifecycle:
         context.out.broadcast(gained)
         free = context.state.space.free_in(context.state.universe)
         context.out.respond(request, free - free_before)
-        self._requests.retry_waiting(now)
+        self._queue.retry(now)
 
-    def shutdown(self, request: int, now: float, *, persistent: bool) -> None:
-        """Stop allocating, and hand all of our ranges to another peer soon.
-
-        With ``persistent`` the node allocates nothing even after a restart, until :meth:`resume`.
-        Its containers keep running, so it goes on announcing their addresses.
-        """
+    def shutdown(self, request: Shutdown, now: float) -> None:
+        """Stop allocating, and hand all of our ranges to another peer soon."""
         context = self._context
-        self._is_removed = not persistent
-        if persistent:
+        self._is_removed = not request.persistent
+        if request.persistent:
             context.state.owed_drained = True
         if self._leaving is not None:
-            context.out.respond(request)
+            context.out.respond(request, None)
             return
         context.stopped = True
-        self._requests.cancel_where(lambda _: True, primes=True)
-        for waiting in self._take_overs:
-            context.out.fail(waiting, _left())
-        self._take_overs.clear()
+        for waiting in self._queue.waiting():
+            self._queue.cancel(waiting)
+        for take_over in self.take_overs:
+            context.out.fail(take_over, _left())
+        self.take_overs.clear()
         context.election.over()
         self._leaving = request, now + LEAVING_S
         if context.peers.known and context.state.ring:
@@ -267,7 +284,7 @@ class Lifecycle:
         else:
             self._leave(now)
 
-    def resume(self, request: int) -> None:
+    def resume(self, request: Resume) -> None:
         """Allocate again, from space that other peers donate."""
         context = self._context
         if self._leaving is not None:
@@ -276,13 +293,13 @@ class Lifecycle:
         context.stopped = context.outside.leaving = False
         context.state.owed_drained = False
         self._heirs.clear()
-        context.out.respond(request)
+        context.out.respond(request, None)
 
     def _leave(self, now: float) -> None:
         assert self._leaving is not None
         request, self._leaving = self._leaving[0], None
         self._hand_over(now)
-        self._context.out.respond(request)
+        self._context.out.respond(request, None)
 
     def hand_on(self, now: float) -> None:
         """Hand on space that has become ours after this node left."""
@@ -307,10 +324,3 @@ class Lifecycle:
 
 def _left() -> TakeOverRefusedError:
     return TakeOverRefusedError("this node has left the network and cannot take over addresses")
-
-
-def _parse(text: str) -> int | None:
-    try:
-        return int(PeerName.parse(text))
-    except ValueError:
-        return None

@@ -25,7 +25,7 @@ A message, big-endian, is the whole list of one peer::
 The first byte gives the message's form. Form 1 lists IPv4 addresses. Form 3 lists, with 128 bits
 each, the IPv6 addresses that users have chosen and that have no *ring address*, that is, no
 corresponding IPv4 address in the ring. A process sends form 3 only if it has had such an address,
-and earlier releases ignore it. A peer that leaves sends the single byte 2.
+and a peer ignores a form that it does not know. A peer that leaves sends the single byte 2.
 
 "Process run" is the random ID of the sender's process, and "number" is a sequence number: of two
 lists from one process, the list with the higher number is newer. A list is repeated every minute,

@@ -85,7 +85,7 @@ class Shares:
         self._incomplete.update(subnet for subnet, count in self._foreign.items() if count)
 
     def tick(self) -> None:
-        """Schedule requests for foreign addresses, which a node of an earlier release may own.
+        """Schedule requests for foreign addresses, which a peer such as Weave Net may own.
 
         The requests wait for a tick because of hosts that are just joining the network. Such a host
         gets its share before this node learns that the host has the network. Until then, that share

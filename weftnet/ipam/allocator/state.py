@@ -150,9 +150,8 @@ class LocalState:
         for piece in ring.owned_joined(self.peer):
             self.space.add(piece)
         if stored.fixed is None:
-            # Earlier releases stored no list of fixed addresses. But claiming an address from
-            # another peer transfers exactly that address, so our pieces of size 1 were probably
-            # claimed.
+            # The state file has no list of fixed addresses. But claiming an address from another
+            # peer transfers exactly that address, so our pieces of size 1 were probably claimed.
             self.fixed = FixedAddresses(one.start for one in ring.owned(self.peer) if one.size == 1)
         else:
             self.fixed = FixedAddresses(filter(self.universe.contains, stored.fixed))

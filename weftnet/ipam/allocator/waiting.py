@@ -6,14 +6,15 @@ Ref: docs/reference/scripting.md#ipam-status.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final
 
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
 from weftnet.contract.advice import check_host, if_gone
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.context import Context
-from weftnet.ipam.allocator.requests import AddressRequest, Requests
+from weftnet.ipam.allocator.queue import AWAITS_RING, AddressRequest, WaitingRequest
+from weftnet.ipam.claim import Claim
 from weftnet.ipam.options import Mode
 from weftnet.ipam.status import Waiting, WaitReason
 
@@ -21,31 +22,30 @@ from weftnet.ipam.status import Waiting, WaitReason
 NAMES_MAX: Final = 8
 
 
-def list_waiting(
-    context: Context, requests: Requests, only: int | None = None
-) -> tuple[Waiting, ...]:
-    """Explain what each waiting request waits for, or only the request with the number ``only``."""
+def list_waiting(context: Context, requests: Iterable[WaitingRequest[Any]]) -> tuple[Waiting, ...]:
+    """Explain what each of these requests waits for."""
     found = []
-    for queue in (requests.primes, requests.claims, requests.allocates):
-        known: dict[Cidr | None, tuple[str, WaitReason]] = {}
-        for pending in queue.values() if only is None else filter(None, [queue.get(only)]):
-            if pending.cidr not in known:
-                known[pending.cidr] = _explain(context, pending, is_claim=queue is requests.claims)
-            found.append(Waiting(pending.ident, *known[pending.cidr]))
+    known: dict[tuple[type, Cidr | None], tuple[str, WaitReason]] = {}
+    for request in requests:
+        ident, cidr = (
+            (request.ident, request.cidr) if isinstance(request, AddressRequest) else ("", None)
+        )
+        if (key := (type(request), cidr)) not in known:
+            known[key] = explain(context, request)
+        found.append(Waiting(ident, *known[key]))
     return tuple(found)
 
 
-def _explain(
-    context: Context, pending: AddressRequest, *, is_claim: bool
-) -> tuple[str, WaitReason]:
+def explain(context: Context, request: WaitingRequest[Any]) -> tuple[str, WaitReason]:
     """Return why one request waits, as a text and as a WaitReason."""
     if not context.state.ring:
-        return f"the ring to be initialised; {_missing_votes(context)}", WaitReason.RING
-    if pending.cidr is None:
-        return "a response", WaitReason.RESPONSE
-    if is_claim:
-        return _owner(context, pending.cidr)
-    return _space(context, pending.cidr)
+        return f"{AWAITS_RING}; {_missing_votes(context)}", WaitReason.RING
+    if isinstance(request, Claim):
+        return _owner(context, request.cidr)
+    if isinstance(request, AddressRequest):
+        detail, reason = _shortage(context, request.cidr)
+        return f"a free address in {request.cidr}; {detail}", reason
+    return "a response", WaitReason.RESPONSE
 
 
 def _missing_votes(context: Context) -> str:
@@ -83,13 +83,8 @@ def _owner(context: Context, cidr: Cidr) -> tuple[str, WaitReason]:
     return f"{cidr}; it belongs to {_lost(context, [owner])}", WaitReason.UNREACHABLE_PEER
 
 
-def _space(context: Context, subnet: Cidr) -> tuple[str, WaitReason]:
-    """Explain why an allocation waits, and name the peers with free addresses in the subnet."""
-    detail, reason = _shortage(context, subnet)
-    return f"a free address in {subnet}; {detail}", reason
-
-
 def _shortage(context: Context, subnet: Cidr) -> tuple[str, WaitReason]:
+    """Explain why an allocation waits, and name the peers with free addresses in the subnet."""
     if context.hold_down.has_duplicate_name:
         text = "another host has this one's name: give one of them another --name"
         return text, WaitReason.DUPLICATE_NAME

@@ -167,14 +167,14 @@ class LeaseKeeper:
         The reason is "" if the Lease's pod simply still exists.
         """
         if self.is_ours(claim):
-            return None if self._ipam.allocator.holder(claim.addr) is None else ""
+            return None if self._ipam.holder(claim.addr) is None else ""
         is_up = self._owners.is_reachable(claim.peer)
         # Request the Node from the API server. After an outage of this host, both our watch and our
         # IPAM ring may lack nodes that have joined meanwhile.
         node = await self._cache.request_node(claim.node)
         if node is None and self._nodes.own is not None and not is_up:
             peer = int(claim.peer)
-            if all(entry.peer != peer for entry in self._ipam.allocator.durable_ring):
+            if all(entry.peer != peer for entry in self._ipam.durable_ring):
                 return None  # the holder's ranges have been taken over
         if await self._cache.request_pod(claim.pod, claim.uid) is not None:
             return ""
@@ -197,7 +197,7 @@ class LeaseKeeper:
     def update(self) -> None:
         """Follow a change of the holdings or of ``taking``."""
         for addr, holding in list(self._holdings.items()):
-            if self._ipam.allocator.holder(addr) != holding.ident:
+            if self._ipam.holder(addr) != holding.ident:
                 del self._holdings[addr]
         self._rivalled &= self._holdings.keys()
         self._denied &= self._holdings.keys()
@@ -248,7 +248,7 @@ class LeaseKeeper:
 
     def _adopt(self) -> None:
         """Turn annotated addresses that running pods have without a Lease into holdings."""
-        allocator, network = self._ipam.allocator, cidr_of(self._ipam.default_subnet).range
+        network = cidr_of(self._ipam.default_subnet).range
         for record in self._attachments.registry.records:
             named = self._cache.watched_pod(record.label, "")
             if named is None or not (named.annotations or self._cache.reserved):
@@ -256,7 +256,7 @@ class LeaseKeeper:
             uid = CniRecord.of(record).pod.get("K8S_POD_UID", "")
             if record.ifname != IFNAME or not (pod := self._cache.watched_pod(record.label, uid)):
                 continue
-            for addr, _ in allocator.held(record.ident):
+            for addr, _ in self._ipam.held(record.ident):
                 is_new = addr not in self._holdings and addr not in self.taking
                 if not is_new or not cidr_of(self._ipam.universe).range.contains(addr):
                     continue
@@ -268,9 +268,8 @@ class LeaseKeeper:
 
     async def _inherit(self) -> None:
         """Create the vacant Leases of fixed addresses that were last used here without a Lease."""
-        allocator = self._ipam.allocator
         for addr, kept in list(self._cache.inherited.items()):
-            if allocator.owns(addr) and allocator.holder(addr) is None:
+            if self._ipam.owns(addr) and self._ipam.holder(addr) is None:
                 claim = self.claim_for(addr, kept.pod, "", is_fixed=True)
                 await self.write(claim.vacated(kept.vacant_since or claim.since), None)
             del self._cache.inherited[addr]
@@ -294,7 +293,7 @@ class LeaseKeeper:
                 await self._attachments.detach(container, IFNAME, everything=True)
                 return
             is_rivalled = bool(claim and claim.node and await self.why_held(claim) is not None)
-        if self._ipam.allocator.holder(addr) != holding.ident:
+        if self._ipam.holder(addr) != holding.ident:
             return
         if is_rivalled != (addr in self._rivalled):
             if is_rivalled:
@@ -342,7 +341,7 @@ class LeaseKeeper:
         while True:
             waiting = [each for each in self._holdings.items() if not each[1].is_confirmed]
             async with anyio.create_task_group() as tasks:
-                for addr, holding in waiting if self._ipam.allocator.has_ring else ():
+                for addr, holding in waiting if self._ipam.has_ring else ():
                     owner = PeerName.from_int(self._owners.state_of(addr).owner)
                     if self._owners.has_leases(owner):
                         tasks.start_soon(confirm, owner, addr, holding)

@@ -10,7 +10,6 @@ Ref: docs/design/cluster.md#leases-and-the-ring.
 
 from __future__ import annotations
 
-import time
 from typing import Annotated, Final
 
 import anyio
@@ -113,11 +112,11 @@ class Owners(UnicastOnly):
         await anyio.sleep(_PAUSE_PER_PEER_S * len(infos))
 
     def _reserve(self) -> None:
-        self._ipam.allocator.set_reserved(self._cache.skipped, exclusive=not self.is_mixed)
+        self._ipam.set_reserved(self._cache.skipped, exclusive=not self.is_mixed)
 
     def state_of(self, addr: int) -> AddressState:
         """Return what the ring, which must exist, says of an address."""
-        return self._ipam.allocator.address_state(addr, time.monotonic())
+        return self._ipam.address_state(addr)
 
     def is_reachable(self, peer: PeerName) -> bool:
         """Return whether a peer is this one, or in the mesh."""
@@ -151,7 +150,7 @@ class Owners(UnicastOnly):
                 self._pending.resolve(source, response.number, response)
 
     def _response(self, query: Query) -> Response:
-        if not self._ipam.allocator.owns(query.addr) or not self._cache.withhold(query.addr):
+        if not self._ipam.owns(query.addr) or not self._cache.withhold(query.addr):
             return Response(query.number)
         state = self.state_of(query.addr)
         is_certain = not state.is_held_down

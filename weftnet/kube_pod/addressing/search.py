@@ -169,7 +169,7 @@ class Search:
             raise ClaimConflictError(f"{addresses[0]} {self._used[addr]}")
         if (holding := self._cache.holdings.get(addr)) is not None:
             raise ClaimConflictError(f"{addresses[0]} belongs to the pod {holding.pod}")
-        if addr in self._keeper.taking or self._ipam.allocator.holder(addr) is not None:
+        if addr in self._keeper.taking or self._ipam.holder(addr) is not None:
             raise ClaimConflictError(f"{addresses[0]} is in use on {self._nodes.name}")
         if (user := self._owners.state_of(addr).user) is not None:
             raise ClaimConflictError(f"{addresses[0]} is in use on {user or 'another host'}")

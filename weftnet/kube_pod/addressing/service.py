@@ -218,7 +218,7 @@ class AnnotatedPods:
             return await attach(FixedAddress(IPv4Interface((addr, network.prefixlen))))
 
         pool = range(*chosen.host_range) if isinstance(chosen, Cidr) else chosen
-        for held in self._ipam.allocator.held(call.container_id):
+        for held in self._ipam.held(call.container_id):
             if held.addr in pool:  # a repeated ADD
                 return await attach_at(held.addr)
         nested = RangeSet()
