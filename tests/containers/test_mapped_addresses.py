@@ -33,7 +33,7 @@ from weftnet.containers.persistent.operations import PersistentAttachments, Want
 from weftnet.containers.records import Attachment
 from weftnet.containers.service import gateway_use
 from weftnet.host.address_spec import FromSubnet, parse_specs
-from weftnet.host.addresses.actions import Use
+from weftnet.host.addresses.environment import Use
 from weftnet.linux.netns import Netns
 
 pytestmark = pytest.mark.root

@@ -1,17 +1,21 @@
 """Tests of the core that manages the bridges' addresses, under random orders of events.
 
-The kernel and the allocator are models.
-
-Between any two actions containers come and go, bridges are lost, and the node may crash.
+The core's environment is a model of the kernel and the allocator. The test resumes the core's
+coroutines by hand, and each call of the model pauses or fails. During a pause containers come and
+go, bridges are lost, and the node may crash.
 """
 
 from __future__ import annotations
 
+import logging
 import random
+import types
 from collections import Counter
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
+from contextlib import closing
+from functools import partial, wraps
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from typing import Any
 
 import pytest
 
@@ -27,9 +31,8 @@ from weftnet.base.errors import (
 )
 from weftnet.base.ip import Interface
 from weftnet.host.address_spec import Access, AddressSpec, FixedAddress, FromSubnet
-from weftnet.host.addresses import actions as do
-from weftnet.host.addresses.actions import Steps, Use
 from weftnet.host.addresses.core import AddressCore
+from weftnet.host.addresses.environment import Use
 from weftnet.host.bridge import BridgeState
 from weftnet.host.firewall.ports import Port
 from weftnet.ipam.idents import EXPOSE_IDENT, GATEWAY_IDENT
@@ -42,19 +45,47 @@ RANGE = IPv4Network("10.32.0.0/24")
 #: Small subnets, so that a released number is soon allocated again.
 SUBNETS = {OWN: IPv4Network("10.32.0.0/29"), OTHER: IPv4Network("10.32.0.8/29")}
 IDENTS = {OWN: {EXPOSE_IDENT, GATEWAY_IDENT}, OTHER: {f"{EXPOSE_IDENT}:{OTHER}"}}
-FAULTS = {
-    do.Add: partial(NetlinkError, "add", OWN, "refused"),
-    do.Remove: partial(NetlinkError, "remove", OWN, "refused"),
-    do.ApplyRules: partial(NftError, "apply", OWN, "refused"),
-    do.Store: partial(StateWriteError, "disk full"),
-    do.Release: partial(NotStoredError, "disk full"),
+FAULTS: dict[str, Callable[[], WeftError]] = {
+    "add": partial(NetlinkError, "add", OWN, "refused"),
+    "remove": partial(NetlinkError, "remove", OWN, "refused"),
+    "apply_rules": partial(NftError, "apply", OWN, "refused"),
+    "store": partial(StateWriteError, "disk full"),
+    "release": partial(NotStoredError, "disk full"),
 }
-#: The steps of a request, and the call that yields its next action.
-Task = tuple[Steps[object], Callable[[], do.Action]]
+#: A request. At each pause it yields its state: "running", "queued" for the lock, or "waiting".
+Task = Coroutine[str, None, object]
+
+
+@types.coroutine
+def pause(state: str) -> Generator[str]:
+    """Return to the test, which puts the request among the running, queued or waiting ones."""
+    yield state
+
+
+def io[T](method: Callable[..., T]) -> Callable[..., Awaitable[T]]:
+    """Make a method of the model a call that may fail, and that pauses after its effect."""
+
+    @wraps(method)
+    async def call(host: CoreOnSimulatedHost, *arguments: Any, **options: Any) -> T:
+        host.calls += 1
+        try:
+            if method.__name__ in FAULTS and host.rng.random() < host.fault_rate:
+                raise FAULTS[method.__name__]()  # noqa: RSE102
+            result = method(host, *arguments, **options)
+        except WeftError:
+            await pause(host.after_call)
+            raise
+        await pause(host.after_call)
+        return result
+
+    return call
 
 
 class CoreOnSimulatedHost:
-    """Kernel, allocator, state file and containers, and the node that runs on them."""
+    """Kernel, allocator, state file and containers, and the node that runs on them.
+
+    The object is also the environment of the node's core.
+    """
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -71,6 +102,13 @@ class CoreOnSimulatedHost:
         self.unreadable: set[str] = set()
         #: Whether the user may ask for an open address.
         self.opens = seed % 3 < 2
+        self.calls = 0
+        #: The state of a request after its next call.
+        self.after_call = "running"
+        #: The request that holds the lock, and those that wait for the lock or the allocator.
+        self.running: Task | None = None
+        self.queued: list[Task] = []
+        self.waiting: list[Task] = []
         self.restart()
 
     # Events
@@ -79,15 +117,14 @@ class CoreOnSimulatedHost:
         """Crash the node, and start it again, perhaps with other address families."""
         plan = parse_plan("fd00:32::/56", self.rng.choice(["ipv4", "both", "ipv6"]))
         self.mapping = AddressMapping(plan, RANGE, SUBNETS[OWN])
-        self.core = AddressCore(OWN, self.mapping)
-        #: The request that holds the lock, and those that wait for the lock or the allocator.
-        self.running: Task | None = None
-        self.queued: list[Task] = []
-        self.waiting: list[tuple[Steps[object], do.Action]] = []
+        self.core = AddressCore(OWN, self, self.mapping)
+        for task in filter(None, (self.running, *self.queued, *self.waiting)):
+            task.close()
+        self.running, self.queued, self.waiting = None, [], []
         #: Bridge and chosen gateway of each attach in progress; recovery undoes these attaches.
         self.attaching: dict[object, tuple[str, IPv4Address | None]] = {}
         self.last_use: dict[IPv4Address, Use] = {}
-        self.finish(self.core.start(self.settings, dict.fromkeys(self.bridges.get(OWN, ()), True)))
+        self.core.start(self.settings, dict.fromkeys(self.bridges.get(OWN, ()), True))
 
     def recover(self) -> None:
         self.core.ports = dict(self.ports)
@@ -149,10 +186,11 @@ class CoreOnSimulatedHost:
             *self.round(),
         ]
         if len(self.queued) < 3:
-            steps = rng.choice(requests)
-            self.queued.append((steps, steps.__next__))
+            self.queued.append(rng.choice(requests))
+        for unused in {*requests} - {*self.queued}:
+            unused.close()
 
-    def round(self) -> list[Steps[None]]:
+    def round(self) -> list[Task]:
         core = self.core
         core.last_seen = self.state()
         return [core.reconcile_exposed(), core.reconcile_gateways(), core.reconcile_retained()]
@@ -160,96 +198,110 @@ class CoreOnSimulatedHost:
     def grant(self) -> None:
         """Let the allocator respond to a request that waits."""
         if self.waiting:
-            self.queued.append(self.respond(*self.waiting.pop(0)))
+            self.after_call = "queued"
+            self.resume(self.waiting.pop(0))
+            self.after_call = "running"
 
     def step(self) -> None:
-        """Perform one action of the request that holds the lock."""
-        if self.running is None and not self.queued:
-            return
-        steps, resume = self.running or self.queued.pop(self.rng.randrange(len(self.queued)))
-        self.running = None
+        """Let the request that holds the lock make one call."""
+        if self.running or self.queued:
+            task = self.running or self.queued.pop(self.rng.randrange(len(self.queued)))
+            self.running = None
+            self.resume(task)
+
+    def resume(self, task: Task) -> None:
         try:
-            action = resume()
+            state = task.send(None)
         except (StopIteration, WeftError) as end:
             self.seen[type(end).__name__] += 1
             return
-        if isinstance(action, do.Wait):
-            self.waiting.append((steps, action.action))
+        if state == "running":
+            self.running = task
         else:
-            self.running = self.respond(steps, action)
+            {"queued": self.queued, "waiting": self.waiting}[state].append(task)
 
-    def finish(self, *requests: Steps[object]) -> None:
+    def finish(self, *requests: Task) -> None:
         """Run each of these requests to its end, together with all that are pending."""
-        for steps in requests:
-            self.queued.append((steps, steps.__next__))
+        for task in requests:
+            self.queued.append(task)
             while self.running or self.queued or self.waiting:
                 self.step()
                 self.grant()
                 self.check()
 
-    # The model
+    # The environment
 
-    def respond(self, steps: Steps[object], action: do.Action) -> Task:
-        if type(action) in FAULTS and self.rng.random() < self.fault_rate:
-            return steps, partial(steps.throw, FAULTS[type(action)]())
-        try:
-            return steps, partial(steps.send, self.perform(action))
-        except WeftError as err:
-            return steps, partial(steps.throw, err)
+    async def unlocked[T](self, wait: Coroutine[str, None, T]) -> T:
+        with closing(wait):
+            await pause("waiting")
+            return await wait
 
-    def perform(self, action: do.Action) -> object:
-        match action:
-            case do.ReadBridge():
-                return self.state(), None
-            case do.ReadGateways():
-                return [(OTHER, each) for each in self.bridges.get(OTHER, ())]
-            case do.ReadUse(number):
-                known = {*(self.core.ports or ())}  # the registry is empty until recovery ends
-                use = Use.UNKNOWN if known & self.unreadable else Use.UNUSED
-                if number in map(self.via.get, known - self.unreadable):
-                    use = Use.USED
-                self.seen[use.name] += 1
-                self.last_use[number] = use
-                return use
-            case do.Add(bridge, address, of_range):
-                if bridge not in self.bridges:
-                    raise (NetlinkError if bridge == OWN else BridgeMissingError)("use", bridge, "")
-                is_new = address not in self.bridges[bridge]
-                self.bridges[bridge][address] = of_range
-                return is_new
-            case do.Remove(address):
-                self.bridges.get(OWN, {}).pop(address, None)
-            case do.ApplyRules(bridge):
-                self.rules[bridge] = set(self.core.routed[bridge])
-            case do.Store(settings):
-                self.settings |= settings
-            case do.Log(_, message):
-                self.seen[message] += 1
-        return self.allocator(action)
+    @io
+    def read_bridge(self) -> tuple[BridgeState | None, None]:
+        return self.state(), None
 
-    def allocator(self, action: do.Action) -> object:
-        match action:
-            case do.IsOwned():
-                return True
-            case do.Lookup(ident):
-                return [IPv4Interface((each, 29)) for each in self.held(ident)]
-            case do.Allocate(ident, subnet):
-                if not (found := self.held(ident) or self.free(subnet)):
-                    raise NoAddressError("full")
-                self.records[found[0]] = ident
-                return IPv4Interface((found[0], 29))
-            case do.Claim(cidr):
-                if self.records.setdefault(cidr.ip, EXPOSE_IDENT) != EXPOSE_IDENT:
-                    raise ClaimConflictError("in use")
-            case do.Release(ident, number, to):
-                if self.records.get(number) != ident:
-                    raise NotHeldError("not held")
-                del self.records[number]
-                if to:
-                    self.records[number] = to
-                else:
-                    assert self.last_use.pop(number, None) is Use.UNUSED, "released on unknown"
-        return None
+    @io
+    def read_gateways(self) -> list[tuple[str, Interface]]:
+        return [(OTHER, each) for each in self.bridges.get(OTHER, ())]
+
+    @io
+    def read_use(self, number: IPv4Address) -> Use:
+        known = {*(self.core.ports or ())}  # the registry is empty until recovery ends
+        use = Use.UNKNOWN if known & self.unreadable else Use.UNUSED
+        if number in map(self.via.get, known - self.unreadable):
+            use = Use.USED
+        self.seen[use.name] += 1
+        self.last_use[number] = use
+        return use
+
+    @io
+    def add(self, bridge: str, address: Interface, of_range: bool = False) -> bool:
+        if bridge not in self.bridges:
+            raise (NetlinkError if bridge == OWN else BridgeMissingError)("use", bridge, "")
+        is_new = address not in self.bridges[bridge]
+        self.bridges[bridge][address] = of_range
+        return is_new
+
+    @io
+    def remove(self, address: Interface) -> None:
+        self.bridges.get(OWN, {}).pop(address, None)
+
+    @io
+    def apply_rules(self, bridge: str) -> None:
+        self.rules[bridge] = set(self.core.routed[bridge])
+
+    @io
+    def store(self, settings: Mapping[str, str]) -> None:
+        self.settings |= settings
+
+    def owns(self, _number: IPv4Address) -> bool:
+        return True
+
+    @io
+    def lookup(self, ident: str, _subnet: IPv4Network | None = None) -> list[IPv4Interface]:
+        return [IPv4Interface((each, 29)) for each in self.held(ident)]
+
+    @io
+    def allocate(self, ident: str, subnet: IPv4Network, _timeout_s: float | None) -> IPv4Interface:
+        if not (found := self.held(ident) or self.free(subnet)):
+            raise NoAddressError("full")
+        self.records[found[0]] = ident
+        return IPv4Interface((found[0], 29))
+
+    @io
+    def claim(self, cidr: IPv4Interface, _confirmed: bool = False) -> None:
+        if self.records.setdefault(cidr.ip, EXPOSE_IDENT) != EXPOSE_IDENT:
+            raise ClaimConflictError("in use")
+
+    @io
+    def release(self, ident: str, number: IPv4Address, to: str = "") -> None:
+        if self.records.get(number) != ident:
+            raise NotHeldError("not held")
+        del self.records[number]
+        if to:
+            self.records[number] = to
+        else:
+            assert self.last_use.pop(number, None) is Use.UNUSED, "released on unknown"
 
     def held(self, ident: str) -> list[IPv4Address]:
         return [number for number, owner in self.records.items() if owner == ident]
@@ -326,7 +378,10 @@ EVENTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first_seed", [0, 100])
-def test_no_address_is_duplicated_leaked_or_released_on_unknown(first_seed: int) -> None:
+def test_no_address_is_duplicated_leaked_or_released_on_unknown(
+    first_seed: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
     seen = Counter[str]()
     for seed in range(first_seed, first_seed + 100):
         host = CoreOnSimulatedHost(seed)
@@ -339,7 +394,7 @@ def test_no_address_is_duplicated_leaked_or_released_on_unknown(first_seed: int)
             err.add_note(f"seed {seed}")
             raise
         seen += host.seen
-    assert seen.keys() >= {
+    assert {*seen, *caplog.messages} >= {
         *Use.__members__,
         "RequestCancelledError",
         "former gateway address kept",
@@ -353,7 +408,9 @@ def test_a_round_reads_nothing_while_the_bridge_is_in_order() -> None:
     host.fault_rate = 0
     host.recover()
     host.finish(host.core.expose([FromSubnet(None)], Access.MASQUERADED), *host.round())
-    assert [action for steps in host.round() for action in steps] == []
+    calls = host.calls
+    host.finish(*host.round())
+    assert host.calls == calls
 
 
 def test_a_gateway_is_restored_that_no_round_has_seen_with_its_container() -> None:
@@ -374,11 +431,13 @@ def test_hide_frees_the_address_whatever_error_the_rules_end_with() -> None:
     host.fault_rate = 0
     host.recover()
     host.finish(host.core.expose([FromSubnet(None)], Access.MASQUERADED))
-    steps = host.core.hide([FromSubnet(None)])
-    action = next(steps)
-    while not isinstance(action, do.ApplyRules):
-        action = steps.send(host.perform(action))
-    host.running = steps, partial(steps.throw, NetlinkError("delete", "flows", "refused"))
+
+    async def refuse(_bridge: str) -> None:
+        raise NetlinkError("delete", "flows", "refused")
+
+    host.apply_rules = refuse
+    host.finish(host.core.hide([FromSubnet(None)]))
+    del host.apply_rules
     host.finish(*host.round())
     assert (host.records, host.seen["NetlinkError"]) == ({}, 1)
 

@@ -13,6 +13,7 @@ from contextlib import closing
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import Mock, patch
 
 import anyio
 import msgspec
@@ -263,6 +264,8 @@ def test_tokens_keep_their_state(kind: str, late_s: int, refusal: str, tmp_path:
 
 
 def _exposed(state: StateStore) -> dict[Interface, bool]:
-    core = AddressCore("weave", None)
-    assert not list(core.start({"exposed": state.setting("exposed") or ""}, {}))
+    core = AddressCore("weave", Mock(spec=[]), None)  # to start needs no I/O
+    with patch("weftnet.host.addresses.core.log") as log:
+        core.start({"exposed": state.setting("exposed") or ""}, {})
+    assert not log.mock_calls
     return core.stored_exposed

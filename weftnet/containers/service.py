@@ -34,7 +34,7 @@ from weftnet.containers.records import Attachment, AttachmentStore, has_link
 from weftnet.containers.recovery import Recovered, Recovery, prepare
 from weftnet.containers.registry import ports_of
 from weftnet.containers.watch import PortWatch
-from weftnet.host.addresses.actions import Use
+from weftnet.host.addresses.environment import Use
 from weftnet.host.addresses.reconciler import AnnounceToPeers
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.ports import Ports, Published

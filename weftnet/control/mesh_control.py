@@ -59,7 +59,7 @@ from weftnet.control.paths.keeper import PathKeeper
 from weftnet.control.ping.queries import PeerQueries
 from weftnet.control.router_link.link import RouterUnavailableError
 from weftnet.control.subsystems import Subsystems
-from weftnet.host.addresses.actions import Use
+from weftnet.host.addresses.environment import Use
 from weftnet.host.files import HostFiles
 from weftnet.host.overlap import check_subnet, parse_allowed
 from weftnet.host.range_watch import RangeWatch

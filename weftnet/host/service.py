@@ -38,8 +38,9 @@ from weftnet.base.user_namespace import in_user_namespace
 from weftnet.contract.networks import NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host import bridge as bridges
+from weftnet.host.addresses.environment import ReadUse
 from weftnet.host.addresses.isolated import ring_addresses_in_networks
-from weftnet.host.addresses.reconciler import AnnounceToPeers, BridgeAddresses, ReadUse
+from weftnet.host.addresses.reconciler import AnnounceToPeers, BridgeAddresses
 from weftnet.host.firewall import missing_parts, ruleset
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
 from weftnet.host.firewall.firewall import FirewallStatistics, uninstall

@@ -16,7 +16,7 @@ from tests.waiting import until
 from weftnet.base.errors import ClaimConflictError, OutOfBoundsError
 from weftnet.base.names import PeerName
 from weftnet.host.address_spec import Access, parse_specs
-from weftnet.host.addresses.actions import Use
+from weftnet.host.addresses.environment import Use
 from weftnet.host.service import HostService, HostSettings
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.idents import EXPOSE_IDENT

@@ -1,6 +1,6 @@
-"""Decides which addresses the host's bridges should have. Sans-IO.
+"""Decides which addresses the host's bridges should have.
 
-The methods are generators that yield :mod:`.actions`, which :mod:`.reconciler` performs. Terms:
+All I/O goes through the methods of an :class:`Environment`. Terms:
 
 - A *ring address* is the IPv4 address under which IPAM records an address of either family.
 - The *mapped* address of a ring address is the corresponding address in the overlay's IPv6 prefix.
@@ -24,11 +24,11 @@ goes last. So after a crash at any step, the next start finds the record and res
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from errno import EACCES
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, ip_interface
-from logging import INFO, WARNING
 from typing import Final
 
 import msgspec
@@ -47,22 +47,23 @@ from weftnet.base.ip import Family, Interface
 from weftnet.base.log import kv
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.address_spec import Access, AddressSpec, FixedAddress, FromSubnet, check_length
-from weftnet.host.addresses import actions as do
-from weftnet.host.addresses.actions import Steps, Use
+from weftnet.host.addresses.environment import Environment, Use
 from weftnet.host.bridge import BridgeState
 from weftnet.host.firewall.ports import Ports
 from weftnet.ipam.idents import EXPOSE_IDENT, GATEWAY_IDENT, expose_ident
 from weftnet.ipam.mapping import AddressMapping, ring_address_of
 from weftnet.linux.errors import BridgeMissingError
 
+log = logging.getLogger(__name__)
+
 #: Key of the setting that maps each open address to whether it is masqueraded. It also stores the
 #: IPv6 addresses that are not mapped addresses, of which the allocator has no record.
 _EXPOSED: Final = "exposed"
-#: Key of the setting that is "1" once ``_EXPOSED`` lists all open addresses. Releases before 0.7.0
-#: and Weave Net have only open addresses, and do not list them.
+#: Key of the setting that is "1" once ``_EXPOSED`` lists all open addresses. Without this
+#: setting all addresses are open, as they are in Weave Net, and the list may lack some.
 _IS_LISTED: Final = "exposed-complete"
-#: Keys of the settings that list the gateways as ``<bridge>=<address>``, by IP version. There are
-#: two because earlier releases read the first one and expect only IPv4 in it.
+#: Keys of the settings that list the gateways as ``<bridge>=<address>``, by IP version. The stored
+#: format has one for each version, so the first must hold only IPv4.
 _GATEWAYS: Final = {4: "gateways", 6: "gateways6"}
 SETTINGS: Final = (_EXPOSED, _IS_LISTED, *_GATEWAYS.values())
 
@@ -75,8 +76,8 @@ class AddressCore:
 
     ``mapping`` is None if allocation is off. ``unknown`` are addresses of the bridge that are
     outside the range and have no record. With ``is_routable``, as on Kubernetes, the gateways that
-    the node makes by itself are open. Run :meth:`start` first. After that, run one request at a
-    time, and switch to another only when the request ends or yields :class:`.actions.Wait`.
+    the node makes by itself are open. Run :meth:`start` first. After that, run each request
+    inside :meth:`Environment.exclusive`; others run only while it awaits ``unlocked``.
 
     A request's ``access`` is None if the node itself needs the address as a gateway. Such a request
     neither opens nor closes an address that is exposed already.
@@ -85,11 +86,12 @@ class AddressCore:
     def __init__(
         self,
         own: str,
+        env: Environment,
         mapping: AddressMapping | None,
         unknown: Iterable[Interface] = (),
         is_routable: bool = False,
     ) -> None:
-        self.own = own
+        self.own, self._env = own, env
         self._is_routable = is_routable
         self._allocates = mapping is not None
         self._mapping = mapping or AddressMapping()
@@ -127,7 +129,7 @@ class AddressCore:
         settings: Mapping[str, str],
         present: Mapping[Interface, bool | None],
         closed: Collection[Interface] = (),
-    ) -> Steps[None]:
+    ) -> None:
         """Load the settings, and treat the ``present`` addresses as exposed to keep their rules.
 
         ``present`` maps each address to whether it is masqueraded. For None, the settings decide.
@@ -143,7 +145,7 @@ class AddressCore:
             stored = msgspec.json.decode(settings.get(_EXPOSED) or "{}", type=dict[str, bool])
             self.stored_exposed = {ip_interface(key): value for key, value in stored.items()}
         except (msgspec.DecodeError, ValueError) as err:
-            yield do.Log(WARNING, "cannot read the exposed addresses", kv(err=err))
+            log.warning("cannot read the exposed addresses", extra=kv(err=err))
         for each, masquerade in present.items():
             recorded = self.stored_exposed.get(self._key(each), True)
             is_known = masquerade is not None and self.is_open(self.own, each)
@@ -159,111 +161,113 @@ class AddressCore:
 
     # Requests ------------------------------------------------------------------------------------
 
-    def expose(self, specs: Iterable[AddressSpec], access: Access) -> Steps[list[Interface]]:
+    async def expose(self, specs: Iterable[AddressSpec], access: Access) -> list[Interface]:
         """Record and expose an address for each of ``specs``; return them in all families."""
         done: list[Interface] = []
         for spec in specs:
             if isinstance(spec, FromSubnet):
-                ring_address = yield from self.allocate(self.own, self._subnet(spec), None, access)
+                ring_address = await self.allocate(self.own, self._subnet(spec), None, access)
                 done += self._mapping.addresses(ring_address)
                 continue
-            known = (*self.exposed, *(yield do.Lookup(EXPOSE_IDENT)))
+            known = (*self.exposed, *(await self._env.lookup(EXPOSE_IDENT)))
             for each in self._mapping.addresses(spec.address):
                 check_length(each, known)
                 done.append(each)
-            yield from self.claim(spec.address, access)
+            await self.claim(spec.address, access)
         return done
 
-    def allocate(
+    async def allocate(
         self,
         bridge: str,
         subnet: IPv4Network,
         timeout_s: float | None,
         access: Access | None = None,
         pool: IPv4Network | None = None,
-    ) -> Steps[IPv4Interface]:
+    ) -> IPv4Interface:
         """Allocate a ring address in ``subnet``, add it to a bridge, and return it.
 
         A new address of the node's bridge comes from ``pool``, which is a part of the subnet.
         """
         if bridge != self.own:
             ident = expose_ident(bridge)
-            gateway: IPv4Interface = yield do.Wait(do.Allocate(ident, subnet, timeout_s))
-            yield from self.add(bridge, gateway)
+            gateway = await self._env.unlocked(self._env.allocate(ident, subnet, timeout_s))
+            await self.add(bridge, gateway)
             return gateway
-        yield from self._list_open()
-        held = yield from self.reclaim(subnet)
-        if pool and pool != subnet and not (yield from self._held_for(subnet)):
-            found = yield do.Wait(do.Allocate(EXPOSE_IDENT, pool, timeout_s))
+        await self._list_open()
+        held = await self.reclaim(subnet)
+        if pool and pool != subnet and not await self._held_for(subnet):
+            found = await self._env.unlocked(self._env.allocate(EXPOSE_IDENT, pool, timeout_s))
             # The address is restored with the prefix length of its record, so use the subnet's.
             # A request that has waited at the same time may have done that already.
             if not self._is_exposed(found.ip):
-                yield do.Release(EXPOSE_IDENT, found.ip)
-                if not (yield from self._held_for(subnet)):
-                    yield do.Claim(IPv4Interface((found.ip, subnet.prefixlen)))
-        known = yield from self._held_for(subnet)
-        ring_address = known or (yield do.Wait(do.Allocate(EXPOSE_IDENT, subnet, timeout_s)))
-        yield from self._expose_recorded(ring_address, access, held)
+                await self._env.release(EXPOSE_IDENT, found.ip)
+                if not await self._held_for(subnet):
+                    await self._env.claim(IPv4Interface((found.ip, subnet.prefixlen)))
+        known = await self._held_for(subnet)
+        ring_address = known or await self._env.unlocked(
+            self._env.allocate(EXPOSE_IDENT, subnet, timeout_s)
+        )
+        await self._expose_recorded(ring_address, access, held)
         return ring_address
 
-    def claim(
+    async def claim(
         self, address: Interface, access: Access | None, confirmed: bool = False
-    ) -> Steps[None]:
+    ) -> None:
         """Record and expose a specific address."""
-        yield from self._list_open()
+        await self._list_open()
         if self._allocates and (ring_address := self._mapping.ring_address(address)):
-            held = yield from self.reclaim(IPv4Network(ring_address.ip))
-            yield do.Wait(do.Claim(ring_address, confirmed))
-            yield from self._expose_recorded(address, access, held)
+            held = await self.reclaim(IPv4Network(ring_address.ip))
+            await self._env.unlocked(self._env.claim(ring_address, confirmed))
+            await self._expose_recorded(address, access, held)
         else:
-            yield from self._expose(address, access)
+            await self._expose(address, access)
 
-    def add(self, bridge: str, address: Interface, access: Access | None = None) -> Steps[None]:
+    async def add(self, bridge: str, address: Interface, access: Access | None = None) -> None:
         """Give a bridge an address without the allocator."""
         if bridge == self.own:
-            yield from self._list_open()
-            yield from self._expose(address, access)
+            await self._list_open()
+            await self._expose(address, access)
             return
         for each in self._mapping.addresses(address):
-            yield do.Add(bridge, each)
+            await self._env.add(bridge, each)
             self._gateways.add((bridge, each))
-            yield from self.route(bridge, each)
+            await self.route(bridge, each)
 
-    def route(self, bridge: str, address: Interface) -> Steps[None]:
+    async def route(self, bridge: str, address: Interface) -> None:
         """Apply the rules for an address that was seen on a bridge."""
         if bridge != self.own:
             self.routed.setdefault(bridge, {})[address] = True
-            yield do.ApplyRules(bridge)
+            await self._env.apply_rules(bridge)
         elif address in self.exposed:
-            yield from self._apply_rules()
+            await self._apply_rules()
         # An address that is no longer on the bridge was hidden meanwhile, and may be free again.
-        elif (yield from self._is_present(address)):
-            yield from self.add(bridge, address)
+        elif await self._is_present(address):
+            await self.add(bridge, address)
 
-    def hide(self, specs: Iterable[AddressSpec]) -> Steps[list[Interface]]:
+    async def hide(self, specs: Iterable[AddressSpec]) -> list[Interface]:
         """Undo :meth:`expose`; return the hidden addresses."""
         gone: list[Interface] = []
         for spec in specs:
-            for address in (yield from self._matching(spec)):
+            for address in await self._matching(spec):
                 if address not in gone:
                     gone += self._with_siblings(address)
-                    yield from self.hide_address(address)
+                    await self.hide_address(address)
         return gone
 
-    def hide_address(self, address: Interface) -> Steps[None]:
+    async def hide_address(self, address: Interface) -> None:
         """Remove an address together with its mapped address, its rules and its record.
 
         If containers route through the address, only close it.
         """
-        yield from self._list_open()
+        await self._list_open()
         siblings, ring_address = self._with_siblings(address), self._ring_ip(address)
-        if address in self.exposed and ring_address and (yield from self._is_used(ring_address)):
-            yield from self._expose(address, Access.CLOSED)
+        if address in self.exposed and ring_address and await self._is_used(ring_address):
+            await self._expose(address, Access.CLOSED)
         else:
-            yield from self._store({}, self._key(address), *siblings)
-            yield from self._withdraw(siblings, address)
+            await self._store({}, self._key(address), *siblings)
+            await self._withdraw(siblings, address)
 
-    def reclaim(self, subnet: IPv4Network) -> Steps[set[IPv4Address]]:
+    async def reclaim(self, subnet: IPv4Network) -> set[IPv4Address]:
         """Reassign the retained ring address of ``subnet`` to the bridge. A /32 names one address.
 
         Do nothing if the bridge already holds an address for that subnet.
@@ -274,28 +278,26 @@ class AddressCore:
         def fits(record: IPv4Interface) -> bool:
             return subnet in (record.network, IPv4Network(record.ip))
 
-        held = yield do.Lookup(EXPOSE_IDENT)
-        retained = [*filter(fits, (yield do.Lookup(GATEWAY_IDENT)))]
+        held = await self._env.lookup(EXPOSE_IDENT)
+        retained = [*filter(fits, await self._env.lookup(GATEWAY_IDENT))]
         if retained and not any(map(fits, held)):
-            yield do.Release(GATEWAY_IDENT, retained[-1].ip, to=EXPOSE_IDENT)
+            await self._env.release(GATEWAY_IDENT, retained[-1].ip, to=EXPOSE_IDENT)
         return {each.ip for each in held}
 
-    def release(self, ring_address: IPv4Address) -> Steps[None]:
+    async def release(self, ring_address: IPv4Address) -> None:
         """Free a ring address of the bridge.
 
         Retain it instead if this peer owns it and containers may still route through it.
         """
         for released in self.attaches.values():
             released.add(ring_address)
-        if (yield do.IsOwned(ring_address)) and not (yield from self._is_unused(ring_address)):
+        if self._env.owns(ring_address) and not await self._is_unused(ring_address):
             self._may_have_retained = True
-            yield do.Release(EXPOSE_IDENT, ring_address, to=GATEWAY_IDENT)
+            await self._env.release(EXPOSE_IDENT, ring_address, to=GATEWAY_IDENT)
             reason = "containers use it as their gateway"
-            yield do.Log(
-                INFO, "former gateway address kept", kv(addr=str(ring_address), reason=reason)
-            )
+            log.info("former gateway address kept", extra=kv(addr=str(ring_address), reason=reason))
         else:
-            yield do.Release(EXPOSE_IDENT, ring_address)
+            await self._env.release(EXPOSE_IDENT, ring_address)
 
     # Reconciliation ------------------------------------------------------------------------------
 
@@ -309,7 +311,7 @@ class AddressCore:
             state.index == self._index and all(map(state.has, possible))
         )
 
-    def reconcile_exposed(self) -> Steps[None]:
+    async def reconcile_exposed(self) -> None:
         """Restore the exposed addresses; then remove outdated ones that no container needs.
 
         An address is outdated if it is from a former allocation range, or if it is an IPv4 address
@@ -318,11 +320,11 @@ class AddressCore:
         is_restored = self._index and not self.differs(self.last_seen)
         if is_restored and all(map(self._is_current, self.exposed)):
             return  # Nothing to do. Avoid reading the bridge, since every container causes a round.
-        state, no_ipv6 = yield do.ReadBridge()
+        state, no_ipv6 = await self._env.read_bridge()
         if state is None or state.kind != "bridge":
             return
         if self.differs(state, has_ipv6=not no_ipv6):
-            yield from self._restore(state, has_ipv6=not no_ipv6)
+            await self._restore(state, has_ipv6=not no_ipv6)
         if self.ports is None:
             return
         marked = (each for each in self.exposed if each in state.of_range or self._in_range(each))
@@ -335,37 +337,37 @@ class AddressCore:
         for each in outdated:
             if each not in self._outdated:
                 reason = f"it is from a former range, not from {ranges}"
-                yield from self._withdraw([each], each, reason)
+                await self._withdraw([each], each, reason)
 
-    def reconcile_retained(self) -> Steps[None]:
+    async def reconcile_retained(self) -> None:
         """Free each retained ring address, or restore it if containers route through it."""
-        retained = (yield do.Lookup(GATEWAY_IDENT)) if self._may_have_retained else []
+        retained = await self._env.lookup(GATEWAY_IDENT) if self._may_have_retained else []
         self._may_have_retained = bool(retained)
         for each in retained:
-            if (yield from self._is_unused(each.ip)):
-                yield do.Release(GATEWAY_IDENT, each.ip)
-            elif (yield from self._is_used(each.ip)):
-                yield from self._list_open()
-                yield do.Release(GATEWAY_IDENT, each.ip, to=EXPOSE_IDENT)
-                yield from self._expose_recorded(each, None, ())
+            if await self._is_unused(each.ip):
+                await self._env.release(GATEWAY_IDENT, each.ip)
+            elif await self._is_used(each.ip):
+                await self._list_open()
+                await self._env.release(GATEWAY_IDENT, each.ip, to=EXPOSE_IDENT)
+                await self._expose_recorded(each, None, ())
 
-    def reconcile_gateways(self) -> Steps[None]:
+    async def reconcile_gateways(self) -> None:
         """Restore the gateways of the user's bridges that have containers, and their rules."""
         if self._last_served == self._served() == {} and not self._gateways | self._stored_gateways:
             return
-        marked = {each for each in (yield do.ReadGateways()) if each[0] != self.own}
+        marked = {each for each in await self._env.read_gateways() if each[0] != self.own}
         self._gateways |= marked
-        failure = None if self.ports is None else (yield from self._restore_gateways(marked))
+        failure = None if self.ports is None else await self._restore_gateways(marked)
         for bridge, address in sorted(marked, key=str):
             if address not in self.routed.get(bridge, ()):
                 with suppress(NftError):
-                    yield from self.route(bridge, address)
+                    await self.route(bridge, address)
         if self.ports is not None:
-            yield from self._store_gateways()
+            await self._store_gateways()
         if failure:
             raise failure
 
-    def replace_refused(self, refused: Iterable[IPv4Interface], *, at_once: bool) -> Steps[None]:
+    async def replace_refused(self, refused: Iterable[IPv4Interface], *, at_once: bool) -> None:
         """Replace the ring addresses that their owning peer has allocated to someone else.
 
         Weave Net's issue 3620 describes this conflict. A refusal may be wrong while this node's
@@ -377,15 +379,13 @@ class AddressCore:
         for ring_address in self._refused if at_once else self._refused & before:
             lost = [each for each in self.exposed if self._ring_ip(each) == ring_address.ip]
             subnets |= {self._mapping.subnet(each.network): self._access(each) for each in lost}
-            yield from self._withdraw(
-                lost, ring_address, "a peer has allocated it to another owner"
-            )
+            await self._withdraw(lost, ring_address, "a peer has allocated it to another owner")
         for subnet, access in subnets.items():
             try:
-                yield from self.allocate(self.own, subnet, _REPLACE_S, access)
+                await self.allocate(self.own, subnet, _REPLACE_S, access)
             except AllocationError as err:
                 fields = kv(subnet=subnet, err=err)
-                yield do.Log(WARNING, "no replacement address for the bridge", fields)
+                log.warning("no replacement address for the bridge", extra=fields)
 
     def warnings(self) -> Iterator[NodeWarning]:
         """Yield a warning for each exposed address that is probably stale."""
@@ -406,37 +406,37 @@ class AddressCore:
                 remedy = f"{advice} remove it with 'weft hide {each}'"
                 yield NodeWarning(WarningCode.STALE_BRIDGE_ADDRESS, text, remedy, str(each))
 
-    def _restore(self, state: BridgeState, *, has_ipv6: bool) -> Steps[None]:
+    async def _restore(self, state: BridgeState, *, has_ipv6: bool) -> None:
         """Make the bridge's addresses, the records and the rules agree."""
-        wanted = self._wanted(state, (yield do.Lookup(EXPOSE_IDENT)))
+        wanted = self._wanted(state, await self._env.lookup(EXPOSE_IDENT))
         unmapped = [each for each in state.addresses if each not in wanted]
         taken = []
         for address in list(wanted):
             try:
                 if self._allocates and (ring_address := self._mapping.ring_address(address)):
-                    yield from self.reclaim(IPv4Network(ring_address.ip))
-                    yield do.Claim(ring_address)
+                    await self.reclaim(IPv4Network(ring_address.ip))
+                    await self._env.claim(ring_address)
             except ClaimConflictError:
                 del wanted[address]
                 taken.append(address)
             except AllocationError as err:
                 fields = kv(addr=str(address), err=str(err))
-                yield do.Log(WARNING, "bridge address not yet claimed", fields)
-        yield from self._remove(unmapped, "the network no longer has such IPv6 addresses")
-        yield from self._remove(taken, "it is allocated to another owner")
+                log.warning("bridge address not yet claimed", extra=fields)
+        await self._remove(unmapped, "the network no longer has such IPv6 addresses")
+        await self._remove(taken, "it is allocated to another owner")
         with suppress(NftError):  # Containers need their gateway; the rules are retried below.
-            yield from self._close_first(wanted)
+            await self._close_first(wanted)
         for each, masquerade in wanted.items():
             if has_ipv6 or each.version == 4:
-                yield do.Add(self.own, each, each in state.of_range or self._in_range(each))
+                await self._env.add(self.own, each, each in state.of_range or self._in_range(each))
             self.exposed[each] = masquerade
         self._index = state.index
         with suppress(ConfigError):  # The next request tries again, and reports the error.
-            yield from self._list_open()
+            await self._list_open()
         if wanted:
-            yield do.Log(INFO, "addresses exposed again", kv(addr=" ".join(map(str, wanted))))
+            log.info("addresses exposed again", extra=kv(addr=" ".join(map(str, wanted))))
         if wanted or unmapped or taken:
-            yield from self._apply_rules()
+            await self._apply_rules()
 
     def _wanted(self, state: BridgeState, held: list[IPv4Interface]) -> dict[Interface, bool]:
         """Return the addresses that the bridge should have, each with whether it is masqueraded.
@@ -472,7 +472,7 @@ class AddressCore:
                 served.setdefault(port.bridge, set()).update(one.version for one in port.addresses)
         return served
 
-    def _restore_gateways(self, marked: set[tuple[str, Interface]]) -> Steps[NetlinkError | None]:
+    async def _restore_gateways(self, marked: set[tuple[str, Interface]]) -> NetlinkError | None:
         """Add missing gateways to their bridges and to ``marked``, the gateways that are present.
 
         Forget the gateways of bridges without containers. Return the last netlink error instead of
@@ -480,25 +480,25 @@ class AddressCore:
         """
         served, failure = self._served(), None
         for bridge, versions in served.items() if served != self._last_served else ():
-            # Earlier releases recorded gateways only in the allocator, so look there too.
-            held = self._mapping.of_all((yield do.Lookup(expose_ident(bridge))))
+            # A state file may have a gateway only among the allocations, so look there too.
+            held = self._mapping.of_all(await self._env.lookup(expose_ident(bridge)))
             self._gateways |= {(bridge, each) for each in held if each.version in versions}
         self._last_served = served
         for bridge, address in sorted(self._gateways - marked, key=str):
             try:
                 if bridge not in self._served():  # Ask again: the containers may have changed.
                     self._gateways.remove((bridge, address))
-                elif (yield do.Add(bridge, address)):
+                elif await self._env.add(bridge, address):
                     marked.add((bridge, address))
                     fields = kv(bridge=bridge, addr=str(address))
-                    yield do.Log(WARNING, "missing gateway address restored", fields)
+                    log.warning("missing gateway address restored", extra=fields)
             except BridgeMissingError:
                 continue
             except NetlinkError as err:
                 failure = err
         return failure
 
-    def _store_gateways(self) -> Steps[None]:
+    async def _store_gateways(self) -> None:
         served = self._served()
         needed = {each for each in self._gateways if each[0] in served}
         if needed != self._stored_gateways:
@@ -506,33 +506,33 @@ class AddressCore:
             for version, name in _GATEWAYS.items():
                 words = (f"{bridge}={each}" for bridge, each in needed if each.version == version)
                 settings[name] = " ".join(sorted(words))
-            yield do.Store(settings)
+            await self._env.store(settings)
             self._stored_gateways = needed
 
     # Changes of the node's bridge ----------------------------------------------------------------
 
-    def _expose_recorded(
+    async def _expose_recorded(
         self, address: Interface, access: Access | None, held_before: Collection[IPv4Address]
-    ) -> Steps[None]:
+    ) -> None:
         """Expose an address that was just allocated or claimed.
 
         If the kernel refuses, free the address, unless it is among ``held_before``.
         """
         ring_address = ring_address_of(address.ip)
-        if ring_address not in {each.ip for each in (yield do.Lookup(EXPOSE_IDENT))}:
+        if ring_address not in {each.ip for each in await self._env.lookup(EXPOSE_IDENT)}:
             # The record was released during the wait, so the address may have another owner by now.
             raise RequestCancelledError(f"{address} was hidden while it was being exposed")
         try:
-            yield from self._expose(address, access)
+            await self._expose(address, access)
         except NetlinkError:
             if ring_address not in held_before:
-                yield from self._withdraw([], address)
+                await self._withdraw([], address)
             raise
 
-    def _expose(self, address: Interface, access: Access | None) -> Steps[None]:
+    async def _expose(self, address: Interface, access: Access | None) -> None:
         together, key = self._mapping.addresses(address), self._key(address)
         if any(each.version == 6 for each in together):
-            _, no_ipv6 = yield do.ReadBridge()
+            _, no_ipv6 = await self._env.read_bridge()
             if no_ipv6:
                 raise NetlinkError("expose", str(address), str(no_ipv6), EACCES)
         if access is None:
@@ -542,106 +542,106 @@ class AddressCore:
         new = [each for each in together if each not in self.exposed]
         try:
             if access is Access.CLOSED:
-                yield from self._store({}, key, *together)
-                yield from self._close_first(together)
+                await self._store({}, key, *together)
+                await self._close_first(together)
             for each in together:
-                if (yield do.Add(self.own, each, self._in_range(each))):
-                    yield do.Log(INFO, "address exposed", kv(addr=str(each), access=access.value))
+                if await self._env.add(self.own, each, self._in_range(each)):
+                    log.info("address exposed", extra=kv(addr=str(each), access=access.value))
                 new = [one for one in new if one != each]
                 self.exposed[each] = masquerade
                 self._unknown.discard(each)
             if access is not Access.CLOSED:
-                yield from self._store({key: masquerade})
+                await self._store({key: masquerade})
         except WeftError:
             for each in new:
                 self.exposed.pop(each, None)
-            yield from self._apply_rules()  # The addresses added so far need their rules.
+            await self._apply_rules()  # The addresses added so far need their rules.
             raise
-        yield from self._apply_rules()
+        await self._apply_rules()
 
-    def _close_first(self, addresses: Iterable[Interface]) -> Steps[None]:
+    async def _close_first(self, addresses: Iterable[Interface]) -> None:
         """Apply the rules of new closed gateways, before the host gets a route to their subnets."""
         closed = (each for each in addresses if not self.is_open(self.own, each))
         if new := [each for each in closed if each not in self.exposed]:
             self.exposed |= dict.fromkeys(new, True)
-            yield do.ApplyRules(self.own)
+            await self._env.apply_rules(self.own)
 
-    def _withdraw(
+    async def _withdraw(
         self, addresses: list[Interface], recorded: Interface, reason: str = ""
-    ) -> Steps[None]:
+    ) -> None:
         """Remove addresses and their rules, and then the record of ``recorded``.
 
         The record stays if its ring address is still exposed with another prefix length, or in the
         other address family.
         """
         had_rules, failure = self.exposed.keys() & addresses, None
-        yield from self._remove(addresses, reason)
+        await self._remove(addresses, reason)
         try:
             if had_rules:
-                yield from self._apply_rules()
+                await self._apply_rules()
         except WeftError as err:
             failure = err
         ring_address = self._ring_ip(recorded)
         if self._allocates and ring_address and not self._is_exposed(ring_address):
             with suppress(NotHeldError):
-                yield from self.release(ring_address)
+                await self.release(ring_address)
         if failure:
             raise failure
 
-    def _remove(self, addresses: list[Interface], reason: str) -> Steps[None]:
+    async def _remove(self, addresses: list[Interface], reason: str) -> None:
         """Remove addresses from the bridge; ``reason`` is "" if the user has asked for it."""
         self.ready.difference_update(addresses)
         for each in addresses:
-            yield do.Remove(each)
+            await self._env.remove(each)
             was_exposed = self.exposed.pop(each, None) is not None
             if reason:
                 fields = kv(addr=str(each), reason=reason)
-                yield do.Log(WARNING, "address removed from the bridge", fields)
+                log.warning("address removed from the bridge", extra=fields)
             elif was_exposed:
-                yield do.Log(INFO, "address hidden", kv(addr=str(each)))
+                log.info("address hidden", extra=kv(addr=str(each)))
         # A link has an IPv6 address with only one prefix length. If the same address is still
         # exposed with another length, add it back.
         for other in self.exposed:
             if other.version == 6 and any(each.ip == other.ip for each in addresses):
-                yield do.Add(self.own, other, self._in_range(other))
+                await self._env.add(self.own, other, self._in_range(other))
 
-    def _apply_rules(self) -> Steps[None]:
-        yield do.ApplyRules(self.own)
+    async def _apply_rules(self) -> None:
+        await self._env.apply_rules(self.own)
         self.ready = set(self.exposed)
 
-    def _list_open(self) -> Steps[None]:
+    async def _list_open(self) -> None:
         """Make the settings list exactly the open addresses, before the bridge gets another one.
 
         An entry that has outlived its address would open the next gateway with that address.
         """
-        held: list[IPv4Interface] = yield do.Lookup(EXPOSE_IDENT)
+        held = await self._env.lookup(EXPOSE_IDENT)
         ips, stored = {each.ip for each in held}, self.stored_exposed
         known: dict[Interface, bool] = dict.fromkeys(held, True)
         known |= {each: stored[each] for each in stored if each.version == 6 or each.ip in ips}
         known |= {self._key(each): self.exposed[each] for each in self.exposed}
         listed = {each: known[each] for each in known if self.is_open(self.own, each)}
-        yield from self._store(listed, *self.stored_exposed)
+        await self._store(listed, *self.stored_exposed)
 
-    def _store(self, new: dict[Interface, bool], *obsolete: Interface) -> Steps[None]:
+    async def _store(self, new: dict[Interface, bool], *obsolete: Interface) -> None:
         stored = {key: one for key, one in self.stored_exposed.items() if key not in obsolete} | new
         if stored != self.stored_exposed or self._found_closed is not None:
             text = msgspec.json.encode({str(key): one for key, one in stored.items()}).decode()
-            yield do.Store({_EXPOSED: text, _IS_LISTED: "1"})
+            await self._env.store({_EXPOSED: text, _IS_LISTED: "1"})
             self.stored_exposed, self._found_closed = stored, None
 
     # Queries -------------------------------------------------------------------------------------
 
-    def _matching(self, spec: AddressSpec) -> Steps[list[Interface]]:
+    async def _matching(self, spec: AddressSpec) -> list[Interface]:
         """List the addresses that ``spec`` names among the exposed, present and recorded ones."""
         if isinstance(spec, FixedAddress):
             is_known = (
                 self.exposed.keys() & self._with_siblings(spec.address)
-                or self._mapping.ring_address(spec.address) in (yield do.Lookup(EXPOSE_IDENT))
-                or (yield from self._is_present(spec.address))
+                or self._mapping.ring_address(spec.address) in await self._env.lookup(EXPOSE_IDENT)
+                or await self._is_present(spec.address)
             )
             return [spec.address] if is_known else []
         subnet = self._subnet(spec)
-        inside = yield do.Lookup(EXPOSE_IDENT, subnet)
+        inside = await self._env.lookup(EXPOSE_IDENT, subnet)
         held = [each for each in inside if each.network.subnet_of(subnet)]
         ring_addresses = list(filter(None, map(self._mapping.ring_address, self.exposed)))
         # an address recorded with one prefix length may be exposed with others
@@ -649,13 +649,13 @@ class AddressCore:
         found += [each for each in held if each in ring_addresses or not self._is_exposed(each.ip)]
         return [self._with_siblings(each)[0] for each in found]
 
-    def _held_for(self, subnet: IPv4Network) -> Steps[IPv4Interface | None]:
+    async def _held_for(self, subnet: IPv4Network) -> IPv4Interface | None:
         """Return the ring address that the bridge holds for exactly this subnet, if any.
 
-        An exposed address counts even if its record is for another subnet. Weave Net and releases
-        before 0.7.0 have given nested subnets one address.
+        An exposed address counts even if its record is for another subnet. Weave Net gives nested
+        subnets one address, and a state file may have such a record too.
         """
-        held: list[IPv4Interface] = yield do.Lookup(EXPOSE_IDENT, subnet)
+        held = await self._env.lookup(EXPOSE_IDENT, subnet)
         exposed = {*map(self._key, self.exposed)}
         for record in held:
             address = IPv4Interface((record.ip, subnet.prefixlen))
@@ -663,20 +663,20 @@ class AddressCore:
                 return address
         return None
 
-    def _is_present(self, address: Interface) -> Steps[bool]:
-        state, _ = yield do.ReadBridge()
+    async def _is_present(self, address: Interface) -> bool:
+        state, _ = await self._env.read_bridge()
         return state is not None and address in state.addresses
 
-    def _is_used(self, ring_address: IPv4Address) -> Steps[bool]:
+    async def _is_used(self, ring_address: IPv4Address) -> bool:
         """Return whether containers route through an address, or their routes cannot be read."""
-        return bool(self.ports) and (yield do.ReadUse(ring_address)) is not Use.UNUSED
+        return bool(self.ports) and await self._env.read_use(ring_address) is not Use.UNUSED
 
-    def _is_unused(self, ring_address: IPv4Address) -> Steps[bool]:
+    async def _is_unused(self, ring_address: IPv4Address) -> bool:
         """Return whether it is certain that neither the bridge nor a container uses an address."""
         may_be_chosen = any(ring_address in released for released in self.attaches.values())
         if self.ports is None or may_be_chosen or self._is_exposed(ring_address):
             return False
-        return (yield do.ReadUse(ring_address)) is Use.UNUSED
+        return await self._env.read_use(ring_address) is Use.UNUSED
 
     def _subnet(self, spec: FromSubnet) -> IPv4Network:
         if not self._allocates:

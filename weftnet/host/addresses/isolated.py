@@ -41,15 +41,15 @@ from weftnet.base.errors import (
 )
 from weftnet.base.ip import Address, Interface
 from weftnet.base.log import kv
-from weftnet.base.names import Mac
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.contract.networks import NamedNetwork
+from weftnet.host.addresses.environment import Environment
 from weftnet.host.firewall.ports import Ports
 from weftnet.ipam.address import Range
 from weftnet.ipam.idents import NETWORK_IDENT
 from weftnet.ipam.mapping import host_pool, ring_address_of
-from weftnet.ipam.service import IpamService, mapping_of
+from weftnet.ipam.service import mapping_of
 from weftnet.ipam.store import Allocation
 from weftnet.linux import network_addresses as kernel
 from weftnet.linux.devices import index_of
@@ -58,7 +58,6 @@ from weftnet.linux.settings.ipv6 import ipv6_problem
 
 log = logging.getLogger(__name__)
 
-_EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
 #: The pauses before each attempt to resolve the new holder of a gateway address.
 _RESOLVE_S: Final = (0.0, 0.1, 0.4, 0.6, 1.0, 1.0, 2.0)
 #: Timeouts for an allocation. The brief one suffices if the peers respond. The patient one also
@@ -109,24 +108,11 @@ class Joined(msgspec.Struct, frozen=True):
 
 
 class NetworkAddresses:
-    """The addresses of ``bridge`` in isolated networks.
+    """The addresses of the node's bridge in isolated networks."""
 
-    ``announce`` sends a gratuitous ARP or neighbour advertisement for some addresses. Its second
-    argument is the MAC to announce, or None for the bridge's own.
-    """
-
-    def __init__(
-        self,
-        bridge: str,
-        allocator: IpamService | None,
-        apply_rules: Callable[[], Awaitable[None]],
-        announce: Callable[[Collection[Address], Mac | None], None],
-    ) -> None:
-        self._bridge = bridge
-        self._allocator = allocator
-        self._plan = mapping_of(allocator).plan
-        self._apply_rules = apply_rules
-        self._announce = announce
+    def __init__(self, env: Environment) -> None:
+        self._env, self._bridge = env, env.own
+        self._plan = mapping_of(env.allocator).plan
         #: The isolated networks that the host has, by subnet.
         self._networks: dict[IPv4Network, NamedNetwork] = {}
         #: The host's addresses in each of these networks in which it has any.
@@ -138,7 +124,6 @@ class NetworkAddresses:
         self._has_addresses = True
         self._withdrawn: set[Address] = set()
         self._has_withdrawn = Trigger()
-        self._lock = anyio.Lock()
         #: Callbacks that reroute the containers during a move, while the bridge has both addresses.
         self.followers: list[Callable[[Move], Awaitable[None]]] = []
         self._moving = anyio.Lock()
@@ -164,13 +149,13 @@ class NetworkAddresses:
         self, network: NamedNetwork, ip_range: IPv4Network | None, timeout_s: float | None
     ) -> IPv4Address:
         """Give the host its addresses in a network, and return its ring address."""
-        name, allocator = network.name, self._allocator
-        if allocator is None or not network.isolated:
+        name = network.name
+        if self._env.allocator is None or not network.isolated:
             raise ConfigError(f'the network "{name}" is not isolated; expose the host in it')
         subnet = self._networks.setdefault(network.subnet, _settings(network)).subnet
-        if not await allocator.lookup(NETWORK_IDENT, subnet):
-            await self._allocate(allocator, network, host_pool(subnet, ip_range), timeout_s)
-        async with self._lock:
+        if not await self._env.lookup(NETWORK_IDENT, subnet):
+            await self._allocate(network, host_pool(subnet, ip_range), timeout_s)
+        async with self._env.exclusive(shield=False):
             self._has_addresses = True
             latest, held = self._networks.get(subnet), await self._held()
             joined = self._match(held).get(subnet)
@@ -184,11 +169,7 @@ class NetworkAddresses:
         return joined.ring_address
 
     async def _allocate(
-        self,
-        allocator: IpamService,
-        network: NamedNetwork,
-        pool: IPv4Network,
-        timeout_s: float | None,
+        self, network: NamedNetwork, pool: IPv4Network, timeout_s: float | None
     ) -> None:
         """Allocate a ring address for the host in ``pool``.
 
@@ -198,11 +179,11 @@ class NetworkAddresses:
         Raises AllocationError.
         """
         if _anycast(network) is None:
-            await allocator.allocate(NETWORK_IDENT, pool, timeout_s=timeout_s)
+            await self._env.ipam.allocate(NETWORK_IDENT, pool, timeout_s=timeout_s)
             return
         for wait_s in (_BRIEF_S, _PATIENT_S):
             try:
-                await allocator.allocate(NETWORK_IDENT, pool, timeout_s=wait_s)
+                await self._env.ipam.allocate(NETWORK_IDENT, pool, timeout_s=wait_s)
             except NoAddressError as err:
                 # The IPAM ring may be stale and show free addresses at a peer that has none. So do
                 # not wait again for a subnet that was already found to be full.
@@ -219,14 +200,12 @@ class NetworkAddresses:
             WeftError: no other address is free, or a container cannot be rerouted. The host then
                 keeps ``old``.
         """
-        if (allocator := self._allocator) is None:
-            return
         async with self._moving:
-            with allocator.giving_up(old):
+            with self._env.ipam.giving_up(old):
                 network = next((one for one in self._networks.values() if old in one.subnet), None)
                 try:
                     if network is not None and old in await self._held():
-                        await self._allocate(allocator, network, network.subnet, _PATIENT_S)
+                        await self._allocate(network, network.subnet, _PATIENT_S)
                         self._leaving = old
                         await self._reroute(network.subnet, old)
                     await self.release([old])
@@ -234,7 +213,7 @@ class NetworkAddresses:
                     self._leaving = None
 
     async def _reroute(self, subnet: IPv4Network, old: IPv4Address) -> None:
-        async with self._lock:
+        async with self._env.exclusive(shield=False):
             await self._update(await self._held())
         if (joined := self.joined.get(subnet)) is not None:
             for follow in self.followers:
@@ -244,8 +223,8 @@ class NetworkAddresses:
 
     async def serve_contests(self) -> None:
         """Move whenever a container of any host needs this host's address, until cancelled."""
-        while self._allocator is not None:
-            ring_address = await self._allocator.next_contested()
+        while self._env.allocator is not None:
+            ring_address = await self._env.allocator.next_contested()
             try:
                 await self.move(ring_address)
             except WeftError as err:
@@ -271,23 +250,22 @@ class NetworkAddresses:
         """Restore missing addresses, and release those of networks that the host no longer has.
 
         An address is kept while any container in ``ports`` is in its subnet. If ``ports`` is None,
-        the containers are unknown, and all addresses are kept.
+        the containers are unknown, and all addresses are kept. The caller holds the lock.
         """
-        async with self._lock:
-            if not (self._networks or self._has_addresses) or not index_of(self._bridge):
-                return
-            held = await self._held()
-            left = await self._update(held)
-            unused = set(held) - {each.ring_address for each in self.joined.values()}
-            if ports is None or not unused:
-                return
-            subnets = {each.network for port in ports.values() for each in port.addresses}
-            unused -= {ring_address_of(each.ip) for each in left if each.network in subnets}
-            await self._release(unused)
+        if not (self._networks or self._has_addresses) or not index_of(self._bridge):
+            return
+        held = await self._held()
+        left = await self._update(held)
+        unused = set(held) - {each.ring_address for each in self.joined.values()}
+        if ports is None or not unused:
+            return
+        subnets = {each.network for port in ports.values() for each in port.addresses}
+        unused -= {ring_address_of(each.ip) for each in left if each.network in subnets}
+        await self._release(unused)
 
     async def release(self, ring_addresses: Collection[IPv4Address]) -> None:
         """Give up ring addresses. The next attach to their networks allocates new ones."""
-        async with self._lock:
+        async with self._env.exclusive(shield=False):
             await self._release(ring_addresses)
 
     async def announce_holders(self) -> None:
@@ -313,13 +291,11 @@ class NetworkAddresses:
                 if any(gateway in each.anycast for each in self.joined.values()):
                     return
                 if mac is not None:
-                    self._announce([gateway], mac)
+                    self._env.announce([gateway], mac)
                     return
 
     async def _held(self) -> list[IPv4Address]:
-        allocator = self._allocator
-        found = await allocator.lookup(NETWORK_IDENT, _EVERYWHERE) if allocator else []
-        return [each.ip for each in found]
+        return [each.ip for each in await self._env.lookup(NETWORK_IDENT)]
 
     def _match(self, held: list[IPv4Address]) -> dict[IPv4Network, Joined]:
         """Assign the ``held`` ring addresses to their networks. Each network uses its oldest."""
@@ -356,7 +332,7 @@ class NetworkAddresses:
             await run_in_thread(kernel.remove, self._bridge, gone)
         if not joined == self.joined == self._ready:
             self.joined = joined
-            await self._apply_rules()
+            await self._env.apply_rules(self._bridge)
         if missing := wanted - present:
             await self._add(missing)
         if index != self._index and wanted:
@@ -372,14 +348,14 @@ class NetworkAddresses:
         if ipv6_problem(self._bridge):  # Skip IPv6 if it is disabled. The status warns of that.
             missing = {each for each in missing if each.version == 4}
         if added := await run_in_thread(kernel.add, self._bridge, missing):
-            self._announce([each.ip for each in added], None)
+            self._env.announce([each.ip for each in added])
 
     async def _release(self, ring_addresses: Collection[IPv4Address]) -> None:
-        if ring_addresses and self._allocator is not None:
+        if ring_addresses:
             await self._update([each for each in await self._held() if each not in ring_addresses])
             for each in ring_addresses:
                 with suppress(NotHeldError):
-                    await self._allocator.free(NETWORK_IDENT, each)
+                    await self._env.release(NETWORK_IDENT, each)
 
     def _enable_forwarding(self) -> None:
         for family in self._plan.families:

@@ -1,4 +1,4 @@
-"""Performs the I/O for :mod:`.core`, which decides which addresses the host's bridges should have.
+"""Keeps the addresses of the host's bridges, as :mod:`.core` and :mod:`.isolated` decide them.
 
 :class:`BridgeAddresses` takes the requests of CNI, the API and Kubernetes, and reconciles in the
 background. No other code adds, removes, allocates or releases the addresses of bridges.
@@ -8,9 +8,16 @@ background. No other code adds, removes, allocates or releases the addresses of 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
-from functools import partial
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+)
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final
 
@@ -19,21 +26,18 @@ import anyio.lowlevel
 from anyio.abc import TaskStatus
 
 from weftnet.base.attempts import attempt_all
-from weftnet.base.errors import NetlinkError, NftError, ShuttingDownError, WeftError
-from weftnet.base.ip import Address, Family, Interface
+from weftnet.base.errors import NftError, ShuttingDownError, WeftError
+from weftnet.base.ip import Family, Interface
 from weftnet.base.log import kv
-from weftnet.base.names import Mac
 from weftnet.base.reconciler import Reconciler, keep_running
-from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Notification
 from weftnet.contract.networks import NamedNetwork
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import Access, AddressSpec
-from weftnet.host.addresses import actions as do
 from weftnet.host.addresses import kernel
-from weftnet.host.addresses.actions import Steps, Use
 from weftnet.host.addresses.core import SETTINGS, AddressCore
+from weftnet.host.addresses.environment import Environment, ReadUse, Use
 from weftnet.host.addresses.isolated import NetworkAddresses
 from weftnet.host.addresses.subnet_routes import SubnetRoutes
 from weftnet.host.firewall.firewall import remove_rules
@@ -42,10 +46,8 @@ from weftnet.host.firewall.ruleset import table_name
 from weftnet.ipam.idents import EXPOSE_IDENT, NETWORK_IDENT
 from weftnet.ipam.service import IpamService, mapping_of
 from weftnet.linux.devices import index_of
-from weftnet.linux.gratuitous_arp import ArpAnnouncer, announcement, announcing_socket
 from weftnet.linux.packet_filter import nft
-from weftnet.linux.settings.ipv6 import ipv6_problem
-from weftnet.state.store import SET_SETTING, StateStore
+from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
 
@@ -58,9 +60,6 @@ _JOIN_S: Final = 20.0
 _CONFLICTS_S: Final = 5.0
 
 
-#: Returns whether any container has a route through a ring address. Without such a function, the
-#: use of every address is unknown.
-ReadUse = Callable[[IPv4Address], Awaitable[Use]]
 #: Waits until the other hosts know of a new address, before the request for it returns.
 AnnounceToPeers = Callable[[], Awaitable[None]]
 
@@ -69,9 +68,11 @@ class BridgeAddresses:
     """The addresses of all bridges; some arguments are those of :class:`AddressCore`.
 
     ``apply_rules`` updates the packet filter of a bridge. ``require_rules`` raises if the packet
-    filter of the node's own bridge is not applied. Requests are idempotent and may overlap. A
-    request can be cancelled only while it waits for the allocator, so that an address, its rules
-    and its record stay consistent.
+    filter of the node's own bridge is not applied. Without ``read_use``, the use of every address
+    is unknown.
+
+    Requests are idempotent and may overlap. A request can be cancelled only while it waits for the
+    allocator, so that an address, its rules and its record stay consistent.
 
     Requests raise:
         ConfigError: the address does not fit the node's settings, or the state cannot be written.
@@ -94,28 +95,23 @@ class BridgeAddresses:
         is_routable: bool = False,
     ) -> None:
         self.own = own
+        self._env = env = Environment(own, allocator, state, apply_rules, self._use_of)
         self._core = AddressCore(
-            own, mapping_of(allocator) if allocator else None, unknown, is_routable
+            own, env, mapping_of(allocator) if allocator else None, unknown, is_routable
         )
         #: By bridge, the addresses that need rules, and whether each is masqueraded.
         self.routed: Mapping[str, Mapping[Interface, bool]] = self._core.routed
         self.is_open = self._core.is_open
         self.warnings = self._core.warnings
         self._read_use = read_use
-        #: Emitted after an address was removed from the node's bridge, and before the allocator's
-        #: record of it is released.
-        self.removed = Signal[[]]()
-        self.networks = NetworkAddresses(own, allocator, partial(apply_rules, own), self._announce)
+        self.removed = env.removed
+        self.networks = NetworkAddresses(env)
         self._subnet_routes = SubnetRoutes(own)
         self._runtime_subnets: set[IPv4Network] = set()
         self._allocator = allocator
-        self._state = state
-        self._apply_rules = apply_rules
         self._require_rules = require_rules
-        self._announcer = ArpAnnouncer()
         self._announce_to_peers = announce_to_peers or anyio.lowlevel.checkpoint_if_cancelled
         self._attached = Notification()
-        self._lock = anyio.Lock()
         self._rounds = Reconciler(
             "keep the addresses of bridges",
             self.reconcile,
@@ -130,10 +126,9 @@ class BridgeAddresses:
         self, specs: Iterable[AddressSpec], access: Access = Access.MASQUERADED
     ) -> list[Interface]:
         """Expose an address for each of ``specs``; wait for allocation if necessary."""
-        await self._grant(self.own, self._core.replace_refused(self._refused(), at_once=True))
-        exposed = await self._drive(self._core.expose(specs, access))
-        await self._announce_to_peers()
-        return exposed
+        async with self._granting(self.own):
+            await self._core.replace_refused(self._refused(), at_once=True)
+            return await self._core.expose(specs, access)
 
     async def join(
         self,
@@ -167,7 +162,8 @@ class BridgeAddresses:
 
     async def add(self, bridge: str, address: Interface, access: Access | None = None) -> None:
         """Give a bridge an address and its rules, without the allocator."""
-        await self._grant(bridge, self._core.add(bridge, address, access))
+        async with self._granting(bridge):
+            await self._core.add(bridge, address, access)
 
     async def allocate(
         self,
@@ -177,11 +173,13 @@ class BridgeAddresses:
         pool: IPv4Network | None = None,
     ) -> IPv4Interface:
         """Allocate a ring address in ``subnet``, add it to a bridge as a gateway, and return it."""
-        return await self._grant(bridge, self._core.allocate(bridge, subnet, timeout_s, pool=pool))
+        async with self._granting(bridge):
+            return await self._core.allocate(bridge, subnet, timeout_s, pool=pool)
 
     async def claim(self, ring_address: IPv4Interface) -> None:
         """Make a ring address a gateway once the peer that owns it has agreed."""
-        await self._grant(self.own, self._core.claim(ring_address, None, confirmed=True))
+        async with self._granting(self.own):
+            await self._core.claim(ring_address, None, confirmed=True)
 
     async def route(self, bridge: str, address: IPv4Interface) -> None:
         """Wait until the rules for an address on a bridge are applied.
@@ -189,25 +187,30 @@ class BridgeAddresses:
         If the address is already known, the call does not wait for other requests.
         """
         if bridge != self.own and address in self.routed.get(bridge, ()):
-            await self._apply_rules(bridge)
+            await self._env.apply_rules(bridge)
         elif bridge != self.own or address not in self._core.ready:
-            await self._grant(bridge, self._core.route(bridge, address))
+            async with self._granting(bridge):
+                await self._core.route(bridge, address)
 
     async def hide(self, specs: Iterable[AddressSpec]) -> list[Interface]:
         """Undo :meth:`expose`; return the hidden addresses. Never waits for other peers."""
-        return await self._drive(self._core.hide(specs))
+        async with self._env.exclusive():
+            return await self._core.hide(specs)
 
     async def hide_address(self, address: Interface) -> None:
         """Hide one address. Its record is released even if the address is not exposed."""
-        await self._drive(self._core.hide_address(address))
+        async with self._env.exclusive():
+            await self._core.hide_address(address)
 
     async def reclaim(self, subnet: IPv4Network) -> None:
         """Reassign a retained address to the bridge, before a client allocates for the bridge."""
-        await self._drive(self._core.reclaim(subnet))
+        async with self._env.exclusive():
+            await self._core.reclaim(subnet)
 
     async def release(self, ring_address: IPv4Address) -> None:
         """Release only the record of a ring address. It is retained while containers use it."""
-        await self._drive(self._core.release(ring_address))
+        async with self._env.exclusive():
+            await self._core.release(ring_address)
 
     # Observations and reconciliation -------------------------------------------------------------
 
@@ -215,9 +218,10 @@ class BridgeAddresses:
         self, present: Mapping[Interface, bool | None], closed: Collection[Interface] = ()
     ) -> None:
         """Load the state file, and take over the addresses that the previous process exposed."""
-        state = self._state
+        state = self._env.state
         settings = {name: state.setting(name) or "" for name in SETTINGS} if state else {}
-        await self._drive(self._core.start(settings, present, closed))
+        async with self._env.exclusive():
+            self._core.start(settings, present, closed)
         await self.networks.load()
 
     @contextmanager
@@ -264,12 +268,17 @@ class BridgeAddresses:
 
     async def reconcile(self) -> None:
         """Run one round. Raises the first failure, after all parts were tried."""
+        core = self._core
+
+        async def repair(part: Callable[[], Awaitable[None]]) -> None:
+            async with self._env.exclusive(shield=False):
+                await part()
 
         def parts() -> Iterator[Awaitable[None]]:
-            yield self._drive(self._core.reconcile_exposed(), shield=False)
-            yield self._drive(self._core.reconcile_gateways(), shield=False)
-            yield self._drive(self._core.reconcile_retained(), shield=False)
-            yield self.networks.reconcile(self._core.ports)
+            yield repair(core.reconcile_exposed)
+            yield repair(core.reconcile_gateways)
+            yield repair(core.reconcile_retained)
+            yield repair(lambda: self.networks.reconcile(core.ports))
             yield self._route_subnets()
 
         with suppress(ShuttingDownError):  # the next start repeats the round
@@ -286,9 +295,10 @@ class BridgeAddresses:
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Reconcile until cancelled. Signal ``task_status`` once existing gateways have rules."""
-        with closing(self._announcer):
+        with closing(self._env.announcer):
             try:
-                await self._drive(self._core.reconcile_gateways(), shield=False)
+                async with self._env.exclusive(shield=False):
+                    await self._core.reconcile_gateways()
             except WeftError:
                 self._rounds.request()
             async with anyio.create_task_group() as tasks:
@@ -309,9 +319,9 @@ class BridgeAddresses:
             for each in before.intersection(self._refused(NETWORK_IDENT)):
                 with suppress(WeftError):  # The next check sees the refusal again.
                     await self._leave_refused(each.ip)
-            steps = self._core.replace_refused(self._refused(), at_once=False)
             try:
-                await self._drive(steps, shield=False)
+                async with self._env.exclusive(shield=False):
+                    await self._core.replace_refused(self._refused(), at_once=False)
             except WeftError as err:
                 log.warning("address of the bridge not released", extra=kv(err=str(err)))
 
@@ -330,103 +340,24 @@ class BridgeAddresses:
     def _refused(self, ident: str = EXPOSE_IDENT) -> list[IPv4Interface]:
         return self._allocator.refused(ident) if self._allocator else []
 
-    # Actions -------------------------------------------------------------------------------------
+    async def _use_of(self, ring_address: IPv4Address) -> Use:
+        if self.networks.is_gateway(ring_address):
+            # The allocator never hands out a network's gateway address, so it need not be
+            # retained. Once it is released, every host serves it as an anycast gateway again.
+            return Use.UNUSED
+        return await self._read_use(ring_address) if self._read_use else Use.UNKNOWN
 
-    async def _grant[T](self, bridge: str, steps: Steps[T]) -> T:
-        """Run a request that adds an address.
+    @asynccontextmanager
+    async def _granting(self, bridge: str) -> AsyncIterator[None]:
+        """Wrap a request that adds an address, and announce the address to the peers afterwards.
 
         Require the node's rules first, so that an unprotected host is never opened to the overlay.
         """
         if bridge == self.own:
             await self._require_rules()
-        granted = await self._drive(steps)
+        async with self._env.exclusive():
+            yield
         await self._announce_to_peers()
-        return granted
-
-    async def _drive[T](self, steps: Steps[T], *, shield: bool = True) -> T:
-        """Perform the actions of one request; hold the lock except during a ``Wait``."""
-
-        async def perform(action: do.Action) -> Callable[[], do.Action]:
-            try:
-                return partial(steps.send, await self._perform(action))
-            except WeftError as err:
-                return partial(steps.throw, err)
-
-        resume: Callable[[], do.Action] = steps.__next__
-        try:
-            while True:
-                with anyio.CancelScope(shield=shield):
-                    async with self._lock:
-                        while not isinstance(action := resume(), do.Wait):
-                            resume = await perform(action)
-                        waiting = action.action
-                resume = await perform(waiting)
-        except StopIteration as end:
-            result: T = end.value
-            return result
-
-    async def _perform(self, action: do.Action) -> object:  # noqa: C901 - one case for each action
-        allocator = self._allocator
-        match action:
-            case do.ReadBridge():
-                return await run_in_thread(bridges.read, self.own), ipv6_problem(self.own)
-            case do.ReadGateways():
-                return await run_in_thread(kernel.list_gateways)
-            case do.ReadUse(ring_address) if self.networks.is_gateway(ring_address):
-                # The allocator never hands out a network's gateway address, so it need not be
-                # retained. Once it is released, every host serves it as an anycast gateway again.
-                return Use.UNUSED
-            case do.ReadUse(ring_address):
-                return await self._read_use(ring_address) if self._read_use else Use.UNKNOWN
-            case do.Add(self.own, address, of_range):
-                is_new = await run_in_thread(kernel.add_exposed, self.own, address, of_range)
-                self._announce([address.ip])
-                return is_new
-            case do.Add(bridge, address):
-                return await run_in_thread(kernel.add_gateway, bridge, address)
-            case do.Remove(address):
-                await run_in_thread(kernel.remove_exposed, self.own, address)
-                self.removed.emit()
-            case do.ApplyRules(bridge):
-                await self._apply_rules(bridge)
-            case do.Store(settings):
-                await run_in_thread(self._store, settings)
-            case do.Log(level, message, fields):
-                log.log(level, message, extra=fields)
-            case do.Lookup(ident, subnet):
-                return await allocator.lookup(ident, subnet) if allocator else []
-            case do.IsOwned(ring_address) if allocator:
-                return allocator.owns(allocator.ring_address(ring_address))
-            case do.Allocate(ident, subnet, timeout_s) if allocator:
-                allocator.check_subnet(ident, subnet)
-                return await allocator.allocate(ident, subnet, timeout_s=timeout_s)
-            case do.Claim(cidr, confirmed) if allocator:
-                await allocator.claim(EXPOSE_IDENT, cidr, no_error_on_unknown=not confirmed)
-            case do.Release(ident, ring_address, "") if allocator:
-                await allocator.free(ident, ring_address)
-            case do.Release(ident, ring_address, to) if allocator:
-                await allocator.reassign(ident, ring_address, to)
-            case _:
-                raise AssertionError(f"cannot perform {action}")
-        return None
-
-    def _store(self, settings: Mapping[str, str]) -> None:
-        if self._state is not None:
-            self._state.commits.write(lambda to: to.executemany(SET_SETTING, settings.items()))
-
-    def _announce(self, addresses: Collection[Address], at: Mac | None = None) -> None:
-        try:
-            sock = announcing_socket(self.own)
-        except NetlinkError as err:  # the bridge is gone
-            log.debug("address not announced", extra=kv(err=str(err)))
-            return
-        own = Mac(sock.getsockname()[4])
-        # Keep the bridge's MAC as the Ethernet source. Otherwise the routers would learn that the
-        # MAC ``at`` is on this host.
-        frames = (announcement(at or own, each) for each in addresses)
-        self._announcer.announce(
-            self.own, sock, (frame[:6] + own.octets + frame[12:] for frame in frames)
-        )
 
 
 async def withdraw() -> None:
