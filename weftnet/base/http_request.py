@@ -1,9 +1,7 @@
-"""A small, blocking HTTP/1.1 client, over TCP or a Unix socket.
+"""Blocking HTTP requests to a node's API and to container runtimes, over TCP or a Unix socket.
 
-Importing httpcore2 or http.client takes longer than most ``weft`` commands run. This client talks
-only to a node's API and to container runtimes, so it has no TLS, no redirects and no proxies.
-
-Ref: RFC 9112 §6.3 (message body length), §7.1 (chunked transfer coding).
+``http.client`` speaks the protocol. It is imported at the first request, because it loads the TLS
+library and the parser of e-mail, which a process without requests does not need.
 """
 
 from __future__ import annotations
@@ -13,22 +11,24 @@ import math
 import re
 import socket
 import struct
-from collections.abc import Callable, Mapping
-from contextlib import closing
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, BinaryIO, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from weftnet.base.errors import WeftError
 
+if TYPE_CHECKING:
+    import http.client
+
 #: Maximum length of path and query together that our own server, and most others, accept.
 TARGET_LEN_MAX: Final = 60_000
-_READ_LEN: Final = 1 << 16
-_WITHOUT_BODY: Final = (204, 304)
+#: Maximum length of a line in a stream. A runtime's event includes all labels of its container.
+LINE_LEN_MAX: Final = 1 << 20
 _TIMEVAL: Final = struct.Struct("ll")
-_STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] ([0-9]{3})\b")
 
-#: A callback that receives each chunk of a chunked response with status 200 as the chunk arrives.
-OnChunk = Callable[[bytes], None] | None
+#: A callback that receives each line of a response with status 200 as the line arrives.
+OnLine = Callable[[bytes], None] | None
 
 
 class RequestError(WeftError):
@@ -77,7 +77,7 @@ def request(
     headers: Mapping[str, str] | None = None,
     content: str | bytes = "",
     timeout_s: float | None,
-    on_chunk: OnChunk = None,
+    on_line: OnLine = None,
 ) -> HttpResponse:
     """Send a request to ``server``, a Unix socket or ``IP:PORT``, and return the response.
 
@@ -90,7 +90,7 @@ def request(
     """
     with closing(HttpConnection(server)) as connection:
         fields = {"Connection": "close", **(headers or {})}
-        return connection.request(method, target, fields, content, timeout_s, on_chunk)
+        return connection.request(method, target, fields, content, timeout_s, on_line)
 
 
 class HttpConnection:
@@ -99,6 +99,7 @@ class HttpConnection:
     def __init__(self, server: Path | str) -> None:
         self._server = server
         self._socket: socket.socket | None = None
+        self._response: http.client.HTTPResponse | None = None
 
     def request(
         self,
@@ -107,54 +108,82 @@ class HttpConnection:
         headers: Mapping[str, str],
         content: str | bytes,
         timeout_s: float | None,
-        on_chunk: OnChunk = None,
+        on_line: OnLine = None,
     ) -> HttpResponse:
         """Send a request and return the response. Raises the same errors as :func:`request`."""
+        response = self.send(method, target, headers, content, timeout_s)
+        if on_line is not None and response.status == 200:
+            while line := self.read_line(response):
+                on_line(line)
+        with self._translating_errors():
+            return HttpResponse(response.status, response.read(), target.partition("?")[0])
+
+    def send(
+        self,
+        method: str,
+        target: str,
+        headers: Mapping[str, str],
+        content: str | bytes,
+        timeout_s: float | None,
+    ) -> http.client.HTTPResponse:
+        """Send a request as :meth:`request` does, but leave the response's body unread."""
+        import http.client
+
+        if not re.fullmatch("[!-~]+", target):
+            raise RequestError(f"invalid request target {target!r}")
         body = content.encode() if isinstance(content, str) else content
         host = "localhost" if isinstance(self._server, Path) else self._server
-        fields = {"Host": host, **headers, "Content-Length": len(body)}
-        head = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
-        try:
-            if not re.fullmatch("[!-~]+", target):
-                raise RequestError(f"invalid request target {target!r}")
-            self._socket = self._socket or _connect(self._server, timeout_s)
-            self._socket.settimeout(timeout_s)
-            message = f"{method} {target} HTTP/1.1\r\n{head}\r\n".encode() + body
-            return HttpResponse(
-                *_exchange(self._socket, message, on_chunk), target.partition("?")[0]
-            )
-        except RequestError:
-            self.close()
-            raise
+        with self._translating_errors():
+            client = http.client.HTTPConnection(host)
+            client.sock = self._socket = self._socket or _connect(self._server, timeout_s)
+            client.sock.settimeout(timeout_s)
+            # A server that refuses a request may respond and close before it has read all of it.
+            with suppress(BrokenPipeError, ConnectionResetError):
+                client.request(method, target, body, headers)
+            self._response = client.getresponse()
+            return self._response
+
+    def read_line(self, response: http.client.HTTPResponse) -> bytes:
+        """Wait for the next line of a body; return b"" at its end. Raises RequestError."""
+        with self._translating_errors():
+            line = response.readline(LINE_LEN_MAX)
+        if len(line) >= LINE_LEN_MAX:
+            raise RequestError("a line of the response is too long")
+        return line if line.endswith(b"\n") else b""
 
     def is_reusable(self) -> bool:
         """Return whether the connection is open, with no unread data or EOF from the server."""
         if self._socket is None:
             return False
-        self._socket.setblocking(False)
         try:
+            self._socket.setblocking(False)
             self._socket.recv(1, socket.MSG_PEEK)
         except OSError as err:
             return isinstance(err, BlockingIOError)
         return False
 
     def close(self) -> None:
-        """Close the connection, if it is open."""
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None
+        """Close the connection, if it is open. A read that waits in another thread then ends."""
+        sock, self._socket = self._socket, None
+        if sock is not None:
+            with sock, suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
+        if self._response is not None:
+            self._response.close()
 
+    @contextmanager
+    def _translating_errors(self) -> Iterator[None]:
+        """Turn a failure in the block into a RequestError, and close the connection."""
+        import http.client
 
-def _exchange(sock: socket.socket, message: bytes, on_chunk: OnChunk) -> tuple[int, bytes]:
-    with sock.makefile("rb") as stream:
         try:
-            sock.sendall(message)
-            return _read_response(stream, on_chunk)
-        except TimeoutError as err:
-            raise RequestTimeoutError("timed out") from err
-        except OSError as err:
-            raise ConnectionLostError(str(err)) from err
-        except ValueError as err:
+            yield
+        except (OSError, ValueError, http.client.HTTPException) as err:
+            self.close()
+            if isinstance(err, TimeoutError):
+                raise RequestTimeoutError("timed out") from err
+            if isinstance(err, OSError | http.client.IncompleteRead):
+                raise ConnectionLostError(str(err)) from err
             raise RequestError("the response is not HTTP") from err
 
 
@@ -162,7 +191,10 @@ def _connect(server: Path | str, timeout_s: float | None) -> socket.socket:
     try:
         if isinstance(server, str):
             host, _, port = server.rpartition(":")
-            return socket.create_connection((host.strip("[]"), int(port)), timeout_s)
+            sock = socket.create_connection((host.strip("[]"), int(port)), timeout_s)
+            # Head and body are sent separately, and the body must not wait for an acknowledgement.
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            return sock
         with socket.socket(socket.AF_UNIX) as sock:
             # Only a blocking connect() waits while the backlog is full, so SO_SNDTIMEO sets the
             # time limit. The value 0 means no limit.
@@ -176,48 +208,3 @@ def _connect(server: Path | str, timeout_s: float | None) -> socket.socket:
         error = ServerDownError(str(err))
         error.denied = isinstance(err, PermissionError)
         raise error from err
-
-
-def _read_response(stream: BinaryIO, on_chunk: OnChunk) -> tuple[int, bytes]:
-    """Return status and body. Raises ValueError if the bytes are not HTTP."""
-    if (status := _STATUS_LINE.match(_read_line(stream))) is None:
-        raise ValueError("invalid status line")
-    fields = {}
-    while line := _read_line(stream):
-        name, _, value = line.lower().partition(b":")
-        fields[name] = value.strip()
-    if int(status[1]) in _WITHOUT_BODY:
-        return int(status[1]), b""
-    if fields.get(b"transfer-encoding") == b"chunked":
-        chunks: list[bytes] = []
-        take = on_chunk if on_chunk is not None and status[1] == b"200" else chunks.append
-        while length := int(_read_line(stream).partition(b";")[0], 16):
-            take(_read_exactly(stream, length))
-            _read_line(stream)
-        while stream.readline(_READ_LEN).strip():  # the trailer section
-            pass
-        return int(status[1]), b"".join(chunks)
-    if b"content-length" in fields:
-        return int(status[1]), _read_exactly(stream, int(fields[b"content-length"]))
-    return int(status[1]), stream.read()
-
-
-def _read_line(stream: BinaryIO) -> bytes:
-    line = stream.readline(_READ_LEN)
-    if len(line) == _READ_LEN:
-        raise ValueError("line too long")
-    if not line.endswith(b"\n"):
-        raise ConnectionError("the server closed the connection")
-    return line.rstrip(b"\r\n")
-
-
-def _read_exactly(stream: BinaryIO, length: int) -> bytes:
-    if length < 0:
-        raise ValueError("negative length")
-    data = bytearray()
-    # Read in pieces, because read() would allocate any length that the server announces.
-    while len(data) < length:
-        if not (piece := stream.read(min(length - len(data), _READ_LEN))):
-            raise ConnectionError("the server closed the connection")
-        data += piece
-    return bytes(data)

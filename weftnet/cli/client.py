@@ -23,7 +23,7 @@ from weftnet.base.http_request import (
     TARGET_LEN_MAX,
     ConnectionLostError,
     HttpResponse,
-    OnChunk,
+    OnLine,
     RequestError,
     RequestTimeoutError,
     ServerDownError,
@@ -130,10 +130,6 @@ def call_json(
     return _decode(_request(http_addr, method, path, query, headers, content, timeout_s=timeout_s))
 
 
-class _HandlerError(Exception):
-    """Wraps an OSError of a stream's handler, so that it is not mistaken for a connection error."""
-
-
 def stream_json(
     http_addr: str, path: str, query: Fields, handle: Callable[[Any], None], timeout_s: float
 ) -> None:
@@ -141,21 +137,11 @@ def stream_json(
 
     Raises the same errors as :func:`call`.
     """
-    unfinished = b""
 
-    def take(chunk: bytes) -> None:
-        nonlocal unfinished
-        *lines, unfinished = (unfinished + chunk).split(b"\n")
-        try:
-            for line in lines:
-                handle(json.loads(line))
-        except OSError as err:
-            raise _HandlerError(err) from err
+    def take(line: bytes) -> None:
+        handle(_decode(HttpResponse(HTTPStatus.OK, line, path)))
 
-    try:
-        check(_request(http_addr, "POST", path, query, {}, timeout_s=timeout_s, on_chunk=take))
-    except _HandlerError as err:
-        raise err.args[0] from None
+    check(_request(http_addr, "POST", path, query, {}, timeout_s=timeout_s, on_line=take))
 
 
 def report(http_addr: str) -> tuple[str, dict[str, Any]]:
@@ -242,7 +228,7 @@ def _request(
     content: str = "",
     *,
     timeout_s: float | None,
-    on_chunk: OnChunk = None,
+    on_line: OnLine = None,
 ) -> HttpResponse:
     addresses = parse_http_addrs(http_addr)
     if not addresses:
@@ -264,9 +250,9 @@ def _request(
                     headers=headers,
                     content=content,
                     timeout_s=timeout_s,
-                    on_chunk=on_chunk,
+                    on_line=on_line,
                 ),
-                timeout_s if on_chunk is None else 0,
+                timeout_s if on_line is None else 0,
             )
         except ServerDownError as err:
             denied += [address] if err.denied else []

@@ -16,7 +16,7 @@ from weftnet.containers.liveness.core import ContainerState
 from weftnet.containers.liveness.sources import runtime_state
 from weftnet.containers.runtimes.api_client import Docker, EngineError
 from weftnet.containers.runtimes.description import fetch_hostnames
-from weftnet.containers.runtimes.events import open_stream
+from weftnet.containers.runtimes.events import read_events
 from weftnet.docker.engine import Engine
 from weftnet.doctor.weave_docker import log_dependents
 from weftnet.options.node import ControlOptions
@@ -66,7 +66,7 @@ def test_no_poll_connects_to_a_stopped_docker(unit):
     with pytest.raises(WeftError, match="Docker is stopped"):
         anyio.run(Engine(unit.path).networks)
     with pytest.raises(WeftError, match="Docker is stopped"):
-        anyio.run(open_stream, unit.path)
+        anyio.run(read_events, unit.path, print)
     unit.assert_nobody_waits()
 
 

@@ -2,7 +2,7 @@
 
 A stream waits for its socket to appear, and reconnects when the daemon is back. Events between two
 connections are lost, so a subscriber compares its state with the runtime's at each
-:class:`Connected`. Without a subscriber there is no connection and no timer.
+:class:`Connected`. Without a subscriber there is no connection, no thread and no timer.
 
 Ref: Docker Engine API, "Monitor events".
 """
@@ -14,17 +14,17 @@ import os
 import time
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
 import anyio
-import httptools
 import msgspec
-from anyio.abc import SocketStream
 
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import WeftError
+from weftnet.base.http_request import HttpConnection, RequestError
 from weftnet.base.log import kv
 from weftnet.base.reconciler import keep_running
 from weftnet.base.threads import run_in_thread
@@ -40,8 +40,6 @@ _RETRY_FIRST_S: Final = 0.02
 _RETRY_MAX_S: Final = 30.0
 #: A stream that has lasted this long counts as a success for the back-off.
 _STABLE_S: Final = 1.0
-#: Maximum length of an event. It is large because an event includes all labels of its container.
-EVENT_LEN_MAX: Final = 1 << 20
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -71,10 +69,6 @@ Notice = Event | Connected | Disconnected
 Receiver = Callable[[Notice], object]
 
 
-class StreamError(WeftError):
-    """A response that is not a stream of events."""
-
-
 class _Actor(msgspec.Struct, rename={"ident": "ID", "attributes": "Attributes"}):
     ident: str = ""
     attributes: dict[str, str] | None = None
@@ -86,63 +80,36 @@ class _Message(msgspec.Struct, rename="pascal"):
     actor: _Actor
 
 
-class EventDecoder:
-    """Decodes the response to ``GET /events`` into notices. Sans-IO.
+def _decode(line: bytes) -> Event | None:
+    """Return the event in a line of the response; None if the line is something else."""
+    try:
+        found = msgspec.json.decode(line, type=_Message)
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
+        return None
+    return Event(found.type, found.action, found.actor.ident, found.actor.attributes or {})
 
-    Lines that are not events are skipped. ``ended`` is true after the last byte of the response.
+
+async def read_events(socket: Path, receiver: Receiver) -> None:
+    """Connect to a runtime, and pass on Connected and then its events until the stream ends.
+
+    Raises:
+        StoppedError: a connection would start the daemon.
+        RequestError: the connection has failed, or the response is not a stream of events.
     """
-
-    def __init__(self) -> None:
-        self.ended = False
-        self._parser = httptools.HttpResponseParser(self)
-        self._line = b""
-        self._notices: list[Notice] = []
-
-    def feed(self, data: bytes) -> list[Notice]:
-        """Return the notices that ``data`` completes.
-
-        Raises:
-            StreamError: the response is not HTTP or reports an error, or an event is too long.
-        """
-        try:
-            self._parser.feed_data(data)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as err:
-            cause = err.__context__
-            reason = str(cause) if isinstance(cause, StreamError) else "the response is not HTTP"
-            raise StreamError(reason) from err
-        notices, self._notices = self._notices, []
-        return notices
-
-    def on_headers_complete(self) -> None:
-        """Check the status; called by the parser."""
-        if (status := self._parser.get_status_code()) != HTTPStatus.OK:
-            raise StreamError(f"HTTP status {status}")
-        self._notices.append(Connected())
-
-    def on_body(self, data: bytes) -> None:
-        """Decode the complete lines; called by the parser."""
-        *lines, self._line = (self._line + data).split(b"\n")
-        if len(self._line) > EVENT_LEN_MAX:
-            raise StreamError("an event is too long")
-        for line in lines:
-            try:
-                found = msgspec.json.decode(line, type=_Message)
-            except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
-                continue
-            actor = found.actor
-            self._notices.append(
-                Event(found.type, found.action, actor.ident, actor.attributes or {})
-            )
-
-    def on_message_complete(self) -> None:
-        """Note the end; called by the parser."""
-        self.ended = True
-
-
-async def open_stream(socket: Path) -> SocketStream:
-    """Open a connection for a runtime's events. Raises StoppedError or OSError."""
-    await run_in_thread(Activation(socket).require_running, abandon_on_cancel=True)
-    return await anyio.connect_unix(socket)
+    # dockerd sends the response's headers before it subscribes to events. The parameter `since`
+    # makes it replay the events in between.
+    target = f"/events?since={time.time():.6f}000"
+    # The thread waits as long as the stream lasts, so it does not count against the common limit.
+    in_thread = partial(run_in_thread, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
+    await in_thread(Activation(socket).require_running)
+    with closing(HttpConnection(socket)) as connection:
+        response = await in_thread(connection.send, "GET", target, {}, "", None)
+        if response.status != HTTPStatus.OK:
+            raise RequestError(f"HTTP status {response.status}")
+        receiver(Connected())
+        while line := await in_thread(connection.read_line, response):
+            if event := _decode(line):
+                receiver(event)
 
 
 class _Stream:
@@ -180,17 +147,9 @@ class _Stream:
 
     async def _follow(self) -> None:
         """Connect, and pass on the events until the stream ends."""
-        # dockerd sends the response's headers before it subscribes to events. The parameter
-        # `since` makes it replay the events in between.
-        head = f"GET /events?since={time.time():.6f}000 HTTP/1.1\r\nHost: localhost\r\n\r\n"
-        decoder = EventDecoder()
         try:
-            async with await open_stream(self._socket) as stream:
-                await stream.send(head.encode())
-                while not decoder.ended:
-                    for notice in decoder.feed(await stream.receive()):
-                        self._notify(notice)
-        except (OSError, anyio.EndOfStream, anyio.BrokenResourceError, WeftError) as err:
+            await read_events(self._socket, self._notify)
+        except WeftError as err:
             log.debug("no events from a runtime", extra=kv(addr=self._socket, err=repr(err)))
         if self.connected:
             self._notify(Disconnected())
