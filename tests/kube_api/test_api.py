@@ -70,6 +70,18 @@ async def test_another_server_is_not_trusted(server: ApiServer, tmp_path: Path) 
     assert server.requests == [], "it must not see the token"
 
 
+async def test_a_renewed_authority_is_trusted(server: ApiServer, tmp_path: Path) -> None:
+    file = server.account / "ca.crt"
+    renewed = file.read_bytes()
+    with ApiServer(tmp_path / "other", listen()) as other:
+        file.write_bytes((other.account / "ca.crt").read_bytes())
+    async with Api(Server.of(server.environ)).session() as api:
+        with pytest.raises(ApiError, match="CERTIFICATE_VERIFY_FAILED"):
+            await api.request("GET", "/api/v1/nodes")
+        file.write_bytes(renewed)
+        assert await api.request("GET", "/api/v1/nodes")
+
+
 @pytest.mark.parametrize(
     ("environ", "message"),
     [

@@ -20,7 +20,7 @@ import socket
 import ssl
 import zlib
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Self
 from urllib.parse import urlencode
@@ -31,6 +31,7 @@ import httpcore2
 import msgspec
 
 from weftnet.base.errors import ConfigError
+from weftnet.base.ip import join_host_port
 from weftnet.base.tls import client_context
 from weftnet.kube_api.backoff import ClientBackoff
 from weftnet.kube_api.errors import ApiError, SilentWatchError, is_outage
@@ -126,7 +127,7 @@ class Server(msgspec.Struct, frozen=True):
     @property
     def authority(self) -> str:
         """The host and port as in a URL."""
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return join_host_port(self.host, self.port)
 
     def namespace(self) -> str:
         """Return the pod's namespace, in which the nodes keep their shared ConfigMap."""
@@ -154,66 +155,31 @@ class Server(msgspec.Struct, frozen=True):
         return cls(host, int(port), Path(environ.get("KUBERNETES_SERVICE_ACCOUNT") or ACCOUNT))
 
 
-class _Connection:
-    """At most one connection to the server, which is opened when a request needs it.
+class _Backend(httpcore2.AnyIOBackend):
+    """httpcore2's backend, which also reports a connection that is reset at once as an error."""
 
-    httpcore2's own pool would keep one TLS context, and so miss a renewed certificate authority.
-    """
-
-    def __init__(self, server: Server) -> None:
-        self._server = server
-        self._plain: httpcore2.AsyncNetworkStream | None = None
-        self._http: httpcore2.AsyncHTTP11Connection | None = None
-
-    @property
-    def is_reusable(self) -> bool:
-        """Whether the connection can take another request, unless the server has ended it."""
-        return self._http is not None and self._http.is_available() and not self._http.has_expired()
-
-    @asynccontextmanager
-    async def stream(
-        self, method: str, url: str, headers: dict[bytes | str, bytes | str], content: bytes
-    ) -> AsyncIterator[httpcore2.Response]:
-        """Send a request and yield its response.
-
-        If the server or a load balancer has closed the idle connection, a new one is opened. If the
-        connection closes at the moment of its reuse, only a GET is sent again, because only a GET
-        is safe to repeat (RFC 9112, section 9.3.1).
-        """
-        async with AsyncExitStack() as stack:
-
-            async def send(http: httpcore2.AsyncHTTP11Connection) -> httpcore2.Response:
-                exchange = http.stream(method, url, headers=headers, content=content)
-                return await stack.enter_async_context(exchange)
-
-            response = None
-            if self._http is not None and self.is_reusable:
-                retried = _DISCONNECTS if method == "GET" else ()
-                with suppress(httpcore2.ConnectionNotAvailable, *retried):
-                    response = await send(self._http)
-            yield response or await send(await self._connect())
-
-    async def _connect(self) -> httpcore2.AsyncHTTP11Connection:
-        await self.aclose()
-        server = self._server
-        trusted, name = server.tls_context(), server.given and server.given.server_name
+    async def connect_tcp(self, *args: Any, **kwargs: Any) -> httpcore2.AsyncNetworkStream:
         try:
-            self._plain = await httpcore2.AnyIOBackend().connect_tcp(
-                server.host, server.port, timeout=_CONNECT_S, socket_options=_SOCKET_OPTIONS
-            )
+            return await super().connect_tcp(*args, **kwargs)
         except AttributeError as err:  # httpcore2 sets options on a socket that uvloop has dropped
             raise httpcore2.ConnectError("connection reset by peer") from err
-        tls = await self._plain.start_tls(trusted, name or server.host, timeout=_CONNECT_S)
-        origin = httpcore2.Origin(b"https", server.host.encode("ascii"), server.port)
-        self._http = httpcore2.AsyncHTTP11Connection(origin, tls, keepalive_expiry=_IDLE_S)
-        return self._http
 
-    async def aclose(self) -> None:
-        """Close the connection, even in a cancelled task."""
-        plain, self._plain, self._http = self._plain, None, None
-        if plain is not None:
-            with anyio.CancelScope(shield=True):
-                await plain.aclose()
+
+class _Pool(httpcore2.AsyncConnectionPool):
+    """The connections to a server. Each has its own TLS context, for a renewed authority."""
+
+    def __init__(self, server: Server) -> None:
+        super().__init__(max_connections=None, max_keepalive_connections=_IDLE_MAX)
+        self._server = server
+
+    def create_connection(self, origin: httpcore2.Origin) -> httpcore2.AsyncHTTPConnection:
+        return httpcore2.AsyncHTTPConnection(
+            origin,
+            self._server.tls_context(),
+            keepalive_expiry=_IDLE_S,
+            network_backend=_Backend(),
+            socket_options=_SOCKET_OPTIONS,
+        )
 
 
 class SharedWatch:
@@ -236,7 +202,7 @@ class SharedWatch:
 
 
 class Api:
-    """A client of one server. A request has its own connection, except during a :meth:`session`.
+    """A client of one server. It keeps idle connections only during a :meth:`session`.
 
     A process has one client, so that its parts share the ``backoff`` and the ``watches``; see
     :func:`weftnet.kube_api.watching.reflect`.
@@ -247,7 +213,7 @@ class Api:
         self.watches: dict[ApiSource, SharedWatch] = {}
         self.backoff = ClientBackoff(random.SystemRandom())
         self._sessions = 0
-        self._idle: list[_Connection] = []
+        self._pool = _Pool(server)
 
     @asynccontextmanager
     async def session(self) -> AsyncIterator[Self]:
@@ -258,12 +224,14 @@ class Api:
         finally:
             self._sessions -= 1
             if not self._sessions:
-                await self.close_idle()
+                await self._pool.aclose()
 
     async def close_idle(self) -> None:
         """Close the idle connections, which may lead to a server that hangs."""
-        while self._idle:
-            await self._idle.pop().aclose()
+        with anyio.CancelScope(shield=True):
+            for connection in self._pool.connections:
+                if connection.is_idle():
+                    await connection.aclose()
 
     @asynccontextmanager
     async def deadline(self, timeout_s: float) -> AsyncIterator[anyio.CancelScope]:
@@ -358,22 +326,21 @@ class Api:
     ) -> AsyncIterator[httpcore2.Response]:
         """Send a request and yield the response if its status is 2xx."""
         target = f"{path}?{urlencode(query)}" if query else path
+        url = f"https://{self.server.authority}{self.server.prefix}{target}"
         try:
             token = self.server.token()
+            headers: dict[bytes | str, bytes | str] = {
+                "Host": self.server.authority,
+                "Accept": "application/json",
+                "Accept-Encoding": "gzip",
+                **({"Authorization": f"Bearer {token}"} if token else {}),
+                "User-Agent": "weft",
+                **({"Content-Type": content_type} if content else {}),
+                "Content-Length": str(len(content)),
+            }
             async with (
-                self._connection() as connection,
-                connection.stream(
-                    method,
-                    f"https://{self.server.authority}{self.server.prefix}{target}",
-                    headers={
-                        "Accept": "application/json",
-                        "Accept-Encoding": "gzip",
-                        **({"Authorization": f"Bearer {token}"} if token else {}),
-                        "User-Agent": "weft",
-                        **({"Content-Type": content_type} if content else {}),
-                    },
-                    content=content,
-                ) as response,
+                self.session(),
+                aclosing(await self._open(method, url, headers, content)) as response,
             ):
                 if not is_outage(response.status):
                     self.backoff.end()
@@ -383,17 +350,24 @@ class Api:
         except _FAILURES as err:
             raise self._error(str(err) or type(err).__name__) from err
 
-    @asynccontextmanager
-    async def _connection(self) -> AsyncIterator[_Connection]:
-        """Yield an idle connection or a new one, and keep it afterwards if it can be reused."""
-        connection = self._idle.pop(0) if self._idle else _Connection(self.server)
-        try:
-            yield connection
-        finally:
-            if self._sessions and connection.is_reusable and len(self._idle) < _IDLE_MAX:
-                self._idle.append(connection)
-            else:
-                await connection.aclose()
+    async def _open(
+        self, method: str, url: str, headers: dict[bytes | str, bytes | str], content: bytes
+    ) -> httpcore2.Response:
+        """Send a request, and return the response as soon as its head has arrived.
+
+        The server or a load balancer may close an idle connection at the moment of its reuse. Only
+        a GET is then sent again, because only a GET is safe to repeat (RFC 9112, section 9.3.1).
+        """
+        name = self.server.given and self.server.given.server_name
+        extensions = {"timeout": {"connect": _CONNECT_S}, "sni_hostname": name}
+        request = httpcore2.Request(
+            method, url, headers=headers, content=content, extensions=extensions
+        )
+        if method == "GET" and any(each.is_idle() for each in self._pool.connections):
+            with suppress(*_DISCONNECTS):
+                return await self._pool.handle_async_request(request)
+            await self.close_idle()
+        return await self._pool.handle_async_request(request)
 
     def _error(self, reason: str) -> ApiError:
         return ApiError(f"API server {self.server.authority}: {reason}")
@@ -429,7 +403,7 @@ async def _body(response: httpcore2.Response) -> AsyncIterator[bytes]:
             continue
         pending, is_full = part, False
         while pending or is_full:
-            if gzip is None or gzip.eof:  # a stream may have several members (RFC 1952)
+            if gzip is None or gzip.eof:  # the API server may end a gzip member at each flush
                 gzip = zlib.decompressobj(16 + zlib.MAX_WBITS)
             piece = gzip.decompress(pending, _PIECE_LEN)
             pending = gzip.unused_data if gzip.eof else gzip.unconsumed_tail
