@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from weftnet.base.stderr import QUEUE_BYTES
+from weftnet.base.stderr import QUEUE_LINES
 
 PRELUDE = """
 import logging, sys, time
@@ -14,7 +14,7 @@ from weftnet.base.stderr import log_problem, queue_stderr
 queue_stderr()
 log.setup()
 """
-LINES = 2 * QUEUE_BYTES // 100
+LINES = 2 * QUEUE_LINES
 FLOOD = f"for number in range({LINES}): print(f'{{number:099}}', file=sys.stderr)\n"
 
 
@@ -29,12 +29,6 @@ def test_messages_and_a_last_traceback_arrive_in_order():
     assert lines[0] == "first"
     assert lines[1].endswith(" second")
     assert lines[-1].startswith("ZeroDivisionError")
-
-
-def test_the_last_line_of_a_killed_process_arrives():
-    script = "import os; sys.setswitchinterval(9); logging.error('last'); os.kill(os.getpid(), 9)"
-    with start(script) as process:
-        assert process.communicate(timeout=60)[1].endswith(" last\n")
 
 
 def test_a_stalled_reader_loses_whole_lines_and_learns_how_many():

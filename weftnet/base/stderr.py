@@ -5,9 +5,8 @@ hanging disk. Log lines, messages and tracebacks therefore all go into one bound
 thread writes them. Lines that do not fit in the queue, or whose write fails, are dropped and
 counted.
 
-As long as the reader keeps up, a caller waits briefly until its line is written. Even the last
-lines of a killed process therefore reach the log. An event also appears in the log before the node
-reports it elsewhere.
+A process that is killed may lose its last lines. ``logging.handlers.QueueHandler`` would not do:
+it leaves out messages and tracebacks, and its listener waits for the reader at exit.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ import signal
 import sys
 import threading
 import time
-from collections import deque
+from queue import SimpleQueue
 from typing import TYPE_CHECKING, Final
 
 from weftnet.base.log import kv
@@ -31,15 +30,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-QUEUE_BYTES: Final = 1 << 20
+QUEUE_LINES: Final = 10_000
 #: The task name under which a node's status reports that the log cannot be written.
 LOG_TASK: Final = "write its log"
 #: Duration after which a write counts as stalled. An exiting process does not wait for it.
 _STALL_S: Final = 2.0
-#: Maximum time for which a caller waits until its line is written.
-_WAIT_MAX_S: Final = 0.2
-#: Maximum fraction of the elapsed time that all those waits together may take.
-_WAIT_SHARE: Final = 0.05
 
 
 class QueuedWriter(io.RawIOBase):
@@ -47,14 +42,11 @@ class QueuedWriter(io.RawIOBase):
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
-        self._changed = threading.Condition()
-        #: The first text stays in the queue while it is being written.
-        self._texts: deque[bytes] = deque()
-        self._queued_bytes = 0
+        #: The texts to write, and events to set once the texts before them are written.
+        self._queue: SimpleQueue[bytes | threading.Event] = SimpleQueue()
         self._dropped_lines = 0
         self._writing_since_s: float | None = None
         self._error = ""
-        self._may_wait_s, self._waited_at = _WAIT_MAX_S, 0.0
 
     def fileno(self) -> int:
         """Return the descriptor that the queue is written to."""
@@ -67,24 +59,11 @@ class QueuedWriter(io.RawIOBase):
     def write(self, data: ReadableBuffer, /) -> int:
         """Queue a text, or drop it if the queue is full."""
         text = bytes(data)
-        with self._changed:
-            if self._queued_bytes + len(text) > QUEUE_BYTES:
-                self._dropped_lines += text.count(b"\n")
-            else:
-                self._texts.append(text)
-                self._queued_bytes += len(text)
-                self._changed.notify_all()
-                if len(self._texts) == 1:
-                    self._wait_briefly()
+        if self._queue.qsize() < QUEUE_LINES:
+            self._queue.put(text)
+        else:
+            self._drop(text)
         return len(text)
-
-    def _wait_briefly(self) -> None:
-        begun_s = time.monotonic()
-        earned_s = _WAIT_SHARE * (begun_s - self._waited_at)
-        limit_s = min(self._may_wait_s + earned_s, _WAIT_MAX_S)
-        self._changed.wait_for(lambda: not self._texts, limit_s)
-        self._waited_at = time.monotonic()
-        self._may_wait_s = max(limit_s - (self._waited_at - begun_s), 0.0)
 
     def problem(self) -> str:
         """Return why lines are not being written, or "" if there is no problem."""
@@ -95,35 +74,23 @@ class QueuedWriter(io.RawIOBase):
 
     def drain(self) -> None:
         """Wait a limited time until the queue is empty. Do not wait if writes stall or fail."""
-        with self._changed:
-            self._changed.wait_for(lambda: not self._texts, 0 if self.problem() else _STALL_S)
+        self._queue.put(written := threading.Event())
+        written.wait(0 if self.problem() else _STALL_S)
 
     def run(self) -> None:
-        """Write the queue, for the life of the process."""
+        """Write the queue, for the life of the process. Report losses once it is empty again."""
         while True:
-            with self._changed:
-                self._changed.wait_for(lambda: self._texts)
-                text = self._texts[0]
-            self._send(text)
-            if lost := self._take_losses(text):
+            if isinstance(item := self._queue.get(), threading.Event):
+                item.set()
+            else:
+                self._send(item)
+            if self._dropped_lines and not self._error and self._queue.empty():
+                lost, self._dropped_lines = self._dropped_lines, 0
                 log.warning("log lines were dropped", extra=kv(count=lost))
-            with self._changed:
-                self._queued_bytes -= len(self._texts.popleft())
-                self._changed.notify_all()
 
-    def _take_losses(self, sent: bytes) -> int:
-        """Return the number of dropped lines to report now, and reset the count.
-
-        If the write of ``sent`` failed, its lines count as dropped. The result is 0 until writes
-        succeed again and the queue has been emptied.
-        """
-        with self._changed:
-            if self._error:
-                self._dropped_lines += sent.count(b"\n")
-            if self._error or len(self._texts) > 1:
-                return 0
-            lost, self._dropped_lines = self._dropped_lines, 0
-            return lost
+    def _drop(self, text: bytes) -> None:
+        lines = text.count(b"\n")
+        self._dropped_lines += lines
 
     def _send(self, text: bytes) -> None:
         self._writing_since_s = time.monotonic()
@@ -136,6 +103,7 @@ class QueuedWriter(io.RawIOBase):
             self._error = ""
         except OSError as err:
             self._error = err.strerror or str(err)
+            self._drop(text)
         self._writing_since_s = None
 
 
@@ -152,8 +120,7 @@ def queue_stderr() -> None:
         return
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-    encoding = sys.stderr.encoding
-    sys.stderr = io.TextIOWrapper(writer, encoding, "backslashreplace", line_buffering=True)
+    sys.stderr = io.TextIOWrapper(writer, "utf-8", "backslashreplace", line_buffering=True)
     atexit.register(writer.drain)
 
 
